@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 
-use cored_store::mvcc::base::{Base, BlockRef, Mapped};
-use cored_store::mvcc::build::{Memory, image};
+use cored_store::mvcc::base::{Base, BlockRef, MappedBlocks};
+use cored_store::mvcc::build::{MemorySink, image};
 use cored_store::mvcc::{Store, VersionRef};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use criterion::{BatchSize, Criterion};
@@ -18,14 +18,14 @@ fn key(n: u64) -> [u8; 8] {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()
 }
 
-fn blocks() -> (Vec<BlockRef>, Mapped) {
+fn blocks() -> (Vec<BlockRef>, MappedBlocks) {
     let mut store = Store::new();
     for n in 0..KEYS {
         store.put((Revision(n as i64 + 2), 0), &key(n), &[7; 256], LeaseId::NONE);
     }
     store.freeze(store.highest());
     let layer = store.frozen().expect("just frozen");
-    let mut memory = Memory { file: 1, bytes: Vec::with_capacity(300 << 20) };
+    let mut memory = MemorySink { file: 1, bytes: Vec::with_capacity(300 << 20) };
     let Ok(rows) = image(&mut memory, None, &[&**layer], Revision::ZERO) else {
         unreachable!("writing to memory cannot fail, and there is no older base")
     };
@@ -34,7 +34,7 @@ fn blocks() -> (Vec<BlockRef>, Mapped) {
     (rows, Arc::new(memory.bytes))
 }
 
-fn open(rows: &[BlockRef], file: &Mapped) -> Base {
+fn open(rows: &[BlockRef], file: &MappedBlocks) -> Base {
     let files = BTreeMap::from([(1, file.clone())]);
     Base::open(Revision(KEYS as i64 + 2), rows.to_vec(), files).expect("rows in order")
 }
@@ -60,41 +60,41 @@ fn reads(c: &mut Criterion) {
     let at = base.at();
     let mut group = c.benchmark_group("base_read");
     let mut next = 0;
-    let mut key_of_next = || {
+    let mut next_key = || {
         next = (next + 7_919) % KEYS;
         key(next)
     };
     group.bench_function("newest", |b| {
         b.iter(|| {
-            let version = base.newest(&key_of_next()).expect("intact");
+            let version = base.latest(&next_key()).expect("intact");
             black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
         });
     });
     group.bench_function("get_at", |b| {
         b.iter(|| {
-            let version = base.get_at(&key_of_next(), at).expect("intact");
+            let version = base.get_at(&next_key(), at).expect("intact");
             black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
         });
     });
     group.bench_function("newest_absent", |b| {
         b.iter(|| {
-            let mut key = key_of_next();
+            let mut key = next_key();
             key[7] ^= 1;
-            black_box(base.newest(&key).expect("intact").is_none())
+            black_box(base.latest(&key).expect("intact").is_none())
         });
     });
     group.bench_function("scan_10", |b| {
-        b.iter(|| black_box(scan(&base, &key_of_next(), at, 10)));
+        b.iter(|| black_box(scan(&base, &next_key(), at, 10)));
     });
     group.bench_function("scan_1000", |b| {
-        b.iter(|| black_box(scan(&base, &key_of_next(), at, 1_000)));
+        b.iter(|| black_box(scan(&base, &next_key(), at, 1_000)));
     });
     group.bench_function("rank", |b| {
-        b.iter(|| black_box(base.rank(&key_of_next()).expect("intact")));
+        b.iter(|| black_box(base.rank(&next_key()).expect("intact")));
     });
     group.bench_function("history_1000", |b| {
         b.iter(|| {
-            let from = Revision(i64::from(key_of_next()[0]) * 3_000 + 2);
+            let from = Revision(i64::from(next_key()[0]) * 3_000 + 2);
             let history = base.history(&[KeyRange::all()], from, Revision(from.0 + 999));
             black_box(history.map(|version| version.expect("intact").value.len()).sum::<usize>())
         });
@@ -123,7 +123,7 @@ fn builds(c: &mut Criterion) {
     let mut group = c.benchmark_group("base_build");
     group.sample_size(10);
     group.bench_function("100000_keys", |b| {
-        let memory = || Memory { file: 1, bytes: Vec::with_capacity(40 << 20) };
+        let memory = || MemorySink { file: 1, bytes: Vec::with_capacity(40 << 20) };
         b.iter_batched_ref(
             memory,
             |memory| image(memory, None, &[&**layer], Revision::ZERO).map(|rows| rows.len()).ok(),

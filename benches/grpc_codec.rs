@@ -18,9 +18,9 @@ use futures_lite::future::block_on;
 use http_body::{Body, Frame};
 use prost::Message;
 
-struct Pieces(VecDeque<Bytes>);
+struct ChunkedBody(VecDeque<Bytes>);
 
-impl Body for Pieces {
+impl Body for ChunkedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -28,7 +28,7 @@ impl Body for Pieces {
         mut self: Pin<&mut Self>,
         _cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
+        Poll::Ready(self.0.pop_front().map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 
@@ -38,8 +38,8 @@ fn request() -> Bytes {
     frame.copy_to_bytes(frame.remaining())
 }
 
-fn put(pieces: Pieces, budget: &Budget) -> Chunk {
-    let mut messages = Messages::new(pieces, 2 << 20, budget);
+fn put(chunks: ChunkedBody, budget: &Budget) -> Chunk {
+    let mut messages = Messages::new(chunks, 2 << 20, budget);
     let message = block_on(messages.next()).expect("a frame").expect("a message");
     black_box(PutRequest::decode(message).expect("a put"));
     let header =
@@ -51,8 +51,9 @@ fn put(pieces: Pieces, budget: &Budget) -> Chunk {
 fn grpc_codec(criterion: &mut Criterion) {
     let frame = request();
     let budget = Budget::new(1 << 20, Duration::MAX);
-    let whole = || Pieces(VecDeque::from([frame.clone()]));
-    let cut = || Pieces(VecDeque::from([frame.slice(..3), frame.slice(3..90), frame.slice(90..)]));
+    let whole = || ChunkedBody(VecDeque::from([frame.clone()]));
+    let cut =
+        || ChunkedBody(VecDeque::from([frame.slice(..3), frame.slice(3..90), frame.slice(90..)]));
     criterion.bench_function("grpc_codec/put", |bencher| {
         bencher.iter_batched(whole, |body| put(body, &budget), BatchSize::SmallInput);
     });

@@ -35,43 +35,43 @@ fn scan(store: &Store, start: &[u8], at: Revision, limit: usize) -> usize {
 
 fn reads(c: &mut Criterion) {
     let store = store();
-    let newest = store.highest();
+    let latest = store.highest();
     // As under load, some versions are applied but not yet visible.
-    let visible = Revision(newest.0 - 100);
+    let visible = Revision(latest.0 - 100);
     let mut group = c.benchmark_group("mvcc_range");
     let mut next = 0;
-    let mut key_of_next = || {
+    let mut next_key = || {
         next = (next + 7_919) % KEYS;
         key(next)
     };
     group.bench_function("get", |b| {
         b.iter(|| {
-            let version = store.get_at(&key_of_next(), visible);
+            let version = store.get_at(&next_key(), visible);
             black_box(version.map(|version| version.value.len()))
         });
     });
     group.bench_function("get_absent", |b| {
         b.iter(|| {
-            let mut key = key_of_next();
+            let mut key = next_key();
             key[7] ^= 1;
             black_box(store.get_at(&key, visible).is_none())
         });
     });
     group.bench_function("scan_10", |b| {
-        b.iter(|| black_box(scan(&store, &key_of_next(), visible, 10)));
+        b.iter(|| black_box(scan(&store, &next_key(), visible, 10)));
     });
     group.bench_function("scan_1000", |b| {
-        b.iter(|| black_box(scan(&store, &key_of_next(), visible, 1_000)));
+        b.iter(|| black_box(scan(&store, &next_key(), visible, 1_000)));
     });
     group.bench_function("count_newest", |b| {
         b.iter(|| {
-            let range = KeyRange { start: key_of_next().to_vec(), end: None };
-            black_box(store.count(&range, Some(newest)))
+            let range = KeyRange { start: next_key().to_vec(), end: None };
+            black_box(store.count(&range, Some(latest)))
         });
     });
     group.bench_function("count_100_above", |b| {
         b.iter(|| {
-            let range = KeyRange { start: key_of_next().to_vec(), end: None };
+            let range = KeyRange { start: next_key().to_vec(), end: None };
             black_box(store.count(&range, Some(visible)))
         });
     });

@@ -9,7 +9,7 @@
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
-use cored_wal::disk::direct::{DirectDisk, Directory, Way};
+use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend};
 use cored_wal::{Log, Options};
 use criterion::{Criterion, criterion_main};
 
@@ -17,7 +17,7 @@ fn commit(criterion: &mut Criterion) {
     let scratch = tempfile::TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let directory = Directory::open(scratch.path().join("wal")).expect("it opens");
     let mut group = criterion.benchmark_group("wal_commit");
-    for (number, way) in [(0, Way::Ring), (1, Way::Threads)] {
+    for (number, way) in [(0, IoBackend::Ring), (1, IoBackend::Threads)] {
         let options = Options { log: number, ..Options::default() };
         let disk = DirectDisk::open(&directory, number, way).expect("the backend is supported");
         let (mut log, _) = Log::open(disk, options, |_| {}).expect("a new log");
@@ -36,10 +36,10 @@ fn write(log: &mut Log<DirectDisk>, writers: u64, records: u64) -> Duration {
     let wake = log.wake_fd().expect("real files have one");
     let began = Instant::now();
     let first = log.durable().0;
-    let mut newest = first;
+    let mut latest = first;
     while log.durable().0 < first + records {
-        while newest < (log.durable().0 + writers).min(first + records) {
-            newest = log.append(0, 1, &[&[7; 300]]).0;
+        while latest < (log.durable().0 + writers).min(first + records) {
+            latest = log.append(0, 1, &[&[7; 300]]).0;
         }
         log.submit().expect("the disk works");
         if writers == 1 {

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cored::node::logging::{self, say};
+use cored::node::logging::{self, print_stderr};
 use cored::node::{self, dev};
-use cored_config::{Level, LogConfig, Note, Stop};
+use cored_config::{EarlyExit, Level, LogConfig, Notice};
 use cored_disk::{dump, verify};
 
 /// The server allocates and frees many buffers of a few KiB. glibc's allocator searches and
@@ -26,7 +26,7 @@ unsafe extern "C" {
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
-    node::end_at_panics();
+    node::exit_on_panic();
     let code = run();
     logging::finish();
     code
@@ -35,8 +35,8 @@ fn main() -> ExitCode {
 fn run() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     match arguments.first().and_then(|first| first.to_str()) {
-        Some("verify") => return verify(&separated(&arguments[1..])),
-        Some("dump") => return dump(&separated(&arguments[1..])),
+        Some("verify") => return verify(&split_flags(&arguments[1..])),
+        Some("dump") => return dump(&split_flags(&arguments[1..])),
         _ => {}
     }
     let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
@@ -51,11 +51,11 @@ fn run() -> ExitCode {
             node::prepare();
             start_housekeeping();
             if let Err(error) = logging::start(&config.log) {
-                say(&format!("cored: cannot open the log: {error}\n"));
+                print_stderr(&format!("cored: cannot open the log: {error}\n"));
                 return ExitCode::FAILURE;
             }
-            notes.iter().for_each(log_note);
-            let is_human_readable = logging::is_for_people(&config.log);
+            notes.iter().for_each(log_notice);
+            let is_human_readable = logging::is_human_readable(&config.log);
             let silent = !config.log.outputs.iter().any(|output| output == "stderr");
             match node::run(config) {
                 Ok(()) => ExitCode::SUCCESS,
@@ -65,27 +65,27 @@ fn run() -> ExitCode {
                         tracing::error!(error = %failure, exit_code = code, "the member has to stop");
                     }
                     if silent || is_human_readable {
-                        say(&format!("cored: {failure}\n"));
+                        print_stderr(&format!("cored: {failure}\n"));
                     }
                     ExitCode::from(&failure)
                 }
             }
         }
-        Err(Stop::Print(text)) => {
+        Err(EarlyExit::Print(text)) => {
             // Standard output may be closed, for instance by `head`.
             let _ = std::io::stdout().write_all(text.as_bytes());
             ExitCode::SUCCESS
         }
-        Err(Stop::Usage(text)) => {
-            say(&text);
+        Err(EarlyExit::Usage(text)) => {
+            print_stderr(&text);
             ExitCode::from(USAGE)
         }
-        Err(Stop::Invalid(error)) => {
+        Err(EarlyExit::Invalid(error)) => {
             let log = LogConfig::default();
-            if !logging::is_for_people(&log) && logging::start(&log).is_ok() {
+            if !logging::is_human_readable(&log) && logging::start(&log).is_ok() {
                 tracing::error!(error = %error, "failed to verify flags");
             } else {
-                say(&format!("cored: {error}\n"));
+                print_stderr(&format!("cored: {error}\n"));
             }
             ExitCode::FAILURE
         }
@@ -109,7 +109,7 @@ fn start_housekeeping() {
 }
 
 /// Splits each `--flag=value` into two arguments.
-fn separated(arguments: &[OsString]) -> Vec<OsString> {
+fn split_flags(arguments: &[OsString]) -> Vec<OsString> {
     let separate = |argument: &OsString| match argument.to_str().and_then(|it| it.split_once('=')) {
         Some((flag, value)) if flag.starts_with("--") => vec![flag.into(), value.into()],
         _ => vec![argument.clone()],
@@ -118,18 +118,18 @@ fn separated(arguments: &[OsString]) -> Vec<OsString> {
 }
 
 fn dev(arguments: &[String]) -> ExitCode {
-    if asks_for_help(arguments) {
+    if wants_help(arguments) {
         let _ = std::io::stdout().write_all(dev::USAGE.as_bytes());
         return ExitCode::SUCCESS;
     }
     let Some(options) = dev::Options::read(arguments) else {
-        say(dev::USAGE);
+        print_stderr(dev::USAGE);
         return ExitCode::from(USAGE);
     };
     match dev::run(&options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&format!("cored: {error}\n"));
+            print_stderr(&format!("cored: {error}\n"));
             ExitCode::FAILURE
         }
     }
@@ -146,14 +146,14 @@ Usage:
 
 fn verify(arguments: &[OsString]) -> ExitCode {
     let (data_dir, wal_dir) = match arguments {
-        help if asks_for_help(help) => {
+        help if wants_help(help) => {
             let _ = std::io::stdout().write_all(VERIFY_USAGE.as_bytes());
             return ExitCode::SUCCESS;
         }
         [data_dir] => (PathBuf::from(data_dir), None),
         [data_dir, flag, wal_dir] if flag == "--wal-dir" => (data_dir.into(), Some(wal_dir)),
         _ => {
-            say(VERIFY_USAGE);
+            print_stderr(VERIFY_USAGE);
             return ExitCode::from(USAGE);
         }
     };
@@ -163,37 +163,37 @@ fn verify(arguments: &[OsString]) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            say(&format!("cored: {failure}\n"));
+            print_stderr(&format!("cored: {failure}\n"));
             ExitCode::from(failure.code())
         }
     }
 }
 
 fn dump(arguments: &[OsString]) -> ExitCode {
-    if asks_for_help(arguments) {
+    if wants_help(arguments) {
         let _ = std::io::stdout().write_all(dump::USAGE.as_bytes());
         return ExitCode::SUCCESS;
     }
     let Some(options) = dump::Options::read(arguments) else {
-        say(dump::USAGE);
+        print_stderr(dump::USAGE);
         return ExitCode::from(USAGE);
     };
     match dump::dump(&options, std::io::stdout().lock()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            say(&format!("cored: {failure}\n"));
+            print_stderr(&format!("cored: {failure}\n"));
             ExitCode::from(failure.code())
         }
     }
 }
 
-fn asks_for_help(arguments: &[impl AsRef<OsStr>]) -> bool {
+fn wants_help(arguments: &[impl AsRef<OsStr>]) -> bool {
     let names = ["--help", "-help", "-h"];
     matches!(arguments, [help] if names.iter().any(|name| help.as_ref() == *name))
 }
 
-fn log_note(note: &Note) {
-    let Note { level, text, key, value } = note;
+fn log_notice(notice: &Notice) {
+    let Notice { level, text, key, value } = notice;
     let fact = format!("{key}: {value}");
     match level {
         Level::Debug | Level::Info => tracing::info!(fact, "{text}"),

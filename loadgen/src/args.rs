@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use cored_net::client::Login;
+use cored_net::client::Credentials;
 
 use crate::endpoint::Certificates;
-use crate::keyspace::{KeyNames, KeyPicker, Shape};
+use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
 use crate::loads::Load;
 use crate::run::Job;
 use crate::schedule::Arrivals;
@@ -112,7 +112,7 @@ pub struct Args {
         default_value = "uniform",
         help = "How keys are chosen: uniform, zipf[:exponent], sequential, hot-prefix[:percent[:keys]], own (each client has one), latest (sequential writes, reads favour recent keys)"
     )]
-    pub key_space: Shape,
+    pub key_space: KeyDistribution,
 
     /// Number of keys that a range covers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
@@ -237,7 +237,7 @@ impl Args {
         let conns = self.conns.unwrap_or(10).min(clients);
         let plan = Plan {
             endpoints: self.certificates.endpoints(&self.endpoints)?,
-            login: self.login()?,
+            credentials: self.credentials()?,
             conns,
             clients,
             threads: self.threads.min(conns),
@@ -248,7 +248,7 @@ impl Args {
             warmup: self.warmup.unwrap_or(default_warmup),
             duration: self.duration.or(default_duration),
             requests: self.requests,
-            patience: self.patience,
+            timeout: self.patience,
             seed: self.seed,
             verify: self.verify,
             lease_ttl_s: self.lease_ttl.max(lease_ttl_for(self.rate, clients, &settings.mix)),
@@ -309,7 +309,8 @@ impl Args {
             // Only `Mix` remains, because `Args::read` has already expanded presets.
             _ => self.mix.clone().ok_or("a mix needs --mix")?,
         };
-        let shape = if self.load == Load::Fill { Shape::Sequential } else { self.key_space };
+        let shape =
+            if self.load == Load::Fill { KeyDistribution::Sequential } else { self.key_space };
         Ok(Settings {
             mix,
             names: KeyNames::new(&self.key_prefix, self.key_size, self.keys())?,
@@ -329,13 +330,13 @@ impl Args {
         })
     }
 
-    fn login(&self) -> Result<Option<Login>, String> {
+    fn credentials(&self) -> Result<Option<Credentials>, String> {
         let Some(user) = &self.user else { return Ok(None) };
         let (name, password) = match &self.password {
             Some(password) => (user.as_str(), password.as_str()),
             None => user.split_once(':').ok_or("--user needs a password: name:password")?,
         };
-        Ok(Some(Login { name: name.to_owned(), password: password.to_owned() }))
+        Ok(Some(Credentials { name: name.to_owned(), password: password.to_owned() }))
     }
 
     fn watch_plan(&self, plan: &Plan) -> WatchPlan {
@@ -345,14 +346,14 @@ impl Args {
         let keys = self.keys();
         WatchPlan {
             endpoints: plan.endpoints.clone(),
-            login: plan.login.clone(),
+            credentials: plan.credentials.clone(),
             conns,
             streams,
             watchers: self.watchers,
             threads: self.threads.min(conns),
             key: settings.names.name(0).into(),
             range_end: if keys == 1 { Bytes::new() } else { settings.names.name(keys).into() },
-            patience: self.patience,
+            timeout: self.patience,
         }
     }
 }

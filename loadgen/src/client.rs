@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_http2::client::{self, Call, Client, Error};
 use cored_http2::{Head, Reason};
-use cored_net::client::{Call as _, Endpoint, Login, frame};
+use cored_net::client::{Call as _, Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, LeaseGrantRequest,
     LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest,
@@ -87,7 +87,10 @@ struct Session {
 }
 
 impl Session {
-    async fn open(endpoint: &Endpoint, login: Option<Login>) -> Result<Session, CallError> {
+    async fn open(
+        endpoint: &Endpoint,
+        credentials: Option<Credentials>,
+    ) -> Result<Session, CallError> {
         let socket = endpoint.dial().await.map_err(|error| {
             let source = match error {
                 cored_net::client::Error::Connect(source) => source,
@@ -99,7 +102,7 @@ impl Session {
         tokio::task::spawn_local(driver);
         let head = |path| client::head(&endpoint.address, path, "cored-loadgen");
         let mut heads = PATHS.map(head);
-        if let Some(Login { name, password }) = login {
+        if let Some(Credentials { name, password }) = credentials {
             let request = frame(&AuthenticateRequest { name, password });
             let head = Rc::new(head(AuthenticateRequest::PATH));
             let mut call = client.start(&head, request, true).await?;
@@ -114,7 +117,7 @@ impl Session {
 #[derive(Debug)]
 pub struct Connection {
     endpoint: Endpoint,
-    login: Option<Login>,
+    credentials: Option<Credentials>,
     session: RefCell<Option<Rc<Session>>>,
     /// Held while connecting, so that concurrent calls share one attempt.
     connecting: tokio::sync::Mutex<()>,
@@ -122,21 +125,21 @@ pub struct Connection {
 
 impl Connection {
     /// With a `login`, the connection authenticates each time it connects.
-    pub fn new(endpoint: &Endpoint, login: Option<Login>) -> Rc<Connection> {
+    pub fn new(endpoint: &Endpoint, credentials: Option<Credentials>) -> Rc<Connection> {
         let (session, connecting) = Default::default();
-        Rc::new(Connection { endpoint: endpoint.clone(), login, session, connecting })
+        Rc::new(Connection { endpoint: endpoint.clone(), credentials, session, connecting })
     }
 
     /// Establishes the connections with the given indexes, which map to `endpoints` round-robin.
     pub async fn establish(
         indexes: impl Iterator<Item = u32>,
         endpoints: &[Endpoint],
-        login: Option<&Login>,
+        credentials: Option<&Credentials>,
     ) -> Result<Vec<Rc<Connection>>, CallError> {
         let mut connections = Vec::new();
         for index in indexes {
             let endpoint = &endpoints[index as usize % endpoints.len()];
-            let connection = Connection::new(endpoint, login.cloned());
+            let connection = Connection::new(endpoint, credentials.cloned());
             connection.session().await?;
             connections.push(connection);
         }
@@ -148,7 +151,7 @@ impl Connection {
         if let Some(session) = self.session.borrow().clone() {
             return Ok(session);
         }
-        match Session::open(&self.endpoint, self.login.clone()).await {
+        match Session::open(&self.endpoint, self.credentials.clone()).await {
             Ok(session) => Ok(Rc::clone(self.session.borrow_mut().insert(Rc::new(session)))),
             Err(error) => {
                 // Keep the lock, so that all clients together make one attempt per delay.

@@ -44,7 +44,7 @@ impl Certificates {
         let pair = self.cert.clone().zip(self.key.clone());
         tls::Files {
             trusted_ca_file: self.cacert.clone(),
-            trusts_all: false,
+            skips_verification: false,
             pair: pair.map(|(cert_file, key_file)| Pair { cert_file, key_file }),
         }
     }

@@ -34,13 +34,13 @@ pub struct Faults {
     /// Puts that are acknowledged but not stored.
     pub lose_puts: u64,
     /// Puts that are rejected with an error.
-    pub refuse_puts: u64,
+    pub reject_puts: u64,
     /// Puts that never get a response.
-    pub hang_puts: u64,
+    pub stall_puts: u64,
     /// Puts whose event one watcher never gets.
     pub drop_events: u64,
     /// Puts whose event one watcher gets twice.
-    pub repeat_events: u64,
+    pub duplicate_events: u64,
     /// Serializes puts and limits them to this rate. 0 means unlimited.
     pub puts_per_s: u32,
 }
@@ -109,7 +109,7 @@ struct Watcher {
     events: queue::UnboundedSender<WatchResponse>,
 }
 
-enum Answer {
+enum CallOutcome {
     Reply(Bytes),
     Error(&'static str),
     Silence,
@@ -141,7 +141,7 @@ impl Store {
         };
         self.keys.insert(request.key, kv.clone());
         let drops = is_nth(self.faults.drop_events, self.puts);
-        let repeats = is_nth(self.faults.repeat_events, self.puts);
+        let repeats = is_nth(self.faults.duplicate_events, self.puts);
         let mut is_first = true;
         for watcher in &self.watchers {
             if !covers(&watcher.key, &watcher.range_end, &kv.key) {
@@ -208,18 +208,18 @@ impl Store {
         TxnResponse { header: self.header(), succeeded, responses }
     }
 
-    fn unary(&mut self, path: &str, message: Bytes) -> Answer {
+    fn unary(&mut self, path: &str, message: Bytes) -> CallOutcome {
         let reply = match path.rsplit('/').next() {
             Some("Put") => {
                 let count = self.puts + 1;
-                if is_nth(self.faults.refuse_puts, count) {
+                if is_nth(self.faults.reject_puts, count) {
                     self.puts = count;
-                    return Answer::Error("etcdserver: too many requests");
+                    return CallOutcome::Error("etcdserver: too many requests");
                 }
                 self.revision += 1;
                 self.put(PutRequest::decode(message).unwrap());
-                if is_nth(self.faults.hang_puts, count) {
-                    return Answer::Silence;
+                if is_nth(self.faults.stall_puts, count) {
+                    return CallOutcome::Silence;
                 }
                 frame(&PutResponse { header: self.header(), ..PutResponse::default() })
             }
@@ -234,7 +234,7 @@ impl Store {
             }
             other => panic!("{other:?}"),
         };
-        Answer::Reply(reply)
+        CallOutcome::Reply(reply)
     }
 }
 
@@ -269,13 +269,13 @@ async fn call(request: Request<RecvStream>, mut respond: SendResponse<Bytes>, st
     }
     let outcome = store.borrow_mut().unary(&path, message);
     let (status, message) = match &outcome {
-        Answer::Silence => return std::future::pending().await,
-        Answer::Reply(_) => ("0", ""),
-        Answer::Error(message) => ("8", *message),
+        CallOutcome::Silence => return std::future::pending().await,
+        CallOutcome::Reply(_) => ("0", ""),
+        CallOutcome::Error(message) => ("8", *message),
     };
     // Errors are ignored: the client may have closed the connection.
     let Ok(mut send) = respond.send_response(head, false) else { return };
-    if let Answer::Reply(reply) = outcome {
+    if let CallOutcome::Reply(reply) = outcome {
         drop(send.send_data(reply, false));
     }
     let mut trailers = HeaderMap::new();

@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
 use crate::record::KindRecord;
-use crate::usage::Spent;
+use crate::usage::UsageDelta;
 
 /// Beyond this many points, adjacent pairs are merged.
 const POINTS_MAX: usize = 240;
@@ -30,7 +30,7 @@ struct Point {
     length: Duration,
     ok: u64,
     failed: u64,
-    spent: Spent,
+    spent: UsageDelta,
     /// Number of latencies in each band.
     bands: Vec<u64>,
 }
@@ -43,7 +43,13 @@ impl Default for History {
 
 impl History {
     /// Adds the measurements and CPU time of the interval of `length` from `start`.
-    pub fn add(&mut self, start: Duration, length: Duration, record: &KindRecord, spent: Spent) {
+    pub fn add(
+        &mut self,
+        start: Duration,
+        length: Duration,
+        record: &KindRecord,
+        spent: UsageDelta,
+    ) {
         let bands = bands(&record.response);
         let point = Point { start, length, ok: record.ok, failed: record.failed, spent, bands };
         match self.points.last_mut() {
@@ -116,17 +122,17 @@ fn bands(latencies: &Histogram<u64>) -> Vec<u64> {
 mod tests {
     use super::*;
     use crate::record::Record;
-    use crate::workload::Answer;
+    use crate::workload::ResponseSummary;
 
     #[test]
     fn an_hour_has_few_points_and_loses_nothing() {
         let second = Duration::from_secs(1);
         let mut history = History::default();
         let mut record = Record::new(1);
-        record.answered(0, 1_000_000, 1_000_000, &Answer::default());
-        record.answered(0, 9_000_000, 9_000_000, &Answer::default());
+        record.succeeded(0, 1_000_000, 1_000_000, &ResponseSummary::default());
+        record.succeeded(0, 9_000_000, 9_000_000, &ResponseSummary::default());
         record.failed(0, "no");
-        let spent = Spent { wall: second, servers: second / 2, ..Spent::default() };
+        let spent = UsageDelta { wall: second, servers: second / 2, ..UsageDelta::default() };
         for i in 0..3600 {
             history.add(second * i, second, &record.total(), spent);
         }
@@ -151,7 +157,7 @@ mod tests {
         let record = Record::new(1).total();
         for (start_ms, length_ms) in [(0, 3), (3, 1000), (1003, 1000), (2003, 20)] {
             let time = Duration::from_millis;
-            history.add(time(start_ms), time(length_ms), &record, Spent::default());
+            history.add(time(start_ms), time(length_ms), &record, UsageDelta::default());
         }
         let lengths: Vec<_> = history.points.iter().map(|point| point.length.as_millis()).collect();
         assert_eq!(lengths, [1003, 1020]);

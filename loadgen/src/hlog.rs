@@ -45,7 +45,7 @@ impl Hlog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Answer;
+    use crate::workload::ResponseSummary;
     use hdrhistogram::Histogram;
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
@@ -56,7 +56,7 @@ mod tests {
         let path = directory.join("a.hlog");
         let mut hlog = Hlog::create(&path, vec!["put", "range"]).unwrap();
         let mut record = Record::new(2);
-        record.answered(1, 5_000_000, 4_000_000, &Answer::default());
+        record.succeeded(1, 5_000_000, 4_000_000, &ResponseSummary::default());
         hlog.append(Duration::from_secs(1), Duration::from_secs(1), &record).unwrap();
         hlog.append(Duration::from_secs(2), Duration::from_secs(1), &record).unwrap();
         let bytes = std::fs::read(&path).unwrap();

@@ -52,7 +52,7 @@ impl KeyNames {
 
 /// The key distribution, as named on the command line.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Shape {
+pub enum KeyDistribution {
     /// All keys equally often.
     Uniform,
     /// The key of rank k is chosen in proportion to 1/k^exponent. Ranks are spread over the
@@ -73,29 +73,29 @@ pub enum Shape {
     /// Each client has a key of its own.
     Own,
     /// Writes use the keys in order. Reads prefer the keys that were written last, with the curve
-    /// of [`Shape::Zipf`].
+    /// of [`KeyDistribution::Zipf`].
     Latest,
 }
 
 /// The customary exponent, also used by YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
 
-impl FromStr for Shape {
+impl FromStr for KeyDistribution {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Shape, String> {
+    fn from_str(text: &str) -> Result<KeyDistribution, String> {
         let mut parts = text.split(':');
         let name = parts.next().unwrap_or_default();
         let arguments: Vec<&str> = parts.collect();
         match (name, arguments.as_slice()) {
-            ("uniform", []) => Ok(Shape::Uniform),
-            ("sequential", []) => Ok(Shape::Sequential),
-            ("own", []) => Ok(Shape::Own),
-            ("latest", []) => Ok(Shape::Latest),
+            ("uniform", []) => Ok(KeyDistribution::Uniform),
+            ("sequential", []) => Ok(KeyDistribution::Sequential),
+            ("own", []) => Ok(KeyDistribution::Own),
+            ("latest", []) => Ok(KeyDistribution::Latest),
             ("zipf", rest @ ([] | [_])) => {
                 let exponent = argument(rest.first(), ZIPF_EXPONENT)?;
                 if exponent > 0.0 && exponent <= 10.0 {
-                    Ok(Shape::Zipf { exponent })
+                    Ok(KeyDistribution::Zipf { exponent })
                 } else {
                     Err(format!("the exponent of {text} must be above 0 and at most 10"))
                 }
@@ -104,7 +104,7 @@ impl FromStr for Shape {
                 let percent = argument(rest.first(), 90.0)?;
                 let keys = argument(rest.get(1), 1000)?;
                 if (0.0..=100.0).contains(&percent) && keys > 0 {
-                    Ok(Shape::Hot { percent, keys })
+                    Ok(KeyDistribution::Hot { percent, keys })
                 } else {
                     Err(format!("{text}: expected a percentage from 0 to 100 and at least one key"))
                 }
@@ -123,7 +123,7 @@ fn argument<T: FromStr>(text: Option<&&str>, default: T) -> Result<T, String> {
 /// Chooses key numbers in `0..count`. Clones share only the cursor of the sequential distributions.
 #[derive(Clone, Debug)]
 pub struct KeyPicker {
-    shape: Shape,
+    shape: KeyDistribution,
     count: u64,
     next: Arc<AtomicU64>,
     zipf: Option<Zipf>,
@@ -134,11 +134,11 @@ pub struct KeyPicker {
 
 impl KeyPicker {
     /// A picker for `count` keys (at least one).
-    pub fn new(shape: Shape, count: u64) -> KeyPicker {
+    pub fn new(shape: KeyDistribution, count: u64) -> KeyPicker {
         let count = count.max(1);
         let zipf = match shape {
-            Shape::Zipf { exponent } => Some(Zipf::new(count, exponent)),
-            Shape::Latest => Some(Zipf::new(count, ZIPF_EXPONENT)),
+            KeyDistribution::Zipf { exponent } => Some(Zipf::new(count, exponent)),
+            KeyDistribution::Latest => Some(Zipf::new(count, ZIPF_EXPONENT)),
             _ => None,
         };
         // The golden ratio spreads neighbours best; the next coprime number is almost as good.
@@ -162,7 +162,7 @@ impl KeyPicker {
     /// The next key that `client` reads.
     pub fn pick_to_read(&self, random: &mut Random, client: u32) -> u64 {
         match (self.shape, &self.zipf) {
-            (Shape::Latest, Some(zipf)) => {
+            (KeyDistribution::Latest, Some(zipf)) => {
                 let next = self.next.load(Ordering::Relaxed) % self.count;
                 (next + self.count - zipf.draw(random)) % self.count
             }
@@ -173,15 +173,15 @@ impl KeyPicker {
     /// The next key that `client` writes.
     pub fn pick(&self, random: &mut Random, client: u32) -> u64 {
         match (self.shape, &self.zipf) {
-            (Shape::Sequential | Shape::Latest, _) => {
+            (KeyDistribution::Sequential | KeyDistribution::Latest, _) => {
                 self.next.fetch_add(1, Ordering::Relaxed) % self.count
             }
-            (Shape::Own, _) => u64::from(client) % self.count,
-            (Shape::Zipf { .. }, Some(zipf)) => {
+            (KeyDistribution::Own, _) => u64::from(client) % self.count,
+            (KeyDistribution::Zipf { .. }, Some(zipf)) => {
                 let rank = zipf.draw(random) - 1;
                 ((u128::from(rank) * u128::from(self.scatter)) % u128::from(self.count)) as u64
             }
-            (Shape::Hot { percent, keys }, _) if random.unit() * 100.0 < percent => {
+            (KeyDistribution::Hot { percent, keys }, _) if random.unit() * 100.0 < percent => {
                 random.scaled(keys.min(self.count))
             }
             _ => random.scaled(self.count),
@@ -277,20 +277,20 @@ mod tests {
 
     #[test]
     fn distributions_are_parsed_with_their_defaults() {
-        assert_eq!("uniform".parse(), Ok(Shape::Uniform));
-        assert_eq!("zipf".parse(), Ok(Shape::Zipf { exponent: 0.99 }));
-        assert_eq!("zipf:1.2".parse(), Ok(Shape::Zipf { exponent: 1.2 }));
-        assert_eq!("hot:80:10".parse(), Ok(Shape::Hot { percent: 80.0, keys: 10 }));
-        assert_eq!("hot-prefix".parse(), Ok(Shape::Hot { percent: 90.0, keys: 1000 }));
+        assert_eq!("uniform".parse(), Ok(KeyDistribution::Uniform));
+        assert_eq!("zipf".parse(), Ok(KeyDistribution::Zipf { exponent: 0.99 }));
+        assert_eq!("zipf:1.2".parse(), Ok(KeyDistribution::Zipf { exponent: 1.2 }));
+        assert_eq!("hot:80:10".parse(), Ok(KeyDistribution::Hot { percent: 80.0, keys: 10 }));
+        assert_eq!("hot-prefix".parse(), Ok(KeyDistribution::Hot { percent: 90.0, keys: 1000 }));
         for wrong in ["", "zip", "zipf:x", "zipf:0", "uniform:1", "hot:101", "hot:1:0", "hot:1:2:3"]
         {
-            assert!(wrong.parse::<Shape>().is_err(), "{wrong}");
+            assert!(wrong.parse::<KeyDistribution>().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn sequential_visits_every_key_once_a_round_across_clients() {
-        let one = KeyPicker::new(Shape::Sequential, 5);
+        let one = KeyPicker::new(KeyDistribution::Sequential, 5);
         let other = one.clone();
         let mut random = Random::stream(0, 0);
         let picks: Vec<u64> = (0..10)
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn hot_draws_fall_on_the_first_keys() {
-        let picker = KeyPicker::new(Shape::Hot { percent: 90.0, keys: 10 }, 100_000);
+        let picker = KeyPicker::new(KeyDistribution::Hot { percent: 90.0, keys: 10 }, 100_000);
         let mut random = Random::stream(3, 0);
         let hot = (0..10_000).filter(|_| picker.pick(&mut random, 0) < 10).count();
         assert!((8_850..9_150).contains(&hot), "{hot}");
@@ -310,9 +310,9 @@ mod tests {
     #[test]
     fn own_keys_are_never_shared_and_latest_reads_follow_the_writes() {
         let mut random = Random::stream(3, 0);
-        let own = KeyPicker::new(Shape::Own, 100);
+        let own = KeyPicker::new(KeyDistribution::Own, 100);
         assert_eq!([7, 8, 7].map(|client| own.pick(&mut random, client)), [7, 8, 7]);
-        let latest = KeyPicker::new(Shape::Latest, 1000);
+        let latest = KeyPicker::new(KeyDistribution::Latest, 1000);
         for expected in 0..500 {
             assert_eq!(latest.pick(&mut random, 0), expected);
         }
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn scattering_keeps_every_key_reachable() {
         for count in [1, 2, 7, 10, 1000] {
-            let picker = KeyPicker::new(Shape::Zipf { exponent: 0.99 }, count);
+            let picker = KeyPicker::new(KeyDistribution::Zipf { exponent: 0.99 }, count);
             let mut hit = vec![false; count as usize];
             for rank in 0..count {
                 hit[((rank * picker.scatter) % count) as usize] = true;

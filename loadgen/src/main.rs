@@ -14,7 +14,7 @@ use cored_loadgen::hlog::Hlog;
 use cored_loadgen::page::page;
 use cored_loadgen::readback::{ReadBackPlan, read_back};
 use cored_loadgen::report::Report;
-use cored_loadgen::run::{Job, Measured, RunError, run};
+use cored_loadgen::run::{Job, Measurements, RunError, run};
 use cored_loadgen::screen::Screen;
 use cored_loadgen::sweep::Sweep;
 use cored_loadgen::verify::Verdict;
@@ -136,7 +136,10 @@ fn measure(args: &Args) -> Result<u8, Error> {
 }
 
 /// Runs a sweep. Also returns the last run, which is at the rate that was found.
-fn find_highest_rate(args: &Args, screen: &mut Screen) -> Result<(Job, Measured, Sweep), Error> {
+fn find_highest_rate(
+    args: &Args,
+    screen: &mut Screen,
+) -> Result<(Job, Measurements, Sweep), Error> {
     let mut sweep = Sweep::new(args.slo, args.rate);
     let mut last = None;
     while let Some(rate_per_s) = sweep.next_rate() {
@@ -153,16 +156,16 @@ fn find_highest_rate(args: &Args, screen: &mut Screen) -> Result<(Job, Measured,
     Ok((job, measured, sweep))
 }
 
-fn verify(args: &Args, job: &Job, measured: &Measured) -> Result<Verdict, Error> {
+fn verify(args: &Args, job: &Job, measured: &Measurements) -> Result<Verdict, Error> {
     let settings = &job.plan.settings;
     let plan = ReadBackPlan {
         endpoint: &job.plan.endpoints[0],
-        login: job.plan.login.as_ref(),
+        credentials: job.plan.credentials.as_ref(),
         names: &settings.names,
         value_len_bytes: settings.value_len_bytes,
         tagged: settings.tag == Tag::Number
             && settings.value_len_bytes >= cored_loadgen::verify::TAG_BYTES,
-        patience: args.patience.max(Duration::from_secs(1)),
+        timeout: args.patience.max(Duration::from_secs(1)),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -4,50 +4,50 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_net::client::{Endpoint, Login, frame};
+use cored_net::client::{Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use prost::Message;
 
 use crate::client::{CallError, Caller, Connection, Rpc};
 use crate::keyspace::KeyNames;
-use crate::verify::{Acknowledged, Verdict, read_tag};
+use crate::verify::{Verdict, WriteLedger, read_tag};
 
 /// Maximum total value size per response.
-const PIECE_BYTES_MAX: usize = 1 << 20;
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys per response, including keys in the range that this run did not write.
-const PIECE_KEYS_MAX: u64 = 1000;
+const CHUNK_KEYS_MAX: u64 = 1000;
 
 #[derive(Clone, Copy, Debug)]
 pub struct ReadBackPlan<'a> {
     pub endpoint: &'a Endpoint,
-    pub login: Option<&'a Login>,
+    pub credentials: Option<&'a Credentials>,
     pub names: &'a KeyNames,
     pub value_len_bytes: usize,
     /// Whether each value starts with a tag that identifies its write.
     pub tagged: bool,
     /// How long to retry a failing request, since the server may be restarting.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// Compares the stored keys with the acknowledged writes. Fails if a request keeps failing for
-/// `patience`.
+/// `timeout`.
 pub async fn read_back(
     plan: ReadBackPlan<'_>,
-    acknowledged: &Acknowledged,
+    acknowledged: &WriteLedger,
 ) -> Result<Verdict, CallError> {
-    let mut caller = Caller::new(Connection::new(plan.endpoint, plan.login.cloned()));
+    let mut caller = Caller::new(Connection::new(plan.endpoint, plan.credentials.cloned()));
     let mut verdict = acknowledged.verdict();
     let numbers = acknowledged.key_numbers();
-    let keys_max = (PIECE_BYTES_MAX / plan.value_len_bytes.max(1)).max(1) as u64;
+    let keys_max = (CHUNK_BYTES_MAX / plan.value_len_bytes.max(1)).max(1) as u64;
     let mut rest = &numbers[..];
     while let Some(&first) = rest.first() {
-        let end = first + keys_max.min(PIECE_KEYS_MAX);
-        let (piece, after) = rest.split_at(rest.partition_point(|&number| number < end));
+        let end = first + keys_max.min(CHUNK_KEYS_MAX);
+        let (chunk, after) = rest.split_at(rest.partition_point(|&number| number < end));
         rest = after;
-        let last = piece[piece.len() - 1];
-        let found = ask(&mut caller, plan, first..=last).await?;
+        let last = chunk[chunk.len() - 1];
+        let found = read_range(&mut caller, plan, first..=last).await?;
         let mut found = found.into_iter().peekable();
-        for &number in piece {
+        for &number in chunk {
             while found.next_if(|&(other, _)| other < number).is_some() {}
             let here = found.next_if(|&(other, _)| other == number).map(|(_, what)| what);
             acknowledged.check(number, here, plan.tagged, &mut verdict);
@@ -56,19 +56,19 @@ pub async fn read_back(
     Ok(verdict)
 }
 
-type Found = (u64, (i64, Option<u64>));
+type KeyRecord = (u64, (i64, Option<u64>));
 
-async fn ask(
+async fn read_range(
     caller: &mut Caller,
     plan: ReadBackPlan<'_>,
     numbers: RangeInclusive<u64>,
-) -> Result<Vec<Found>, CallError> {
+) -> Result<Vec<KeyRecord>, CallError> {
     let request = frame(&RangeRequest {
         key: plan.names.name(*numbers.start()).into(),
         range_end: after(plan.names.name(*numbers.end())),
         ..RangeRequest::default()
     });
-    let deadline = Instant::now() + plan.patience;
+    let deadline = Instant::now() + plan.timeout;
     let reply = loop {
         match caller.unary(Rpc::Range, request.clone()).await {
             Ok(reply) => break reply,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 
-use crate::workload::Answer;
+use crate::workload::ResponseSummary;
 
 /// Shorter latencies are clamped to this.
 const LATENCY_MIN_NS: u64 = 500;
@@ -35,7 +35,7 @@ pub struct KindRecord {
     /// Keys returned in responses.
     pub keys: u64,
     /// Operations that had no effect: a failed compare or an expired lease.
-    pub refused: u64,
+    pub rejected: u64,
 }
 
 impl KindRecord {
@@ -46,7 +46,7 @@ impl KindRecord {
             ok: 0,
             failed: 0,
             keys: 0,
-            refused: 0,
+            rejected: 0,
         }
     }
 
@@ -57,7 +57,7 @@ impl KindRecord {
         self.ok += other.ok;
         self.failed += other.failed;
         self.keys += other.keys;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
     }
 }
 
@@ -76,13 +76,19 @@ impl Record {
     }
 
     /// Records a successful operation.
-    pub fn answered(&mut self, kind: usize, response_ns: u64, service_ns: u64, answer: &Answer) {
+    pub fn succeeded(
+        &mut self,
+        kind: usize,
+        response_ns: u64,
+        service_ns: u64,
+        response: &ResponseSummary,
+    ) {
         let record = &mut self.kinds[kind];
         record.response.saturating_record(response_ns);
         record.service.saturating_record(service_ns);
         record.ok += 1;
-        record.keys += answer.keys;
-        record.refused += u64::from(answer.compare_failed);
+        record.keys += response.keys;
+        record.rejected += u64::from(response.compare_failed);
     }
 
     /// Records `times` watch events of the same age.
@@ -138,7 +144,7 @@ impl Record {
         for kind in &mut self.kinds {
             kind.response.reset();
             kind.service.reset();
-            (kind.ok, kind.failed, kind.keys, kind.refused) = (0, 0, 0, 0);
+            (kind.ok, kind.failed, kind.keys, kind.rejected) = (0, 0, 0, 0);
         }
         self.errors.clear();
     }
@@ -151,7 +157,12 @@ mod tests {
     #[test]
     fn records_add_up_and_clear() {
         let mut one = Record::new(2);
-        one.answered(0, 2_000_000, 1_000_000, &Answer { keys: 3, ..Answer::default() });
+        one.succeeded(
+            0,
+            2_000_000,
+            1_000_000,
+            &ResponseSummary { keys: 3, ..ResponseSummary::default() },
+        );
         one.failed(1, "no");
         let mut sum = Record::new(2);
         sum.add(&one);

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
 use crate::record::KindRecord;
-use crate::run::{Job, Measured};
+use crate::run::{Job, Measurements};
 use crate::schedule::Arrivals;
 use crate::sweep::Sweep;
 use crate::usage::machine;
@@ -18,7 +18,7 @@ use crate::worker::Pacing;
 #[derive(Debug)]
 pub struct Report<'a> {
     pub job: &'a Job,
-    pub measured: &'a Measured,
+    pub measured: &'a Measurements,
     /// The result of reading back, if requested.
     pub verdict: Option<&'a Verdict>,
     /// The sweep that this run concluded, if any.
@@ -53,7 +53,7 @@ impl Report<'_> {
     pub(crate) fn has_failures(&self) -> bool {
         self.is_broken()
             || self.measured.record.kinds.iter().any(|kind| kind.failed > 0)
-            || self.measured.outcome.unanswered > 0
+            || self.measured.outcome.pending > 0
     }
 
     /// Whether an open loop fell behind its rate, leaving more than 1 % of the due requests unsent.
@@ -157,8 +157,8 @@ impl Report<'_> {
             let rate = per_second(total.keys, self.measured.window);
             let _ = writeln!(out, "keys in responses {} ({} a second)", total.keys, grouped(rate));
         }
-        if total.refused > 0 {
-            let _ = writeln!(out, "failed compares or expired leases {}", total.refused);
+        if total.rejected > 0 {
+            let _ = writeln!(out, "failed compares or expired leases {}", total.rejected);
         }
         if let Some(cost) = self.cost() {
             let _ = write!(out, "cpu: {:.1} µs per operation in this process", cost.own_us);
@@ -180,8 +180,8 @@ impl Report<'_> {
         for (error, times) in &self.measured.record.errors {
             let _ = writeln!(out, "{times} × {error}");
         }
-        if outcome.unanswered > 0 {
-            let _ = writeln!(out, "{} requests got no response", outcome.unanswered);
+        if outcome.pending > 0 {
+            let _ = writeln!(out, "{} requests got no response", outcome.pending);
         }
         if outcome.unsent > 0 {
             let _ = writeln!(
@@ -256,7 +256,7 @@ impl Report<'_> {
                 .map(|memory| memory.map(|(_, peak)| peak)).collect::<Vec<_>>(),
             "sweep": self.sweep.map(Sweep::json),
             "errors": measured.record.errors,
-            "unanswered": measured.outcome.unanswered,
+            "unanswered": measured.outcome.pending,
             "unsent": measured.outcome.unsent,
             "watch": measured.tally.map(|tally| json!({
                 "watchers": tally.watchers, "events": tally.events,
@@ -272,7 +272,7 @@ impl Report<'_> {
 
     fn kind_json(&self, kind: &KindRecord) -> Value {
         json!({
-            "ok": kind.ok, "failed": kind.failed, "keys": kind.keys, "refused": kind.refused,
+            "ok": kind.ok, "failed": kind.failed, "keys": kind.keys, "refused": kind.rejected,
             "per_s": per_second(kind.ok, self.measured.window),
             "response_ms": quantiles(&kind.response),
             "service_ms": quantiles(&kind.service),

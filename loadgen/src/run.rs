@@ -15,7 +15,7 @@ use crate::client::CallError;
 use crate::history::History;
 use crate::pace::Timeline;
 use crate::record::{KindRecord, Record};
-use crate::usage::{Spent, Usage, resident_kib};
+use crate::usage::{Usage, UsageDelta, resident_kib};
 use crate::watch::{EVENTS, Goal, WatchCounts, WatchPlan, WatcherThread};
 use crate::worker::{ClientThread, Outcome, Plan, ThreadStats};
 
@@ -46,7 +46,7 @@ impl Job {
 
     /// The headline figures of a record: the events if there are watchers, otherwise the sum of all
     /// kinds. Failures always cover all kinds.
-    pub fn main_part(&self, record: &Record) -> KindRecord {
+    pub fn headline(&self, record: &Record) -> KindRecord {
         let total = record.total();
         if self.watch.is_none() {
             return total;
@@ -79,14 +79,14 @@ pub struct Progress<'a> {
     /// Whether the warm-up is still running. Nothing is recorded then.
     pub warming_up: bool,
     /// Successful requests in the interval, warm-up included.
-    pub answered: u64,
+    pub responded: u64,
     /// Everything recorded in the interval.
     pub record: &'a Record,
 }
 
 /// The results of a run.
 #[derive(Debug)]
-pub struct Measured {
+pub struct Measurements {
     /// All requests that were due in the measurement window.
     pub record: Record,
     /// When the load began.
@@ -96,7 +96,7 @@ pub struct Measured {
     /// The window's time series.
     pub history: History,
     /// CPU time used in the window; `None` if a server exited early.
-    pub spent: Option<Spent>,
+    pub spent: Option<UsageDelta>,
     /// Each server's final and peak resident memory, in KiB.
     pub resident_kib: Vec<Option<(u64, u64)>>,
     /// The final results of the client threads.
@@ -112,7 +112,7 @@ enum Role {
 }
 
 /// The start signal for a thread.
-struct Start {
+struct StartSignal {
     timeline: Timeline,
     left: Option<Arc<AtomicI64>>,
     goal: watch::Receiver<Option<Goal>>,
@@ -133,7 +133,7 @@ enum Message {
 pub fn run(
     job: &Job,
     report: &mut dyn FnMut(&Progress) -> io::Result<()>,
-) -> Result<Measured, RunError> {
+) -> Result<Measurements, RunError> {
     let kinds = job.names().len();
     let clients = (0..job.plan.threads).map(|i| Role::Clients(Arc::clone(&job.plan), i));
     let watchers = job
@@ -181,7 +181,7 @@ struct Coordinator<'a> {
     reported_at: Instant,
     /// CPU times at the last report; `None` if a server had exited.
     usage: Option<Usage>,
-    answered: u64,
+    responded: u64,
     opened: Option<Usage>,
     closed: Option<Usage>,
     closed_at: Option<Instant>,
@@ -208,7 +208,7 @@ impl<'a> Coordinator<'a> {
             history: History::default(),
             reported_at: load_start,
             usage: Usage::read(&job.server_pids).ok(),
-            answered: 0,
+            responded: 0,
             opened: None,
             closed: None,
             closed_at: None,
@@ -217,14 +217,17 @@ impl<'a> Coordinator<'a> {
 
     fn observe(
         mut self,
-        starts: Vec<oneshot::Sender<Start>>,
+        starts: Vec<oneshot::Sender<StartSignal>>,
         report: &mut dyn FnMut(&Progress) -> io::Result<()>,
-    ) -> Result<Measured, RunError> {
+    ) -> Result<Measurements, RunError> {
         let left = self.job.plan.requests.map(|n| Arc::new(AtomicI64::new(n.cast_signed())));
         let threads = starts.len();
         for start in starts {
-            let signal =
-                Start { timeline: self.timeline, left: left.clone(), goal: self.goal.subscribe() };
+            let signal = StartSignal {
+                timeline: self.timeline,
+                left: left.clone(),
+                goal: self.goal.subscribe(),
+            };
             // If a thread has exited, the loop below detects it.
             drop(start.send(signal));
         }
@@ -258,8 +261,8 @@ impl<'a> Coordinator<'a> {
         self.close();
         self.report(report).map_err(write_error)?;
         let closed_at = self.closed_at.unwrap_or_else(Instant::now);
-        let spent = self.opened.zip(self.closed).map(|(a, b)| Spent::between(&a, &b));
-        Ok(Measured {
+        let spent = self.opened.zip(self.closed).map(|(a, b)| UsageDelta::between(&a, &b));
+        Ok(Measurements {
             record: self.total,
             begun,
             history: self.history,
@@ -306,7 +309,7 @@ impl<'a> Coordinator<'a> {
             self.close();
         }
         let revision = self.stats.iter().map(|stats| stats.written_at()).max().unwrap_or(0);
-        let writes = self.stats.iter().map(|stats| stats.answered()).sum();
+        let writes = self.stats.iter().map(|stats| stats.completed()).sum();
         self.goal.send_replace(Some(Goal { revision, writes }));
     }
 
@@ -317,16 +320,16 @@ impl<'a> Coordinator<'a> {
             stats.take(&mut self.scratch);
             fresh.add(&self.scratch);
         }
-        let answered: u64 = self.stats.iter().map(|stats| stats.answered()).sum();
+        let responded: u64 = self.stats.iter().map(|stats| stats.completed()).sum();
         let now = Instant::now();
         let usage = Usage::read(&self.job.server_pids).ok();
         if now >= self.timeline.window_start {
-            let spent = self.usage.zip(usage).map(|(a, b)| Spent::between(&a, &b));
+            let spent = self.usage.zip(usage).map(|(a, b)| UsageDelta::between(&a, &b));
             let start = self.reported_at.max(self.timeline.window_start);
             self.history.add(
                 start - self.timeline.window_start,
                 now - start,
-                &self.job.main_part(&fresh),
+                &self.job.headline(&fresh),
                 spent.unwrap_or_default(),
             );
         }
@@ -335,11 +338,11 @@ impl<'a> Coordinator<'a> {
             since_start: now.saturating_duration_since(self.timeline.load_start),
             interval: now.saturating_duration_since(self.reported_at),
             warming_up: now < self.timeline.window_start,
-            answered: answered - self.answered,
+            responded: responded - self.responded,
             record: &fresh,
         })?;
         self.total.add(&fresh);
-        self.answered = answered;
+        self.responded = responded;
         self.reported_at = now;
         Ok(())
     }
@@ -371,7 +374,7 @@ fn run_thread(
     role: Role,
     stats: Arc<ThreadStats>,
     mut sender: MessageSender,
-    started: oneshot::Receiver<Start>,
+    started: oneshot::Receiver<StartSignal>,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -391,12 +394,12 @@ fn run_thread(
                 Err(error) => sender.send(Message::NotConnected(error)),
             },
             Role::Watchers(plan, index) => {
-                let patience = plan.patience;
+                let timeout = plan.timeout;
                 match WatcherThread::connect(plan, index, stats).await {
                     Ok(watchers) => {
                         sender.send(Message::Ready);
                         let Ok(start) = started.await else { return };
-                        let tally = watchers.run(start.timeline, start.goal, patience).await;
+                        let tally = watchers.run(start.timeline, start.goal, timeout).await;
                         sender.send(Message::WatchersDone(tally));
                     }
                     Err(error) => sender.send(Message::NotConnected(error)),
@@ -410,7 +413,7 @@ fn run_thread(
 impl Outcome {
     fn add(&mut self, other: Outcome) {
         self.acknowledged.merge(other.acknowledged);
-        self.unanswered += other.unanswered;
+        self.pending += other.pending;
         self.unsent += other.unsent;
     }
 }

@@ -75,7 +75,7 @@ impl Screen {
 
     fn draw(&mut self, progress: &Progress) -> String {
         let total = progress.record.total();
-        let rate = per_second(progress.answered, progress.interval);
+        let rate = per_second(progress.responded, progress.interval);
         // The last report of a run may cover only a moment.
         if progress.interval.as_millis() >= 500 {
             self.rates.push_back(rate);
@@ -110,7 +110,7 @@ fn bars(rates: &VecDeque<f64>) -> String {
 
 fn progress_line(progress: &Progress) -> String {
     let total = progress.record.total();
-    let rate = per_second(progress.answered, progress.interval);
+    let rate = per_second(progress.responded, progress.interval);
     let mut line =
         format!("{:7.1} s {:>9} op/s", progress.since_start.as_secs_f64(), grouped(rate));
     if progress.warming_up {
@@ -139,24 +139,24 @@ fn progress_line(progress: &Progress) -> String {
 mod tests {
     use super::*;
     use crate::record::Record;
-    use crate::workload::Answer;
+    use crate::workload::ResponseSummary;
     use std::time::Duration;
 
     #[test]
     fn the_live_display_and_the_plain_line_show_the_same_numbers() {
         let mut record = Record::new(1);
-        record.answered(0, 2_000_000, 1_000_000, &Answer::default());
+        record.succeeded(0, 2_000_000, 1_000_000, &ResponseSummary::default());
         record.failed(0, "no");
         let second = Duration::from_secs(1);
         let progress = Progress {
             since_start: second * 3,
             interval: second,
             warming_up: false,
-            answered: 1234,
+            responded: 1234,
             record: &record,
         };
         let mut screen = Screen::new(true);
-        screen.draw(&Progress { answered: 617, ..progress });
+        screen.draw(&Progress { responded: 617, ..progress });
         let text = screen.draw(&Progress { record: &record, ..progress });
         let expected = "time     3 s\nrate     1,234     ▅█\n\
                         latency  p50 2.001   p99 2.001   max 2.001 ms\nfailed   2\n";

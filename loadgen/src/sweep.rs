@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::report::{Report, grouped, milliseconds};
-use crate::run::{Job, Measured};
+use crate::run::{Job, Measurements};
 
 /// The first rate, unless --rate is given.
 const FIRST_PER_S: u64 = 1000;
@@ -59,9 +59,9 @@ impl Sweep {
     }
 
     /// Records the run at the rate that [`Sweep::next_rate`] returned.
-    pub fn add(&mut self, rate_per_s: u64, job: &Job, measured: &Measured) -> Step {
+    pub fn add(&mut self, rate_per_s: u64, job: &Job, measured: &Measurements) -> Step {
         let report = Report { job, measured, verdict: None, sweep: None, command: "" };
-        let p99_ns = job.main_part(&measured.record).response.value_at_quantile(0.99);
+        let p99_ns = job.headline(&measured.record).response.value_at_quantile(0.99);
         // Requests that were not sent in time count in the response times.
         let holds = !report.has_failures() && u128::from(p99_ns) < self.slo.as_nanos();
         let threads = f64::from(job.plan.threads);

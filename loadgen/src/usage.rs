@@ -46,7 +46,7 @@ pub fn own_time() -> io::Result<Duration> {
 
 /// The time spent between two snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Spent {
+pub struct UsageDelta {
     /// Wall clock.
     pub wall: Duration,
     /// This process.
@@ -57,12 +57,12 @@ pub struct Spent {
     pub foreign: Duration,
 }
 
-impl Spent {
-    pub fn between(before: &Usage, after: &Usage) -> Spent {
+impl UsageDelta {
+    pub fn between(before: &Usage, after: &Usage) -> UsageDelta {
         let own = after.own.saturating_sub(before.own);
         let servers = after.servers.saturating_sub(before.servers);
         let machine = after.machine.saturating_sub(before.machine);
-        Spent {
+        UsageDelta {
             wall: after.at - before.at,
             own,
             servers,
@@ -71,7 +71,7 @@ impl Spent {
     }
 
     /// Adds the next interval.
-    pub fn add(&mut self, next: &Spent) {
+    pub fn add(&mut self, next: &UsageDelta) {
         self.wall += next.wall;
         self.own += next.own;
         self.servers += next.servers;
@@ -147,7 +147,7 @@ mod tests {
         let me = std::process::id();
         let before = Usage::read(&[me]).unwrap();
         while own_time().unwrap() < before.own + Duration::from_millis(80) {}
-        let spent = Spent::between(&before, &Usage::read(&[me]).unwrap());
+        let spent = UsageDelta::between(&before, &Usage::read(&[me]).unwrap());
         assert!(spent.own >= Duration::from_millis(80));
         assert!(spent.servers >= Duration::from_millis(50), "{spent:?}");
         assert!(resident_kib(me).is_some_and(|(now, peak)| now > 0 && peak >= now));

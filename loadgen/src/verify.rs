@@ -30,26 +30,26 @@ pub fn read_tag(value: &[u8]) -> Option<u64> {
 
 /// What is known about one key.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct KeyState {
     /// The revision of the latest acknowledged write, or 0.
     revision: i64,
     /// The tag of that write; `None` for a deletion.
     tag: Option<u64>,
     /// The tags of writes with an unknown outcome.
-    open_tags: Vec<u64>,
+    indeterminate_tags: Vec<u64>,
     /// Whether a deletion has an unknown outcome.
-    open_deletion: bool,
+    indeterminate_deletion: bool,
 }
 
-/// The writes of one client, or of many after [`Acknowledged::merge`].
+/// The writes of one client, or of many after [`WriteLedger::merge`].
 #[derive(Clone, Debug, Default)]
-pub struct Acknowledged {
-    keys: HashMap<u64, Known>,
+pub struct WriteLedger {
+    keys: HashMap<u64, KeyState>,
     last_revision: i64,
     out_of_order: u64,
 }
 
-impl Acknowledged {
+impl WriteLedger {
     /// Records a write that the server acknowledged at this revision.
     ///
     /// One client's writes are sequential, so their revisions must increase. Violations are
@@ -74,28 +74,28 @@ impl Acknowledged {
     }
 
     /// Records a write that may or may not have happened.
-    pub fn unanswered(&mut self, key: u64, write: Write) {
+    pub fn pending(&mut self, key: u64, write: Write) {
         match write {
             Write::None => {}
             Write::Value { tag, keys } => {
                 for key in key..key + keys {
-                    self.keys.entry(key).or_default().open_tags.push(tag);
+                    self.keys.entry(key).or_default().indeterminate_tags.push(tag);
                 }
             }
-            Write::Deletion => self.keys.entry(key).or_default().open_deletion = true,
+            Write::Deletion => self.keys.entry(key).or_default().indeterminate_deletion = true,
         }
     }
 
     /// Adds another client's writes.
-    pub fn merge(&mut self, other: Acknowledged) {
+    pub fn merge(&mut self, other: WriteLedger) {
         self.out_of_order += other.out_of_order;
         for (key, theirs) in other.keys {
             let mine = self.keys.entry(key).or_default();
             if theirs.revision > mine.revision {
                 (mine.revision, mine.tag) = (theirs.revision, theirs.tag);
             }
-            mine.open_tags.extend(theirs.open_tags);
-            mine.open_deletion |= theirs.open_deletion;
+            mine.indeterminate_tags.extend(theirs.indeterminate_tags);
+            mine.indeterminate_deletion |= theirs.indeterminate_deletion;
         }
     }
 
@@ -119,7 +119,7 @@ impl Acknowledged {
         let Some(known) = self.keys.get(&key) else { return };
         verdict.keys += 1;
         let (count, what) = match found {
-            None if known.tag.is_none() || known.open_deletion => return,
+            None if known.tag.is_none() || known.indeterminate_deletion => return,
             None => (&mut verdict.lost, "absent".to_owned()),
             Some((revision, _)) if revision < known.revision => {
                 (&mut verdict.lost, format!("found revision {revision}"))
@@ -130,9 +130,9 @@ impl Acknowledged {
                 }
                 (&mut verdict.wrong, "found another value at that revision".to_owned())
             }
-            Some((_, Some(tag))) if tagged && known.open_tags.contains(&tag) => return,
+            Some((_, Some(tag))) if tagged && known.indeterminate_tags.contains(&tag) => return,
             // Without tags, any write with an unknown outcome may explain a newer revision.
-            Some(_) if !tagged && !known.open_tags.is_empty() => return,
+            Some(_) if !tagged && !known.indeterminate_tags.is_empty() => return,
             Some(_) => {
                 verdict.foreign += 1;
                 return;
@@ -188,7 +188,7 @@ mod tests {
         Write::Value { tag, keys: 1 }
     }
 
-    fn judge(ledger: &Acknowledged, found: Option<(i64, Option<u64>)>) -> Verdict {
+    fn judge(ledger: &WriteLedger, found: Option<(i64, Option<u64>)>) -> Verdict {
         let mut verdict = ledger.verdict();
         ledger.check(1, found, true, &mut verdict);
         verdict
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn acknowledged_writes_must_exist() {
-        let mut ledger = Acknowledged::default();
+        let mut ledger = WriteLedger::default();
         ledger.written(1, value(10), 5);
         ledger.written(1, value(11), 6);
         assert!(judge(&ledger, Some((6, Some(11)))).is_good());
@@ -218,21 +218,21 @@ mod tests {
 
     #[test]
     fn a_write_without_a_response_may_or_may_not_have_happened() {
-        let mut ledger = Acknowledged::default();
+        let mut ledger = WriteLedger::default();
         ledger.written(1, value(10), 5);
-        ledger.unanswered(1, value(11));
+        ledger.pending(1, value(11));
         for found in [(5, Some(10)), (6, Some(11))] {
             let verdict = judge(&ledger, Some(found));
             assert!(verdict.is_good() && verdict.foreign == 0);
         }
         assert_eq!(judge(&ledger, None).lost, 1);
-        ledger.unanswered(1, Write::Deletion);
+        ledger.pending(1, Write::Deletion);
         assert!(judge(&ledger, None).is_good());
     }
 
     #[test]
     fn a_deletion_is_a_write_too() {
-        let mut ledger = Acknowledged::default();
+        let mut ledger = WriteLedger::default();
         ledger.written(1, value(10), 5);
         ledger.written(1, Write::Deletion, 6);
         ledger.written(1, Write::Deletion, 6);
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn the_latest_write_wins_and_revisions_must_increase_per_client() {
-        let (mut one, mut other) = (Acknowledged::default(), Acknowledged::default());
+        let (mut one, mut other) = (WriteLedger::default(), WriteLedger::default());
         one.written(1, value(10), 8);
         other.written(1, value(20), 7);
         other.written(2, value(21), 7);
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_fill_is_checked_key_by_key() {
-        let mut ledger = Acknowledged::default();
+        let mut ledger = WriteLedger::default();
         ledger.written(1, Write::Value { tag: 3, keys: 2 }, 5);
         let mut verdict = ledger.verdict();
         ledger.check(1, Some((5, Some(3))), true, &mut verdict);

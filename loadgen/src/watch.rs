@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_http2::client::Call;
-use cored_net::client::{Endpoint, Login, frame};
+use cored_net::client::{Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
@@ -27,7 +27,7 @@ pub const EVENTS: usize = 1;
 pub struct WatchPlan {
     /// Connections are assigned to these round-robin.
     pub endpoints: Vec<Endpoint>,
-    pub login: Option<Login>,
+    pub credentials: Option<Credentials>,
     /// The counts are totals over all threads.
     pub conns: u32,
     pub streams: u32,
@@ -38,7 +38,7 @@ pub struct WatchPlan {
     /// End of the watched range; empty to watch only `key`.
     pub range_end: Bytes,
     /// How long to wait for events after the last write.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// What the clients wrote in total, and so what every watcher must receive.
@@ -92,32 +92,35 @@ impl WatcherThread {
     ) -> Result<WatcherThread, CallError> {
         let share = (index..plan.conns).step_by(plan.threads as usize);
         let connections =
-            Connection::establish(share, &plan.endpoints, plan.login.as_ref()).await?;
+            Connection::establish(share, &plan.endpoints, plan.credentials.as_ref()).await?;
         let mut streams = Vec::new();
         for id in (index..plan.streams).step_by(plan.threads as usize) {
             let connection = connections[streams.len() % connections.len()].clone();
             let watchers = (id..plan.watchers).step_by(plan.streams as usize).len();
             let stream = Caller::new(connection).open(Rpc::Watch).await?;
-            let mut stream =
-                WatchStream { stream, seen: vec![Seen::default(); watchers], stats: stats.clone() };
+            let mut stream = WatchStream {
+                stream,
+                seen: vec![WatcherProgress::default(); watchers],
+                stats: stats.clone(),
+            };
             stream.create(&plan).await?;
             streams.push(stream);
         }
         Ok(WatcherThread(streams))
     }
 
-    /// Receives events until all expected ones have arrived, or until `patience` has passed after
+    /// Receives events until all expected ones have arrived, or until `timeout` has passed after
     /// the last write.
     pub async fn run(
         self,
         timeline: Timeline,
         goal: Receiver<Option<Goal>>,
-        patience: Duration,
+        timeout: Duration,
     ) -> WatchCounts {
         let streams: Vec<_> = self
             .0
             .into_iter()
-            .map(|stream| tokio::task::spawn_local(stream.listen(timeline, goal.clone(), patience)))
+            .map(|stream| tokio::task::spawn_local(stream.listen(timeline, goal.clone(), timeout)))
             .collect();
         let mut tally = WatchCounts::default();
         for stream in streams {
@@ -132,7 +135,7 @@ impl WatcherThread {
 
 /// What one watcher has received.
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct WatcherProgress {
     revision: i64,
     events: u64,
     out_of_order: u64,
@@ -142,7 +145,7 @@ struct Seen {
 #[derive(Debug)]
 struct WatchStream {
     stream: Call,
-    seen: Vec<Seen>,
+    seen: Vec<WatcherProgress>,
     stats: Arc<ThreadStats>,
 }
 
@@ -160,7 +163,7 @@ impl WatchStream {
         }
         let mut created = 0;
         while created < self.seen.len() {
-            let Some(message) = self.stream.next().await? else { return Err(ended()) };
+            let Some(message) = self.stream.next().await? else { return Err(stream_closed()) };
             let response = WatchResponse::decode(message)?;
             if response.canceled {
                 return Err(canceled(&response));
@@ -174,13 +177,13 @@ impl WatchStream {
         mut self,
         timeline: Timeline,
         mut goal: Receiver<Option<Goal>>,
-        patience: Duration,
+        timeout: Duration,
     ) -> WatchCounts {
         let mut deadline = None;
         loop {
             let known = *goal.borrow_and_update();
             if let Some(goal) = known {
-                deadline.get_or_insert_with(|| tokio::time::Instant::now() + patience);
+                deadline.get_or_insert_with(|| tokio::time::Instant::now() + timeout);
                 if self.seen.iter().all(|seen| seen.revision >= goal.revision) {
                     break;
                 }
@@ -203,7 +206,7 @@ impl WatchStream {
             };
             let received = match message {
                 Ok(Some(message)) => self.receive(message, timeline),
-                Ok(None) => Err(ended()),
+                Ok(None) => Err(stream_closed()),
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = received {
@@ -278,7 +281,7 @@ impl WatchStream {
     }
 }
 
-fn ended() -> CallError {
+fn stream_closed() -> CallError {
     CallError::NotGrpc("the server closed the watch stream".to_owned())
 }
 

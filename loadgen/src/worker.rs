@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_http2::client::Call;
-use cored_net::client::{Endpoint, Login, frame};
+use cored_net::client::{Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use cored_random::Random;
 use prost::Message;
@@ -18,7 +18,7 @@ use crate::client::{CallError, Caller, Connection, Rpc};
 use crate::pace::{Pace, Pacer, Timeline};
 use crate::record::Record;
 use crate::schedule::{Arrivals, Schedule};
-use crate::verify::Acknowledged;
+use crate::verify::WriteLedger;
 use crate::workload::{Kind, Operation, Settings, Workload, Write};
 
 /// How the requests of a run are timed.
@@ -35,7 +35,7 @@ pub enum Pacing {
 pub struct Plan {
     /// Connections are assigned to these round-robin.
     pub endpoints: Vec<Endpoint>,
-    pub login: Option<Login>,
+    pub credentials: Option<Credentials>,
     /// The total over all threads.
     pub conns: u32,
     /// The maximum number of requests in flight over all threads.
@@ -49,7 +49,7 @@ pub struct Plan {
     /// How many requests to measure, if limited by count.
     pub requests: Option<u64>,
     /// How long to wait for outstanding responses after the run.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Seed for keys, values and random arrivals.
     pub seed: u64,
     /// Whether clients record their acknowledged writes.
@@ -63,7 +63,7 @@ pub struct Plan {
 #[derive(Debug)]
 pub struct ThreadStats {
     record: Mutex<Record>,
-    answered: AtomicU64,
+    completed: AtomicU64,
     written_at: AtomicI64,
 }
 
@@ -71,7 +71,7 @@ impl ThreadStats {
     pub fn new(kinds: usize) -> ThreadStats {
         ThreadStats {
             record: Mutex::new(Record::new(kinds)),
-            answered: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
             written_at: AtomicI64::new(0),
         }
     }
@@ -83,8 +83,8 @@ impl ThreadStats {
     }
 
     /// Successful requests so far, warm-up included.
-    pub fn answered(&self) -> u64 {
-        self.answered.load(Ordering::Relaxed)
+    pub fn completed(&self) -> u64 {
+        self.completed.load(Ordering::Relaxed)
     }
 
     /// The highest revision of a write so far, or 0.
@@ -102,9 +102,9 @@ impl ThreadStats {
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// The writes to verify, if requested.
-    pub acknowledged: Acknowledged,
-    /// Requests still in flight when `patience` expired.
-    pub unanswered: u64,
+    pub acknowledged: WriteLedger,
+    /// Requests still in flight when `timeout` expired.
+    pub pending: u64,
     /// Requests that were due but not sent.
     pub unsent: u64,
 }
@@ -128,7 +128,7 @@ impl ClientThread {
     ) -> Result<ClientThread, CallError> {
         let share = (index..plan.conns).step_by(plan.threads as usize);
         let connections =
-            Connection::establish(share, &plan.endpoints, plan.login.as_ref()).await?;
+            Connection::establish(share, &plan.endpoints, plan.credentials.as_ref()).await?;
         let needs_lease = plan.settings.mix.kinds().any(|kind| kind == Kind::LeaseKeepalive);
         let mut clients = Vec::new();
         for id in (index..plan.clients).step_by(plan.threads as usize) {
@@ -138,7 +138,7 @@ impl ClientThread {
                 keepalive: None,
                 workload: Workload::new(Arc::clone(&plan.settings), plan.seed, id),
                 stats: Arc::clone(&stats),
-                notes: Rc::default(),
+                tracker: Rc::default(),
                 verify: plan.verify,
             };
             if needs_lease {
@@ -149,7 +149,7 @@ impl ClientThread {
         Ok(ClientThread { plan, index, stats, clients })
     }
 
-    /// Runs the load to completion, then waits up to `patience` for outstanding responses.
+    /// Runs the load to completion, then waits up to `timeout` for outstanding responses.
     pub async fn run(
         self,
         timeline: Timeline,
@@ -171,27 +171,27 @@ impl ClientThread {
         };
         // In a closed loop, nothing else prevents clients from starting too early.
         tokio::time::sleep_until(timeline.load_start.into()).await;
-        let mut notes = Vec::with_capacity(clients.len());
+        let mut tracker = Vec::with_capacity(clients.len());
         let tasks: Vec<JoinHandle<()>> = clients
             .into_iter()
             .map(|client| {
-                notes.push(Rc::clone(&client.notes));
+                tracker.push(Rc::clone(&client.tracker));
                 tokio::task::spawn_local(client.run(pace.clone(), timeline))
             })
             .collect();
         if let Some(pacer) = &pacer {
             pacer.run().await?;
         }
-        wait_for_all(tasks, timeline.window_end, plan.patience).await;
+        wait_for_all(tasks, timeline.window_end, plan.timeout).await;
 
         let mut outcome = Outcome::default();
-        for notes in notes {
-            let mut notes = notes.take();
-            if let Some((key, write)) = notes.in_flight {
-                outcome.unanswered += 1;
-                notes.acknowledged.unanswered(key, write);
+        for tracker in tracker {
+            let mut tracker = tracker.take();
+            if let Some((key, write)) = tracker.in_flight {
+                outcome.pending += 1;
+                tracker.acknowledged.pending(key, write);
             }
-            outcome.acknowledged.merge(notes.acknowledged);
+            outcome.acknowledged.merge(tracker.acknowledged);
         }
         if let Some(pacer) = pacer {
             let mut record = stats.record();
@@ -204,9 +204,9 @@ impl ClientThread {
     }
 }
 
-/// Waits for the tasks until `patience` after the end of the window, then aborts the rest.
-async fn wait_for_all(tasks: Vec<JoinHandle<()>>, window_end: Instant, patience: Duration) {
-    let deadline = tokio::time::Instant::from_std(window_end + patience);
+/// Waits for the tasks until `timeout` after the end of the window, then aborts the rest.
+async fn wait_for_all(tasks: Vec<JoinHandle<()>>, window_end: Instant, timeout: Duration) {
+    let deadline = tokio::time::Instant::from_std(window_end + timeout);
     for task in tasks {
         let abort = task.abort_handle();
         match tokio::time::timeout_at(deadline, task).await {
@@ -219,8 +219,8 @@ async fn wait_for_all(tasks: Vec<JoinHandle<()>>, window_end: Instant, patience:
 
 /// A client's write tracking. It outlives the client, which may be aborted mid-request.
 #[derive(Debug, Default)]
-struct Notes {
-    acknowledged: Acknowledged,
+struct WriteTracker {
+    acknowledged: WriteLedger,
     in_flight: Option<(u64, Write)>,
 }
 
@@ -230,7 +230,7 @@ struct Client {
     keepalive: Option<Call>,
     workload: Workload,
     stats: Arc<ThreadStats>,
-    notes: Rc<RefCell<Notes>>,
+    tracker: Rc<RefCell<WriteTracker>>,
     verify: bool,
 }
 
@@ -247,14 +247,14 @@ impl Client {
         while let Some(due) = pace.next().await {
             let due_ns = due.saturating_duration_since(load_start).as_nanos() as u64;
             let Some(operation) = self.workload.next(due_ns) else { return };
-            self.notes.borrow_mut().in_flight = Some((operation.key, operation.write));
+            self.tracker.borrow_mut().in_flight = Some((operation.key, operation.write));
             let begun = Instant::now();
             let reply = self.call(&operation).await;
             let ended = Instant::now();
             // In a closed loop, a request is due when it is sent. `due` was read slightly earlier.
             let due = if matches!(pace, Pace::Closed { .. }) { begun } else { due };
             let is_measured = due >= window_start;
-            self.note(&operation, reply, is_measured, ended - due, ended - begun);
+            self.record_result(&operation, reply, is_measured, ended - due, ended - begun);
         }
     }
 
@@ -274,7 +274,7 @@ impl Client {
         reply.ok_or_else(|| CallError::NotGrpc("the keepalive stream was closed".to_owned()))
     }
 
-    fn note(
+    fn record_result(
         &mut self,
         operation: &Operation,
         reply: Result<Bytes, CallError>,
@@ -282,23 +282,23 @@ impl Client {
         response: Duration,
         service: Duration,
     ) {
-        let answer = reply.and_then(|reply| Ok(self.workload.answered(operation, reply)?));
-        let mut notes = self.notes.borrow_mut();
-        notes.in_flight = None;
+        let reply = reply.and_then(|reply| Ok(self.workload.handle_response(operation, reply)?));
+        let mut tracker = self.tracker.borrow_mut();
+        tracker.in_flight = None;
         if self.verify && operation.write != Write::None {
-            match &answer {
-                Ok(answer) => {
-                    if let Some(revision) = answer.written_at {
-                        notes.acknowledged.written(operation.key, operation.write, revision);
+            match &reply {
+                Ok(reply) => {
+                    if let Some(revision) = reply.written_at {
+                        tracker.acknowledged.written(operation.key, operation.write, revision);
                     }
                 }
                 // Some errors mean that nothing was written, but the check does not rely on that.
-                Err(_) => notes.acknowledged.unanswered(operation.key, operation.write),
+                Err(_) => tracker.acknowledged.pending(operation.key, operation.write),
             }
         }
-        if let Ok(answer) = &answer {
-            self.stats.answered.fetch_add(1, Ordering::Relaxed);
-            if let Some(revision) = answer.written_at {
+        if let Ok(reply) = &reply {
+            self.stats.completed.fetch_add(1, Ordering::Relaxed);
+            if let Some(revision) = reply.written_at {
                 self.stats.written_at.fetch_max(revision, Ordering::Relaxed);
             }
         }
@@ -306,12 +306,12 @@ impl Client {
             return;
         }
         let mut record = self.stats.record();
-        match answer {
-            Ok(answer) => record.answered(
+        match reply {
+            Ok(reply) => record.succeeded(
                 operation.kind,
                 response.as_nanos() as u64,
                 service.as_nanos() as u64,
-                &answer,
+                &reply,
             ),
             Err(error) => record.failed(operation.kind, &error.to_string()),
         }

@@ -195,7 +195,7 @@ pub enum Write {
 
 /// The parts of a response that the load generator uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct ResponseSummary {
     /// The revision of the write, if it happened.
     pub written_at: Option<i64>,
     /// Keys in the response.
@@ -284,41 +284,41 @@ impl Workload {
     }
 
     /// Decodes the reply to `operation`.
-    pub fn answered(
+    pub fn handle_response(
         &mut self,
         operation: &Operation,
         reply: Bytes,
-    ) -> Result<Answer, prost::DecodeError> {
-        let mut answer = Answer::default();
+    ) -> Result<ResponseSummary, prost::DecodeError> {
+        let mut result = ResponseSummary::default();
         match operation.rpc {
             Rpc::Put => {
-                answer.written_at = PutResponse::decode(reply)?.header.map(|h| h.revision);
+                result.written_at = PutResponse::decode(reply)?.header.map(|h| h.revision);
             }
             Rpc::DeleteRange => {
                 let response = DeleteRangeResponse::decode(reply)?;
-                answer.written_at = response.header.map(|h| h.revision);
-                answer.keys = u64::try_from(response.deleted).unwrap_or(0);
+                result.written_at = response.header.map(|h| h.revision);
+                result.keys = u64::try_from(response.deleted).unwrap_or(0);
             }
-            Rpc::Range => answer.keys = wire::range_response_keys(&reply)?,
+            Rpc::Range => result.keys = wire::range_response_keys(&reply)?,
             Rpc::Txn => {
                 let response = TxnResponse::decode(reply)?;
                 let revision = response.header.map_or(0, |h| h.revision);
                 if response.succeeded {
-                    answer.written_at = Some(revision);
+                    result.written_at = Some(revision);
                     self.remember(operation.key, revision);
                 } else {
-                    answer.compare_failed = true;
+                    result.compare_failed = true;
                     self.remember(operation.key, found_revision(&response));
                 }
             }
             Rpc::LeaseKeepAlive => {
                 // For an expired lease, the server returns a TTL of 0 rather than an error.
                 let renewed = LeaseKeepAliveResponse::decode(reply)?.ttl > 0;
-                answer.compare_failed = !renewed;
+                result.compare_failed = !renewed;
             }
             Rpc::Watch | Rpc::LeaseGrant => {}
         }
-        Ok(answer)
+        Ok(result)
     }
 
     fn remember(&mut self, key: u64, revision: i64) {

@@ -2,10 +2,10 @@
 
 use std::io;
 
-use cored_disk::backup::{etcd, own};
+use cored_disk::backup::{etcd, native};
 use cored_engine::request;
 use cored_net::client::{self, revisions};
-use cored_store::mvcc::base::Corrupt;
+use cored_store::mvcc::base::CorruptBlock;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -22,7 +22,7 @@ pub enum Error {
     Snapshot(#[from] etcd::Error),
     /// The snapshot of a cored source is corrupt.
     #[error("the snapshot of the source: {0}")]
-    OwnSnapshot(#[from] own::Error),
+    OwnSnapshot(#[from] native::Error),
     /// The data directory could not be created.
     #[error(transparent)]
     Disk(#[from] cored_disk::Error),
@@ -37,11 +37,11 @@ pub enum Error {
     Revisions(revisions::Error),
     /// Anything else.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
-impl From<Corrupt> for Error {
-    fn from(error: Corrupt) -> Error {
+impl From<CorruptBlock> for Error {
+    fn from(error: CorruptBlock) -> Error {
         Error::OwnSnapshot(error.into())
     }
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use cored_engine::request::{self, Reply, Request};
+use cored_engine::request::{self, ReplyBody, Request};
 use cored_net::client::{self, Client, revisions};
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Chunks;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::LeaseId;
 
 use super::Error;
-use super::follower::Follower;
+use super::replicator::Replicator;
 
-impl Follower {
+impl Replicator {
     /// Mirrors the source's lease grants, revocations and compaction.
-    pub(super) async fn look(&mut self) -> Result<(), Error> {
+    pub(super) async fn poll_source(&mut self) -> Result<(), Error> {
         let at_source = self.source.call(&pb::LeaseLeasesRequest {}).await?;
         let at_source: BTreeSet<LeaseId> =
             at_source.leases.iter().map(|it| LeaseId(it.id)).collect();
@@ -22,7 +22,7 @@ impl Follower {
             self.grant(lease).await?;
         }
         for lease in self.leases.difference(&at_source).copied().collect::<Vec<_>>() {
-            self.end(lease).await?;
+            self.revoke(lease).await?;
         }
         self.compact().await
     }
@@ -42,7 +42,7 @@ impl Follower {
     async fn grant(&mut self, id: LeaseId) -> Result<(), Error> {
         let ttl_s = self.granted_s(id).await?;
         if ttl_s > 0 {
-            self.ask(Request::LeaseGrant { id, ttl_s }).await?;
+            self.request_engine(Request::LeaseGrant { id, ttl_s }).await?;
             self.leases.insert(id);
         }
         Ok(())
@@ -52,7 +52,7 @@ impl Follower {
     async fn granted_s(&self, LeaseId(id): LeaseId) -> Result<i64, Error> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         match self.source.call(&request).await {
-            Ok(answer) => Ok(if answer.ttl < 0 { 0 } else { answer.granted_ttl }),
+            Ok(response) => Ok(if response.ttl < 0 { 0 } else { response.granted_ttl }),
             Err(client::Error::Status { message, .. }) if message.contains("lease not found") => {
                 Ok(0)
             }
@@ -62,13 +62,13 @@ impl Follower {
 
     /// Revokes a lease once it is gone at the source and has no keys left here. Its keys are
     /// deleted by imported revisions, so the revocation must not consume a revision itself.
-    async fn end(&mut self, id: LeaseId) -> Result<(), Error> {
+    async fn revoke(&mut self, id: LeaseId) -> Result<(), Error> {
         if self.granted_s(id).await? > 0 {
             return Ok(());
         }
-        let found = self.ask(Request::LeaseTimeToLive { id, keys: true }).await?.reply;
-        if matches!(&found, Reply::TimeToLive { keys, .. } if keys.is_empty()) {
-            self.ask(Request::LeaseRevoke { id, forbidden: Default::default() }).await?;
+        let found = self.request_engine(Request::LeaseTimeToLive { id, keys: true }).await?.body;
+        if matches!(&found, ReplyBody::TimeToLive { keys, .. } if keys.is_empty()) {
+            self.request_engine(Request::LeaseRevoke { id, forbidden: Default::default() }).await?;
             self.leases.remove(&id);
         }
         Ok(())
@@ -86,8 +86,8 @@ impl Follower {
             return Ok(());
         }
         // After a restart `self.compacted` is unknown, so the revision may already be compacted.
-        match self.ask(Request::Compact { revision, physical: false }).await {
-            Ok(_) | Err(Error::Own(request::Error::Refused(Refusal::Compacted))) => {}
+        match self.request_engine(Request::Compact { revision, physical: false }).await {
+            Ok(_) | Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => {}
             Err(error) => return Err(error),
         }
         self.compacted = revision;

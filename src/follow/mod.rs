@@ -15,12 +15,12 @@
 //! ([`FOLLOWS`](cored_store::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
 //! control the thread through [`Source::command`].
 
-mod copy;
 mod error;
-mod follower;
 mod leases;
-mod pass;
-mod take_over;
+mod proxy;
+mod replicator;
+mod seed;
+mod takeover;
 mod users;
 
 use std::io;
@@ -30,27 +30,27 @@ use std::sync::Arc;
 use std::thread;
 
 use bytes::Bytes;
-use cored_api::backup::Later;
+use cored_api::backup::BoxFuture;
 use cored_api::upstream::{Command, Upstream};
 use cored_proto::Method;
 use serde_json::Value;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, oneshot};
 
-pub use copy::copy;
 pub use error::Error;
+pub use seed::copy;
 
 use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
 use cored_engine::order::Epoch;
-use cored_engine::request::{self, Answer, Request};
+use cored_engine::request::{self, Reply, Request};
 use cored_net::client::{Client, Settings};
 use cored_net::runtime as executor;
 use cored_store::auth::{Permit, Store};
 
-use follower::Follower;
-use pass::{Body, MESSAGES_MAX, Passed};
+use proxy::{Body, MESSAGES_MAX, ProxiedCall};
+use replicator::Replicator;
 
 /// Capacity of the operator command queue.
 const COMMANDS_MAX: usize = 8;
@@ -58,7 +58,7 @@ const COMMANDS_MAX: usize = 8;
 /// The cores' handle to the standby thread.
 #[derive(Debug)]
 pub struct Source {
-    calls: mpsc::UnboundedSender<Passed>,
+    calls: mpsc::UnboundedSender<ProxiedCall>,
     commands: mpsc::Sender<(Command, oneshot::Sender<Value>)>,
 }
 
@@ -69,11 +69,14 @@ impl Upstream for Source {
         caller: &Caller,
         request: Bytes,
         is_read: bool,
-    ) -> Later<'static, Result<Bytes, Status>> {
-        let (answer, response) = oneshot::channel();
+    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+        let (reply, response) = oneshot::channel();
         // Sending fails only if the thread has exited.
-        let _ =
-            self.calls.send(Passed::new(method, caller, Body::Only { request, is_read, answer }));
+        let _ = self.calls.send(ProxiedCall::new(
+            method,
+            caller,
+            Body::Unary { request, is_read, response: reply },
+        ));
         Box::pin(async { response.await.unwrap_or(Err(Status::STOPPED)) })
     }
 
@@ -85,11 +88,12 @@ impl Upstream for Source {
         let (input, requests) = mpsc::channel(MESSAGES_MAX);
         let (responses, output) = mpsc::channel(MESSAGES_MAX);
         // If the thread has exited, the stream closes without a response.
-        let _ = self.calls.send(Passed::new(method, caller, Body::Stream { requests, responses }));
+        let _ =
+            self.calls.send(ProxiedCall::new(method, caller, Body::Stream { requests, responses }));
         (input, output)
     }
 
-    fn command(&self, command: Command) -> Later<'_, Option<Value>> {
+    fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>> {
         Box::pin(async move {
             let (sender, response) = oneshot::channel();
             self.commands.try_send((command, sender)).ok()?;
@@ -100,8 +104,8 @@ impl Upstream for Source {
 
 /// The engine's reply, with the local cluster's state at that time.
 #[derive(Debug)]
-struct Own {
-    answer: Result<Answer, request::Error>,
+struct EngineReply {
+    reply: Result<Reply, request::Error>,
     follows: bool,
     /// The epoch, if this member leads.
     epoch: Epoch,
@@ -109,11 +113,11 @@ struct Own {
 }
 
 /// A request from the standby thread to the engine.
-type Ask = (Request, oneshot::Sender<Own>);
+type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 
 /// Core 0's end of the standby thread's request channel.
 #[derive(Debug)]
-pub struct Asks(mpsc::Receiver<Ask>);
+pub struct EngineRequests(mpsc::Receiver<EngineRequest>);
 
 /// Spawns the standby thread. `cluster_id` is this cluster's ID. Unnamed temporary files are created in
 /// `directory`.
@@ -121,10 +125,10 @@ pub fn start(
     settings: Settings,
     cluster_id: u64,
     directory: PathBuf,
-) -> io::Result<(Arc<Source>, Asks)> {
+) -> io::Result<(Arc<Source>, EngineRequests)> {
     let (calls, passed) = mpsc::unbounded_channel();
     let (commands, command_receiver) = mpsc::channel(COMMANDS_MAX);
-    let (asks, asked) = mpsc::channel(1);
+    let (requests, receiver) = mpsc::channel(1);
     let run = move || {
         let mut runtime = Builder::new_current_thread();
         let runtime = runtime.enable_all().build_local(LocalOptions::default());
@@ -133,25 +137,29 @@ pub fn start(
             Err(error) => return tracing::error!(%error, "cannot follow the source"),
         };
         runtime.block_on(async move {
-            let follower =
-                Follower::new(Rc::new(Client::new(settings.clone())), asks, cluster_id, directory);
+            let follower = Replicator::new(
+                Rc::new(Client::new(settings.clone())),
+                requests,
+                cluster_id,
+                directory,
+            );
             tokio::task::spawn_local(follower.run(command_receiver));
-            pass::run(settings, passed).await;
+            proxy::run(settings, passed).await;
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
-    Ok((Arc::new(Source { calls, commands }), Asks(asked)))
+    Ok((Arc::new(Source { calls, commands }), EngineRequests(receiver)))
 }
 
 /// Forwards the standby thread's requests to the engine. Runs on core 0.
-pub async fn serve(queue: Rc<RequestQueue>, Asks(mut asks): Asks) {
-    while let Some((request, reply)) = asks.recv().await {
+pub async fn serve(queue: Rc<RequestQueue>, EngineRequests(mut requests): EngineRequests) {
+    while let Some((request, reply)) = requests.recv().await {
         let queue = Rc::clone(&queue);
         executor::spawn(async move {
-            let answer = queue.ask(Permit::MEMBER, request).await;
+            let response = queue.call(Permit::MEMBER, request).await;
             let (follows, epoch, users) = (queue.follows(), queue.term(), queue.users());
             // The thread may have stopped waiting.
-            let _ = reply.send(Own { answer, follows, epoch, users });
+            let _ = reply.send(EngineReply { reply: response, follows, epoch, users });
         });
     }
 }

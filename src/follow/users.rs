@@ -13,24 +13,24 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Store;
 use tokio::sync::oneshot;
 
-use super::follower::Follower;
-use super::{Error, copy};
+use super::replicator::Replicator;
+use super::{Error, seed};
 
 /// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: u32 = 12;
 
 /// The pending result of a copy of users and roles.
-pub(super) type Copying = oneshot::Receiver<Result<Arc<Store>, Error>>;
+pub(super) type PendingUsers = oneshot::Receiver<Result<Arc<Store>, Error>>;
 
-fn start(settings: Settings, directory: PathBuf) -> io::Result<Copying> {
+fn start(settings: Settings, directory: PathBuf) -> io::Result<PendingUsers> {
     let (sender, copying) = oneshot::channel();
     // The replicator may have stopped waiting.
-    let run = move || drop(sender.send(copy::users(settings, &directory)));
+    let run = move || drop(sender.send(seed::users(settings, &directory)));
     thread::Builder::new().name("copy users".into()).spawn(run)?;
     Ok(copying)
 }
 
-impl Follower {
+impl Replicator {
     /// Returns whether users and roles match the source's, or `None` if that cannot be determined.
     pub(super) async fn has_same_users(&self) -> Result<Option<bool>, Error> {
         match self.source.call(&pb::AuthStatusRequest {}).await {

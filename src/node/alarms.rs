@@ -11,7 +11,7 @@ use cored_proto::etcdserverpb::AlarmType;
 
 use crate::storage::background::{Background, Job};
 
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Raises an alarm in the background. Failures are ignored: the engine requests it again if it is
 /// still needed.
@@ -24,14 +24,14 @@ pub(super) fn raise(queue: &Rc<RequestQueue>, kind: AlarmType) {
 }
 
 /// Clears the `CORRUPT` alarm after the corrupt checkpoint has been replaced.
-pub(super) async fn end_repaired(queue: Rc<RequestQueue>, background: Background) {
+pub(super) async fn clear_after_repair(queue: Rc<RequestQueue>, background: Background) {
     let member = queue.identity().member_id;
-    let end = || alarm::change(&queue, member, AlarmType::Corrupt, AlarmAction::Deactivate);
-    while let Err(error) = end().await {
+    let clear = || alarm::change(&queue, member, AlarmType::Corrupt, AlarmAction::Deactivate);
+    while let Err(error) = clear().await {
         if error == Error::Stopped {
             return;
         }
-        runtime::sleep(AGAIN).await;
+        runtime::sleep(RETRY_INTERVAL).await;
     }
     background.push(Job::ForgetRepair);
 }

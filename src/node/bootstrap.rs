@@ -4,7 +4,7 @@
 
 use cored_config::Config;
 use cored_disk::initial_cluster;
-use cored_peer::Found;
+use cored_peer::ClusterInfo;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
@@ -21,7 +21,7 @@ pub enum Error {
     NoOthers,
     /// No member of the existing cluster responded.
     #[error("could not retrieve cluster information from the given URLs: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
     /// The other members belong to a cluster that these flags do not describe.
     #[error(
         "the members in --initial-cluster already belong to cluster {0:016x}. To join it, add this member with \
@@ -40,7 +40,7 @@ pub enum Error {
         "member {0:016x} has already been bootstrapped, with a data directory that is not here. If that is lost, remove \
          the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`. Then start it again"
     )]
-    TookPart(u64),
+    AlreadyBootstrapped(u64),
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
 }
@@ -50,12 +50,13 @@ pub enum Error {
 pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     let config = &*discovery::find(config)?;
     let members = initial_cluster::members(config)?;
-    let answers =
-        members.others().map(|member| cored_peer::ask(&member.peer_ur_ls, &config.peer_tls));
+    let responses = members
+        .others()
+        .map(|member| cored_peer::fetch_cluster_info(&member.peer_ur_ls, &config.peer_tls));
     let (mut found, mut errors) = (Vec::new(), Vec::new());
-    for answer in answers {
-        match answer {
-            Ok(answer) => found.push(answer),
+    for response in responses {
+        match response {
+            Ok(response) => found.push(response),
             Err(error) => errors.push(error.to_string()),
         }
     }
@@ -67,7 +68,7 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
         if found.iter().all(|found| has_own(&found.configuration)) {
             found
                 .iter()
-                .try_for_each(|found| refuse_known(&found.configuration, members.own_id))?;
+                .try_for_each(|found| reject_known(&found.configuration, members.own_id))?;
             return Ok((members, None));
         }
         // This member was removed after losing its data directory. It joins as the member that was
@@ -76,20 +77,20 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     if members.others().next().is_none() {
         return Err(Error::NoOthers);
     }
-    let newest = found.into_iter().max_by_key(|found| found.configuration.version);
-    let found = newest.ok_or_else(|| Error::NoAnswer(errors.join("; ")))?;
+    let latest = found.into_iter().max_by_key(|found| found.configuration.version);
+    let found = latest.ok_or_else(|| Error::NoResponse(errors.join("; ")))?;
     let own_urls = &members.own().expect("checked with the flags").peer_ur_ls;
     let own = found.configuration.members.iter().find(|it| it.peer_ur_ls == *own_urls);
     let own_id = own.ok_or_else(|| Error::NotAdded(own_urls.join(",")))?.id;
-    refuse_known(&found.configuration, own_id)?;
-    let Found { cluster_id, lanes, configuration } = found;
-    Ok((Members { cluster_id, own_id, mark: 0, configuration }, Some(lanes)))
+    reject_known(&found.configuration, own_id)?;
+    let ClusterInfo { cluster_id, lanes, configuration } = found;
+    Ok((Members { cluster_id, own_id, directory_id: 0, configuration }, Some(lanes)))
 }
 
 /// Rejects a fresh data directory for a member that has participated before, as shown by its
 /// published client URLs or its recorded directory ID.
-fn refuse_known(list: &Configuration, own_id: u64) -> Result<(), Error> {
+fn reject_known(list: &Configuration, own_id: u64) -> Result<(), Error> {
     let has_urls = |member: &pb::Member| member.id == own_id && !member.client_ur_ls.is_empty();
     let took_part = list.marks.contains_key(&own_id) || list.members.iter().any(has_urls);
-    if took_part { Err(Error::TookPart(own_id)) } else { Ok(()) }
+    if took_part { Err(Error::AlreadyBootstrapped(own_id)) } else { Ok(()) }
 }

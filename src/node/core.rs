@@ -2,7 +2,7 @@
 //!
 //! Each turn collects the inputs that arrived since the last one (completed writes, messages from
 //! cores and peers, requests), calls [`Engine::step`] for each, and executes the [`Effects`].
-//! Between turns the loop waits in [`Drive::arrived`]. It never interprets requests or records.
+//! Between turns the loop waits in [`DriveLoop::arrived`]. It never interprets requests or records.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use cored_api::request_queue::{Inbox, RequestQueue};
 use cored_api::tokens::Issuer;
 use cored_disk::disk_reserve::LogReserve;
-use cored_engine::lane::{Retained, Stored};
-use cored_engine::request::{Error, Reply, Request, RequestId};
+use cored_engine::lane::{LogRecord, SegmentRetention};
+use cored_engine::request::{Error, ReplyBody, Request, RequestId};
 use cored_engine::{CoreMessage, Effects, Engine, Input, PeerMessage};
 use cored_net::runtime::{self, EventFd, Timer};
 use cored_os::Clock;
@@ -28,20 +28,20 @@ use pb::AlarmType;
 use pb::response_op::Response;
 
 use super::alarms;
-use super::counting::Counting;
 use super::disk_watch::DiskWatch;
+use super::event_log;
 use super::executor::Event;
 use super::linger::Linger;
 use super::load::Load;
 use super::mesh::Mesh;
-use super::notes;
+use super::metrics_sampler::MetricsSampler;
 use super::shutdown::Shutdown;
-use super::watchdog::{BEAT_MS, Pulse};
+use super::watchdog::{BEAT_MS, Heartbeat};
 use crate::storage::background::Background;
 
 /// A turn stops taking requests after this long. Including the work at its end, it then lasts about
 /// a millisecond. Messages from other cores are always drained completely (R11).
-const TURN: Duration = Duration::from_micros(500);
+const TURN_BUDGET: Duration = Duration::from_micros(500);
 
 /// The turn's elapsed time is checked once per this many client inputs.
 const INPUTS_PER_TIME_CHECK: usize = 8;
@@ -70,7 +70,7 @@ pub(super) struct Parts<D> {
     pub engine: Engine,
     pub log: Log<D>,
     /// Which entries each segment of the log holds.
-    pub retained: Retained,
+    pub retained: SegmentRetention,
     pub mesh: Mesh<CoreMessage>,
     pub links: Links,
     /// Is told about the tokens that other members issue.
@@ -85,7 +85,7 @@ pub(super) struct Parts<D> {
     pub clock: Clock,
     pub shutdown: Arc<Shutdown>,
     /// The heartbeats of all cores, for the watchdog.
-    pub pulses: Arc<[Pulse]>,
+    pub pulses: Arc<[Heartbeat]>,
     pub core: usize,
     pub metrics: Arc<cored_metrics::Core>,
     /// Whether this core accepts client connections before the engine serves.
@@ -94,13 +94,13 @@ pub(super) struct Parts<D> {
     pub serves: Option<Box<dyn FnOnce()>>,
     /// Called once, when the process must exit: the member was removed from the cluster
     /// ([`Event::Removed`]), or its data is unusable ([`Event::Failed`]).
-    pub ends: Option<Box<dyn FnOnce(Event)>>,
+    pub on_exit: Option<Box<dyn FnOnce(Event)>>,
 }
 
 /// Runs the loop until the member stops, then closes the log. Fails only if the log does;
 /// acknowledged writes are durable either way.
 pub(super) async fn drive<D: Disk>(parts: Parts<D>) -> Result<(), cored_wal::Error> {
-    let mut drive = Drive::new(parts);
+    let mut drive = DriveLoop::new(parts);
     poll_fn(|cx| {
         let now_ms = drive.parts.clock.now_ms();
         drive.pulse().watch(Some(cx.waker().clone()), now_ms);
@@ -114,7 +114,7 @@ pub(super) async fn drive<D: Disk>(parts: Parts<D>) -> Result<(), cored_wal::Err
     drive.parts.log.close()
 }
 
-struct Drive<D> {
+struct DriveLoop<D> {
     parts: Parts<D>,
     effects: Effects,
     /// Client inputs that no turn has taken yet. At most `IN_FLIGHT_MAX` are requests; the rest
@@ -126,7 +126,7 @@ struct Drive<D> {
     durable_ms: u64,
     writes: WriteTimes,
     load: Load,
-    counting: Counting,
+    counting: MetricsSampler,
     finished: Option<EventFd>,
     timer: Timer,
     timer_due_ms: u64,
@@ -138,7 +138,7 @@ struct Drive<D> {
     turns: u32,
     /// Whether the last turn delivered responses. Their connection tasks must run to send them.
     delivered: bool,
-    /// Whether the loop has blocked for a write since it last waited in [`Drive::arrived`].
+    /// Whether the loop has blocked for a write since it last waited in [`DriveLoop::arrived`].
     waited: bool,
     stopping: bool,
 }
@@ -152,8 +152,8 @@ struct LoggedTurn {
     at_ms: u64,
 }
 
-impl<D: Disk> Drive<D> {
-    fn new(parts: Parts<D>) -> Drive<D> {
+impl<D: Disk> DriveLoop<D> {
+    fn new(parts: Parts<D>) -> DriveLoop<D> {
         let stats = parts.log.stats();
         let writes = WriteTimes {
             groups_started: stats.groups_started,
@@ -161,14 +161,14 @@ impl<D: Disk> Drive<D> {
             ..WriteTimes::default()
         };
         let finished = parts.log.wake_fd().map(EventFd::new);
-        Drive {
+        DriveLoop {
             effects: Effects::default(),
             backlog: Backlog::default(),
             unpersisted: VecDeque::new(),
             durable_ms: 0,
             writes,
             load: Load::default(),
-            counting: Counting::default(),
+            counting: MetricsSampler::default(),
             finished,
             timer: Timer::new(),
             timer_due_ms: 0,
@@ -208,7 +208,7 @@ impl<D: Disk> Drive<D> {
         Ok(())
     }
 
-    fn pulse(&self) -> &Pulse {
+    fn pulse(&self) -> &Heartbeat {
         &self.parts.pulses[self.parts.core]
     }
 
@@ -221,7 +221,7 @@ impl<D: Disk> Drive<D> {
         let fx = &mut self.effects;
         mesh.take(|from, message| engine.step(Input::Mesh(from, message), now_ms, fx));
         links.take(|input| match input {
-            Input::Peer(_, PeerMessage::Login(login)) => issuer.learn(login, now_ms),
+            Input::Peer(_, PeerMessage::Token(credentials)) => issuer.learn(credentials, now_ms),
             input => engine.step(input, now_ms, fx),
         });
         if let Some(built) = self.parts.background.as_ref().and_then(Background::take) {
@@ -252,17 +252,19 @@ impl<D: Disk> Drive<D> {
         }
         queue.set_now(now_ms);
         let inbox = queue.take();
-        links.send_logins(&inbox.logins);
+        links.send_tokens(&inbox.issued_tokens);
         self.backlog.add(inbox);
         let mut taken = 0;
         while let Some(input) = self.backlog.next() {
             self.load.count(metrics, &input);
             // These may read or delete many keys.
-            let may_be_long =
+            let may_be_large =
                 matches!(input, Input::Request(_, Request::Txn(_) | Request::DeleteRange(_)));
             engine.step(input, now_ms, fx);
             taken += 1;
-            if (may_be_long || taken % INPUTS_PER_TIME_CHECK == 0) && began.elapsed() >= TURN {
+            if (may_be_large || taken % INPUTS_PER_TIME_CHECK == 0)
+                && began.elapsed() >= TURN_BUDGET
+            {
                 break;
             }
         }
@@ -277,11 +279,11 @@ impl<D: Disk> Drive<D> {
         // `complete` may have started the next write.
         self.time_writes();
         let Some(durable) = durable else { return Ok(()) };
-        let mut newest = None;
+        let mut latest = None;
         while let Some(logged) = self.unpersisted.pop_front_if(|logged| logged.last <= durable) {
-            newest = Some(logged.turn);
+            latest = Some(logged.turn);
         }
-        if let Some(turn) = newest {
+        if let Some(turn) = latest {
             self.durable_ms = now_ms;
             self.parts.engine.step(Input::Persisted(turn), now_ms, &mut self.effects);
         }
@@ -304,7 +306,7 @@ impl<D: Disk> Drive<D> {
         self.deliver();
         let Parts { queue, links, background, serves, .. } = &mut self.parts;
         let fx = &mut self.effects;
-        fx.notes.drain(..).for_each(notes::log);
+        fx.log_events.drain(..).for_each(event_log::log);
         if std::mem::take(&mut fx.raise_corrupt) {
             alarms::raise(queue, AlarmType::Corrupt);
         }
@@ -323,7 +325,7 @@ impl<D: Disk> Drive<D> {
     /// Sends messages to other cores and peers, and notifies the main thread if the member must
     /// exit.
     fn send_messages(&mut self) {
-        let Parts { engine, mesh, links, queue, metrics, ends, .. } = &mut self.parts;
+        let Parts { engine, mesh, links, queue, metrics, on_exit, .. } = &mut self.parts;
         let fx = &mut self.effects;
         // Publish auth changes to this core's clients before other cores learn that they have taken
         // effect here.
@@ -342,11 +344,11 @@ impl<D: Disk> Drive<D> {
         }
         let removed = std::mem::take(&mut fx.removed).then_some(Event::Removed);
         let contradiction = fx.contradiction.take().map(|it| Event::Failed(it.into()));
-        let replaced = links.refused_by().map(Event::Refused);
+        let replaced = links.rejected_by().map(Event::Rejected);
         if let Some(event) = contradiction.or(replaced).or(removed)
-            && let Some(ends) = ends.take()
+            && let Some(on_exit) = on_exit.take()
         {
-            ends(event);
+            on_exit(event);
         }
     }
 
@@ -375,16 +377,16 @@ impl<D: Disk> Drive<D> {
         let Parts { engine, queue, metrics, .. } = &mut self.parts;
         let fx = &mut self.effects;
         queue.set_term(engine.term());
-        self.delivered = !fx.answers.is_empty() || !fx.watch.is_empty();
-        for (id, answer) in fx.answers.drain(..) {
-            match &answer {
-                Ok(answer) => count_done(metrics, &answer.reply),
+        self.delivered = !fx.replies.is_empty() || !fx.watch.is_empty();
+        for (id, reply) in fx.replies.drain(..) {
+            match &reply {
+                Ok(reply) => count_done(metrics, &reply.body),
                 Err(Error::NoLeader | Error::Stopped | Error::Timeout) => {
                     metrics.proposals_failed.add(1);
                 }
                 Err(_) => {}
             }
-            queue.deliver(id, answer);
+            queue.deliver(id, reply);
         }
         if let Some((upto, error)) = fx.failed.take() {
             queue.fail(upto, error);
@@ -414,11 +416,11 @@ impl<D: Disk> Drive<D> {
     }
 
     async fn pause(&mut self) {
-        self.parts.linger.visits();
+        self.parts.linger.note_ring_poll();
         runtime::pause().await;
         // Client connections were read during the pause. Now read the peer connections.
         poll_fn(|cx| {
-            let _ = self.parts.links.poll_arrived(cx, self.parts.mesh.may_pass());
+            let _ = self.parts.links.poll_arrived(cx, self.parts.mesh.may_read_peers());
             Poll::Ready(())
         })
         .await;
@@ -434,7 +436,7 @@ impl<D: Disk> Drive<D> {
         {
             arrived = true;
             // Receiving the event proves that the executor has polled its rings.
-            self.parts.linger.visits();
+            self.parts.linger.note_ring_poll();
         }
         if self.parts.clock.now_ms() >= self.timer_due_ms {
             self.timer_due_ms = u64::MAX;
@@ -443,7 +445,7 @@ impl<D: Disk> Drive<D> {
         arrived |= self.parts.mesh.poll_arrived(cx.waker()).is_ready();
         // Must follow the mesh poll: the mesh wakes this core when backpressure on peer reads is
         // lifted.
-        arrived |= self.parts.links.poll_arrived(cx, self.parts.mesh.may_pass()).is_ready();
+        arrived |= self.parts.links.poll_arrived(cx, self.parts.mesh.may_read_peers()).is_ready();
         if arrived { Poll::Ready(()) } else { Poll::Pending }
     }
 
@@ -463,11 +465,11 @@ impl<D: Disk> Drive<D> {
     /// Advances this core through the [`Shutdown`] stages, as far as the other cores allow.
     fn advance_shutdown(&mut self, now_ms: u64) {
         let shutdown = &self.parts.shutdown;
-        if !shutdown.is_asked() {
+        if !shutdown.is_requested() {
             return;
         }
         let core = self.parts.core;
-        if shutdown.answers_all() {
+        if shutdown.fails_in_flight() {
             // Fail waiting requests while their connections are still open.
             self.parts.queue.close(Error::Stopped);
         }
@@ -481,7 +483,7 @@ impl<D: Disk> Drive<D> {
             self.parts.engine.step(Input::Stop, now_ms, &mut self.effects);
             self.parts.queue.close(Error::Stopped);
         }
-        if self.stopping && self.parts.engine.drained() {
+        if self.stopping && self.parts.engine.is_drained() {
             shutdown.note_drained(core);
         }
     }
@@ -517,14 +519,14 @@ impl<D: Disk> Drive<D> {
 
 /// Updates the metrics that can only be derived from replies: transaction operations, and
 /// successful lease grants and renewals.
-fn count_done(metrics: &cored_metrics::Core, reply: &Reply) {
-    match reply {
-        Reply::Txn(txn) => {
+fn count_done(metrics: &cored_metrics::Core, body: &ReplyBody) {
+    match body {
+        ReplyBody::Txn(txn) => {
             let operations = count_operations(metrics, txn);
             metrics.txns.add(u64::from(operations > 1));
         }
-        Reply::Ttl(_) => metrics.leases_granted.add(1),
-        Reply::Ttls(ttls_s) => {
+        ReplyBody::Ttl(_) => metrics.leases_granted.add(1),
+        ReplyBody::Ttls(ttls_s) => {
             metrics.leases_renewed.add(ttls_s.iter().filter(|ttl_s| **ttl_s > 0).count() as u64);
         }
         _ => {}
@@ -548,8 +550,8 @@ fn count_operations(metrics: &cored_metrics::Core, txn: &pb::TxnResponse) -> usi
 /// Appends `records` and returns the sequence of the last one.
 fn append<D: Disk>(
     log: &mut Log<D>,
-    retained: &mut Retained,
-    records: &mut Vec<(LaneId, Stored)>,
+    retained: &mut SegmentRetention,
+    records: &mut Vec<(LaneId, LogRecord)>,
 ) -> Option<Sequence> {
     let mut last = None;
     for (lane, stored) in records.drain(..) {

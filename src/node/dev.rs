@@ -68,7 +68,7 @@ enum Event {
     Ready(usize),
     Ended(usize),
     /// An exited member is due for a restart.
-    Again(usize),
+    Restart(usize),
     /// This process received a signal: all members stop.
     Signal,
 }
@@ -89,14 +89,14 @@ pub fn run(options: &Options) -> io::Result<()> {
     fs::create_dir_all(&path).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot create {}: {error}", path.display()))
     })?;
-    let ended = attend(options, &path);
+    let ended = supervise(options, &path);
     if options.data_dir.is_none() {
         fs::remove_dir_all(&path)?;
     }
     ended
 }
 
-fn attend(options: &Options, path: &Path) -> io::Result<()> {
+fn supervise(options: &Options, path: &Path) -> io::Result<()> {
     let (events, received) = mpsc::channel();
     let signalled = events.clone();
     signals::watch(move |_| drop(signalled.send(Event::Signal)))?;
@@ -137,7 +137,7 @@ fn attend(options: &Options, path: &Path) -> io::Result<()> {
                 let name = members[at].name.clone();
                 if !stops {
                     if !has_greeted {
-                        end_all(&mut members, libc::SIGKILL);
+                        signal_all(&mut members, libc::SIGKILL);
                         let log = log(path, &name);
                         let what = format!("{name} cannot start ({status}); see {}", log.display());
                         return Err(io::Error::other(what));
@@ -149,17 +149,17 @@ fn attend(options: &Options, path: &Path) -> io::Result<()> {
                     let events = events.clone();
                     thread::spawn(move || {
                         thread::sleep(RESTART_DELAY);
-                        let _ = events.send(Event::Again(at));
+                        let _ = events.send(Event::Restart(at));
                     });
                 }
             }
-            Event::Again(_) if stops => {}
-            Event::Again(at) => {
+            Event::Restart(_) if stops => {}
+            Event::Restart(at) => {
                 members[at] = start(at)?;
                 running += 1;
             }
             Event::Signal => {
-                end_all(&mut members, if stops { libc::SIGKILL } else { libc::SIGTERM });
+                signal_all(&mut members, if stops { libc::SIGKILL } else { libc::SIGTERM });
                 stops = true;
             }
         }
@@ -242,7 +242,7 @@ fn start(
     Ok(Member { name, client, process })
 }
 
-fn end_all(members: &mut [Member], signal: libc::c_int) {
+fn signal_all(members: &mut [Member], signal: libc::c_int) {
     for member in members {
         if matches!(member.process.try_wait(), Ok(None))
             && let Ok(pid) = libc::pid_t::try_from(member.process.id())

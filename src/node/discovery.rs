@@ -6,7 +6,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use cored_config::discovery::{Discovery, Service};
 use cored_config::{Config, Url};
-use cored_net::client::{Login, Settings, discovery};
+use cored_net::client::{Credentials, Settings, discovery};
 use cored_net::dns;
 use cored_net::tls;
 use cored_store::cluster::Members;
@@ -135,18 +135,19 @@ pub(super) fn settings(service: &Service) -> Result<Settings, tls::Error> {
         || service.endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
     let tls = needs_tls.then(|| tls::Files {
         trusted_ca_file: service.trusted_ca_file.clone(),
-        trusts_all: service.trusts_all,
+        skips_verification: service.skips_verification,
         pair: service.pair.clone(),
     });
     // Report invalid TLS files early.
     tls.as_ref().map(tls::Files::read).transpose()?;
-    let login = service.user.clone();
+    let credentials = service.user.clone();
     Ok(Settings {
         endpoints: service.endpoints.clone(),
         tls,
         server_name: None,
         tls_by_default: service.is_secure,
-        login: login.map(|user| Login { name: user.name, password: user.password }),
+        credentials: credentials
+            .map(|user| Credentials { name: user.name, password: user.password }),
         token: None,
         dial_timeout: service.dial_timeout,
         command_timeout: service.request_timeout,

@@ -16,9 +16,9 @@ pub(super) struct DiskWatch {
 
 #[derive(PartialEq, Eq, Debug)]
 enum Change {
-    Hangs,
+    Stalled,
     /// The disk recovered after stalling for this long.
-    Works(Duration),
+    Recovered(Duration),
 }
 
 impl DiskWatch {
@@ -28,28 +28,28 @@ impl DiskWatch {
 
     /// Called about every 100 ms.
     pub(super) fn tick(&mut self, now_ms: u64) {
-        match self.look(now_ms) {
-            Some(Change::Hangs) => {
+        match self.poll(now_ms) {
+            Some(Change::Stalled) => {
                 tracing::error!("the disk has stalled: a WAL write is not completing");
             }
-            Some(Change::Works(after)) => {
+            Some(Change::Recovered(after)) => {
                 tracing::warn!(?after, "the disk has recovered: the WAL write completed");
             }
             None => {}
         }
     }
 
-    fn look(&mut self, now_ms: u64) -> Option<Change> {
+    fn poll(&mut self, now_ms: u64) -> Option<Change> {
         let took_ms = unfinished_write_ms(&self.cores, now_ms);
         let is_stalled = Duration::from_millis(took_ms) >= self.within;
         match self.since_ms {
             None if is_stalled => {
                 self.since_ms = Some(now_ms - took_ms);
-                Some(Change::Hangs)
+                Some(Change::Stalled)
             }
             Some(since_ms) if !is_stalled => {
                 self.since_ms = None;
-                Some(Change::Works(Duration::from_millis(now_ms - since_ms)))
+                Some(Change::Recovered(Duration::from_millis(now_ms - since_ms)))
             }
             _ => None,
         }
@@ -66,15 +66,15 @@ mod tests {
         let mut watch = DiskWatch::new(Arc::clone(&cores), Duration::from_secs(1));
         let mut at = |now_ms, since_ms: [u64; 2]| {
             cores.iter().zip(since_ms).for_each(|(core, ms)| core.wal_unfinished_since_ms.set(ms));
-            watch.look(now_ms)
+            watch.poll(now_ms)
         };
         assert_eq!(at(5000, [0, 0]), None);
         assert_eq!(at(5999, [0, 5000]), None);
-        assert_eq!(at(6000, [5800, 5000]), Some(Change::Hangs));
+        assert_eq!(at(6000, [5800, 5000]), Some(Change::Stalled));
         assert_eq!(at(9000, [5800, 5000]), None, "already reported");
         // The oldest write has completed, but the other log is still stalled.
         assert_eq!(at(9100, [5800, 9100]), None);
-        assert_eq!(at(9200, [9150, 0]), Some(Change::Works(Duration::from_millis(4200))));
+        assert_eq!(at(9200, [9150, 0]), Some(Change::Recovered(Duration::from_millis(4200))));
         assert_eq!(at(9300, [0, 0]), None);
     }
 }

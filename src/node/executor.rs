@@ -13,13 +13,13 @@ use cored_api::tokens::Issuer;
 use cored_api::upstream::Upstream;
 use cored_api::{Api, Settings};
 use cored_config::Config;
-use cored_disk::checkpoints::latest::Newest;
+use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::data_dir::Identity;
 use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs;
-use cored_engine::lane::Retained;
+use cored_engine::lane::SegmentRetention;
 use cored_engine::order::Order;
-use cored_engine::replay::{LanePast, Start};
+use cored_engine::replay::{InitialState, LaneRecovery};
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, Setup};
 use cored_frontend::{FrontEvent, Incoming, Limits};
@@ -37,19 +37,19 @@ use cored_wal::Log;
 use cored_wal::disk::direct::DirectDisk;
 
 use super::alarms;
-use super::comparison;
 use super::core::{self, Parts};
+use super::corruption_check;
 use super::disk_watch::DiskWatch;
+use super::event_log;
 use super::failure::Failure;
 use super::io_methods::IoMethods;
 use super::linger::Linger;
 use super::mesh::Mesh;
-use super::notes;
 use super::profile;
 use super::shutdown::Shutdown;
-use super::watchdog::Pulse;
+use super::watchdog::Heartbeat;
 use crate::follow;
-use crate::storage::background::{Background, Replaced};
+use crate::storage::background::{Background, ReplaceReason};
 use crate::storage::backups::Backups;
 
 /// A checkpoint is due once the versions written since the last one occupy this fraction (1/n) of
@@ -58,7 +58,7 @@ use crate::storage::backups::Backups;
 const VERSIONS_SHARE: u64 = 8;
 
 /// Approximate bytes of keys and values sent per turn during a range move.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Limit on a watch stream's unsent bytes. Above it, the stream's watchers drop their queues and
 /// catch up from history.
@@ -82,13 +82,13 @@ pub(super) enum Event {
     /// The cluster has removed this member.
     Removed,
     /// The given peer rejected this member, because it knows it under a different directory ID.
-    Refused(u64),
+    Rejected(u64),
     /// This member's data is unusable.
     Failed(Failure),
     /// The result of the initial corruption check.
     Compared(Result<(), Failure>),
     /// The checkpoint was replaced with a peer's, so this member must restart.
-    Replaced(Replaced),
+    Replaced(ReplaceReason),
     Signal(&'static str),
     /// A core has exited.
     Ended(CoreId, Result<(), Failure>),
@@ -97,7 +97,7 @@ pub(super) enum Event {
 /// State and settings that all cores share.
 pub(super) struct Shared {
     /// Whether to run the initial corruption check before accepting clients.
-    pub compares_first: bool,
+    pub has_initial_corrupt_check: bool,
     /// Whether the checkpoint replaced a corrupt one and the `CORRUPT` alarm still has to be
     /// cleared.
     pub is_repaired: bool,
@@ -108,9 +108,9 @@ pub(super) struct Shared {
     /// Memory that this process may use.
     pub memory_bytes: u64,
     pub checkpoint_dir: PathBuf,
-    pub newest: Newest,
+    pub latest: LatestCheckpoint,
     pub shutdown: Arc<Shutdown>,
-    pub pulses: Arc<[Pulse]>,
+    pub pulses: Arc<[Heartbeat]>,
     pub metrics: Arc<[Arc<cored_metrics::Core>]>,
     pub identity: Identity,
     pub members: Arc<Members>,
@@ -129,20 +129,20 @@ pub(super) struct CoreSetup {
     /// The CPU it is pinned to, if any.
     pub cpu: Option<usize>,
     /// The recovered state of the member.
-    pub start: Start,
+    pub start: InitialState,
     /// The latest checkpoint, which the shards read from.
     pub base: Option<Arc<Base>>,
     /// The recovered logs of its lanes, in ascending order.
-    pub groups: Vec<(LaneId, LanePast)>,
+    pub groups: Vec<(LaneId, LaneRecovery)>,
     pub log: Log<DirectDisk>,
-    pub retained: Retained,
+    pub retained: SegmentRetention,
     pub mesh: Mesh<CoreMessage>,
     pub links_setup: LinksSetup,
     pub incoming: Incoming,
     /// Only for core 0, which schedules checkpoints.
     pub background: Option<Background>,
     /// Only for core 0: requests from the standby thread.
-    pub asks: Option<follow::Asks>,
+    pub engine_requests: Option<follow::EngineRequests>,
     pub reserve: DiskReserve,
 }
 
@@ -183,8 +183,8 @@ async fn live(
         RequestQueue::new(request_queue::Identity { cluster_id: cluster, member_id: member });
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
     let engine = engine(shared, core, (setup.start, setup.groups, setup.base), logs::salt());
-    let linger = Rc::new(Linger::new(mesh.ear(), Rc::clone(&queue)));
-    let backups = Rc::new(Backups::new(shared.checkpoint_dir.clone(), shared.newest.clone()));
+    let linger = Rc::new(Linger::new(mesh.socket_waiter(), Rc::clone(&queue)));
+    let backups = Rc::new(Backups::new(shared.checkpoint_dir.clone(), shared.latest.clone()));
     let api = Api::new(settings(shared), Rc::clone(&queue), Some(backups), Arc::clone(&metrics));
     let front_config = front_config(shared, &queue, &metrics, &linger);
     let shutdown = Arc::clone(&shared.shutdown);
@@ -205,7 +205,7 @@ async fn live(
         later.take().into_iter().for_each(|open| open());
     }
     if core == CoreId(0) {
-        let helpers = (background.clone().filter(|_| !is_alone), setup.asks);
+        let helpers = (background.clone().filter(|_| !is_alone), setup.engine_requests);
         start_tasks(shared, &queue, helpers, &events);
     }
     let ends = events.clone();
@@ -235,7 +235,7 @@ async fn live(
         accepts_early: !is_alone,
         serves: Some(Box::new(serves)),
         // The receiver is only dropped when the process exits.
-        ends: Some(Box::new(move |event| drop(ends.send(event)))),
+        on_exit: Some(Box::new(move |event| drop(ends.send(event)))),
     })
     .await
 }
@@ -244,7 +244,7 @@ async fn live(
 fn engine(
     shared: &Shared,
     core: CoreId,
-    (start, groups, base): (Start, Vec<(LaneId, LanePast)>, Option<Arc<Base>>),
+    (start, groups, base): (InitialState, Vec<(LaneId, LaneRecovery)>, Option<Arc<Base>>),
     session: u64,
 ) -> Engine {
     let Identity { cluster, member, lanes, .. } = shared.identity;
@@ -261,9 +261,9 @@ fn engine(
         base,
         log_bytes: shared.log_bytes,
         checkpoint_bytes: shared.config.checkpoint_wal_bytes,
-        logs_scale: shared.config.logs_scale,
+        scales_wal_limit: shared.config.scales_wal_limit,
         memory_bytes_max: shared.memory_bytes / VERSIONS_SHARE,
-        piece_bytes: PIECE_BYTES,
+        chunk_bytes: CHUNK_BYTES,
         raft_tick_ms: u64::try_from(shared.config.election.as_millis() / 10).expect("at most 50 s"),
         hub: HubConfig {
             cluster_id: cluster,
@@ -298,7 +298,7 @@ fn front_config(
         metrics: page(shared, queue),
         vars: vars(shared),
         on_event: count_events(Arc::clone(metrics)),
-        times: shared.config.metrics_extensive,
+        measures_durations: shared.config.metrics_extensive,
         linger: Box::new(move |fd| linger.wait_for(fd)),
     }
 }
@@ -307,23 +307,23 @@ fn front_config(
 fn start_tasks(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
-    (background, asks): (Option<Background>, Option<follow::Asks>),
+    (background, engine_requests): (Option<Background>, Option<follow::EngineRequests>),
     events: &Sender<Event>,
 ) {
-    if let Some(asks) = asks {
-        runtime::spawn(follow::serve(Rc::clone(queue), asks));
+    if let Some(engine_requests) = engine_requests {
+        runtime::spawn(follow::serve(Rc::clone(queue), engine_requests));
     }
     shared.metrics[0].note_members(shared.identity.member, &shared.members.configuration.members);
-    comparison::start(queue, shared);
+    corruption_check::start(queue, shared);
     let Some(background) = background else { return };
     runtime::spawn(publish(Rc::clone(queue), Arc::clone(&shared.members)));
     if shared.is_repaired {
-        runtime::spawn(alarms::end_repaired(Rc::clone(queue), background));
+        runtime::spawn(alarms::clear_after_repair(Rc::clone(queue), background));
     }
-    if shared.compares_first {
+    if shared.has_initial_corrupt_check {
         let (queue, shared, events) = (Rc::clone(queue), Arc::clone(shared), events.clone());
         runtime::spawn(async move {
-            let compared = comparison::at_start(&queue, &shared).await;
+            let compared = corruption_check::at_start(&queue, &shared).await;
             // The receiver is only dropped when the process exits.
             let _ = events.send(Event::Compared(compared));
         });
@@ -334,7 +334,7 @@ fn start_tasks(
 async fn publish(queue: Rc<RequestQueue>, members: Arc<Members>) {
     let own = members.own().expect("a member is in its own membership").clone();
     let member = pb::Member { peer_ur_ls: Vec::new(), is_learner: false, ..own };
-    while let Err(error) = queue.ask(Permit::MEMBER, Request::Publish(member.clone())).await {
+    while let Err(error) = queue.call(Permit::MEMBER, Request::Publish(member.clone())).await {
         if error == Error::Stopped {
             return;
         }
@@ -364,7 +364,7 @@ fn settings(shared: &Shared) -> Settings {
         follow_reads_locally: config.follow_reads_locally,
         cores: Arc::clone(&shared.metrics),
         slow_request: config.slow_request,
-        log_slow: notes::log_slow,
+        log_slow: event_log::log_slow,
         profile: config.profiles.then_some(profile::take),
     }
 }

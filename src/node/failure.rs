@@ -131,7 +131,7 @@ impl Failure {
             Failure::Limit { .. } => 11,
             Failure::Listen { .. } => 12,
             Failure::Disk(error) => error.code(),
-            Failure::Replaceable(damage) => damage.code(),
+            Failure::Replaceable(corruption) => corruption.code(),
             Failure::Contradiction(_) | Failure::Replaced { .. } | Failure::Inconsistent { .. } => {
                 EXIT_CORRUPT
             } // 21 was used by older releases, for directories with authentication.
@@ -148,7 +148,7 @@ const PANIC_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Installs a hook that exits the process when any thread panics, after printing the message.
 /// Otherwise the member would keep running without that thread and never respond. Acknowledged
 /// writes are already durable.
-pub fn end_at_panics() {
+pub fn exit_on_panic() {
     // SAFETY: `_exit` takes no pointers and never returns.
     let end = || unsafe { libc::_exit(PANIC_EXIT_CODE) };
     let print = panic::take_hook();
@@ -186,7 +186,7 @@ mod tests {
         if std::env::var_os(CHILD).is_none() {
             return;
         }
-        end_at_panics();
+        exit_on_panic();
         let core = std::thread::spawn(|| {
             runtime::run(driver(), None, Duration::ZERO, async {
                 runtime::spawn(async { panic!("a task has a defect") });

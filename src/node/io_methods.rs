@@ -3,7 +3,7 @@
 
 use cored_config::Io;
 use cored_net::runtime::Driver;
-use cored_wal::disk::direct::Way;
+use cored_wal::disk::direct::IoBackend;
 
 use super::failure::Failure;
 use super::limits;
@@ -11,12 +11,12 @@ use super::limits;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IoMethods {
     pub sockets: Driver,
-    pub log: Way,
+    pub log: IoBackend,
 }
 
-const URING: IoMethods = IoMethods { sockets: Driver::Uring, log: Way::Ring };
-const THREADS: IoMethods = IoMethods { sockets: Driver::Epoll, log: Way::Threads };
-const MIXED: IoMethods = IoMethods { sockets: Driver::Epoll, log: Way::Ring };
+const URING: IoMethods = IoMethods { sockets: Driver::Uring, log: IoBackend::Ring };
+const THREADS: IoMethods = IoMethods { sockets: Driver::Epoll, log: IoBackend::Threads };
+const MIXED: IoMethods = IoMethods { sockets: Driver::Epoll, log: IoBackend::Ring };
 
 impl IoMethods {
     /// Chooses according to `--io`, and logs the result. Fails if `--io` requires io_uring and it
@@ -49,8 +49,8 @@ impl IoMethods {
             Driver::Epoll => "epoll",
         };
         let logs = match self.log {
-            Way::Ring => "io_uring",
-            Way::Threads => "threads",
+            IoBackend::Ring => "io_uring",
+            IoBackend::Threads => "threads",
         };
         (sockets, logs)
     }

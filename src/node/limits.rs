@@ -28,7 +28,7 @@ pub(super) struct Machine {
 
 /// Assigns a CPU to each core. Cores are only pinned if they use every CPU available to the
 /// process; otherwise several processes on one machine would crowd onto the same CPUs.
-pub(super) fn places(cores: u16, cpus: &[usize]) -> Vec<Option<usize>> {
+pub(super) fn assign_cpus(cores: u16, cpus: &[usize]) -> Vec<Option<usize>> {
     let is_pinned = usize::from(cores) == cpus.len();
     (0..usize::from(cores)).map(|core| cpus.get(core).copied().filter(|_| is_pinned)).collect()
 }
@@ -98,8 +98,8 @@ mod tests {
 
     #[test]
     fn cores_are_pinned_only_if_they_use_all_cpus() {
-        assert_eq!(places(2, &[4, 6]), [Some(4), Some(6)]);
-        assert_eq!(places(2, &[4, 5, 6, 7]), [None, None]);
+        assert_eq!(assign_cpus(2, &[4, 6]), [Some(4), Some(6)]);
+        assert_eq!(assign_cpus(2, &[4, 5, 6, 7]), [None, None]);
     }
 
     #[test]

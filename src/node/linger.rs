@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use cored_api::request_queue::RequestQueue;
 
-use super::mesh::Ear;
-use super::wakeup::Ended;
+use super::mesh::SocketWaiter;
+use super::wakeup::WaitOutcome;
 
 /// Maximum duration of one wait.
 const LINGER: Duration = Duration::from_micros(100);
@@ -27,62 +27,62 @@ const SKIPS_MAX: u32 = 64;
 
 /// A core's lingering state.
 pub(super) struct Linger<M> {
-    ear: Ear<M>,
+    ear: SocketWaiter<M>,
     queue: Rc<RequestQueue>,
     at_most: Duration,
-    visit_after: Duration,
+    ring_poll_interval: Duration,
     /// The drive loop is waiting for input, with no write or response pending.
     idle: Cell<bool>,
     /// When the executor was last known to poll its rings.
-    visited: Cell<Instant>,
+    last_ring_poll: Cell<Instant>,
     /// Remaining waits to skip.
-    left_out: Cell<u32>,
+    skips_left: Cell<u32>,
     /// Waits to skip after the next timeout.
-    next_left_out: Cell<u32>,
+    next_skips: Cell<u32>,
 }
 
 impl<M> Linger<M> {
-    pub(super) fn new(ear: Ear<M>, queue: Rc<RequestQueue>) -> Linger<M> {
+    pub(super) fn new(ear: SocketWaiter<M>, queue: Rc<RequestQueue>) -> Linger<M> {
         Linger {
             ear,
             queue,
             at_most: LINGER,
-            visit_after: RING_POLL_INTERVAL,
+            ring_poll_interval: RING_POLL_INTERVAL,
             idle: Cell::new(false),
-            visited: Cell::new(Instant::now()),
-            left_out: Cell::new(0),
-            next_left_out: Cell::new(1),
+            last_ring_poll: Cell::new(Instant::now()),
+            skips_left: Cell::new(0),
+            next_skips: Cell::new(1),
         }
     }
 
     /// Waits briefly for `fd` to become readable, and returns whether it did. Returns `false`
     /// immediately if the core has other work.
     pub(super) fn wait_for(&self, fd: RawFd) -> bool {
-        if !self.idle.get() || !self.queue.is_quiet() {
+        if !self.idle.get() || !self.queue.is_idle() {
             return false;
         }
-        let left_out = self.left_out.get();
-        if left_out > 0 {
-            self.left_out.set(left_out - 1);
+        let skips_left = self.skips_left.get();
+        if skips_left > 0 {
+            self.skips_left.set(skips_left - 1);
             return false;
         }
-        if self.visited.get().elapsed() >= self.visit_after {
-            self.visits();
+        if self.last_ring_poll.get().elapsed() >= self.ring_poll_interval {
+            self.note_ring_poll();
             return false;
         }
         match self.ear.wait_for(fd, self.at_most) {
-            Ended::Readable => {
-                self.next_left_out.set(1);
+            WaitOutcome::Readable => {
+                self.next_skips.set(1);
                 return true;
             }
-            Ended::Woken => {}
-            Ended::TimedOut => {
-                let next = self.next_left_out.get();
-                self.left_out.set(next);
-                self.next_left_out.set(SKIPS_MAX.min(2 * next));
+            WaitOutcome::Woken => {}
+            WaitOutcome::TimedOut => {
+                let next = self.next_skips.get();
+                self.skips_left.set(next);
+                self.next_skips.set(SKIPS_MAX.min(2 * next));
             }
         }
-        self.visits();
+        self.note_ring_poll();
         false
     }
 
@@ -91,8 +91,8 @@ impl<M> Linger<M> {
     }
 
     /// Records that the executor is polling its rings.
-    pub(super) fn visits(&self) {
-        self.visited.set(Instant::now());
+    pub(super) fn note_ring_poll(&self) {
+        self.last_ring_poll.set(Instant::now());
     }
 }
 
@@ -111,9 +111,9 @@ mod tests {
     /// Creates a `Linger` for an idle core whose executor never needs to poll its rings.
     fn linger(at_most: Duration) -> Linger<()> {
         let mesh = Mesh::new(1, |_| 0).remove(0);
-        let (visit_after, idle) = (Duration::MAX, Cell::new(true));
+        let (ring_poll_interval, idle) = (Duration::MAX, Cell::new(true));
         let queue = RequestQueue::new(Identity::default());
-        Linger { at_most, visit_after, idle, ..Linger::new(mesh.ear(), queue) }
+        Linger { at_most, ring_poll_interval, idle, ..Linger::new(mesh.socket_waiter(), queue) }
     }
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_busy_client_cannot_starve_the_executor() {
-        let linger = Linger { visit_after: Duration::ZERO, ..linger(LINGER) };
+        let linger = Linger { ring_poll_interval: Duration::ZERO, ..linger(LINGER) };
         let (mut client, socket) = UnixStream::pair().expect("a socket");
         client.write_all(b"x").expect("sent");
         assert!(!linger.wait_for(socket.as_raw_fd()));
@@ -158,7 +158,7 @@ mod tests {
         linger.set_idle(false);
         assert!(!linger.wait_for(fd), "a write may be in flight");
         linger.set_idle(true);
-        linger.queue.tell(Request::LeaseLeases);
+        linger.queue.send_detached(Request::LeaseLeases);
         assert!(!linger.wait_for(fd), "a request");
     }
 }

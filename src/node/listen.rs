@@ -4,10 +4,10 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use cored_config::tls::{Allowed, Tls};
+use cored_config::tls::{CertificateFilter, Tls};
 use cored_config::{Config, Url};
 use cored_disk::data_dir::DataDirectory;
-use cored_frontend::{Listener, Offer, Security};
+use cored_frontend::{Listener, Protocols, Security};
 use cored_net::tls::{self, Server};
 use socket2::{Domain, Socket, Type};
 
@@ -20,17 +20,17 @@ const BACKLOG: i32 = 128;
 /// Listens on all client URLs. URLs that differ only in `http` and `https` share a socket.
 pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
     let apart = !config.listen_client_http_urls.is_empty();
-    let main = if apart { Offer::Grpc } else { Offer::All };
+    let main = if apart { Protocols::Grpc } else { Protocols::All };
     let mut listeners = Vec::new();
     for (urls, offer) in [
         (&config.listen_client_urls, main),
-        (&config.listen_client_http_urls, Offer::Http),
-        (&config.listen_metrics_urls, Offer::Monitoring),
+        (&config.listen_client_http_urls, Protocols::Http),
+        (&config.listen_metrics_urls, Protocols::Monitoring),
     ] {
         let mut places: Vec<(&Url, Security)> = Vec::new();
         for url in urls {
             let security = if url.is_secure() { Security::Tls } else { Security::Plain };
-            let is_same = |(other, _): &&mut (&Url, _)| other.is_same_place(url);
+            let is_same = |(other, _): &&mut (&Url, _)| other.has_same_address(url);
             match places.iter_mut().find(is_same) {
                 Some((_, other)) if *other != security => *other = Security::Either,
                 Some(_) => {}
@@ -39,7 +39,7 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
         }
         for (url, security) in places {
             let listener = match url.is_local() {
-                true => Listener::local(Path::new(&url.host), offer, security),
+                true => Listener::unix(Path::new(&url.host), offer, security),
                 false => {
                     let address = url.address().expect("checked with the flags");
                     bind(address, config.reuse_port)
@@ -79,7 +79,7 @@ pub(super) fn listen_for_members(
         tracing::warn!(%url, "not listening on this peer URL: members can only connect over TCP");
     }
     match urls.into_iter().map(listen).collect() {
-        Err(failure) if is_alone && !config.names_peer_urls => {
+        Err(failure) if is_alone && !config.has_explicit_peer_urls => {
             tracing::info!(%failure, "no member can join until --listen-peer-urls names a free port");
             Ok(Vec::new())
         }
@@ -121,7 +121,7 @@ fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
 pub(super) fn peer_tls(config: &Config) -> Result<Tls, Failure> {
     let given = config.peer_tls.clone();
     let tls = if given.auto && given.pair.is_none() {
-        if given.demands_certificate() || given.allowed != Allowed::All {
+        if given.requires_certificate() || given.allowed != CertificateFilter::All {
             tracing::warn!(
                 "with --peer-auto-tls the certificates of other members are not checked"
             );

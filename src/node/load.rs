@@ -9,8 +9,8 @@ use std::time::Instant;
 use cored_engine::Input;
 use cored_engine::order::Order;
 use cored_engine::request::Request;
-use cored_metrics::hot::{Access, Hot};
-use cored_metrics::progress::Mark;
+use cored_metrics::hot_keys::{Access, HotKeys};
+use cored_metrics::progress::ProgressSample;
 use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::watch::WatchInput;
@@ -124,7 +124,7 @@ impl Load {
         unpersisted: usize,
         at: Instant,
     ) {
-        let mark = Mark {
+        let sample = ProgressSample {
             at,
             taken: self.taken,
             counter: order.counter().0,
@@ -132,12 +132,12 @@ impl Load {
             durable: self.logged - unpersisted as u64,
             watermark: order.watermark().0,
         };
-        metrics.progress.lock().unwrap_or_else(PoisonError::into_inner).note(mark);
+        metrics.progress.lock().unwrap_or_else(PoisonError::into_inner).record(sample);
     }
 }
 
 /// Counts each operation of a request, and returns their number.
-fn count_keys(hot: &mut Hot, request: &Request, weight: f64) -> u64 {
+fn count_keys(hot: &mut HotKeys, request: &Request, weight: f64) -> u64 {
     match request {
         Request::Put(put) => hot.count(&put.key, b"", Access::Write, weight),
         Request::Range(range) if is_probe(range) => return 0,
@@ -152,7 +152,7 @@ fn count_keys(hot: &mut Hot, request: &Request, weight: f64) -> u64 {
     1
 }
 
-fn count_operations(hot: &mut Hot, operations: &[pb::RequestOp], weight: f64) -> u64 {
+fn count_operations(hot: &mut HotKeys, operations: &[pb::RequestOp], weight: f64) -> u64 {
     let mut count = 0;
     for operation in operations {
         count += match &operation.request {
@@ -185,7 +185,7 @@ mod tests {
     use std::sync::Mutex;
 
     use cored_engine::request::RequestId;
-    use cored_metrics::hot::report;
+    use cored_metrics::hot_keys::report;
 
     use super::*;
 
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn transaction_operations_are_counted_and_probes_are_not() {
-        let hot = Mutex::new(Hot::default());
+        let hot = Mutex::new(HotKeys::default());
         let nested = pb::TxnRequest {
             success: vec![pb::RequestOp { request: Some(Op::RequestPut(put("a"))) }],
             ..Default::default()

@@ -13,7 +13,7 @@
 //! rate-limited.
 
 mod output;
-mod repeats;
+mod rate_limit;
 mod rotation;
 
 use std::fmt;
@@ -34,7 +34,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use output::{Output, Writer};
-use repeats::{INTERVAL_MS, Repeats};
+use rate_limit::{INTERVAL_MS, RateLimiter};
 use rotation::RotatingFile;
 
 static LOG: OnceLock<Arc<Log>> = OnceLock::new();
@@ -53,7 +53,7 @@ pub fn start(config: &LogConfig) -> io::Result<()> {
 }
 
 /// Writes `text` to standard error. Only blocks if logging has not been set up.
-pub fn say(text: &str) {
+pub fn print_stderr(text: &str) {
     match LOG.get() {
         Some(log) => log.stderr.add(text, true),
         // Standard error may be closed.
@@ -71,7 +71,7 @@ pub fn finish() {
 }
 
 /// Whether the log goes to a terminal and no flag sets its format.
-pub fn is_for_people(config: &LogConfig) -> bool {
+pub fn is_human_readable(config: &LogConfig) -> bool {
     config.format == LogFormat::Auto && io::stderr().is_terminal()
 }
 
@@ -95,7 +95,7 @@ fn append_to(path: &Path) -> io::Result<File> {
 }
 
 #[derive(Clone, Copy)]
-enum Form {
+enum Format {
     Json,
     Console,
     Plain,
@@ -103,11 +103,11 @@ enum Form {
 
 struct Log {
     level: cored_config::Level,
-    form: Form,
+    form: Format,
     outputs: Vec<Output>,
     /// Standard error, even if the log goes elsewhere.
     stderr: Output,
-    repeats: Mutex<Repeats>,
+    repeats: Mutex<RateLimiter>,
     /// Notified when a line is held back.
     has_held: Condvar,
     began: Instant,
@@ -116,9 +116,9 @@ struct Log {
 impl Log {
     fn open(config: &LogConfig) -> io::Result<Log> {
         let (level, form) = match config.format {
-            _ if is_for_people(config) => (cored_config::Level::Warn, Form::Plain),
-            LogFormat::Json | LogFormat::Auto => (config.level, Form::Json),
-            LogFormat::Console => (config.level, Form::Console),
+            _ if is_human_readable(config) => (cored_config::Level::Warn, Format::Plain),
+            LogFormat::Json | LogFormat::Auto => (config.level, Format::Json),
+            LogFormat::Console => (config.level, Format::Console),
         };
         let start = |name: &str| {
             let left_out = move |count| {
@@ -171,7 +171,7 @@ impl Log {
         }
     }
 
-    fn repeats(&self) -> MutexGuard<'_, Repeats> {
+    fn repeats(&self) -> MutexGuard<'_, RateLimiter> {
         self.repeats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -255,11 +255,11 @@ impl Line {
         format!("{}\0{member}", self.message)
     }
 
-    fn text(&self, form: Form) -> String {
+    fn text(&self, form: Format) -> String {
         match form {
-            Form::Json => self.json(),
-            Form::Console => self.console(),
-            Form::Plain => self.plain(),
+            Format::Json => self.json(),
+            Format::Console => self.console(),
+            Format::Plain => self.plain(),
         }
     }
 

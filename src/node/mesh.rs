@@ -7,7 +7,7 @@
 //! - Watch events, by turns: each core drains its queue every turn, then limits what its watchers
 //!   leave unread.
 //! - Peer messages that one core forwards to another, by [`FORWARDED_BYTES_MAX`]: at that limit no
-//!   core reads from peers ([`Mesh::may_pass`]). Most arrive on the right core directly.
+//!   core reads from peers ([`Mesh::may_read_peers`]). Most arrive on the right core directly.
 //!
 //! Ordering: messages between two cores are FIFO. [`Mesh::send`] also enqueues messages in order
 //! across different receivers. So a receiver that reads the watermark and then takes *all* messages
@@ -23,7 +23,7 @@ use atomic_waker::AtomicWaker;
 use concurrent_queue::ConcurrentQueue;
 use cored_store::types::CoreId;
 
-use super::wakeup::{Ended, Wakeup};
+use super::wakeup::{WaitOutcome, Wakeup};
 
 /// Limit on queued peer messages across all cores. At the limit, reading from peers pauses.
 const FORWARDED_BYTES_MAX: usize = 64 << 20;
@@ -33,7 +33,7 @@ struct Batch<M> {
     from: CoreId,
     messages: Vec<M>,
     /// Size of the peer messages among them.
-    passed_bytes: usize,
+    forwarded_bytes: usize,
 }
 
 /// The receiving side of a core. Aligned to its own cache lines, because all cores write to it.
@@ -44,7 +44,7 @@ struct Inbox<M> {
     /// that the core waits for.
     poked: AtomicBool,
     waker: AtomicWaker,
-    /// The core is blocked in [`Ear::wait_for`], where its waker has no effect.
+    /// The core is blocked in [`SocketWaiter::wait_for`], where its waker has no effect.
     listens: AtomicBool,
     wakeup: Wakeup,
 }
@@ -53,8 +53,8 @@ struct Inbox<M> {
 pub(super) struct Mesh<M> {
     core: CoreId,
     posts: Arc<[Inbox<M>]>,
-    /// The sum of `passed_bytes` of all parcels in all queues.
-    passed_bytes: Arc<AtomicUsize>,
+    /// The sum of `forwarded_bytes` of all parcels in all queues.
+    forwarded_bytes: Arc<AtomicUsize>,
     /// Returns a peer message's size, and 0 for other messages.
     weigh: fn(&M) -> usize,
     /// Cores to wake at the end of [`Mesh::send`]. A field only to reuse its allocation.
@@ -62,10 +62,10 @@ pub(super) struct Mesh<M> {
 }
 
 /// Wakes cores from other threads.
-pub(super) struct Bell<M>(Arc<[Inbox<M>]>);
+pub(super) struct CoreWaker<M>(Arc<[Inbox<M>]>);
 
 /// Lets a core block until a socket is readable or a message arrives.
-pub(super) struct Ear<M> {
+pub(super) struct SocketWaiter<M> {
     core: CoreId,
     posts: Arc<[Inbox<M>]>,
 }
@@ -82,11 +82,11 @@ impl<M> Mesh<M> {
             wakeup: Wakeup::new(),
         };
         let posts: Arc<[Inbox<M>]> = (0..cores).map(post).collect();
-        let passed_bytes = Arc::new(AtomicUsize::new(0));
+        let forwarded_bytes = Arc::new(AtomicUsize::new(0));
         let end = |core| Mesh {
             core: CoreId(core),
             posts: Arc::clone(&posts),
-            passed_bytes: Arc::clone(&passed_bytes),
+            forwarded_bytes: Arc::clone(&forwarded_bytes),
             weigh,
             reached: Vec::new(),
         };
@@ -94,22 +94,22 @@ impl<M> Mesh<M> {
     }
 
     /// Returns a handle for waking the cores from other threads.
-    pub(super) fn bell(&self) -> Bell<M> {
-        Bell(Arc::clone(&self.posts))
+    pub(super) fn bell(&self) -> CoreWaker<M> {
+        CoreWaker(Arc::clone(&self.posts))
     }
 
     /// Queues the messages in the given order, and then wakes their receivers.
     pub(super) fn send(&mut self, messages: &mut Vec<(CoreId, M)>) {
         let mut messages = messages.drain(..).peekable();
         while let Some((to, first)) = messages.next() {
-            let passed_bytes = (self.weigh)(&first);
-            let mut parcel = Batch { from: self.core, messages: vec![first], passed_bytes };
+            let forwarded_bytes = (self.weigh)(&first);
+            let mut parcel = Batch { from: self.core, messages: vec![first], forwarded_bytes };
             while let Some((_, next)) = messages.next_if(|(next, _)| *next == to) {
-                parcel.passed_bytes += (self.weigh)(&next);
+                parcel.forwarded_bytes += (self.weigh)(&next);
                 parcel.messages.push(next);
             }
-            if parcel.passed_bytes > 0 {
-                self.passed_bytes.fetch_add(parcel.passed_bytes, Ordering::SeqCst);
+            if parcel.forwarded_bytes > 0 {
+                self.forwarded_bytes.fetch_add(parcel.forwarded_bytes, Ordering::SeqCst);
             }
             let pushed = self.post(to).queue.push(parcel);
             assert!(pushed.is_ok(), "queues between cores have no bound and are never closed");
@@ -130,23 +130,23 @@ impl<M> Mesh<M> {
         post.wake();
     }
 
-    pub(super) fn ear(&self) -> Ear<M> {
-        Ear { core: self.core, posts: Arc::clone(&self.posts) }
+    pub(super) fn socket_waiter(&self) -> SocketWaiter<M> {
+        SocketWaiter { core: self.core, posts: Arc::clone(&self.posts) }
     }
 
     /// Takes all messages that were sent to this core before the call.
     pub(super) fn take(&self, mut visit: impl FnMut(CoreId, M)) {
         let post = self.post(self.core);
         post.poked.store(false, Ordering::SeqCst);
-        let mut passed_bytes = 0;
+        let mut forwarded_bytes = 0;
         // Do not loop until the queue is empty: other cores may send faster than this one receives.
         for _ in 0..post.queue.len() {
             let Ok(parcel) = post.queue.pop() else { break };
-            passed_bytes += parcel.passed_bytes;
+            forwarded_bytes += parcel.forwarded_bytes;
             parcel.messages.into_iter().for_each(|message| visit(parcel.from, message));
         }
-        if passed_bytes > 0 {
-            let before = self.passed_bytes.fetch_sub(passed_bytes, Ordering::SeqCst);
+        if forwarded_bytes > 0 {
+            let before = self.forwarded_bytes.fetch_sub(forwarded_bytes, Ordering::SeqCst);
             if before >= FORWARDED_BYTES_MAX {
                 (0..self.posts.len()).for_each(|core| self.poke(CoreId(core as u16)));
             }
@@ -155,8 +155,8 @@ impl<M> Mesh<M> {
 
     /// Returns whether cores may read from peers, which can add forwarded messages. When this
     /// becomes true again, all cores run a turn.
-    pub(super) fn may_pass(&self) -> bool {
-        self.passed_bytes.load(Ordering::SeqCst) < FORWARDED_BYTES_MAX
+    pub(super) fn may_read_peers(&self) -> bool {
+        self.forwarded_bytes.load(Ordering::SeqCst) < FORWARDED_BYTES_MAX
     }
 
     /// Ready if this core has messages or was poked. Otherwise registers `waker`.
@@ -182,7 +182,7 @@ impl<M> Inbox<M> {
 
     fn wake(&self) {
         self.waker.wake();
-        // Pairs with the fence in `Ear::wait_for`: either the receiver sees the message, or the
+        // Pairs with the fence in `SocketWaiter::wait_for`: either the receiver sees the message, or the
         // sender sees `listens`.
         fence(Ordering::SeqCst);
         if self.listens.load(Ordering::SeqCst) {
@@ -191,14 +191,14 @@ impl<M> Inbox<M> {
     }
 }
 
-impl<M> Ear<M> {
+impl<M> SocketWaiter<M> {
     /// Blocks until `fd` is readable, a message arrives, or `at_most` elapses.
-    pub(super) fn wait_for(&self, fd: RawFd, at_most: Duration) -> Ended {
+    pub(super) fn wait_for(&self, fd: RawFd, at_most: Duration) -> WaitOutcome {
         let post = &self.posts[usize::from(self.core.0)];
         post.listens.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         let ended = match post.has_work() {
-            true => Ended::Woken,
+            true => WaitOutcome::Woken,
             false => post.wakeup.wait_for(fd, at_most),
         };
         post.listens.store(false, Ordering::SeqCst);
@@ -206,7 +206,7 @@ impl<M> Ear<M> {
     }
 }
 
-impl<M> Bell<M> {
+impl<M> CoreWaker<M> {
     /// Makes every core run a turn.
     pub(super) fn ring(&self) {
         for post in self.0.iter() {
@@ -281,13 +281,13 @@ mod tests {
         let mut meshes = Mesh::new(2, |bytes: &usize| *bytes);
         let waker = Waker::from(Arc::new(Count::default()));
         meshes[0].send(&mut vec![(CoreId(1), FORWARDED_BYTES_MAX - 1), (CoreId(1), 0)]);
-        assert!(meshes[0].may_pass());
+        assert!(meshes[0].may_read_peers());
         meshes[0].send(&mut vec![(CoreId(0), 0), (CoreId(1), 1)]);
         meshes[0].take(|_, _| {});
-        assert!(!meshes[0].may_pass() && !meshes[1].may_pass());
+        assert!(!meshes[0].may_read_peers() && !meshes[1].may_read_peers());
         assert!(meshes[0].poll_arrived(&waker).is_pending());
         meshes[1].take(|_, _| {});
-        assert!(meshes[0].may_pass());
+        assert!(meshes[0].may_read_peers());
         assert!(meshes[0].poll_arrived(&waker).is_ready(), "it reads again");
     }
 
@@ -298,7 +298,7 @@ mod tests {
         let fd = socket.as_raw_fd();
         let mut meshes: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
         let (mut other, mine) = (meshes.pop().expect("two"), meshes.pop().expect("two"));
-        let (ear, bell) = (mine.ear(), mine.bell());
+        let (ear, bell) = (mine.socket_waiter(), mine.bell());
         let listens = |posts: &[Inbox<u64>]| posts[0].listens.load(Ordering::SeqCst);
         let began = Instant::now();
         for call in 0..300 {
@@ -316,14 +316,14 @@ mod tests {
                     }
                 });
                 while !mine.posts[0].has_work() {
-                    assert_eq!(ear.wait_for(fd, LONG), Ended::Woken);
+                    assert_eq!(ear.wait_for(fd, LONG), WaitOutcome::Woken);
                 }
             });
             taken(&mine);
         }
         assert!(began.elapsed() < LONG, "a wake-up was lost");
         drop(client);
-        while ear.wait_for(fd, LONG) != Ended::Readable {
+        while ear.wait_for(fd, LONG) != WaitOutcome::Readable {
             assert!(began.elapsed() < LONG, "a closed socket is readable");
         }
     }

@@ -21,32 +21,32 @@
 //! The data directory and its contents are handled by [`storage`](cored_disk).
 
 mod alarms;
+mod auth;
+mod banner;
 pub(crate) mod bootstrap;
-mod comparison;
 mod core;
-mod counting;
+mod corruption_check;
 pub mod dev;
 mod discovery;
 mod disk_watch;
+mod event_log;
 mod executor;
 mod failure;
-mod following;
-mod greeting;
 pub(crate) mod io_methods;
-mod joining;
+mod join;
 pub mod limits;
 mod linger;
 mod listen;
 mod load;
 pub mod logging;
-mod login;
 mod mesh;
-mod notes;
+mod metrics_sampler;
 mod port;
 mod profile;
 mod shutdown;
 mod signals;
-mod stored;
+mod standby;
+mod stored_state;
 mod systemd;
 mod wakeup;
 mod watchdog;
@@ -60,7 +60,7 @@ use std::time::{Duration, Instant};
 use cored_config::tls::Tls;
 use cored_config::{Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, Url, VERSION};
 use cored_disk::checkpoints::Checkpoints;
-use cored_disk::checkpoints::copy::{MADE_WITHIN, Outgoing};
+use cored_disk::checkpoints::transfer::{BUILD_TIMEOUT, OutgoingCheckpoint};
 use cored_disk::convert::convert;
 use cored_disk::data_dir::{DataDirectory, Identity};
 use cored_disk::disk_reserve::DiskReserve;
@@ -79,15 +79,15 @@ use cored_store::types::{CoreId, LaneId};
 
 use crate::follow;
 use crate::storage::CheckpointSender;
-use crate::storage::background::{self, Background, Replaced};
+use crate::storage::background::{self, Background, ReplaceReason};
 use executor::{CoreSetup, Event, Shared};
 use io_methods::IoMethods;
-use mesh::{Bell, Mesh};
+use mesh::{CoreWaker, Mesh};
 use shutdown::Shutdown;
-use stored::Stored;
-use watchdog::{Pulse, Watchdog};
+use stored_state::StoredState;
+use watchdog::{Heartbeat, Watchdog};
 
-pub use failure::{Failure, end_at_panics};
+pub use failure::{Failure, exit_on_panic};
 
 /// How long in-flight calls may continue during shutdown.
 const GRACE: Duration = Duration::from_secs(5);
@@ -121,10 +121,10 @@ pub fn run(config: Config) -> Result<(), Failure> {
     // Bind before replaying the logs, which may take minutes, so that a port conflict is reported
     // immediately.
     let listeners = listen::listeners(&config)?;
-    let issuer = Arc::new(login::issuer(&config)?);
+    let issuer = Arc::new(auth::issuer(&config)?);
     listen::check_certificates(&config)?;
     convert(&config)?;
-    following::copy(&config)?;
+    standby::copy(&config)?;
     let data_dir =
         DataDirectory::open(&config, || bootstrap::begin(&config).map_err(Failure::from))?;
     let tls = listen::tls(&config)?;
@@ -134,8 +134,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let (reserve, reserve_thread) =
         DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);
 
-    let Stored { data_dir, checkpoints, base, logs, members, took } =
-        Stored::read(data_dir, &config, io, &peer_tls)?;
+    let StoredState { data_dir, checkpoints, base, logs, members, took } =
+        StoredState::read(data_dir, &config, io, &peer_tls)?;
     banner(&config, data_dir.identity(), &machine);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
@@ -145,12 +145,15 @@ pub fn run(config: Config) -> Result<(), Failure> {
         .start(ring(bell()))
         .map_err(system("start the thread that manages the reserve on the disk"))?;
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
-    let peers =
-        cored_peer::Checkpoints::new(&members, data_dir.identity().lanes, Arc::clone(&peer_tls));
+    let peers = cored_peer::CheckpointClient::new(
+        &members,
+        data_dir.identity().lanes,
+        Arc::clone(&peer_tls),
+    );
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
-    let (source, asks) = following::start(&config, data_dir.identity().cluster)?;
+    let (source, requests) = standby::start(&config, data_dir.identity().cluster)?;
     let shared = Arc::new(Shared {
-        compares_first: config.features.has(INITIAL_CORRUPT_CHECK)
+        has_initial_corrupt_check: config.features.has(INITIAL_CORRUPT_CHECK)
             && members.others().next().is_some(),
         is_repaired,
         clock: Clock::start(),
@@ -158,9 +161,9 @@ pub fn run(config: Config) -> Result<(), Failure> {
         log_bytes: logs.used_bytes,
         memory_bytes: cored_os::memory_bytes(),
         checkpoint_dir,
-        newest: background.newest(),
+        latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
-        pulses: (0..config.cores).map(|_| Pulse::default()).collect(),
+        pulses: (0..config.cores).map(|_| Heartbeat::default()).collect(),
         metrics: (0..config.cores).map(|_| Arc::new(cored_metrics::Core::default())).collect(),
         identity: data_dir.identity().clone(),
         limits: front_limits(&config, &machine, &peer_listeners, &members),
@@ -168,7 +171,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         io,
         issuer,
         source: source.map(|source| source as _),
-        passwords: login::start_hashing(&config)?,
+        passwords: auth::start_hashing(&config)?,
         config,
     });
 
@@ -177,7 +180,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let _watchdog = start_watchdog(&shared, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
-    start_cores(&shared, (logs, base), connections, (background, asks, reserve), &events)?;
+    start_cores(&shared, (logs, base), connections, (background, requests, reserve), &events)?;
     drop(events);
     supervise(&shared, acceptor, &received)
 }
@@ -208,16 +211,16 @@ fn system(what: &str) -> impl FnOnce(io::Error) -> Failure {
 }
 
 /// Returns a closure that rings `bell`.
-fn ring(bell: Bell<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
+fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
     move || bell.ring()
 }
 
 fn start_background(
     checkpoints: Checkpoints,
     reserve: &DiskReserve,
-    peers: cored_peer::Checkpoints,
+    peers: cored_peer::CheckpointClient,
     events: &Sender<Event>,
-    bell: Bell<CoreMessage>,
+    bell: CoreWaker<CoreMessage>,
 ) -> Result<Background, Failure> {
     let events = events.clone();
     let replaced = move |what| drop(events.send(Event::Replaced(what)));
@@ -231,14 +234,14 @@ fn start_links(
     background: &Background,
     listeners: Vec<cored_peer::Listener>,
     tls: &Arc<Tls>,
-    bell: Bell<CoreMessage>,
+    bell: CoreWaker<CoreMessage>,
 ) -> Result<Vec<LinksSetup>, Failure> {
-    let outgoing = Arc::new(CheckpointSender(Outgoing {
+    let outgoing = Arc::new(CheckpointSender(OutgoingCheckpoint {
         path: shared.checkpoint_dir.clone(),
-        newest: shared.newest.clone(),
+        latest: shared.latest.clone(),
         order: Arc::clone(&shared.order),
         clock: shared.clock,
-        made_within: MADE_WITHIN,
+        build_timeout: BUILD_TIMEOUT,
         hurry: background.hurry_handle(),
         ring: Box::new(ring(bell)),
     }));
@@ -253,12 +256,15 @@ fn start_acceptor(
     tls: Option<Server>,
 ) -> Result<(Acceptor, Vec<Incoming>), Failure> {
     let cores = usize::from(shared.config.cores);
-    Acceptor::start(listeners, tls, cores, &shared.limits, shared.compares_first)
+    Acceptor::start(listeners, tls, cores, &shared.limits, shared.has_initial_corrupt_check)
         .map_err(system("start a thread that accepts connections"))
 }
 
 /// Starts the watchdog if needed. Only io_uring executors can oversleep.
-fn start_watchdog(shared: &Shared, bell: Bell<CoreMessage>) -> Result<Option<Watchdog>, Failure> {
+fn start_watchdog(
+    shared: &Shared,
+    bell: CoreWaker<CoreMessage>,
+) -> Result<Option<Watchdog>, Failure> {
     if shared.io.sockets != Driver::Uring {
         return Ok(None);
     }
@@ -272,13 +278,13 @@ fn start_cores(
     shared: &Arc<Shared>,
     (logs, base): (Logs, Option<Arc<Base>>),
     connections: impl Iterator<Item = ((Mesh<CoreMessage>, LinksSetup), Incoming)>,
-    (background, mut asks, reserve): (Background, Option<follow::Asks>, DiskReserve),
+    (background, mut requests, reserve): (Background, Option<follow::EngineRequests>, DiskReserve),
     events: &Sender<Event>,
 ) -> Result<(), Failure> {
     let mut background = Some(background);
     let Recovery { start, lanes, .. } = logs.recovery;
     let mut lanes: Vec<_> = (0..).map(LaneId).zip(lanes).collect();
-    let places = limits::places(shared.config.cores, &cored_os::cpus());
+    let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus());
     let opened = logs.open.into_iter().zip(logs.retained).zip(places);
     for ((number, ((log, retained), cpu)), ((mesh, links_setup), incoming)) in
         (0..).zip(opened).zip(connections)
@@ -299,7 +305,7 @@ fn start_cores(
             incoming,
             // Only core 0 schedules checkpoints.
             background: background.take(),
-            asks: asks.take(),
+            engine_requests: requests.take(),
             reserve: reserve.clone(),
         };
         executor::start(Arc::clone(shared), setup, events.clone())?;
@@ -356,11 +362,11 @@ fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
 
 /// Prints the greeting on a terminal, and warns about client URLs that are open to the network.
 fn greet(config: &Config, io: IoMethods) {
-    if logging::is_for_people(&config.log) {
-        logging::say(&greeting::text(config, io));
+    if logging::is_human_readable(&config.log) {
+        logging::print_stderr(&banner::text(config, io));
     }
     let is_open = |url: &&Url| {
-        let is_guarded = url.is_secure() && config.client_tls.demands_certificate();
+        let is_guarded = url.is_secure() && config.client_tls.requires_certificate();
         !is_guarded && url.address().is_some_and(|address| !address.ip().is_loopback())
     };
     for url in config.listen_client_urls.iter().filter(is_open) {
@@ -377,11 +383,11 @@ fn supervise(
 ) -> Result<(), Failure> {
     let (mut serving, mut running) = (0, shared.config.cores);
     // Readiness needs one event per core, plus one for the initial corruption check.
-    let expected = running + u16::from(shared.compares_first);
-    let (mut deadline, mut restarts) = (StopDeadline::Endless, false);
+    let expected = running + u16::from(shared.has_initial_corrupt_check);
+    let (mut deadline, mut restarts) = (StopDeadline::Never, false);
     while running > 0 {
         match deadline.next(received) {
-            Ok(Event::Refused(by)) => {
+            Ok(Event::Rejected(by)) => {
                 let path = shared.config.member_dir();
                 return Err(Failure::Replaced { by, path });
             }
@@ -398,7 +404,7 @@ fn supervise(
                 }
             }
             Ok(event @ (Event::Signal(_) | Event::Removed | Event::Replaced(_)))
-                if !shared.shutdown.is_asked() =>
+                if !shared.shutdown.is_requested() =>
             {
                 restarts = matches!(event, Event::Replaced(_));
                 deadline = StopDeadline::Until(Instant::now() + GRACE + DRAIN_TIMEOUT);
@@ -432,7 +438,7 @@ fn supervise(
     }
     tracing::info!(data_dir = %shared.config.data_dir.display(), "closed the member");
     if restarts {
-        profile::interrupt_no_more();
+        profile::stop_timer();
         let source = background::restart();
         return Err(Failure::System { what: "restart the process".to_owned(), source });
     }
@@ -451,16 +457,16 @@ fn begin_shutdown(shared: &Shared, event: &Event) {
     }
     // Transfer leadership before stopping.
     shared.order.leader().hand_to(None);
-    if matches!(event, Event::Replaced(Replaced::Old)) {
+    if matches!(event, Event::Replaced(ReplaceReason::Old)) {
         // Without the missing entries, requests that wait for newer data can never complete.
-        shared.shutdown.answer_all();
+        shared.shutdown.fail_in_flight();
     }
-    shared.shutdown.ask();
+    shared.shutdown.request();
 }
 
 /// How long [`supervise`] waits for the next event.
 enum StopDeadline {
-    Endless,
+    Never,
     /// When to force the cores to stop.
     Until(Instant),
     /// When to give up and exit with an error.
@@ -470,7 +476,7 @@ enum StopDeadline {
 impl StopDeadline {
     fn next(&self, received: &Receiver<Event>) -> Result<Event, RecvTimeoutError> {
         match self {
-            StopDeadline::Endless => received.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            StopDeadline::Never => received.recv().map_err(|_| RecvTimeoutError::Disconnected),
             StopDeadline::Until(end) | StopDeadline::Last(end) => {
                 received.recv_timeout(end.saturating_duration_since(Instant::now()))
             }

@@ -6,9 +6,9 @@
 //! and counts identical stacks. Off-the-shelf profilers unwind inside the handler, which can
 //! deadlock or read invalid memory.
 
-mod callers;
 mod names;
 mod report;
+mod unwind;
 
 use std::collections::HashMap;
 use std::io;
@@ -19,12 +19,12 @@ use std::sync::atomic::{AtomicI32, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use cored_api::{ProfileForm, Profiled};
+use cored_api::{ProfileFormat, ProfileFuture};
 use cored_metrics::Process;
 use futures_channel::oneshot;
 
-use self::callers::{Callers, Registers, STACK, registers};
 use self::report::Profile;
+use self::unwind::{Registers, STACK, Unwinder, registers};
 
 /// CPU time between two samples, as in Go.
 const PERIOD_US: libc::suseconds_t = 10_000;
@@ -54,7 +54,7 @@ static TARGET: AtomicI32 = AtomicI32::new(-1);
 static SAMPLES: Mutex<Option<UnixDatagram>> = Mutex::new(None);
 
 /// Takes a profile. Dropping the future stops it early.
-pub(super) fn take(time: Duration, form: ProfileForm) -> Profiled {
+pub(super) fn take(time: Duration, form: ProfileFormat) -> ProfileFuture {
     let (sender, result) = oneshot::channel();
     let work = move || {
         unpin_thread();
@@ -93,7 +93,7 @@ fn sample(time: Duration, is_wanted: impl Fn() -> bool) -> io::Result<Profile> {
         Some(socket) => socket,
         none => none.insert(install()?),
     };
-    let mut callers = Callers::new();
+    let mut callers = Unwinder::new();
     let mut buffer = vec![0; size_of::<Registers>() + STACK_BYTES];
     let mut stacks = HashMap::new();
     let (began, began_at, before) = (Instant::now(), SystemTime::now(), Process::read());
@@ -128,13 +128,13 @@ fn install() -> io::Result<UnixDatagram> {
     let handler: extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void) = on_sigprof;
     // SAFETY: all zeros is a valid `sigaction`, the handler is async-signal-safe, and both pointers
     // are valid during the call.
-    let installed = unsafe {
+    let applied = unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = handler as usize;
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
         libc::sigaction(libc::SIGPROF, &raw const action, std::ptr::null_mut())
     };
-    if installed != 0 {
+    if applied != 0 {
         return Err(io::Error::last_os_error());
     }
     TARGET.store(target.into_raw_fd(), Relaxed);
@@ -143,7 +143,7 @@ fn install() -> io::Result<UnixDatagram> {
 
 /// Stops the profiling timer. Must be called before `exec`, because the new image has no SIGPROF
 /// handler and would be killed.
-pub(super) fn interrupt_no_more() {
+pub(super) fn stop_timer() {
     set_timer(0);
 }
 
@@ -209,7 +209,7 @@ mod tests {
         let _samples = install().expect("a handler");
         set_timer(PERIOD_US);
         assert!(is_armed());
-        interrupt_no_more();
+        stop_timer();
         assert!(!is_armed());
     }
 }

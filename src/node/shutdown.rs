@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 /// The shutdown state shared by all cores.
 pub(super) struct Shutdown {
-    asked: AtomicBool,
+    requested: AtomicBool,
     forced: AtomicBool,
-    answers_all: AtomicBool,
+    fails_in_flight: AtomicBool,
     fronts_closed: Box<[AtomicBool]>,
     drained: Box<[AtomicBool]>,
     /// Wakes all cores when a new stage starts.
@@ -24,9 +24,9 @@ impl Shutdown {
     pub(super) fn new(cores: u16, ring: impl Fn() + Send + Sync + 'static) -> Arc<Shutdown> {
         let flags = || (0..cores).map(|_| AtomicBool::new(false)).collect();
         Arc::new(Shutdown {
-            asked: AtomicBool::new(false),
+            requested: AtomicBool::new(false),
             forced: AtomicBool::new(false),
-            answers_all: AtomicBool::new(false),
+            fails_in_flight: AtomicBool::new(false),
             fronts_closed: flags(),
             drained: flags(),
             ring: Box::new(ring),
@@ -34,31 +34,31 @@ impl Shutdown {
     }
 
     /// Starts a graceful shutdown.
-    pub(super) fn ask(&self) {
-        self.asked.store(true, SeqCst);
+    pub(super) fn request(&self) {
+        self.requested.store(true, SeqCst);
         (self.ring)();
     }
 
     /// Fails in-flight requests instead of finishing them. Their error says that the outcome is
     /// unknown.
-    pub(super) fn answer_all(&self) {
-        self.answers_all.store(true, SeqCst);
+    pub(super) fn fail_in_flight(&self) {
+        self.fails_in_flight.store(true, SeqCst);
     }
 
-    /// Whether [`Shutdown::answer_all`] was called.
-    pub(super) fn answers_all(&self) -> bool {
-        self.answers_all.load(SeqCst)
+    /// Whether [`Shutdown::fail_in_flight`] was called.
+    pub(super) fn fails_in_flight(&self) -> bool {
+        self.fails_in_flight.load(SeqCst)
     }
 
     /// Skips all remaining stages. In-flight requests get no response. Acknowledged writes are
     /// durable.
     pub(super) fn force(&self) {
         self.forced.store(true, SeqCst);
-        self.ask();
+        self.request();
     }
 
-    pub(super) fn is_asked(&self) -> bool {
-        self.asked.load(SeqCst)
+    pub(super) fn is_requested(&self) -> bool {
+        self.requested.load(SeqCst)
     }
 
     /// Records that `core` has closed all its client connections.
@@ -101,9 +101,9 @@ mod tests {
         let shutdown = Shutdown::new(2, move || {
             counted.fetch_add(1, SeqCst);
         });
-        assert!(!shutdown.is_asked());
-        shutdown.ask();
-        assert!(shutdown.is_asked() && !shutdown.are_fronts_closed());
+        assert!(!shutdown.is_requested());
+        shutdown.request();
+        assert!(shutdown.is_requested() && !shutdown.are_fronts_closed());
         shutdown.note_front_closed(1);
         shutdown.note_front_closed(1);
         assert!(!shutdown.are_fronts_closed());
@@ -120,6 +120,6 @@ mod tests {
     fn force_skips_all_stages() {
         let shutdown = Shutdown::new(3, || {});
         shutdown.force();
-        assert!(shutdown.is_asked() && shutdown.is_over());
+        assert!(shutdown.is_requested() && shutdown.is_over());
     }
 }

@@ -13,7 +13,7 @@ pub(super) struct Wakeup(OwnedFd);
 
 /// Why a wait returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum WaitOutcome {
     Readable,
     Woken,
     TimedOut,
@@ -37,9 +37,9 @@ impl Wakeup {
     }
 
     /// Blocks until `fd` is readable or has an error, a wake-up arrives, or `at_most` elapses.
-    pub(super) fn wait_for(&self, fd: RawFd, at_most: Duration) -> Ended {
-        let look = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-        let mut poll_fds = [look(fd), look(self.0.as_raw_fd())];
+    pub(super) fn wait_for(&self, fd: RawFd, at_most: Duration) -> WaitOutcome {
+        let poll_fd = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+        let mut poll_fds = [poll_fd(fd), poll_fd(self.0.as_raw_fd())];
         let timeout = libc::timespec {
             tv_sec: at_most.as_secs().try_into().unwrap_or(libc::time_t::MAX),
             tv_nsec: at_most.subsec_nanos().into(),
@@ -48,7 +48,7 @@ impl Wakeup {
         // SAFETY: the kernel writes into the `pollfd` array and reads `timeout`; no signal mask is
         // given.
         let ready = unsafe { libc::ppoll(start, count, &raw const timeout, std::ptr::null()) };
-        let [readable, woken] = poll_fds.map(|look| ready > 0 && look.revents != 0);
+        let [readable, woken] = poll_fds.map(|poll_fd| ready > 0 && poll_fd.revents != 0);
         if woken {
             let mut counter = 0_u64;
             // SAFETY: the kernel writes the eight bytes of `counter`. The descriptor does not
@@ -56,9 +56,9 @@ impl Wakeup {
             unsafe { libc::read(self.0.as_raw_fd(), (&raw mut counter).cast(), COUNTER_BYTES) };
         }
         match (readable, woken) {
-            (true, _) => Ended::Readable,
-            (false, true) => Ended::Woken,
-            (false, false) => Ended::TimedOut,
+            (true, _) => WaitOutcome::Readable,
+            (false, true) => WaitOutcome::Woken,
+            (false, false) => WaitOutcome::TimedOut,
         }
     }
 }

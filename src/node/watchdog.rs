@@ -37,7 +37,7 @@ const LOG_INTERVAL_MS: u64 = 1000;
 /// The heartbeat of one core.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-pub(super) struct Pulse {
+pub(super) struct Heartbeat {
     turns: AtomicU64,
     beat_ms: AtomicU64,
     /// Wakes the core's drive loop. `None` while the loop is not running.
@@ -45,7 +45,7 @@ pub(super) struct Pulse {
     kicks: AtomicU64,
 }
 
-impl Pulse {
+impl Heartbeat {
     /// Called by the core at each turn.
     pub(super) fn beat(&self, now_ms: u64) {
         self.turns.store(self.turns.load(Relaxed) + 1, Relaxed);
@@ -81,39 +81,39 @@ impl Pulse {
 /// Detects that the process was recently paused.
 #[derive(Default)]
 struct PauseDetector {
-    looked_ms: Option<u64>,
-    looks_left: u32,
+    checked_ms: Option<u64>,
+    checks_left: u32,
 }
 
 impl PauseDetector {
-    fn look(&mut self, now_ms: u64) -> bool {
-        let slept_ms = now_ms - self.looked_ms.replace(now_ms).unwrap_or(now_ms);
+    fn check(&mut self, now_ms: u64) -> bool {
+        let slept_ms = now_ms - self.checked_ms.replace(now_ms).unwrap_or(now_ms);
         if slept_ms > CHECK_INTERVAL_MS + PAUSE_THRESHOLD_MS {
-            self.looks_left = CHECKS_AFTER_PAUSE;
+            self.checks_left = CHECKS_AFTER_PAUSE;
         }
-        let after = self.looks_left > 0;
-        self.looks_left = self.looks_left.saturating_sub(1);
+        let after = self.checks_left > 0;
+        self.checks_left = self.checks_left.saturating_sub(1);
         after
     }
 }
 
 /// The state of a core at the last check.
 #[derive(Clone, Copy, Default)]
-struct Seen {
+struct LastCheck {
     turns: u64,
     /// Whether messages were pending for the core.
     waiting: bool,
 }
 
-impl Seen {
+impl LastCheck {
     /// Returns whether the core must be woken: its heartbeat is late, or messages have been pending
     /// since the last check without a turn.
-    fn look(&mut self, pulse: &Pulse, now_ms: u64, waiting: bool) -> bool {
+    fn check(&mut self, pulse: &Heartbeat, now_ms: u64, waiting: bool) -> bool {
         let turns = pulse.turns.load(Relaxed);
         let has_no_turn = turns == self.turns;
         let late = now_ms.saturating_sub(pulse.beat_ms.load(Relaxed)) > LATE_MS;
         let is_stalled = self.waiting && waiting && has_no_turn;
-        *self = Seen { turns, waiting };
+        *self = LastCheck { turns, waiting };
         late || is_stalled
     }
 }
@@ -127,21 +127,21 @@ pub(super) struct Watchdog {
 impl Watchdog {
     /// Spawns the thread. `is_waiting` returns whether a core has pending messages.
     pub(super) fn start(
-        pulses: Arc<[Pulse]>,
+        pulses: Arc<[Heartbeat]>,
         clock: Clock,
         is_waiting: impl Fn(usize) -> bool + Send + 'static,
     ) -> std::io::Result<Watchdog> {
         let over = Arc::new(AtomicBool::new(false));
         let should_stop = Arc::clone(&over);
         let watch = move || {
-            let mut seen = vec![Seen::default(); pulses.len()];
+            let mut seen = vec![LastCheck::default(); pulses.len()];
             let (mut logged_ms, mut pause_detector) = (0, PauseDetector::default());
             while !should_stop.load(Relaxed) {
                 std::thread::park_timeout(Duration::from_millis(CHECK_INTERVAL_MS));
                 let now_ms = clock.now_ms();
-                let was_paused = pause_detector.look(now_ms);
+                let was_paused = pause_detector.check(now_ms);
                 for (core, pulse) in pulses.iter().enumerate() {
-                    let kick = seen[core].look(pulse, now_ms, is_waiting(core));
+                    let kick = seen[core].check(pulse, now_ms, is_waiting(core));
                     if was_paused && !kick {
                         pulse.nudge();
                     }
@@ -176,38 +176,38 @@ mod tests {
 
     #[test]
     fn a_core_with_timely_heartbeats_is_not_woken() {
-        let (pulse, mut seen) = (Pulse::default(), Seen::default());
+        let (pulse, mut seen) = (Heartbeat::default(), LastCheck::default());
         for now_ms in (0..1000).step_by(20) {
             if now_ms % BEAT_MS == 0 {
                 pulse.beat(now_ms);
             }
-            assert!(!seen.look(&pulse, now_ms, false), "at {now_ms}");
+            assert!(!seen.check(&pulse, now_ms, false), "at {now_ms}");
         }
     }
 
     #[test]
     fn a_late_heartbeat_is_detected_without_pending_work() {
-        let (pulse, mut seen) = (Pulse::default(), Seen::default());
+        let (pulse, mut seen) = (Heartbeat::default(), LastCheck::default());
         pulse.beat(100);
-        assert!(!seen.look(&pulse, 240, false));
-        assert!(seen.look(&pulse, 260, false));
+        assert!(!seen.check(&pulse, 240, false));
+        assert!(seen.check(&pulse, 260, false));
     }
 
     #[test]
     fn pending_work_without_a_turn_between_checks_is_a_stall() {
-        let (pulse, mut seen) = (Pulse::default(), Seen::default());
+        let (pulse, mut seen) = (Heartbeat::default(), LastCheck::default());
         pulse.beat(0);
-        assert!(!seen.look(&pulse, 0, true), "it may have only just arrived");
-        assert!(seen.look(&pulse, 20, true));
+        assert!(!seen.check(&pulse, 0, true), "it may have only just arrived");
+        assert!(seen.check(&pulse, 20, true));
         pulse.beat(30);
-        assert!(!seen.look(&pulse, 40, true), "there was a turn");
+        assert!(!seen.check(&pulse, 40, true), "there was a turn");
     }
 
     #[test]
     fn cores_are_woken_for_several_checks_after_a_pause() {
         let mut pause_detector = PauseDetector::default();
         let looks = |pause_detector: &mut PauseDetector, first_ms: u64| {
-            (0..20).filter(|n| pause_detector.look(first_ms + n * CHECK_INTERVAL_MS)).count()
+            (0..20).filter(|n| pause_detector.check(first_ms + n * CHECK_INTERVAL_MS)).count()
         };
         assert_eq!(looks(&mut pause_detector, 0), 0);
         assert_eq!(looks(&mut pause_detector, 700), CHECKS_AFTER_PAUSE as usize);
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn only_a_watched_core_is_kicked() {
-        let pulse = Pulse::default();
+        let pulse = Heartbeat::default();
         assert!(!pulse.kick());
         pulse.watch(Some(Waker::noop().clone()), 7);
         assert!(pulse.kick());

@@ -17,8 +17,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use concurrent_queue::ConcurrentQueue;
-use cored_disk::checkpoints::latest::Newest;
-use cored_disk::checkpoints::{Checkpoints, Hurry};
+use cored_disk::checkpoints::latest::LatestCheckpoint;
+use cored_disk::checkpoints::{Checkpoints, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_engine::checkpoint_format::Needs;
 use cored_engine::{CheckpointBuild, Effects, NeedsCheckpoint};
@@ -42,7 +42,7 @@ pub(crate) enum Job {
     /// Build the next checkpoint.
     Build(Box<CheckpointBuild>),
     /// Free these structures.
-    Drop(Vec<mvcc::Replaced>),
+    Drop(Vec<mvcc::ReplacedLayers>),
     /// Fetch the latest checkpoint from the peer at these URLs, and restart from it.
     Fetch(NeedsCheckpoint, Vec<String>),
     /// Replace the corrupt checkpoint with the latest one from the given peer, at these URLs.
@@ -53,23 +53,23 @@ pub(crate) enum Job {
 
 /// Why the checkpoint was replaced with a peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Replaced {
+pub(crate) enum ReplaceReason {
     /// It was too old: the peer's log no longer has the entries that this member needs.
     Old,
     /// It had corrupt blocks.
-    Damaged,
+    Corrupt,
 }
 
 /// The result of a [`Job::Build`]: the new image, or `None` if it failed.
-pub(crate) type Built = Option<Arc<Base>>;
+pub(crate) type BuildResult = Option<Arc<Base>>;
 
 /// A handle for sending jobs to the thread and receiving its results.
 #[derive(Clone)]
 pub(crate) struct Background {
     jobs: Sender<Job>,
-    built: Arc<ConcurrentQueue<Built>>,
-    newest: Newest,
-    hurry: Hurry,
+    built: Arc<ConcurrentQueue<BuildResult>>,
+    latest: LatestCheckpoint,
+    hurry: ThrottleOverride,
     copying: Arc<AtomicBool>,
 }
 
@@ -79,16 +79,16 @@ impl Background {
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
-        peers: cored_peer::Checkpoints,
-        replaced: impl Fn(Replaced) + Send + 'static,
+        peers: cored_peer::CheckpointClient,
+        replaced: impl Fn(ReplaceReason) + Send + 'static,
         ring: impl Fn() + Send + 'static,
     ) -> io::Result<Background> {
         let (jobs, received) = mpsc::channel();
         let built = Arc::new(ConcurrentQueue::unbounded());
         let queue = Arc::clone(&built);
-        let newest = Newest::default();
-        newest.set(checkpoints.newest().cloned());
-        let publish = newest.clone();
+        let latest = LatestCheckpoint::default();
+        latest.set(checkpoints.latest().cloned());
+        let publish = latest.clone();
         let hurry = checkpoints.hurry();
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
@@ -112,26 +112,26 @@ impl Background {
                     Job::Build(build) => {
                         let built = run(&mut checkpoints, &build, &reserve);
                         drop(build);
-                        publish.set(checkpoints.newest().cloned());
+                        publish.set(checkpoints.latest().cloned());
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
                         ring();
                     }
                     Job::Fetch(behind, urls) => {
                         if fetch(&mut checkpoints, &peers, behind, &urls) {
-                            replaced(Replaced::Old);
+                            replaced(ReplaceReason::Old);
                             return fail_builds(&received, &queue, &ring);
                         }
                         is_copying.store(false, Relaxed);
                     }
                     Job::Repair(member, urls) => {
                         if repair(&mut checkpoints, &peers, member, &urls) {
-                            replaced(Replaced::Damaged);
+                            replaced(ReplaceReason::Corrupt);
                             return fail_builds(&received, &queue, &ring);
                         }
                         is_copying.store(false, Relaxed);
                     }
-                    Job::ForgetRepair => checkpoints.forget_repair(),
+                    Job::ForgetRepair => checkpoints.clear_repair_marker(),
                     Job::Drop(layers) => {
                         drop(layers);
                         // All cores use the new image now, so files that only the old one needs can
@@ -141,7 +141,7 @@ impl Background {
                 }
             }
         })?;
-        Ok(Background { jobs, built, newest, hurry, copying })
+        Ok(Background { jobs, built, latest, hurry, copying })
     }
 
     /// Starts the jobs that the engine requested in `fx`.
@@ -166,7 +166,7 @@ impl Background {
 
     /// Disables throttling permanently, for shutdown.
     pub(crate) fn hurry(&self) {
-        self.hurry.begin_for_good();
+        self.hurry.disable_permanently();
     }
 
     /// Queues a checkpoint fetch, unless one is already in progress.
@@ -177,13 +177,13 @@ impl Background {
     }
 
     /// Returns a handle for disabling build throttling.
-    pub(crate) fn hurry_handle(&self) -> Hurry {
+    pub(crate) fn hurry_handle(&self) -> ThrottleOverride {
         self.hurry.clone()
     }
 
     /// The latest checkpoint, for backups and peers.
-    pub(crate) fn newest(&self) -> Newest {
-        self.newest.clone()
+    pub(crate) fn latest(&self) -> LatestCheckpoint {
+        self.latest.clone()
     }
 
     pub(crate) fn push(&self, job: Job) {
@@ -192,7 +192,7 @@ impl Background {
     }
 
     /// Takes the result of a finished build.
-    pub(crate) fn take(&self) -> Option<Built> {
+    pub(crate) fn take(&self) -> Option<BuildResult> {
         self.built.pop().ok()
     }
 }
@@ -232,7 +232,7 @@ impl Scrub {
 /// the peer's log. Returns whether it succeeded.
 fn fetch(
     checkpoints: &mut Checkpoints,
-    peers: &cored_peer::Checkpoints,
+    peers: &cored_peer::CheckpointClient,
     NeedsCheckpoint { member, lane, kept }: NeedsCheckpoint,
     urls: &[String],
 ) -> bool {
@@ -243,7 +243,7 @@ fn fetch(
 /// Replaces the corrupt checkpoint with a peer's latest. Returns whether it succeeded.
 fn repair(
     checkpoints: &mut Checkpoints,
-    peers: &cored_peer::Checkpoints,
+    peers: &cored_peer::CheckpointClient,
     member: u64,
     urls: &[String],
 ) -> bool {
@@ -258,7 +258,7 @@ fn repair(
 /// Copies a peer's latest checkpoint if it satisfies `needs`. Returns whether it did.
 fn copy(
     checkpoints: &mut Checkpoints,
-    peers: &cored_peer::Checkpoints,
+    peers: &cored_peer::CheckpointClient,
     (member, urls): (u64, &[String]),
     needs: &Needs,
     why: &str,
@@ -267,7 +267,7 @@ fn copy(
     let failed = |error: &dyn Error| {
         tracing::warn!(%error, from, "cannot get a checkpoint of another member");
     };
-    let mut socket = match peers.ask(member, urls, needs, false) {
+    let mut socket = match peers.request(member, urls, needs, false) {
         Ok(Some(socket)) => socket,
         // The peer is still building the checkpoint. The engine will retry.
         Ok(None) => return false,
@@ -293,7 +293,7 @@ fn copy(
 /// Fails all builds until the process exits: they would carry the corrupt blocks into a checkpoint
 /// that supersedes the fetched one. No files are removed either, because this process does not know
 /// about the new ones.
-fn fail_builds(jobs: &Receiver<Job>, built: &ConcurrentQueue<Built>, ring: &impl Fn()) {
+fn fail_builds(jobs: &Receiver<Job>, built: &ConcurrentQueue<BuildResult>, ring: &impl Fn()) {
     for job in jobs {
         if let Job::Build(_) = job {
             // The queue is only closed when the process exits.
@@ -311,11 +311,15 @@ pub(crate) fn restart() -> io::Error {
     Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
 }
 
-fn run(checkpoints: &mut Checkpoints, build: &CheckpointBuild, reserve: &DiskReserve) -> Built {
+fn run(
+    checkpoints: &mut Checkpoints,
+    build: &CheckpointBuild,
+    reserve: &DiskReserve,
+) -> BuildResult {
     let began = Instant::now();
     let built = match checkpoints.build(build) {
         // The disk is full. Release the reserve and retry.
-        Err(error) if error.is_full() && reserve.give_back() => checkpoints.build(build),
+        Err(error) if error.is_full() && reserve.release() => checkpoints.build(build),
         built => built,
     };
     match built {

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_api::backup::{Backup, Later, Source};
+use cored_api::backup::{Backup, BoxFuture, Source};
 use cored_api::status::Status;
-use cored_disk::checkpoints::latest::{Newest, Slot};
-use cored_disk::checkpoints::{Found, block_file};
+use cored_disk::checkpoints::latest::{LatestCheckpoint, Slot};
+use cored_disk::checkpoints::{MappedCheckpoint, block_file};
 use cored_disk::files;
 use cored_engine::checkpoint_format::{ALIGN_BYTES, Snapshot};
 use cored_net::client::snapshot::Format;
@@ -20,28 +20,28 @@ use cored_net::runtime::File;
 use cored_store::mvcc::base::BlockRef;
 
 /// Maximum concurrent backups per member. Each one pins its checkpoint's blocks on disk.
-const READING_MAX: usize = 16;
+const BACKUPS_MAX: usize = 16;
 
 /// Serves backups of a directory's latest checkpoint.
 pub(crate) struct Backups {
     path: PathBuf,
-    newest: Newest,
+    latest: LatestCheckpoint,
 }
 
 impl Backups {
-    pub(crate) fn new(path: PathBuf, newest: Newest) -> Backups {
-        Backups { path, newest }
+    pub(crate) fn new(path: PathBuf, latest: LatestCheckpoint) -> Backups {
+        Backups { path, latest }
     }
 
     async fn begin(&self, format: Format) -> io::Result<Box<dyn Backup>> {
-        let slot = self.newest.reader_slot(READING_MAX);
+        let slot = self.latest.reader_slot(BACKUPS_MAX);
         let slot = slot.ok_or_else(|| io::Error::other(Status::TOO_MANY_REQUESTS.message))?;
-        let found = self.newest.get().ok_or(io::ErrorKind::NotFound)?;
+        let found = self.latest.get().ok_or(io::ErrorKind::NotFound)?;
         if format == Format::Etcd {
             return Ok(Box::new(etcd::Conversion::start(found, slot).await?));
         }
         let snapshot = Snapshot::of(&found.manifest);
-        Ok(Box::new(Reading {
+        Ok(Box::new(NativeBackup {
             _slot: slot,
             path: self.path.clone(),
             head: Some(Bytes::from(snapshot.head())),
@@ -54,18 +54,18 @@ impl Backups {
 }
 
 impl Source for Backups {
-    fn open(&self, format: Format) -> Later<'_, io::Result<Box<dyn Backup>>> {
+    fn open(&self, format: Format) -> BoxFuture<'_, io::Result<Box<dyn Backup>>> {
         Box::pin(self.begin(format))
     }
 }
 
 /// A native-format backup in progress.
-struct Reading {
+struct NativeBackup {
     _slot: Slot,
     path: PathBuf,
     /// Holding the image pins its blocks: files are only removed, and holes only punched, for
     /// unused images.
-    found: Found,
+    found: MappedCheckpoint,
     head: Option<Bytes>,
     /// Index of the next block.
     next: usize,
@@ -75,13 +75,13 @@ struct Reading {
     len_bytes: u64,
 }
 
-impl Reading {
+impl NativeBackup {
     async fn block(&mut self, row: &BlockRef) -> io::Result<Bytes> {
         let file = match self.file.take().filter(|(number, _)| *number == row.file) {
             Some((_, file)) => file,
             None => {
                 let file = File::open(&block_file(&self.path, row.file)).await?;
-                files::without_readahead(&file);
+                files::disable_readahead(&file);
                 file
             }
         };
@@ -101,12 +101,12 @@ impl Reading {
     }
 }
 
-impl Backup for Reading {
+impl Backup for NativeBackup {
     fn len_bytes(&self) -> u64 {
         self.len_bytes
     }
 
-    fn read(&mut self) -> Later<'_, io::Result<Bytes>> {
+    fn read(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
         Box::pin(async move {
             if let Some(head) = self.head.take() {
                 return Ok(head);

@@ -2,18 +2,18 @@
 
 pub(crate) mod background;
 pub(crate) mod backups;
-pub(crate) mod forced;
+pub(crate) mod force_new_cluster;
 
 use std::io::{self, Write};
 
-use cored_disk::checkpoints::copy::Outgoing;
+use cored_disk::checkpoints::transfer::OutgoingCheckpoint;
 use cored_engine::checkpoint_format::Needs;
 use cored_peer::CheckpointSource;
 use cored_store::format_version::Release;
 
 /// Serves the latest checkpoint to other members.
 #[derive(Debug)]
-pub(crate) struct CheckpointSender(pub Outgoing);
+pub(crate) struct CheckpointSender(pub OutgoingCheckpoint);
 
 impl CheckpointSource for CheckpointSender {
     fn send(

@@ -11,11 +11,11 @@ use cored_wal::segment::parse_name;
 use prost::Message;
 use serde_json::json;
 
-use crate::common::attack::{Attack, MIB, UnreadWatches, refused_calls};
+use crate::common::attack::{Attack, MIB, UnreadWatches, rejected_calls};
 use crate::common::cluster::{Cluster, wait_until};
 use crate::common::grpc::{self, Request};
 use crate::common::http::b64;
-use crate::common::{Http, PATIENCE, Server};
+use crate::common::{Http, Server, TIMEOUT};
 
 /// One connection watches the whole history thousands of times, and reads nothing.
 #[test]
@@ -76,7 +76,7 @@ fn half_closed_streams_do_not_use_up_a_connection() {
         let put = pb::PutRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
         grpc::exchange_on(connection, port, &Request::new("/etcdserverpb.KV/Put", &put)).await
     };
-    let reply = grpc::runtime().block_on(async { tokio::time::timeout(4 * PATIENCE, calls).await });
+    let reply = grpc::runtime().block_on(async { tokio::time::timeout(4 * TIMEOUT, calls).await });
     assert_eq!(reply.expect("no call waits for a stream").expect("a response").code, 0);
 }
 
@@ -92,7 +92,7 @@ fn watchers(http: &mut Http) -> u64 {
 #[test]
 fn unread_error_responses_use_little_memory() {
     let mut attack = Attack::on(Server::start());
-    let stalled: Vec<_> = (0..4).map(|_| refused_calls(&attack.server)).collect();
+    let stalled: Vec<_> = (0..4).map(|_| rejected_calls(&attack.server)).collect();
     attack.assert_others_served("unread errors");
     attack.assert_never_grew_by(48 * MIB, "unread errors");
     drop(stalled);
@@ -128,18 +128,18 @@ fn flood(port: u16, over: &Arc<AtomicBool>) -> usize {
 /// Writes small values sequentially for a few seconds. Returns how many were rejected.
 fn write_small_values(port: u16) -> usize {
     let (mut http, began) = (Http::connect(port), Instant::now());
-    let (mut took, mut refused) = (Vec::new(), 0);
+    let (mut took, mut rejected) = (Vec::new(), 0);
     while began.elapsed() < Duration::from_secs(3) {
         let sent = Instant::now();
         // On a very busy machine the leader can change.
         let put = http.put("polite", "x").expect("a response");
-        refused += usize::from(put.is_err_and(|it| it.to_string().contains("too many requests")));
+        rejected += usize::from(put.is_err_and(|it| it.to_string().contains("too many requests")));
         took.push(sent.elapsed());
     }
     took.sort();
     let [p50, p99] = [50, 99].map(|share| took[took.len() * share / 100]);
-    println!("{} small writes, {refused} rejected, p50 {p50:?}, p99 {p99:?}", took.len());
-    refused
+    println!("{} small writes, {rejected} rejected, p50 {p50:?}, p99 {p99:?}", took.len());
+    rejected
 }
 
 /// One client floods a member with large values while others write small ones to every member.
@@ -155,11 +155,11 @@ fn small_writes_are_not_rejected_during_a_flood_of_large_ones() {
         let well_behaved =
             well_behaved.map(|port| std::thread::spawn(move || write_small_values(port)));
         let well_behaved: Vec<_> = well_behaved.collect();
-        let refused: usize =
+        let rejected: usize =
             well_behaved.into_iter().map(|it| it.join().expect("it is served")).sum();
         over.store(true, Ordering::Relaxed);
         println!("{} large values were written", abusive.join().expect("no panic"));
-        assert_eq!(refused, 0, "small writes were rejected");
+        assert_eq!(rejected, 0, "small writes were rejected");
     }
 }
 
@@ -173,26 +173,26 @@ fn a_combined_attack_harms_only_the_attacker() {
     }));
     let over = Arc::new(AtomicBool::new(false));
     let (port, until) = (attack.port(), Arc::clone(&over));
-    let long_values = std::thread::spawn(move || flood(port, &until));
+    let large_values = std::thread::spawn(move || flood(port, &until));
     let mut stalled = UnreadWatches::connect(&attack.server);
     stalled.open(1000, 1);
     let silent: Vec<_> = (0..500).map(|_| attack.server.socket()).collect();
     let until = Arc::clone(&over);
-    let refused = std::thread::spawn(move || {
-        let login = json!({ "name": "\u{1b}[2J", "password": "x".repeat(1000) });
+    let rejected = std::thread::spawn(move || {
+        let credentials = json!({ "name": "\u{1b}[2J", "password": "x".repeat(1000) });
         let mut http = Http::connect(port);
         while !until.load(Ordering::Relaxed) {
-            let answer = http.call("/v3/auth/authenticate", &login);
+            let response = http.call("/v3/auth/authenticate", &credentials);
             // The server may close an abusive client's connection.
-            answer.map(drop).unwrap_or_else(|_| http = Http::connect(port));
+            response.map(drop).unwrap_or_else(|_| http = Http::connect(port));
         }
     });
     let wait = || std::thread::sleep(Duration::from_secs(4));
     let ((), served) = attack.with_other_client("combined attack", wait);
     assert!(served > 10, "{served} puts and gets in four seconds");
     over.store(true, Ordering::Relaxed);
-    println!("{} long values were written", long_values.join().expect("no panic"));
-    refused.join().expect("no panic");
+    println!("{} long values were written", large_values.join().expect("no panic"));
+    rejected.join().expect("no panic");
     drop(silent);
     attack.assert_others_served("combined attack");
 }
@@ -200,7 +200,7 @@ fn a_combined_attack_harms_only_the_attacker() {
 /// Idle connections hold all file descriptors when the log needs one for its next segment.
 #[test]
 fn idle_connections_leave_descriptors_to_the_log() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -215,8 +215,8 @@ fn idle_connections_leave_descriptors_to_the_log() {
     writer.put("filler", "short").expect("a response").expect("accepted");
     allow_no_more_files(&server);
     let logs = server.place.member().join("wal");
-    let before = newest_segment(&logs);
-    while newest_segment(&logs) < before + 3 {
+    let before = latest_segment(&logs);
+    while latest_segment(&logs) < before + 3 {
         writer.put("filler", &value).expect("a response").expect("accepted");
     }
     server.assert_serves();
@@ -237,7 +237,7 @@ fn allow_no_more_files(server: &Server) {
 }
 
 /// The highest segment number in this directory.
-fn newest_segment(logs: &Path) -> u64 {
+fn latest_segment(logs: &Path) -> u64 {
     let entries = std::fs::read_dir(logs).expect("the logs").flatten();
     let number = |name: &str| match parse_name(name)? {
         (_, segment, "wal") => Some(segment),

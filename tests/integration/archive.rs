@@ -11,7 +11,7 @@ use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use crate::common;
-use crate::common::{PATIENCE, Place, Process, Server, grpc};
+use crate::common::{Process, Server, ServerSetup, TIMEOUT, grpc};
 
 fn coredctl() -> Command {
     Command::new(env!("CARGO_BIN_EXE_coredctl"))
@@ -27,9 +27,9 @@ fn archive(directory: &Path, port: u16, text: &str) -> Process {
 
 /// Restores a point in time, waiting until the archive contains it.
 fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
-    let place = Place::new();
+    let place = ServerSetup::new();
     let peer = format!("http://127.0.0.1:{}", place.peer);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let Output { status, stderr, .. } = coredctl()
             .args(["snapshot", "restore", "--name=under-test"])
@@ -88,7 +88,7 @@ fn transact(server: &Server, number: usize) {
     assert!(response.succeeded);
 }
 
-fn every_revision_can_be_restored(place: Place) {
+fn every_revision_can_be_restored(place: ServerSetup) {
     let mut source = Server::start_in(place, |_| ());
     let directory = common::directory();
     source.put("before", "1");
@@ -137,13 +137,13 @@ fn every_revision_can_be_restored(place: Place) {
 
 #[test]
 fn every_revision_of_cored_can_be_restored() {
-    every_revision_can_be_restored(Place::new());
+    every_revision_can_be_restored(ServerSetup::new());
 }
 
 #[test]
 #[ignore = "needs an etcd"]
 fn every_revision_of_etcd_can_be_restored() {
-    every_revision_can_be_restored(Place { binary: common::etcd(), ..Place::new() });
+    every_revision_can_be_restored(ServerSetup { binary: common::etcd(), ..ServerSetup::new() });
 }
 
 #[test]
@@ -170,14 +170,14 @@ fn a_gap_is_detected_and_a_new_snapshot_taken() {
         assert_eq!(restored.expect("restored").get("a").as_deref(), Some(value));
     }
     let place = common::directory();
-    let refused = coredctl()
+    let rejected = coredctl()
         .args(["snapshot", "restore", "--revision=4", "--archive"])
         .arg(directory.path())
         .arg("--data-dir")
         .arg(place.path().join("new"))
         .output()
         .expect("it runs");
-    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let error = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(error.contains("the archive has no revision 3 to 4"), "{error}");
     assert!(!place.path().join("new").exists());
 }

@@ -25,7 +25,7 @@ const FAILED: (i32, &str) = (3, "etcdserver: authentication failed, invalid user
 
 /// Makes a call, with `token` unless it is empty. Returns the response, or the error code and
 /// message.
-fn ask<A: Message + Default>(
+fn call_with_token<A: Message + Default>(
     server: &Server,
     token: &str,
     path: &str,
@@ -44,23 +44,24 @@ fn ask<A: Message + Default>(
 }
 
 /// The error of a call, or `None` for success.
-fn refused(
+fn error_of(
     server: &Server,
     token: &str,
     path: &str,
     request: &impl Message,
 ) -> Option<(i32, String)> {
     // An empty message type can decode any response.
-    ask::<pb::AuthEnableRequest>(server, token, path, request).err()
+    call_with_token::<pb::AuthEnableRequest>(server, token, path, request).err()
 }
 
-fn is(refusal: Option<(i32, String)>, expected: (i32, &str)) -> bool {
-    refusal.is_some_and(|(code, text)| (code, text.as_str()) == expected)
+fn is_error(rejection: Option<(i32, String)>, expected: (i32, &str)) -> bool {
+    rejection.is_some_and(|(code, text)| (code, text.as_str()) == expected)
 }
 
 fn log_in(server: &Server, name: &str, password: &str) -> Result<String, (i32, String)> {
     let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
-    ask::<pb::AuthenticateResponse>(server, "", "Auth/Authenticate", &request).map(|it| it.token)
+    call_with_token::<pb::AuthenticateResponse>(server, "", "Auth/Authenticate", &request)
+        .map(|it| it.token)
 }
 
 fn add_user(server: &Server, token: &str, name: &str, password: &str, role: &str) {
@@ -69,22 +70,22 @@ fn add_user(server: &Server, token: &str, name: &str, password: &str, role: &str
         password: password.into(),
         ..Default::default()
     };
-    assert_eq!(refused(server, token, "Auth/UserAdd", &add), None);
+    assert_eq!(error_of(server, token, "Auth/UserAdd", &add), None);
     let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: role.into() };
-    assert_eq!(refused(server, token, "Auth/UserGrantRole", &grant), None);
+    assert_eq!(error_of(server, token, "Auth/UserGrantRole", &grant), None);
 }
 
 fn add_role(server: &Server, token: &str, name: &str, kind: Type, key: &str, range_end: &str) {
     let add = pb::AuthRoleAddRequest { name: name.into() };
-    assert_eq!(refused(server, token, "Auth/RoleAdd", &add), None);
+    assert_eq!(error_of(server, token, "Auth/RoleAdd", &add), None);
     let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
     let perm = Some(Permission { perm_type: kind as i32, key, range_end });
     let grant = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm };
-    assert_eq!(refused(server, token, "Auth/RoleGrantPermission", &grant), None);
+    assert_eq!(error_of(server, token, "Auth/RoleGrantPermission", &grant), None);
 }
 
 /// A server with authentication enabled: `root`, and `ann`, who may read `a/…` and write `w/…`.
-fn guarded() -> Server {
+fn server_with_auth() -> Server {
     let server = Server::start_with(|command| {
         command.args(["--bcrypt-cost", "4", "--enable-pprof"]);
     });
@@ -93,8 +94,8 @@ fn guarded() -> Server {
     add_role(&server, "", "writer", Type::Write, "w/", "w0");
     add_user(&server, "", "ann", "ann's", "reader");
     let grant = pb::AuthUserGrantRoleRequest { user: "ann".into(), role: "writer".into() };
-    assert_eq!(refused(&server, "", "Auth/UserGrantRole", &grant), None);
-    assert_eq!(refused(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    assert_eq!(error_of(&server, "", "Auth/UserGrantRole", &grant), None);
+    assert_eq!(error_of(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
     server
 }
 
@@ -114,24 +115,33 @@ fn get(key: &str) -> pb::RangeRequest {
 /// Regression tests for authorization vulnerabilities found in other stores.
 #[test]
 fn known_security_holes_are_closed() {
-    let server = guarded();
+    let server = server_with_auth();
     let (root, ann) = (log_in(&server, "root", "root's"), log_in(&server, "ann", "ann's"));
     let (root, ann) = (&*root.expect("logged in"), &*ann.expect("logged in"));
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
-    assert_eq!(refused(&server, root, "Lease/LeaseGrant", &grant), None);
+    assert_eq!(error_of(&server, root, "Lease/LeaseGrant", &grant), None);
     let leased = pb::PutRequest { lease: 7, ..put("secret") };
-    assert_eq!(refused(&server, root, "KV/Put", &leased), None);
+    assert_eq!(error_of(&server, root, "KV/Put", &leased), None);
 
     // CVE-2026-33413: some calls did not check permissions at all.
     let member_list = pb::MemberListRequest::default();
-    assert!(is(refused(&server, "", "Cluster/MemberList", &member_list), EMPTY));
+    assert!(is_error(error_of(&server, "", "Cluster/MemberList", &member_list), EMPTY));
     let alarm = pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 };
-    assert!(is(refused(&server, "", "Maintenance/Alarm", &pb::AlarmRequest::default()), EMPTY));
-    assert!(is(refused(&server, ann, "Maintenance/Alarm", &alarm), DENIED));
-    assert!(is(refused(&server, "", "Lease/LeaseGrant", &pb::LeaseGrantRequest::default()), EMPTY));
+    assert!(is_error(
+        error_of(&server, "", "Maintenance/Alarm", &pb::AlarmRequest::default()),
+        EMPTY
+    ));
+    assert!(is_error(error_of(&server, ann, "Maintenance/Alarm", &alarm), DENIED));
+    assert!(is_error(
+        error_of(&server, "", "Lease/LeaseGrant", &pb::LeaseGrantRequest::default()),
+        EMPTY
+    ));
     let revoke = pb::LeaseRevokeRequest { id: 7 };
-    assert!(is(refused(&server, ann, "Lease/LeaseRevoke", &revoke), DENIED));
-    assert!(is(refused(&server, ann, "KV/Compact", &pb::CompactionRequest::default()), DENIED));
+    assert!(is_error(error_of(&server, ann, "Lease/LeaseRevoke", &revoke), DENIED));
+    assert!(is_error(
+        error_of(&server, ann, "KV/Compact", &pb::CompactionRequest::default()),
+        DENIED
+    ));
 
     // CVE-2026-33343: the operations of nested transactions were not checked.
     for op in [
@@ -143,7 +153,7 @@ fn known_security_holes_are_closed() {
         }),
     ] {
         let nested = txn(Op::RequestTxn(txn(op)));
-        assert!(is(refused(&server, ann, "KV/Txn", &nested), DENIED), "{nested:?}");
+        assert!(is_error(error_of(&server, ann, "KV/Txn", &nested), DENIED), "{nested:?}");
     }
 
     // CVE-2026-44283: in a transaction, a put could return a previous value that the user may not
@@ -151,32 +161,35 @@ fn known_security_holes_are_closed() {
     for forbidden in
         [pb::PutRequest { prev_kv: true, ..put("w/1") }, pb::PutRequest { lease: 7, ..put("w/1") }]
     {
-        assert!(is(refused(&server, ann, "KV/Put", &forbidden), DENIED));
-        assert!(is(refused(&server, ann, "KV/Txn", &txn(Op::RequestPut(forbidden))), DENIED));
+        assert!(is_error(error_of(&server, ann, "KV/Put", &forbidden), DENIED));
+        assert!(is_error(
+            error_of(&server, ann, "KV/Txn", &txn(Op::RequestPut(forbidden))),
+            DENIED
+        ));
     }
-    assert_eq!(refused(&server, ann, "KV/Txn", &txn(Op::RequestPut(put("w/1")))), None);
+    assert_eq!(error_of(&server, ann, "KV/Txn", &txn(Op::RequestPut(put("w/1")))), None);
 
     // LeaseTimeToLive listed keys that the user may not read.
     let time = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-    assert!(is(refused(&server, ann, "Lease/LeaseTimeToLive", &time), DENIED));
+    assert!(is_error(error_of(&server, ann, "Lease/LeaseTimeToLive", &time), DENIED));
 
     // A permission for an empty range was treated as unbounded.
     let perm = Permission { perm_type: 0, key: "b".into(), range_end: "b".into() };
     let grant = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(perm) };
     let expected = (3, "etcdserver: invalid auth management");
-    assert!(is(refused(&server, root, "Auth/RoleGrantPermission", &grant), expected));
+    assert!(is_error(error_of(&server, root, "Auth/RoleGrantPermission", &grant), expected));
 
     // GHSA-xg4h-6gfc-h4m8: a user with permission for one key could watch all keys after it.
     add_role(&server, root, "one", Type::Read, "k", "");
     add_user(&server, root, "bob", "bob's", "one");
     let bob = log_in(&server, "bob", "bob's").expect("logged in");
-    let mut stream = Watching::open(&server, &bob);
+    let mut stream = WatchStream::open(&server, &bob);
     let ranges = [("k", "\0"), ("k", "l"), ("", "\0"), ("k", "")];
     let reasons = ranges.map(|(key, end)| stream.create(key, end).cancel_reason);
     assert_eq!(reasons, [DENIED_WATCH, DENIED_WATCH, DENIED_WATCH, ""]);
 }
 
-struct Watching {
+struct WatchStream {
     runtime: tokio::runtime::Runtime,
     requests: h2::SendStream<Bytes>,
     /// The pending response headers, until the first message has been read.
@@ -185,8 +198,8 @@ struct Watching {
     pending: BytesMut,
 }
 
-impl Watching {
-    fn open(server: &Server, token: &str) -> Watching {
+impl WatchStream {
+    fn open(server: &Server, token: &str) -> WatchStream {
         let (port, runtime) = (server.place.client, runtime());
         let (response, requests) = runtime.block_on(async {
             let mut send = grpc::connect(port).await.expect("connected");
@@ -199,7 +212,7 @@ impl Watching {
             send.send_request(head, false).expect("sent")
         });
         let response = Some(response);
-        Watching { runtime, requests, response, body: None, pending: BytesMut::new() }
+        WatchStream { runtime, requests, response, body: None, pending: BytesMut::new() }
     }
 
     /// Creates a watcher and returns the response.
@@ -212,7 +225,7 @@ impl Watching {
     }
 
     fn receive(&mut self) -> pb::WatchResponse {
-        let Watching { runtime, response, body, pending, .. } = self;
+        let WatchStream { runtime, response, body, pending, .. } = self;
         runtime.block_on(async {
             if let Some(response) = response.take() {
                 *body = Some(response.await.expect("a response").into_body());
@@ -226,7 +239,7 @@ impl Watching {
                     let message = pending.split_to(5 + len).split_off(5);
                     return pb::WatchResponse::decode(message).expect("a response");
                 }
-                let chunk = tokio::time::timeout(common::PATIENCE, body.data()).await;
+                let chunk = tokio::time::timeout(common::TIMEOUT, body.data()).await;
                 let chunk = chunk.expect("in time").expect("open").expect("a chunk");
                 pending.extend_from_slice(&chunk);
             }
@@ -238,20 +251,21 @@ impl Watching {
 /// may no longer read the keys. The other watchers of the stream continue.
 #[test]
 fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
-    let server = guarded();
+    let server = server_with_auth();
     let root = &*log_in(&server, "root", "root's").expect("logged in");
     add_role(&server, root, "more", Type::Read, "m/", "m0");
     add_user(&server, root, "bob", "bob's", "more");
     let grant = pb::AuthUserGrantRoleRequest { user: "bob".into(), role: "reader".into() };
-    assert_eq!(refused(&server, root, "Auth/UserGrantRole", &grant), None);
+    assert_eq!(error_of(&server, root, "Auth/UserGrantRole", &grant), None);
 
-    let mut stream = Watching::open(&server, &log_in(&server, "bob", "bob's").expect("logged in"));
+    let mut stream =
+        WatchStream::open(&server, &log_in(&server, "bob", "bob's").expect("logged in"));
     let (more, a) = (stream.create("m/", "m0"), stream.create("a/", "a0"));
     assert!(!more.canceled && !a.canceled);
     let revoke = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "more".into() };
-    assert_eq!(refused(&server, root, "Auth/UserRevokeRole", &revoke), None);
-    assert_eq!(refused(&server, root, "KV/Put", &put("m/1")), None);
-    assert_eq!(refused(&server, root, "KV/Put", &put("a/1")), None);
+    assert_eq!(error_of(&server, root, "Auth/UserRevokeRole", &revoke), None);
+    assert_eq!(error_of(&server, root, "KV/Put", &put("m/1")), None);
+    assert_eq!(error_of(&server, root, "KV/Put", &put("a/1")), None);
     let ended = stream.receive();
     assert!(ended.canceled && ended.watch_id == more.watch_id && ended.events.is_empty());
     assert_eq!(ended.cancel_reason, DENIED_WATCH);
@@ -264,7 +278,7 @@ fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
         password: "new".into(),
         ..Default::default()
     };
-    assert_eq!(refused(&server, root, "Auth/UserChangePassword", &change), None);
+    assert_eq!(error_of(&server, root, "Auth/UserChangePassword", &change), None);
     assert!(stream.receive().canceled);
 }
 
@@ -272,13 +286,13 @@ fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
 /// covered by `tests/clients/tls`.
 #[test]
 fn the_json_gateway_accepts_tokens() {
-    let server = guarded();
-    let (status, answer) = server.call("/v3/kv/range", &json!({"key": b64("a/1")}));
-    assert_eq!((status, answer["message"].as_str()), (400, Some(EMPTY.1)));
-    let login = json!({"name": "ann", "password": "ann's"});
-    let (status, answer) = server.call("/v3/auth/authenticate", &login);
+    let server = server_with_auth();
+    let (status, response) = server.call("/v3/kv/range", &json!({"key": b64("a/1")}));
+    assert_eq!((status, response["message"].as_str()), (400, Some(EMPTY.1)));
+    let credentials = json!({"name": "ann", "password": "ann's"});
+    let (status, response) = server.call("/v3/auth/authenticate", &credentials);
     assert_eq!(status, 200);
-    let token = answer["token"].as_str().expect("a token");
+    let token = response["token"].as_str().expect("a token");
     for (authorization, expected) in
         [(token.to_owned(), 200), (format!("Bearer {token}"), 200), (format!("{token}x"), 401)]
     {
@@ -325,7 +339,7 @@ fn secrets_never_appear_in_files_or_logs() {
     };
     let mut server = Server::start_with(options);
     add_user(&server, "", "root", secrets[0], "root");
-    assert_eq!(refused(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    assert_eq!(error_of(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
     let root = &*log_in(&server, "root", secrets[0]).expect("logged in");
     add_user(&server, root, "ann", secrets[1], "root");
     let ann = log_in(&server, "ann", secrets[1]).expect("logged in");
@@ -334,25 +348,25 @@ fn secrets_never_appear_in_files_or_logs() {
         password: secrets[2].into(),
         ..Default::default()
     };
-    assert_eq!(refused(&server, root, "Auth/UserChangePassword", &change), None);
-    assert!(is(log_in(&server, "ann", secrets[3]).err(), FAILED));
-    assert!(is(log_in(&server, secrets[3], secrets[3]).err(), FAILED));
+    assert_eq!(error_of(&server, root, "Auth/UserChangePassword", &change), None);
+    assert!(is_error(log_in(&server, "ann", secrets[3]).err(), FAILED));
+    assert!(is_error(log_in(&server, secrets[3], secrets[3]).err(), FAILED));
     // Users are stored in the WAL at first, and in a checkpoint after the defragmentation.
-    search(&server, &log, &secrets, &[root, &ann]);
-    assert_eq!(refused(&server, root, "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
-    search(&server, &log, &secrets, &[root, &ann]);
+    assert_no_secrets(&server, &log, &secrets, &[root, &ann]);
+    assert_eq!(error_of(&server, root, "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
+    assert_no_secrets(&server, &log, &secrets, &[root, &ann]);
 
     // After a crash, users and passwords still exist, but tokens do not.
     server.process.kill();
-    server.start_again_with(options);
+    server.restart_with(options);
     let invalid = (16, "etcdserver: invalid auth token");
-    assert!(is(refused(&server, root, "KV/Put", &put("a")), invalid));
-    assert!(is(log_in(&server, "ann", secrets[1]).err(), FAILED));
+    assert!(is_error(error_of(&server, root, "KV/Put", &put("a")), invalid));
+    assert!(is_error(log_in(&server, "ann", secrets[1]).err(), FAILED));
     let ann = log_in(&server, "ann", secrets[2]).expect("logged in");
-    assert_eq!(refused(&server, &ann, "KV/Put", &put("a")), None);
-    search(&server, &log, &secrets, &[root, &ann]);
+    assert_eq!(error_of(&server, &ann, "KV/Put", &put("a")), None);
+    assert_no_secrets(&server, &log, &secrets, &[root, &ann]);
     server.stop();
-    search(&server, &log, &secrets, &[root, &ann]);
+    assert_no_secrets(&server, &log, &secrets, &[root, &ann]);
 }
 
 #[test]
@@ -386,7 +400,7 @@ fn secret_flags_never_appear_on_http_pages_or_in_logs() {
 
 /// Panics if a secret is in the data directory, in the log or in the server's output, as text or as
 /// base64.
-fn search(server: &Server, log: &Path, secrets: &[&str], tokens: &[&str]) {
+fn assert_no_secrets(server: &Server, log: &Path, secrets: &[&str], tokens: &[&str]) {
     let mut forms = Vec::new();
     for secret in secrets.iter().chain(tokens) {
         forms.push(secret.to_string());

@@ -22,11 +22,11 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// closed.
 fn drain(mut socket: TcpStream) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    let mut piece = [0; 4096];
+    let mut chunk = [0; 4096];
     loop {
-        match socket.read(&mut piece) {
+        match socket.read(&mut chunk) {
             Ok(0) => return Some(bytes),
-            Ok(n) => bytes.extend_from_slice(&piece[..n]),
+            Ok(n) => bytes.extend_from_slice(&chunk[..n]),
             Err(e) if e.kind() == std::io::ErrorKind::ConnectionReset => return Some(bytes),
             Err(_) => return None,
         }
@@ -63,9 +63,9 @@ fn garbage_on_the_port_closes_only_that_connection() {
         // The server may close the connection while we are sending.
         let _ = socket.write_all(&bytes);
         let _ = socket.shutdown(Shutdown::Write);
-        let answer = drain(socket).unwrap_or_else(|| panic!("{name}: the connection stays open"));
-        let answer = String::from_utf8_lossy(&answer);
-        assert!(!answer.contains(" 200 "), "{name}: {answer}");
+        let response = drain(socket).unwrap_or_else(|| panic!("{name}: the connection stays open"));
+        let response = String::from_utf8_lossy(&response);
+        assert!(!response.contains(" 200 "), "{name}: {response}");
         attack.assert_others_served(name);
     }
     attack.assert_grew_less_than(32 * MIB, "garbage");
@@ -237,8 +237,8 @@ fn oversized_requests_are_rejected_while_being_received() {
     let mut socket = attack.server.socket();
     socket.write_all(b"GET /health HTTP/1.1\r\n").expect("sent");
     let line = format!("x-{}: {}\r\n", "n".repeat(100), "v".repeat(8_000));
-    let refused = (0..4_000).any(|_| socket.write_all(line.as_bytes()).is_err());
-    assert!(refused, "32 MB of headers were accepted");
+    let rejected = (0..4_000).any(|_| socket.write_all(line.as_bytes()).is_err());
+    assert!(rejected, "32 MB of headers were accepted");
     attack.assert_others_served("endless headers");
     attack.assert_grew_less_than(64 * MIB, "oversize");
 }
@@ -488,8 +488,8 @@ fn clients_that_disconnect_mid_call_leak_nothing() {
     attack.assert_others_served("disconnecting clients");
     // The version shows that no write was applied more than once.
     let range = json!({"key": b64("leave/"), "range_end": b64("leave0")});
-    let (_, answer) = attack.server.call("/v3/kv/range", &range);
-    for kv in answer["kvs"].as_array().into_iter().flatten() {
+    let (_, response) = attack.server.call("/v3/kv/range", &range);
+    for kv in response["kvs"].as_array().into_iter().flatten() {
         assert_eq!(number(&kv["version"]), 1, "{kv}");
     }
     attack.assert_grew_less_than(64 * MIB, "disconnecting clients");
@@ -497,7 +497,7 @@ fn clients_that_disconnect_mid_call_leak_nothing() {
 
 #[test]
 fn calls_of_unknown_methods_return_an_error() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut attack = Attack::new();

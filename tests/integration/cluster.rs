@@ -11,7 +11,7 @@ use crate::common::cluster::{Cluster, wait_until};
 use crate::common::dns::nameserver;
 use crate::common::http::{b64, number};
 use crate::common::writers::Writers;
-use crate::common::{Http, PATIENCE, Place, Process, READY, grpc};
+use crate::common::{Http, Process, READY, ServerSetup, TIMEOUT, grpc};
 use bytes::Bytes;
 use cored_proto::{authpb, etcdserverpb as pb};
 use prost::Message as _;
@@ -28,8 +28,8 @@ fn every_member_serves_requests() {
         for other in 0..3 {
             let mut http = Http::connect(cluster.members[other].place.client);
             assert_eq!(http.get(&key).expect("a response").as_deref(), Some("v"), "linearizable");
-            let (_, answer) = cluster.call(other, "/v3/kv/range", &json!({ "key": b64(&key) }));
-            assert_eq!(number(&answer["kvs"][0]["mod_revision"]), revision);
+            let (_, response) = cluster.call(other, "/v3/kv/range", &json!({ "key": b64(&key) }));
+            assert_eq!(number(&response["kvs"][0]["mod_revision"]), revision);
         }
     }
     cluster.wait_equal();
@@ -62,9 +62,9 @@ fn every_member_serves_requests() {
 fn tokens_and_permissions_are_immediately_valid_on_every_member() {
     let cluster = Cluster::start_with("http", |_| vec!["--bcrypt-cost=4".to_owned()]);
     let call = |at, path: &str, body: Value| {
-        let (status, answer) = cluster.call(at, &format!("/v3/auth/{path}"), &body);
-        assert_eq!(status, 200, "{path}: {answer}");
-        answer
+        let (status, response) = cluster.call(at, &format!("/v3/auth/{path}"), &body);
+        assert_eq!(status, 200, "{path}: {response}");
+        response
     };
     call(0, "role/add", json!({ "name": "ann" }));
     for user in ["root", "ann"] {
@@ -73,24 +73,24 @@ fn tokens_and_permissions_are_immediately_valid_on_every_member() {
     }
     call(0, "enable", json!({}));
     assert!((0..3).all(|at| call(at, "status", json!({}))["enabled"] == true));
-    let login = |user: &str| {
-        let answer = call(0, "authenticate", json!({ "name": user, "password": "secret" }));
-        answer["token"].as_str().expect("a token").to_owned()
+    let authenticate = |user: &str| {
+        let response = call(0, "authenticate", json!({ "name": user, "password": "secret" }));
+        response["token"].as_str().expect("a token").to_owned()
     };
     let succeeds = |at: usize, token: &str, path: &str, request: Vec<u8>| {
         let mut call = grpc::Request::new(path, &request);
         call.headers.push(("token", token));
-        let answer = grpc::call(cluster.members[at % 3].place.client, &call);
-        assert_eq!(answer.code, 0, "{path} at m{}: {}", at % 3, answer.text);
+        let response = grpc::call(cluster.members[at % 3].place.client, &call);
+        assert_eq!(response.code, 0, "{path} at m{}: {}", at % 3, response.text);
     };
-    let ann = login("ann");
+    let ann = authenticate("ann");
     for round in 0..60 {
         let key = Bytes::from(round.to_string());
         let perm_type = authpb::permission::Type::Readwrite as i32;
         let perm = authpb::Permission { perm_type, key: key.clone(), ..Default::default() };
         let grant = pb::AuthRoleGrantPermissionRequest { name: "ann".into(), perm: Some(perm) };
         let path = "/etcdserverpb.Auth/RoleGrantPermission";
-        succeeds(round, &login("root"), path, grant.encode_to_vec());
+        succeeds(round, &authenticate("root"), path, grant.encode_to_vec());
         let put = pb::PutRequest { key: key.clone(), ..Default::default() };
         succeeds(round + 1, &ann, "/etcdserverpb.KV/Put", put.encode_to_vec());
         let range = pb::RangeRequest { key, ..Default::default() };
@@ -111,12 +111,12 @@ fn nothing_acknowledged_is_lost_when_members_are_killed() {
         let (longest, failed) = writers.measured();
         println!("kill -9 of the leader, {round}: {longest:?} without a put, {failed} failed");
         // The member has missed some writes and must catch up.
-        cluster.start_again(leader);
+        cluster.restart(leader);
         cluster.wait_ready(leader);
         writers.wait_for(200);
     }
     cluster.members.iter_mut().for_each(|member| member.process.kill());
-    (0..3).for_each(|at| cluster.start_again(at));
+    (0..3).for_each(|at| cluster.restart(at));
     (0..3).for_each(|at| cluster.wait_ready(at));
     writers.wait_for(200);
     writers.end(&cluster, &[0, 1, 2]);
@@ -142,7 +142,7 @@ fn a_cluster_with_mutual_tls_survives_losing_its_leader() {
     let leader = cluster.leader(&[0, 1, 2]);
     cluster.members[leader].process.kill();
     writers.wait_for(200);
-    cluster.start_again(leader);
+    cluster.restart(leader);
     cluster.wait_ready(leader);
     writers.wait_for(200);
     writers.end(&cluster, &[0, 1, 2]);
@@ -190,8 +190,8 @@ fn a_new_member_serves_its_first_client() {
         json!({ "success": (from..from + 100).map(put).collect::<Vec<_>>() })
     };
     for from in (0..5000).step_by(100) {
-        let (status, answer) = cluster.call(0, "/v3/kv/txn", &keys(from));
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = cluster.call(0, "/v3/kv/txn", &keys(from));
+        assert_eq!(status, 200, "{response}");
     }
     let writers = Writers::start(cluster.ports());
     for (through, is_learner) in [(0, false), (1, true)] {
@@ -206,8 +206,8 @@ fn a_new_member_serves_its_first_client() {
         let put = client.put(&format!("first/{new}"), "x");
         put.expect("a response, not a closed connection").expect("a put is accepted");
         let range = json!({ "key": b64("k/"), "range_end": b64("k0"), "count_only": true, "serializable": true });
-        let (status, answer) = client.call("/v3/kv/range", &range).expect("a response");
-        assert_eq!((status, number(&answer["count"])), (200, 5000), "{answer}");
+        let (status, response) = client.call("/v3/kv/range", &range).expect("a response");
+        assert_eq!((status, number(&response["count"])), (200, 5000), "{response}");
         cluster.wait_ready(new);
         let log = cluster.members[new].process.output.text();
         assert!(log.contains("copied the checkpoint") && !log.contains("restarting"), "{log}");
@@ -226,12 +226,12 @@ fn a_paused_follower_costs_little_memory_and_catches_up() {
     let mut waiting = Http::connect(cluster.members[follower].place.client);
     waiting.put("before", "x").expect("a response").expect("a put is accepted");
     cluster.members[follower].process.signal(libc::SIGSTOP);
-    let mut client = Client::of(cluster.members[leader].place.client, PATIENCE);
+    let mut client = Client::of(cluster.members[leader].place.client, TIMEOUT);
     let put = pb::PutRequest { key: "a".into(), value: vec![7; 1 << 20].into(), ..<_>::default() };
     let mut revision = 0;
     for _ in 0..48 {
-        let answer = client.call::<pb::PutResponse>("/etcdserverpb.KV/Put", &put);
-        revision = answer.expect("a response").header.expect("a header").revision;
+        let response = client.call::<pb::PutResponse>("/etcdserverpb.KV/Put", &put);
+        revision = response.expect("a response").header.expect("a header").revision;
     }
     // Compact, or the old values would still use the leader's memory.
     let compact = json!({ "revision": revision.to_string() });
@@ -247,14 +247,15 @@ fn a_paused_follower_costs_little_memory_and_catches_up() {
     let put = json!({ "key": b64("c"), "value": b64("x") }).to_string();
     waiting.send("POST", "/v3/kv/put", put.as_bytes()).expect("the connection exists");
     cluster.members[follower].process.signal(libc::SIGCONT);
-    let answer = waiting.response().expect("a response, not a closed connection");
-    assert!([200, 503].contains(&answer.status), "{}", answer.text());
+    let response = waiting.response().expect("a response, not a closed connection");
+    assert!([200, 503].contains(&response.status), "{}", response.text());
     let port = cluster.members[follower].place.client;
     let range = json!({ "key": b64("a"), "keys_only": true, "serializable": true });
     let revision = revision.to_string();
     wait_until("the follower has caught up", || {
-        let answer = Http::try_connect(port).and_then(|mut http| http.call("/v3/kv/range", &range));
-        answer.is_ok_and(|(_, it)| it["kvs"][0]["mod_revision"] == *revision)
+        let response =
+            Http::try_connect(port).and_then(|mut http| http.call("/v3/kv/range", &range));
+        response.is_ok_and(|(_, it)| it["kvs"][0]["mod_revision"] == *revision)
     });
 }
 
@@ -264,19 +265,19 @@ fn leadership_transfer_causes_no_client_errors() {
     let leader = cluster.leader(&[0, 1, 2]);
     let next = (leader + 1) % 3;
     let id = cluster.status(next)["header"]["member_id"].clone();
-    let writers = Writers::patient(cluster.ports());
+    let writers = Writers::with_long_timeout(cluster.ports());
     writers.wait_for(200);
     writers.measure();
     let path = "/v3/maintenance/transfer-leadership";
-    let (status, answer) = cluster.call(next, path, &json!({ "targetID": id }));
-    assert_eq!((status, answer["message"].as_str()), (400, Some("etcdserver: not leader")));
-    let (status, answer) = cluster.call(leader, path, &json!({ "targetID": "7" }));
+    let (status, response) = cluster.call(next, path, &json!({ "targetID": id }));
+    assert_eq!((status, response["message"].as_str()), (400, Some("etcdserver: not leader")));
+    let (status, response) = cluster.call(leader, path, &json!({ "targetID": "7" }));
     assert_eq!(
-        (status, answer["message"].as_str()),
+        (status, response["message"].as_str()),
         (400, Some("etcdserver: bad leader transferee"))
     );
-    let (status, answer) = cluster.call(leader, path, &json!({ "targetID": id }));
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = cluster.call(leader, path, &json!({ "targetID": id }));
+    assert_eq!(status, 200, "{response}");
     assert_eq!(cluster.leader(&[0, 1, 2]), next);
     writers.wait_for(200);
     let (longest, failed) = writers.measured();
@@ -292,7 +293,7 @@ fn leadership_transfer_causes_no_client_errors() {
     writers.wait_for(200);
     let (longest, failed) = writers.measured();
     println!("the leader stops: {longest:?} without a put, {failed} failed");
-    cluster.start_again(next);
+    cluster.restart(next);
     cluster.wait_ready(next);
     writers.end(&cluster, &[0, 1, 2]);
     cluster.wait_equal();
@@ -310,8 +311,8 @@ fn a_comparison_sees_all_acknowledged_writes_at_every_member() {
         members[n % 3].put("owner", &value).expect("a response").expect("a put is accepted");
         let compare = json!({ "key": b64("owner"), "target": "VALUE", "value": b64(&value) });
         let is_owner = json!({ "compare": [compare] });
-        let answer = members[(n + 1) % 3].call("/v3/kv/txn", &is_owner).expect("a response");
-        assert_eq!(answer.1["succeeded"], true, "{n}: {answer:?}");
+        let response = members[(n + 1) % 3].call("/v3/kv/txn", &is_owner).expect("a response");
+        assert_eq!(response.1["succeeded"], true, "{n}: {response:?}");
     }
 }
 
@@ -328,7 +329,7 @@ fn a_member_without_a_leader_reports_it() {
     for is_new in [false, true] {
         if is_new {
             cluster.members[leader].process.kill();
-            cluster.start_again(leader);
+            cluster.restart(leader);
         }
         let port = cluster.members[leader].place.client;
         wait_until("it listens", || Http::try_connect(port).is_ok());
@@ -341,9 +342,9 @@ fn a_member_without_a_leader_reports_it() {
         assert_eq!(page("/livez").status, 200, "a restart of this process would not help");
         let body = json!({ "key": b64("a"), "serializable": true });
         assert_eq!(cluster.call(leader, "/v3/kv/range", &body).0, 200);
-        let (status, answer) = cluster.call(leader, "/v3/kv/put", &json!({ "key": b64("a") }));
+        let (status, response) = cluster.call(leader, "/v3/kv/put", &json!({ "key": b64("a") }));
         assert_eq!(
-            (status, answer["message"].as_str()),
+            (status, response["message"].as_str()),
             (503, Some("etcdserver: request timed out"))
         );
     }
@@ -362,23 +363,23 @@ fn a_sole_survivor_can_force_a_new_cluster() {
     let revision = (0..20).map(|n| put(&cluster, 0, &format!("before/{n}"))).max();
     cluster.wait_equal();
     cluster.members.iter_mut().for_each(|member| member.process.kill());
-    cluster.start_again_with(1, |command| {
+    cluster.restart_with(1, |command| {
         command.arg("--force-new-cluster");
     });
     cluster.wait_ready(1);
     let ids = cluster.member_ids(1);
     assert_eq!(ids, [cluster.status(1)["header"]["member_id"].clone()]);
-    let (_, answer) = cluster.call(
+    let (_, response) = cluster.call(
         1,
         "/v3/kv/range",
         &json!({ "key": b64("before/"), "range_end": b64("before0"), "count_only": true }),
     );
-    assert_eq!(number(&answer["count"]), 20);
+    assert_eq!(number(&response["count"]), 20);
     assert_eq!(Some(put(&cluster, 1, "after")), revision.map(|revision| revision + 1));
 
     // It stays a single-member cluster without the flag, and new members can join.
     cluster.members[1].process.kill();
-    cluster.start_again(1);
+    cluster.restart(1);
     cluster.wait_ready(1);
     assert_eq!(cluster.member_ids(1), ids);
     cluster.grow(1, false);
@@ -388,7 +389,7 @@ fn a_sole_survivor_can_force_a_new_cluster() {
     // The lost members come back. They form a majority of the old membership and continue as a
     // separate cluster.
     for at in [0, 2] {
-        cluster.start_again(at);
+        cluster.restart(at);
         let output = &cluster.members[at].process.output;
         let is_logged = output.wait_for("data of different clusters with the same name", 0);
         assert!(is_logged, "{}", output.text());
@@ -401,7 +402,7 @@ fn a_sole_survivor_can_force_a_new_cluster() {
 /// Bootstraps new clusters through discovery instead of `--initial-cluster`.
 #[test]
 fn members_discover_each_other_through_dns_and_a_discovery_service() {
-    let places: Vec<Place> = (0..5).map(|_| Place::new()).collect();
+    let places: Vec<ServerSetup> = (0..5).map(|_| ServerSetup::new()).collect();
     let nameserver = nameserver(vec![
         ("_etcd-server-x._tcp.example.test", vec![places[0].peer, places[1].peer]),
         ("_etcd-client-x._tcp.example.test", vec![places[0].client, places[1].client]),
@@ -420,8 +421,9 @@ fn members_discover_each_other_through_dns_and_a_discovery_service() {
     let names = |at: usize| {
         let list = || {
             let mut http = Http::connect(places[at].client);
-            let (_, answer) = http.call("/v3/cluster/member/list", &json!({})).expect("a response");
-            let members = answer["members"].as_array().expect("members").iter();
+            let (_, response) =
+                http.call("/v3/cluster/member/list", &json!({})).expect("a response");
+            let members = response["members"].as_array().expect("members").iter();
             let mut names: Vec<_> = members.map(|member| member["name"].clone()).collect();
             names.sort_by_key(ToString::to_string);
             names
@@ -480,9 +482,9 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     });
     let promote = json!({ "ID": learner });
     wait_until("the learner is promoted", || {
-        let (status, answer) = cluster.call(0, "/v3/cluster/member/promote", &promote);
+        let (status, response) = cluster.call(0, "/v3/cluster/member/promote", &promote);
         let waits = "etcdserver: can only promote a learner member which is in sync with leader";
-        assert!(status == 200 || answer["message"] == waits, "{answer}");
+        assert!(status == 200 || response["message"] == waits, "{response}");
         status == 200
     });
     cluster.wait_equal();
@@ -491,20 +493,20 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     writers.wait_for(100);
     // The membership survives a restart of all members.
     (0..3).for_each(|at| cluster.members[at].process.kill());
-    (0..3).for_each(|at| cluster.start_again(at));
+    (0..3).for_each(|at| cluster.restart(at));
     (0..3).for_each(|at| cluster.wait_ready(at));
     writers.wait_for(100);
 
     // The first member loses its disk. It must not rejoin with an empty data directory.
     cluster.members[0].process.kill();
     std::fs::remove_dir_all(cluster.members[0].place.data()).expect("removed");
-    cluster.start_again(0);
+    cluster.restart(0);
     let (status, log) = cluster.members[0].process.end();
     assert!(!status.success() && log.contains("already belong to cluster"), "{log}");
     cluster.leader(&[1, 2]);
     let remove = json!({ "ID": first });
-    let (status, answer) = cluster.call(1, "/v3/cluster/member/remove", &remove);
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = cluster.call(1, "/v3/cluster/member/remove", &remove);
+    assert_eq!(status, 200, "{response}");
     cluster.grow(2, false);
     assert!(!cluster.member_ids(3).contains(&first));
     writers.wait_for(100);
@@ -516,18 +518,18 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     let leader = cluster.leader(&[1, 2, 3]);
     let gone = cluster.status(leader)["header"]["member_id"].clone();
     let remove = json!({ "ID": gone });
-    let (status, answer) = cluster.call(leader, "/v3/cluster/member/remove", &remove);
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = cluster.call(leader, "/v3/cluster/member/remove", &remove);
+    assert_eq!(status, 200, "{response}");
     let (status, log) = cluster.members[leader].process.end();
     assert!(status.success() && log.contains("removed from its cluster"), "{log}");
-    cluster.start_again(leader);
+    cluster.restart(leader);
     let (status, log) = cluster.members[leader].process.end();
     assert!(log.contains("removed from its cluster"), "{status}: {log}");
 }
 
 #[test]
 fn members_compare_hashes_and_repair_corruption() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let flags = [
@@ -543,43 +545,43 @@ fn members_compare_hashes_and_repair_corruption() {
         writers.wait_for(100);
         let revision = cluster.status(leader)["header"]["revision"].clone();
         let compaction = json!({ "revision": revision });
-        let (status, answer) = cluster.call(0, "/v3/kv/compaction", &compaction);
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = cluster.call(0, "/v3/kv/compaction", &compaction);
+        assert_eq!(status, 200, "{response}");
         let output = &cluster.members[leader].process.output;
         assert!(output.wait_for(line, 0), "{line}");
     }
     writers.end(&cluster, &[0, 1, 2]);
     let is_alarmed = |cluster: &Cluster, at| {
-        let (status, answer) = cluster.call(at, "/v3/maintenance/alarm", &json!({}));
-        status != 200 || answer["alarms"].is_array()
+        let (status, response) = cluster.call(at, "/v3/maintenance/alarm", &json!({}));
+        status != 200 || response["alarms"].is_array()
     };
     assert!((0..3).all(|at| !is_alarmed(&cluster, at)), "all are equal");
 
-    let damaged = (leader + 1) % 3;
-    let (status, answer) = cluster.call(damaged, "/v3/maintenance/defragment", &json!({}));
-    assert_eq!(status, 200, "{answer}");
+    let corrupt = (leader + 1) % 3;
+    let (status, response) = cluster.call(corrupt, "/v3/maintenance/defragment", &json!({}));
+    assert_eq!(status, 200, "{response}");
     // Flip a bit while the member is stopped.
-    cluster.members[damaged].process.signal(libc::SIGTERM);
-    cluster.members[damaged].process.end();
-    let blocks = newest_blocks(&cluster.members[damaged].place.data());
+    cluster.members[corrupt].process.signal(libc::SIGTERM);
+    cluster.members[corrupt].process.end();
+    let blocks = latest_blocks(&cluster.members[corrupt].place.data());
     let mut bytes = std::fs::read(&blocks).expect("readable");
     bytes[100] ^= 1;
     std::fs::write(&blocks, bytes).expect("writable");
 
-    cluster.start_again(damaged);
-    let output = &cluster.members[damaged].process.output;
+    cluster.restart(corrupt);
+    let output = &cluster.members[corrupt].process.output;
     let restarts = "the checkpoint was replaced; restarting";
     assert!(output.wait_for(restarts, 0), "{}", output.text());
     let began = output.text().find(restarts).expect("just seen");
     assert!(output.wait_for(common::READY, began), "{}", output.text());
     wait_until("the alarm is cleared", || (0..3).all(|at| !is_alarmed(&cluster, at)));
     cluster.wait_equal();
-    let put = Http::connect(cluster.members[damaged].place.client).put("after", "repair");
+    let put = Http::connect(cluster.members[corrupt].place.client).put("after", "repair");
     put.expect("a response").expect("a put is accepted");
 }
 
 /// The latest `.blocks` file in a data directory.
-fn newest_blocks(data: &Path) -> PathBuf {
+fn latest_blocks(data: &Path) -> PathBuf {
     let files = std::fs::read_dir(data.join("member/checkpoint")).expect("readable");
     let files = files.map(|entry| entry.expect("readable").path());
     files.filter(|path| path.extension().is_some_and(|it| it == "blocks")).max().expect("a file")

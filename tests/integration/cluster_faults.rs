@@ -20,10 +20,10 @@ use crate::common::client::{Client, Failure};
 use crate::common::cluster::{Cluster, Member, wait_until};
 use crate::common::failing_disk::{Disk, Health};
 use crate::common::history::{Action, History, Operation, Outcome, Version};
-use crate::common::network::{Network, Way};
+use crate::common::network::{LinkState, Network};
 use crate::common::probe::Probe;
 use crate::common::workload::{PUT, RANGE, Workload, get, put};
-use crate::common::{PATIENCE, Process};
+use crate::common::{Process, TIMEOUT};
 
 /// How long clients wait for a response before trying the next member.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,9 +47,9 @@ fn term(cluster: &Cluster, at: usize) -> String {
 
 /// Asserts that a request fails within etcd's timeout, with an error that etcd returns when it has
 /// no leader.
-fn assert_times_out<A>(began: Instant, answer: Result<A, Failure>) {
+fn assert_times_out<A>(began: Instant, response: Result<A, Failure>) {
     let took = began.elapsed();
-    let Err(Failure::Status(code, text)) = answer else { panic!("expected an error status") };
+    let Err(Failure::Status(code, text)) = response else { panic!("expected an error status") };
     println!("{text:?} after {took:?}");
     assert_eq!(code, UNAVAILABLE, "{text}");
     let is_known =
@@ -65,27 +65,27 @@ fn a_partitioned_leader_steps_down_and_the_others_continue() {
     work.wait_for(200);
     let old = cluster.leader(&all(&cluster));
     let port = cluster.members[old].place.client;
-    network.separate(&[old], Way::Frozen);
+    network.separate(&[old], LinkState::Frozen);
     // The member does not know yet that it is partitioned.
     let write = thread::spawn(move || {
         let began = Instant::now();
-        let mut client = Client::of(port, PATIENCE);
+        let mut client = Client::of(port, TIMEOUT);
         assert_times_out(began, client.call::<pb::PutResponse>(PUT, &put("alone", "x")));
     });
     cluster.leader(&others(&cluster, old));
     wait_until("the member steps down", || cluster.status(old)["leader"].is_null());
     assert_eq!(cluster.status(old)["errors"], json!(["etcdserver: no leader"]));
-    let mut strict = Client::of(port, PATIENCE).requiring_leader();
+    let mut strict = Client::of(port, TIMEOUT).requiring_leader();
     let no_leader = Failure::Status(UNAVAILABLE, "etcdserver: no leader".to_owned());
-    let answer = strict.call::<pb::RangeResponse>(RANGE, &get(&work.key()));
-    assert_eq!(answer, Err(no_leader));
+    let response = strict.call::<pb::RangeResponse>(RANGE, &get(&work.key()));
+    assert_eq!(response, Err(no_leader));
     // It still serves serializable reads, which may be stale.
     let serializable = pb::RangeRequest { serializable: true, ..get(&work.key()) };
-    let answer = Client::of(port, PATIENCE).call::<pb::RangeResponse>(RANGE, &serializable);
-    assert_eq!(answer.expect("a response").count, 1);
+    let response = Client::of(port, TIMEOUT).call::<pb::RangeResponse>(RANGE, &serializable);
+    assert_eq!(response.expect("a response").count, 1);
     let began = Instant::now();
-    let answer = Client::of(port, PATIENCE).call::<pb::RangeResponse>(RANGE, &get(&work.key()));
-    assert_times_out(began, answer);
+    let response = Client::of(port, TIMEOUT).call::<pb::RangeResponse>(RANGE, &get(&work.key()));
+    assert_times_out(began, response);
     write.join().expect("the write fails");
     work.wait_for(200);
     network.heal();
@@ -103,7 +103,7 @@ fn a_leader_that_only_sends_or_only_receives_is_replaced() {
         let old = cluster.leader(&all(&cluster));
         for other in others(&cluster, old) {
             let (from, to) = if receives { (old, other) } else { (other, old) };
-            network.set(from, to, Way::Frozen);
+            network.set(from, to, LinkState::Frozen);
         }
         let new = cluster.leader(&others(&cluster, old));
         assert_ne!(new, old);
@@ -132,9 +132,9 @@ fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
         assert_eq!(cluster.leader(&all(&cluster)), leader);
         work.wait_for(200);
     };
-    break_network(Way::Frozen, &others(&cluster, follower));
-    break_network(Way::Frozen, &[leader]);
-    break_network(Way::Closed, &[leader]);
+    break_network(LinkState::Frozen, &others(&cluster, follower));
+    break_network(LinkState::Frozen, &[leader]);
+    break_network(LinkState::Closed, &[leader]);
     assert_eq!(term(&cluster, leader), before, "there was an election");
     work.end(&cluster);
 }
@@ -144,9 +144,9 @@ fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
 #[test]
 fn resumed_members_never_serve_stale_data() {
     let mut cluster = Cluster::start_with("http", |_| vec!["--log-level=debug".to_owned()]);
-    let work = Workload::start(cluster.ports(), PATIENCE);
+    let work = Workload::start(cluster.ports(), TIMEOUT);
     let leader = cluster.leader(&all(&cluster));
-    if !common::stand_in() {
+    if !common::is_other_server() {
         work.wait_for_lanes(&cluster.members[leader].process);
     }
     for paused in [leader, (leader + 1) % 3] {
@@ -159,7 +159,7 @@ fn resumed_members_never_serve_stale_data() {
         work.wait_for(200);
     }
     work.end(&cluster);
-    if !common::stand_in() {
+    if !common::is_other_server() {
         let lanes = lanes_with_writes(&mut cluster.members[0]);
         assert!(lanes.len() > 1, "{lanes:?}");
     }
@@ -178,7 +178,7 @@ fn lanes_with_writes(member: &mut Member) -> BTreeSet<String> {
 #[test]
 fn a_rolling_restart_causes_no_client_errors() {
     let mut cluster = Cluster::start();
-    let work = Workload::start(cluster.ports(), PATIENCE);
+    let work = Workload::start(cluster.ports(), TIMEOUT);
     work.wait_for(200);
     // Restart the leader last, so that leadership also moves to a restarted member.
     let leader = cluster.leader(&all(&cluster));
@@ -187,7 +187,7 @@ fn a_rolling_restart_causes_no_client_errors() {
         let (status, log) = cluster.members[at].process.end();
         assert!(status.success(), "{log}");
         work.wait_for(100);
-        cluster.start_again(at);
+        cluster.restart(at);
         cluster.wait_ready(at);
         work.wait_for(100);
     }
@@ -206,7 +206,7 @@ fn five_members_survive_losing_two() {
     let rest: Vec<usize> = (0..5).filter(|at| !ended.contains(at)).collect();
     cluster.leader(&rest);
     work.wait_for(200);
-    ended.iter().for_each(|at| cluster.start_again(*at));
+    ended.iter().for_each(|at| cluster.restart(*at));
     ended.iter().for_each(|at| cluster.wait_ready(*at));
     work.wait_for(200);
     work.end(&cluster);
@@ -226,7 +226,7 @@ fn restart_with_failing_disk(cluster: &mut Cluster, at: usize) -> Disk {
 fn start_with_failing_disk(cluster: &mut Cluster, at: usize) -> Disk {
     let mut disk = None;
     let data = cluster.members[at].place.data();
-    cluster.start_again_with(at, |command| disk = Some(Disk::of(command, &data)));
+    cluster.restart_with(at, |command| disk = Some(Disk::of(command, &data)));
     disk.expect("just created")
 }
 
@@ -244,7 +244,7 @@ fn a_member_whose_disk_fails_exits_and_the_others_continue() {
         cluster.leader(&others(&cluster, at));
         work.wait_for(200);
         // Restart with the same files on a healthy disk.
-        cluster.start_again(at);
+        cluster.restart(at);
         cluster.wait_ready(at);
         cluster.leader(&all(&cluster));
         work.wait_for(200);
@@ -286,7 +286,7 @@ fn a_leader_with_a_full_disk_transfers_leadership_and_rejects_no_writes() {
     let (disks, work) = restart_all_with_failing_disks(&mut cluster);
     let full = cluster.leader(&all(&cluster));
     disks[full].set(Health::Full);
-    let mut client = Client::new(cluster.ports(), 0, PATIENCE);
+    let mut client = Client::new(cluster.ports(), 0, TIMEOUT);
     wait_until("the member finds its disk full", || {
         assert!(!put_large(&mut client), "two members have space");
         is_full(&cluster, full)
@@ -299,7 +299,7 @@ fn a_leader_with_a_full_disk_transfers_leadership_and_rejects_no_writes() {
     let health = common::Http::connect(port).request("GET", "/health", b"").expect("a response");
     let reason = "the disk of this member is full";
     assert_eq!(health.text(), format!("{{\"health\":\"true\",\"reason\":\"{reason}\"}}"));
-    disks[full].set(Health::Sound);
+    disks[full].set(Health::Healthy);
     wait_until("the disk has space", || !is_full(&cluster, full));
     work.end(&cluster);
 }
@@ -310,7 +310,7 @@ fn writes_wait_for_space_only_while_a_majority_has_none() {
     let (disks, work) = restart_all_with_failing_disks(&mut cluster);
     let full = others(&cluster, cluster.leader(&all(&cluster)));
     full.iter().for_each(|at| disks[*at].set(Health::Full));
-    let mut client = Client::new(cluster.ports(), 0, PATIENCE);
+    let mut client = Client::new(cluster.ports(), 0, TIMEOUT);
     wait_until("writes are rejected", || put_large(&mut client));
     let mut ids: Vec<u64> = full.iter().map(|at| cluster.id(*at)).collect();
     ids.sort_unstable();
@@ -318,19 +318,19 @@ fn writes_wait_for_space_only_while_a_majority_has_none() {
     assert_eq!(alarms(&cluster), raised.collect::<serde_json::Value>());
     for port in cluster.ports() {
         // Reads and deletes still work on every member.
-        let mut client = Client::of(port, PATIENCE);
-        let answer = client.call::<pb::RangeResponse>(RANGE, &get(&work.key()));
-        assert_eq!(answer.expect("a response").count, 1);
+        let mut client = Client::of(port, TIMEOUT);
+        let response = client.call::<pb::RangeResponse>(RANGE, &get(&work.key()));
+        assert_eq!(response.expect("a response").count, 1);
         let delete = pb::DeleteRangeRequest { key: "large".into(), ..<_>::default() };
-        let answer =
+        let response =
             client.call::<pb::DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", &delete);
-        answer.expect("a response");
+        response.expect("a response");
     }
-    disks[full[0]].set(Health::Sound);
+    disks[full[0]].set(Health::Healthy);
     // The alarm clears without operator action.
     work.wait_for(200);
     assert!(alarms(&cluster).is_null(), "no alarm is raised");
-    disks[full[1]].set(Health::Sound);
+    disks[full[1]].set(Health::Healthy);
     work.end(&cluster);
 }
 
@@ -338,7 +338,7 @@ fn writes_wait_for_space_only_while_a_majority_has_none() {
 fn start_killed(cluster: &mut Cluster, disks: &mut [Option<Disk>], at: usize) {
     match &mut disks[at] {
         Some(disk) => *disk = start_with_failing_disk(cluster, at),
-        None => cluster.start_again(at),
+        None => cluster.restart(at),
     }
 }
 
@@ -354,12 +354,12 @@ struct Faults {
 impl Faults {
     /// Injects one random fault for a while and then repairs it, except that network faults stay.
     /// Returns its description if a majority was healthy throughout.
-    fn cause(&mut self, cluster: &mut Cluster) -> Option<String> {
+    fn inject(&mut self, cluster: &mut Cluster) -> Option<String> {
         let Faults { network, disks, cut_off, random } = self;
         let count = cluster.members.len();
         let at = random.index(count);
         let other = (at + 1 + random.index(count - 1)) % count;
-        let way = [Way::Frozen, Way::Lost, Way::Closed][random.index(3)];
+        let way = [LinkState::Frozen, LinkState::Lost, LinkState::Closed][random.index(3)];
         let duration = Duration::from_millis(100 + random.index(3000) as u64);
         let last = |what: String| {
             println!("{what}, for {duration:?}");
@@ -384,7 +384,7 @@ impl Faults {
                 last(format!("from m{at} to m{other}: {way:?}"))
             }
             3 => {
-                network.separate(&[at], Way::Slow(duration / 30));
+                network.separate(&[at], LinkState::Slow(duration / 30));
                 cut_off.insert(at);
                 last(format!("m{at} is delayed by {:?}", duration / 30))
             }
@@ -401,11 +401,11 @@ impl Faults {
                 return None;
             }
             kind @ 6..=8 => {
-                let health = [Health::Hanging, Health::Slow, Health::Full][kind - 6];
+                let health = [Health::Stalled, Health::Slow, Health::Full][kind - 6];
                 let disk = disks[at].as_ref()?;
                 disk.set(health);
                 let what = last(format!("the disk of m{at} is {health:?}"));
-                disk.set(Health::Sound);
+                disk.set(Health::Healthy);
                 what
             }
             _ => {
@@ -451,7 +451,7 @@ fn random_faults_preserve_linearizability() {
         let part = Instant::now();
         while began.elapsed() < duration && part.elapsed() < Duration::from_secs(60) {
             probe.take_longest_pause();
-            if let Some(what) = faults.cause(&mut cluster) {
+            if let Some(what) = faults.inject(&mut cluster) {
                 let pause = probe.take_longest_pause();
                 println!("  the longest pause was {pause:.2?}");
                 pauses.push((pause, what));
@@ -513,7 +513,7 @@ fn the_checker_rejects_invalid_histories() {
     for (wrong, why) in [
         (vec![a.clone(), b.clone(), write(4, "c", 4)], "lost"),
         (vec![a.clone()], "nobody made"),
-        (vec![a.clone(), Operation { outcome: Outcome::Refused, ..b.clone() }], "was told"),
+        (vec![a.clone(), Operation { outcome: Outcome::Rejected, ..b.clone() }], "was told"),
         (vec![a.clone(), b.clone(), read(4, 2, Some((2, "a")))], "began after"),
         (vec![a.clone(), b.clone(), read(4, 3, Some((2, "a")))], "should have found"),
         (vec![a.clone(), b.clone(), read(4, 3, None)], "should have found"),

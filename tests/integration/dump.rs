@@ -22,7 +22,7 @@ fn assert_has(text: &str, part: &str) {
 
 #[test]
 fn a_data_directory_is_printed_without_secrets() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -54,7 +54,7 @@ fn a_data_directory_is_printed_without_secrets() {
     let (_, others) = dump(&server, &["--lane", other]);
     assert!(!others.contains(r#"put "last""#), "{others}");
 
-    server.start_again();
+    server.restart();
     assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200, "makes a checkpoint");
     assert!(server.stop().0.success());
     let (code, text) = dump(&server, &[]);
@@ -71,7 +71,7 @@ fn a_data_directory_is_printed_without_secrets() {
 
 #[test]
 fn a_dump_reports_corruption_and_prints_the_rest() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -101,7 +101,7 @@ fn a_dump_reports_corruption_and_prints_the_rest() {
 
 #[test]
 fn a_dump_creates_nothing_in_a_foreign_directory() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let directory = common::directory();

@@ -67,8 +67,8 @@ fn prepared() -> Server {
         ("/v3/kv/compaction", json!({"revision": "3"})),
         ("/v3/lease/grant", json!({"ID": "7", "TTL": "1000"})),
     ] {
-        let (status, answer) = server.call(path, &body);
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = server.call(path, &body);
+        assert_eq!(status, 200, "{response}");
     }
     server
 }
@@ -136,7 +136,7 @@ fn grant(id: i64, ttl: i64) -> Vec<u8> {
 
 type Row = (&'static str, &'static str, Vec<u8>, i32, &'static str);
 
-fn of_range() -> Vec<Row> {
+fn range_errors() -> Vec<Row> {
     vec![
         ("no key", RANGE, range(|r| r.key.clear()), INVALID, EMPTY_KEY),
         (
@@ -440,7 +440,7 @@ fn every_error_has_the_code_and_message_of_etcd() {
     let server = prepared();
     let mut wrong = Vec::new();
     for (name, path, message, code, text) in
-        [of_range(), write_errors(), txn_errors(), other_errors()].concat()
+        [range_errors(), write_errors(), txn_errors(), other_errors()].concat()
     {
         let reply = grpc::call(server.place.client, &Request::new(path, &message));
         if (reply.code, reply.text.as_str()) != (code, text) {
@@ -455,8 +455,8 @@ fn every_error_has_the_code_and_message_of_etcd() {
     }
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
     // None of the requests has changed anything.
-    let (_, answer) = server.call("/v3/kv/range", &json!({"key": b64("a")}));
-    assert_eq!(answer["header"]["revision"], "4", "{answer}");
+    let (_, response) = server.call("/v3/kv/range", &json!({"key": b64("a")}));
+    assert_eq!(response["header"]["revision"], "4", "{response}");
 }
 
 #[test]
@@ -526,7 +526,7 @@ fn the_json_gateway_returns_the_same_errors() {
 /// etcd 3.7.3 panics on this transaction, and again on every restart.
 #[test]
 fn a_put_of_a_key_that_its_transaction_deletes_is_rejected() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start();
@@ -576,8 +576,8 @@ fn alarms_reject_requests_over_grpc_and_json() {
         }
         assert_eq!(call(LOCK, lock.clone()), (UNKNOWN, text.to_owned()), "{kind}");
         let body = json!({"key": b64("a")});
-        let refused = (status, json!({"code": code, "message": text}));
-        assert_eq!(server.call("/v3/kv/put", &body), refused, "{kind}");
+        let rejected = (status, json!({"code": code, "message": text}));
+        assert_eq!(server.call("/v3/kv/put", &body), rejected, "{kind}");
         let empty = call(PUT, put(|r| r.key = "".into()).encode_to_vec());
         assert_eq!(empty, (INVALID, EMPTY_KEY.to_owned()), "{kind}");
         let deletions = [
@@ -587,9 +587,9 @@ fn alarms_reject_requests_over_grpc_and_json() {
             ),
             (TXN, then(vec![delete_op("z", "")])),
         ];
-        let refused = if kind == "CORRUPT" { (code, text.to_owned()) } else { (0, String::new()) };
+        let rejected = if kind == "CORRUPT" { (code, text.to_owned()) } else { (0, String::new()) };
         for (path, message) in deletions {
-            assert_eq!(call(path, message), refused, "{kind} {path}");
+            assert_eq!(call(path, message), rejected, "{kind} {path}");
         }
         assert_eq!(call(RANGE, range(|_| ())).0, 0, "{kind}");
         assert_eq!(call(TXN, then(vec![range_op(|_| ())])).0, 0, "{kind}");

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::common;
-use crate::common::{Place, Process, Server, grpc};
+use crate::common::{Process, Server, ServerSetup, grpc};
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use prost::Message;
@@ -29,9 +29,9 @@ fn call<A: Message + Default>(server: &Server, path: &str, request: &impl Messag
 }
 
 fn hash(server: &Server) -> (i64, u32) {
-    let answer: pb::HashKvResponse =
+    let response: pb::HashKvResponse =
         call(server, "Maintenance/HashKV", &pb::HashKvRequest::default());
-    (answer.header.expect("a header").revision, answer.hash)
+    (response.header.expect("a header").revision, response.hash)
 }
 
 fn grant(server: &Server, id: i64, ttl: i64) {
@@ -47,15 +47,15 @@ fn put(server: &Server, key: &str, lease: i64) {
 }
 
 fn leases(server: &Server) -> Vec<i64> {
-    let answer: pb::LeaseLeasesResponse =
+    let response: pb::LeaseLeasesResponse =
         call(server, "Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
-    let mut leases: Vec<i64> = answer.leases.iter().map(|lease| lease.id).collect();
+    let mut leases: Vec<i64> = response.leases.iter().map(|lease| lease.id).collect();
     leases.sort_unstable();
     leases
 }
 
 /// `restore` creates the copy's data directory from a backup.
-fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
+fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let source = Server::start();
     let endpoint = format!("--endpoints=127.0.0.1:{}", source.place.client);
     grant(&source, 1, 2);
@@ -109,8 +109,8 @@ fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
     assert!(text.contains("The other cluster has everything"), "{text}");
     assert_eq!(hash(&copy), hash(&source));
     assert_eq!(leases(&copy), leases(&source));
-    let refused = source.http().put("a", "1").expect("a response").expect_err("refused");
-    assert_eq!(refused["message"], "etcdserver: corrupt cluster");
+    let rejected = source.http().put("a", "1").expect("a response").expect_err("refused");
+    assert_eq!(rejected["message"], "etcdserver: corrupt cluster");
     let (revision, _) = hash(&copy);
     assert_eq!(copy.put("a", "1"), revision + 1);
 
@@ -120,7 +120,7 @@ fn a_copy_takes_over(copy: Place, restore: impl Fn(&Path, &Place)) {
     assert!(error.contains("it is not a copy"), "{error}");
 }
 
-fn flags(command: &mut Command, backup: &Path, place: &Place) {
+fn flags(command: &mut Command, backup: &Path, place: &ServerSetup) {
     let peer = format!("http://127.0.0.1:{}", place.peer);
     command
         .args(["snapshot", "restore"])
@@ -147,7 +147,7 @@ fn a_value_above_the_default_limit_of_the_client_is_mirrored() {
 
 #[test]
 fn a_cored_takes_over() {
-    a_copy_takes_over(Place::new(), |backup, place| {
+    a_copy_takes_over(ServerSetup::new(), |backup, place| {
         let mut restore = coredctl();
         flags(&mut restore, backup, place);
         run(&mut restore);
@@ -159,7 +159,7 @@ fn a_cored_takes_over() {
 fn an_etcd_takes_over() {
     let binary = common::etcd();
     let etcdutl = binary.with_file_name("etcdutl");
-    a_copy_takes_over(Place { binary, ..Place::new() }, |backup, place| {
+    a_copy_takes_over(ServerSetup { binary, ..ServerSetup::new() }, |backup, place| {
         let mut restore = Command::new(&etcdutl);
         flags(&mut restore, backup, place);
         run(&mut restore);

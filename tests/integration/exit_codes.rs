@@ -11,27 +11,27 @@ use serde_json::json;
 
 use crate::common;
 use crate::common::http::b64;
-use crate::common::{Place, Process, Server, seccomp};
+use crate::common::{Process, Server, ServerSetup, seccomp};
 
 /// Runs a command. Returns its exit code and output.
-fn ends(command: &mut Command) -> (Option<i32>, String) {
+fn run(command: &mut Command) -> (Option<i32>, String) {
     let (status, text) = Process::spawn(command).end();
     (status.code(), text)
 }
 
 /// Runs a command and asserts that it exits with `code` and prints `part`.
 fn assert_exits(command: &mut Command, code: i32, part: &str) {
-    let (found, text) = ends(command);
+    let (found, text) = run(command);
     assert_eq!(found, Some(code), "{text}");
     assert!(text.contains(part), "no {part:?} in:\n{text}");
 }
 
 #[test]
 fn invalid_flags_exit_with_1_or_2() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
-    let place = Place::new();
+    let place = ServerSetup::new();
     assert_exits(
         place.command().arg("--nope"),
         2,
@@ -51,32 +51,33 @@ fn invalid_flags_exit_with_1_or_2() {
 
 #[test]
 fn missing_system_resources_exit_with_10_or_11() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
-    let place = Place::new();
+    let place = ServerSetup::new();
     let mut files = place.command();
     seccomp::lower_limit(&mut files, libc::RLIMIT_NOFILE, 40);
     assert_exits(&mut files, 11, "RLIMIT_NOFILE");
 
     let mut uring = place.command();
     seccomp::uring(uring.args(["--io", "uring"]));
-    let refused = "io_uring is not available: Operation not permitted";
-    assert_exits(&mut uring, 10, refused);
+    let rejected = "io_uring is not available: Operation not permitted";
+    assert_exits(&mut uring, 10, rejected);
     let mut memory = place.command();
     seccomp::lower_limit(memory.args(["--io", "uring"]), libc::RLIMIT_MEMLOCK, 64 << 10);
-    let (code, text) = ends(&mut memory);
+    let (code, text) = run(&mut memory);
     // The machine on which the tests run may not allow io_uring at all.
-    let is_reported = code == Some(11) && text.contains("RLIMIT_MEMLOCK") || text.contains(refused);
+    let is_reported =
+        code == Some(11) && text.contains("RLIMIT_MEMLOCK") || text.contains(rejected);
     assert!(is_reported, "{code:?}: {text}");
 }
 
 #[test]
 fn resources_held_by_another_process_exit_with_12_or_13() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
-    let place = Place::new();
+    let place = ServerSetup::new();
     let taken = TcpListener::bind(("127.0.0.1", place.client)).expect("a free port");
     assert_exits(&mut place.command(), 12, "cannot listen on http://127.0.0.1:");
     let holder = format!("process {} (", std::process::id());
@@ -84,17 +85,17 @@ fn resources_held_by_another_process_exit_with_12_or_13() {
     drop(taken);
     let server = Server::start();
     let first = format!("locked by another process (process {})", server.process.child.id());
-    let elsewhere = Place::new();
+    let elsewhere = ServerSetup::new();
     let mut second = common::command(&server.place.data(), elsewhere.client, elsewhere.peer);
     assert_exits(&mut second, 13, &first);
 }
 
 #[test]
 fn unusable_directories_exit_with_14_or_15() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
-    let place = Place::new();
+    let place = ServerSetup::new();
     let file = place.directory.path().join("file");
     fs::write(&file, "").expect("written");
     let mut below = common::command(&file.join("below"), place.client, place.peer);
@@ -106,7 +107,7 @@ fn unusable_directories_exit_with_14_or_15() {
 
 #[test]
 fn incompatible_or_corrupt_directories_exit_with_16_to_19() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -128,12 +129,12 @@ fn incompatible_or_corrupt_directories_exit_with_16_to_19() {
     assert_exits(&mut place.command(), 16, "has format 9");
     fs::write(&identity, &ours).expect("written");
 
-    damage(&place.member().join("wal"));
+    corrupt_wal(&place.member().join("wal"));
     assert_exits(&mut place.command(), 19, "corrupt at byte");
 }
 
 /// Overwrites the first, already acknowledged, records of every segment.
-fn damage(wal: &Path) {
+fn corrupt_wal(wal: &Path) {
     for segment in fs::read_dir(wal).expect("readable") {
         let segment = segment.expect("readable").path();
         if segment.extension().is_some_and(|extension| extension == "wal") {
@@ -152,8 +153,8 @@ fn with_a_checkpoint() -> Server {
     for n in 0..60 {
         server.put(&format!("key{n:02}"), &value);
     }
-    let (status, answer) = server.call("/v3/maintenance/defragment", &json!({}));
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = server.call("/v3/maintenance/defragment", &json!({}));
+    assert_eq!(status, 200, "{response}");
     assert!(server.stop().0.success());
     server
 }
@@ -174,7 +175,7 @@ fn flip(server: &Server, extension: &str, byte: usize) -> String {
 
 #[test]
 fn a_corrupt_checkpoint_manifest_exits_with_19() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = with_a_checkpoint();
@@ -182,30 +183,30 @@ fn a_corrupt_checkpoint_manifest_exits_with_19() {
     assert_exits(&mut server.place.command(), 19, &name);
     assert_exits(&mut server.place.command(), 19, "its checksum is wrong");
     flip(&server, "manifest", 70);
-    server.start_again();
+    server.restart();
     assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
 }
 
 #[test]
 fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let corrupt = json!({"code": 15, "message": "etcdserver: corrupt cluster"});
     let mut server = with_a_checkpoint();
     flip(&server, "blocks", 1_000);
-    server.start_again();
+    server.restart();
     // The corruption has not been detected yet, and keys in other blocks are readable.
     assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
     let get = |key: &str| server.call("/v3/kv/range", &json!({"key": b64(key)}));
     assert_eq!(get("key00"), (500, corrupt.clone()));
     let raised = || {
-        let (status, answer) = server.call("/v3/maintenance/alarm", &json!({"action": "GET"}));
-        assert_eq!(status, 200, "{answer}");
-        answer["alarms"][0]["alarm"] == "CORRUPT"
+        let (status, response) = server.call("/v3/maintenance/alarm", &json!({"action": "GET"}));
+        assert_eq!(status, 200, "{response}");
+        response["alarms"][0]["alarm"] == "CORRUPT"
     };
     // The alarm is written to the log before it is reported.
-    let deadline = Instant::now() + common::PATIENCE;
+    let deadline = Instant::now() + common::TIMEOUT;
     while !raised() {
         assert!(Instant::now() < deadline, "no alarm");
         std::thread::sleep(Duration::from_millis(5));
@@ -230,11 +231,11 @@ fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
 
 #[test]
 fn an_unreadable_checkpoint_page_exits_with_20() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = with_a_checkpoint();
-    server.start_again();
+    server.restart();
     let checkpoint = fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
     let mut paths = checkpoint.map(|entry| entry.expect("readable").path());
     let blocks = paths.find(|path| path.extension().is_some_and(|found| found == "blocks"));
@@ -251,7 +252,7 @@ fn an_unreadable_checkpoint_page_exits_with_20() {
 
 #[test]
 fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let metrics = |server: &Server| {
@@ -273,7 +274,7 @@ fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
 /// must be timed too.
 #[test]
 fn every_wal_write_has_a_nonzero_duration_metric() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let server = Server::start();

@@ -25,8 +25,8 @@ fn transfer(cluster: &Cluster, to: usize) {
     let leader = cluster.leader(&[0, 1, 2]);
     if leader != to {
         let body = json!({ "targetID": cluster.id(to).to_string() });
-        let answer = cluster.call(leader, "/v3/maintenance/transfer-leadership", &body);
-        assert_eq!(answer.0, 200, "{answer:?}");
+        let response = cluster.call(leader, "/v3/maintenance/transfer-leadership", &body);
+        assert_eq!(response.0, 200, "{response:?}");
         wait_until("it leads", || cluster.leader(&[0, 1, 2]) == to);
     }
 }
@@ -38,7 +38,7 @@ fn restart_with_failing_disk(cluster: &mut Cluster, leader: usize) -> Disk {
     assert!(status.success(), "{log}");
     let mut disk = None;
     let data = cluster.members[0].place.data();
-    cluster.start_again_with(0, |command| disk = Some(Disk::of(command, &data)));
+    cluster.restart_with(0, |command| disk = Some(Disk::of(command, &data)));
     cluster.wait_ready(0);
     transfer(cluster, leader);
     disk.expect("just created")
@@ -46,16 +46,16 @@ fn restart_with_failing_disk(cluster: &mut Cluster, leader: usize) -> Disk {
 
 fn page(cluster: &Cluster, at: usize, path: &str) -> (u16, String) {
     let mut http = Http::connect(cluster.members[at].place.client);
-    let answer = http.request("GET", path, b"").expect("a response");
-    (answer.status, String::from_utf8_lossy(&answer.body).into_owned())
+    let response = http.request("GET", path, b"").expect("a response");
+    (response.status, String::from_utf8_lossy(&response.body).into_owned())
 }
 
 /// Checks failover while the disk of member 0, the leader, is stalled between the two callbacks.
-fn check_stalled_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce()) {
+fn check_stalled_leader(cluster: &Cluster, stall: impl FnOnce(), end: impl FnOnce()) {
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
     writers.measure();
-    hang();
+    stall();
     let began = Instant::now();
     writers.wait_for(200);
     let (longest, failed) = writers.measured();
@@ -99,7 +99,7 @@ fn check_stalled_leader(cluster: &Cluster, hang: impl FnOnce(), end: impl FnOnce
 fn leadership_moves_when_the_leaders_disk_stalls() {
     let mut cluster = Cluster::start();
     let disk = restart_with_failing_disk(&mut cluster, 0);
-    check_stalled_leader(&cluster, || disk.set(Health::Hanging), || disk.set(Health::Sound));
+    check_stalled_leader(&cluster, || disk.set(Health::Stalled), || disk.set(Health::Healthy));
 }
 
 #[test]
@@ -115,22 +115,22 @@ fn leadership_moves_when_the_leaders_disk_is_slow() {
     writers.measure();
     writers.wait_for(500);
     assert_ne!(cluster.leader(&[0, 1, 2]), 0);
-    disk.set(Health::Sound);
+    disk.set(Health::Healthy);
     cluster.wait_equal();
     writers.end(&cluster, &[0, 1, 2]);
 }
 
 #[test]
 fn writes_continue_while_a_followers_disk_is_stalled_or_slow() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut cluster = Cluster::start();
     let disk = restart_with_failing_disk(&mut cluster, 1);
-    let writers = Writers::patient(cluster.ports()[1..].to_vec());
+    let writers = Writers::with_long_timeout(cluster.ports()[1..].to_vec());
     writers.wait_for(200);
     writers.measure();
-    disk.set(Health::Hanging);
+    disk.set(Health::Stalled);
     wait_until("it is not ready", || {
         page(&cluster, 0, "/readyz").1.contains("[-]disk_write failed")
     });
@@ -143,7 +143,7 @@ fn writes_continue_while_a_followers_disk_is_stalled_or_slow() {
     println!("a follower's disk stalls, then is slow: {longest:?} without a write");
     assert!(longest < PAUSE_MAX, "{longest:?}");
     assert_eq!((failed, cluster.leader(&[1, 2])), (0, 1));
-    disk.set(Health::Sound);
+    disk.set(Health::Healthy);
     cluster.wait_equal();
     writers.end(&cluster, &[0, 1, 2]);
 }
@@ -169,7 +169,7 @@ fn falsify(data: &Path, value: &[u8]) {
 /// Faulty RAM or a bug can cause this. The flag only shortens the check interval from one minute.
 #[test]
 fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut cluster =
@@ -180,15 +180,15 @@ fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
     cluster.members[0].process.signal(libc::SIGTERM);
     cluster.members[0].process.end();
     falsify(&cluster.members[0].place.data(), b"the right value");
-    cluster.start_again(0);
+    cluster.restart(0);
     cluster.wait_ready(0);
     assert_eq!(cluster.call(1, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
     // Until both healthy members have compacted there is no majority, so an alarm for member ID 0
     // may come first.
     let expected = json!({ "memberID": cluster.id(0).to_string(), "alarm": "CORRUPT" });
     wait_until("the alarm names this member", || {
-        let (_, answer) = cluster.call(1, "/v3/maintenance/alarm", &json!({}));
-        answer["alarms"].as_array().is_some_and(|all| all.contains(&expected))
+        let (_, response) = cluster.call(1, "/v3/maintenance/alarm", &json!({}));
+        response["alarms"].as_array().is_some_and(|all| all.contains(&expected))
     });
 }
 
@@ -205,31 +205,31 @@ impl FileSystem {
         let (image, at) = (directory.path().join("image"), directory.path().join("disk"));
         fs::File::create(&image).expect("created").set_len(1 << 30).expect("its size");
         fs::create_dir(&at).expect("created");
-        let made = runs(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image))
-            && runs(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
+        let made = succeeds(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
         made.then_some(FileSystem { at, _image: directory })
     }
 
     fn freeze(&self, on: bool) -> bool {
-        runs(Command::new("fsfreeze").arg(if on { "-f" } else { "-u" }).arg(&self.at))
+        succeeds(Command::new("fsfreeze").arg(if on { "-f" } else { "-u" }).arg(&self.at))
     }
 }
 
 impl Drop for FileSystem {
     fn drop(&mut self) {
         self.freeze(false);
-        runs(Command::new("umount").arg("-l").arg(&self.at));
+        succeeds(Command::new("umount").arg("-l").arg(&self.at));
     }
 }
 
-fn runs(command: &mut Command) -> bool {
+fn succeeds(command: &mut Command) -> bool {
     command.output().is_ok_and(|output| output.status.success())
 }
 
 #[test]
 fn leadership_moves_when_the_leaders_file_system_is_frozen() {
     let Some(disk) = FileSystem::new() else {
-        return common::left_out("root and loop devices");
+        return common::skip("root and loop devices");
     };
     let data = disk.at.join("data.etcd").to_str().expect("text").to_owned();
     let flags = |at| if at == 0 { vec![format!("--data-dir={data}")] } else { Vec::new() };

@@ -23,17 +23,17 @@ use crate::common::cluster::{Cluster, wait_until};
 use crate::common::grpc::{self, Reply, Request, unary};
 use crate::common::http::{b64, number, text};
 use crate::common::writers::Writers;
-use crate::common::{Http, Place, Server};
+use crate::common::{Http, Server, ServerSetup};
 
 /// The longest acceptable gap between successful writes.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 fn etcd() -> Server {
-    Server::start_in(Place { binary: common::etcd(), ..Place::new() }, |_| ())
+    Server::start_in(ServerSetup { binary: common::etcd(), ..ServerSetup::new() }, |_| ())
 }
 
 /// Starts a standby cluster that replicates from `source`, with extra flags.
-fn followers(source: &Server, count: usize, flags: &[&str]) -> Cluster {
+fn start_standby(source: &Server, count: usize, flags: &[&str]) -> Cluster {
     let follow = format!("--follow=http://127.0.0.1:{}", source.place.client);
     let flags = [&[&*follow, "--cores=2", "--election-timeout=5000"], flags].concat();
     Cluster::start_many(count, |_| flags.iter().map(ToString::to_string).collect())
@@ -43,8 +43,9 @@ fn followers(source: &Server, count: usize, flags: &[&str]) -> Cluster {
 fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
     let mut report = json!({});
     wait_until("a member leads and follows", || {
-        let ask = |port| Http::connect(port).request(verb, path, b"").expect("a response").json();
-        let reports = cluster.ports().into_iter().map(ask);
+        let request =
+            |port| Http::connect(port).request(verb, path, b"").expect("a response").json();
+        let reports = cluster.ports().into_iter().map(request);
         report = reports.into_iter().find(|it| it["leads"] == true).unwrap_or_default();
         report.is_object()
     });
@@ -54,8 +55,8 @@ fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
 fn hash(port: u16, revision: i64) -> (u32, i64) {
     let request = pb::HashKvRequest { revision };
     // Use gRPC, because etcd 3.4's gateway lacks HashKV.
-    let answer = unary(port, "/etcdserverpb.Maintenance/HashKV", &request);
-    let pb::HashKvResponse { hash, compact_revision, .. } = answer.expect("a hash");
+    let response = unary(port, "/etcdserverpb.Maintenance/HashKV", &request);
+    let pb::HashKvResponse { hash, compact_revision, .. } = response.expect("a hash");
     (hash, compact_revision)
 }
 
@@ -96,9 +97,9 @@ fn keep_alive(port: u16, id: i64, stops: &Arc<AtomicBool>) -> JoinHandle<()> {
     thread::spawn(move || {
         while !stops.load(SeqCst) {
             // The stream may close during the takeover, in which case this retries.
-            let (_, answer) = call("/v3/lease/keepalive", json!({ "ID": id.to_string() }));
-            if answer["error"].is_null() {
-                assert_eq!(answer["result"]["TTL"], "10", "{answer}");
+            let (_, response) = call("/v3/lease/keepalive", json!({ "ID": id.to_string() }));
+            if response["error"].is_null() {
+                assert_eq!(response["result"]["TTL"], "10", "{response}");
                 thread::sleep(Duration::from_secs(1));
             }
         }
@@ -112,7 +113,7 @@ fn takes_over(source: &Server, count: usize) {
     source.put("w/first", "x");
     let compaction = json!({ "revision": "20", "physical": true });
     assert_eq!(source.call("/v3/kv/compaction", &compaction).0, 200);
-    let cluster = followers(source, count, &[]);
+    let cluster = start_standby(source, count, &[]);
     let ports = cluster.ports();
     // Clients already use the standby, which proxies their requests to the source.
     let stops = Arc::new(AtomicBool::new(false));
@@ -128,7 +129,7 @@ fn takes_over(source: &Server, count: usize) {
     let (status, held) = lock(81).join().expect("the lock is free");
     assert_eq!(status, 200, "{held}");
     let waits = lock(82);
-    let writers = Writers::patient(ports.clone());
+    let writers = Writers::with_long_timeout(ports.clone());
     writers.wait_for(200);
     assert_eq!(command(&cluster, "GET", "/debug/follow?check")["refusals"], json!([]));
     writers.measure();
@@ -148,8 +149,8 @@ fn takes_over(source: &Server, count: usize) {
     assert!(!waits.is_finished());
     let unlock = json!({ "key": held["key"] });
     assert_eq!(cluster.call(0, "/v3/lock/unlock", &unlock).0, 200);
-    let (status, answer) = waits.join().expect("the lock is free again");
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = waits.join().expect("the lock is free again");
+    assert_eq!(status, 200, "{response}");
     assert_eq!(Http::connect(ports[0]).get("leased").expect("a response").as_deref(), Some("x"));
     writers.end(&cluster, &(0..count).collect::<Vec<_>>());
     stops.store(true, SeqCst);
@@ -159,8 +160,8 @@ fn takes_over(source: &Server, count: usize) {
     assert!(seen.is_sorted_by(|a, b| a < b), "duplicate event");
     let range =
         json!({ "key": b64("w/"), "range_end": b64("w0"), "min_mod_revision": first.to_string() });
-    let (_, answer) = cluster.call(0, "/v3/kv/range", &range);
-    let keys = answer["kvs"].as_array().expect("keys").iter();
+    let (_, response) = cluster.call(0, "/v3/kv/range", &range);
+    let keys = response["kvs"].as_array().expect("keys").iter();
     let mut written: Vec<i64> = keys.map(|kv| number(&kv["mod_revision"])).collect();
     written.sort_unstable();
     assert_eq!((written.last(), seen), (Some(&end), written.clone()), "all events, each once");
@@ -187,7 +188,7 @@ fn three_members_take_over_from_a_running_etcd() {
 #[test]
 fn replication_survives_a_pause_while_the_source_compacts() {
     let source = Server::start();
-    let cluster = followers(&source, 1, &[]);
+    let cluster = start_standby(&source, 1, &[]);
     let is_here = |revision: i64| command(&cluster, "GET", "/debug/follow")["revision"] == revision;
     let first = source.put("a", "first");
     wait_until("the revision is here", || is_here(first));
@@ -236,7 +237,7 @@ fn takes_over_users(source: &Server, enables_later: bool) {
     if !enables_later {
         there("auth enable");
     }
-    let cluster = followers(source, 1, &["--follow-user=root:pw"]);
+    let cluster = start_standby(source, 1, &["--follow-user=root:pw"]);
     let port = cluster.ports()[0];
     there("user delete old");
     there("user add ann:pw");
@@ -250,9 +251,9 @@ fn takes_over_users(source: &Server, enables_later: bool) {
     let get = pb::RangeRequest { key: "a".into(), ..<_>::default() };
     let check = || {
         for (name, code) in [("root", 0), ("ann", 7)] {
-            let login = pb::AuthenticateRequest { name: name.into(), password: "pw".into() };
-            let answer = unary(port, "/etcdserverpb.Auth/Authenticate", &login);
-            let pb::AuthenticateResponse { token, .. } = answer.expect("authenticated");
+            let credentials = pb::AuthenticateRequest { name: name.into(), password: "pw".into() };
+            let response = unary(port, "/etcdserverpb.Auth/Authenticate", &credentials);
+            let pb::AuthenticateResponse { token, .. } = response.expect("authenticated");
             let members = pb::MemberListRequest::default();
             let listed = call_as(port, &token, "/etcdserverpb.Cluster/MemberList", &members);
             assert_eq!(listed.0, 0, "{listed:?}");
@@ -263,8 +264,9 @@ fn takes_over_users(source: &Server, enables_later: bool) {
     };
     check();
     // Without a token, nobody may take over.
-    let refused = Http::connect(port).request("POST", "/debug/take-over", b"").expect("a response");
-    assert_eq!(refused.status, 400, "{}", refused.text());
+    let rejected =
+        Http::connect(port).request("POST", "/debug/take-over", b"").expect("a response");
+    assert_eq!(rejected.status, 400, "{}", rejected.text());
     // The source cancelled the watch when authentication was enabled.
     wait_until("it follows again", || {
         try_coredctl(port, &["follow", "take-over", "--dry-run"]).is_some()
@@ -284,7 +286,7 @@ fn users_of_an_etcd_are_taken_over() {
 
 /// The source identifies users by certificate common name, and the standby replicates with root's
 /// certificate.
-fn does_not_lend_its_certificate(place: Place, enables_later: bool) {
+fn does_not_lend_its_certificate(place: ServerSetup, enables_later: bool) {
     let authority = Authority::new(place.directory.path(), "authority");
     let [own, root, ann] = ["server", "root", "ann"].map(|name| authority.issue(name));
     let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
@@ -315,7 +317,7 @@ fn does_not_lend_its_certificate(place: Place, enables_later: bool) {
         .chain((!enables_later).then_some("auth enable"))
         .for_each(as_root);
 
-    let (place, secure) = (Place::new(), common::free_port());
+    let (place, secure) = (ServerSetup::new(), common::free_port());
     let (port, here) = (place.client, format!("https://127.0.0.1:{secure}"));
     let member = Server::start_in(place, |command| {
         tls(command, &format!("http://127.0.0.1:{port},{here}"));
@@ -364,8 +366,8 @@ fn has_no_permissions_without_a_token(member: &Server) {
 
 #[test]
 fn a_proxied_call_does_not_run_as_the_user_of_the_follow_certificate() {
-    does_not_lend_its_certificate(Place::new(), false);
-    does_not_lend_its_certificate(Place::new(), true);
+    does_not_lend_its_certificate(ServerSetup::new(), false);
+    does_not_lend_its_certificate(ServerSetup::new(), true);
 }
 
 #[test]
@@ -373,7 +375,7 @@ fn a_proxied_call_does_not_run_as_the_user_of_the_follow_certificate() {
 fn a_call_proxied_to_an_etcd_does_not_run_as_the_user_of_the_follow_certificate() {
     for enables_later in [false, true] {
         let binary = common::etcd();
-        does_not_lend_its_certificate(Place { binary, ..Place::new() }, enables_later);
+        does_not_lend_its_certificate(ServerSetup { binary, ..ServerSetup::new() }, enables_later);
     }
 }
 
@@ -381,35 +383,35 @@ fn a_call_proxied_to_an_etcd_does_not_run_as_the_user_of_the_follow_certificate(
 fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
     let mut source = Server::start();
     source.put("w/a", "1");
-    let mut standby = followers(&source, 3, &["--follow-reads=local"]);
+    let mut standby = start_standby(&source, 3, &["--follow-reads=local"]);
     standby.members[0].process.kill();
     let second = source.put("w/a", "2");
-    standby.start_again(0);
+    standby.restart(0);
     standby.wait_ready(0);
     // A response large enough to need its own memory reservation.
-    let long = "x".repeat(1 << 20);
+    let large = "x".repeat(1 << 20);
     for n in 0..3 {
-        source.put(&format!("long/{n}"), &long);
+        source.put(&format!("long/{n}"), &large);
     }
     let range = json!({ "key": b64("long/"), "range_end": b64("long0") });
-    let (_, answer) = standby.call(1, "/v3/kv/range", &range);
-    let values = answer["kvs"].as_array().expect("keys").iter().map(|kv| text(&kv["value"]));
-    assert!(values.eq(vec![long; 3]));
+    let (_, response) = standby.call(1, "/v3/kv/range", &range);
+    let values = response["kvs"].as_array().expect("keys").iter().map(|kv| text(&kv["value"]));
+    assert!(values.eq(vec![large; 3]));
     let stops = Arc::new(AtomicBool::new(false));
     let watched = watch(standby.ports()[0], second, &stops);
-    let newest = source.put("w/a", "3");
+    let latest = source.put("w/a", "3");
     let state = || command(&standby, "GET", "/debug/follow");
-    wait_until("the standby has all revisions", || state()["revision"] == newest);
-    let refused = command(&standby, "POST", "/debug/take-over?without-source");
-    assert_eq!(refused["refusals"].as_array().map(Vec::len), Some(1), "{refused}");
+    wait_until("the standby has all revisions", || state()["revision"] == latest);
+    let rejected = command(&standby, "POST", "/debug/take-over?without-source");
+    assert_eq!(rejected["refusals"].as_array().map(Vec::len), Some(1), "{rejected}");
     source.process.kill();
     let read = |at: usize, serializable: bool| {
-        let (status, answer) = standby.call(
+        let (status, response) = standby.call(
             at,
             "/v3/kv/range",
             &json!({ "key": b64("w/a"), "serializable": serializable }),
         );
-        (status == 200).then(|| text(&answer["kvs"][0]["value"]))
+        (status == 200).then(|| text(&response["kvs"][0]["value"]))
     };
     for at in 0..3 {
         wait_until("the member has the last value", || read(at, true).as_deref() == Some("3"));
@@ -417,14 +419,14 @@ fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
     assert_eq!(read(0, false), None, "only the source knows whether it is the latest value");
     wait_until("the leader notices it", || state()["refusals"] != json!([]));
     let report = command(&standby, "POST", "/debug/take-over?without-source");
-    assert_eq!((&report["revision"], &report["follows"]), (&json!(newest), &json!(false)));
+    assert_eq!((&report["revision"], &report["follows"]), (&json!(latest), &json!(false)));
     for at in 0..3 {
         wait_until("the member serves", || read(at, false).as_deref() == Some("3"));
     }
     stops.store(true, SeqCst);
     let end = Http::connect(standby.ports()[1]).put("w/end", "x").expect("a response");
-    assert_eq!(end, Ok(newest + 1));
-    assert_eq!(watched.join().expect("the watcher panicked"), [second, newest, newest + 1]);
+    assert_eq!(end, Ok(latest + 1));
+    assert_eq!(watched.join().expect("the watcher panicked"), [second, latest, latest + 1]);
 }
 
 /// The values exceed the WAL segment size, a core's response memory, and the standby's own request
@@ -446,7 +448,7 @@ fn values_above_the_default_limit_are_replicated_and_survive_a_restart() {
     };
     // One value arrives in the snapshot, the other in the watch.
     put(source.place.client, b'a');
-    let mut cluster = followers(&source, 3, &[]);
+    let mut cluster = start_standby(&source, 3, &[]);
     let last = put(source.place.client, b'b');
     wait_until("it has caught up", || {
         command(&cluster, "GET", "/debug/follow")["revision"] == last
@@ -454,7 +456,7 @@ fn values_above_the_default_limit_are_replicated_and_survive_a_restart() {
     assert_has(cluster.ports()[0], b'b');
     assert_eq!(command(&cluster, "POST", "/debug/take-over")["follows"], false);
     cluster.members[0].process.kill();
-    cluster.start_again(0);
+    cluster.restart(0);
     cluster.wait_ready(0);
     for port in cluster.ports() {
         assert_has(port, b'a');

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use crate::common;
 use crate::common::cluster::Cluster;
 use crate::common::http::{b64, number, text};
-use crate::common::{Http, Place, Server};
+use crate::common::{Http, Server, ServerSetup};
 
 const DISK_BYTES: u64 = 768 << 20;
 const WRITERS: usize = 4;
@@ -33,7 +33,7 @@ const STAYS_FULL: Duration = Duration::from_secs(8);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Acknowledged keys with their revisions.
-type Known = Mutex<BTreeMap<String, i64>>;
+type AckedKeys = Mutex<BTreeMap<String, i64>>;
 
 /// A small file system, unmounted on drop.
 struct Disk {
@@ -56,8 +56,8 @@ impl Disk {
     fn fill(&self) {
         let mut options = fs::OpenOptions::new();
         let mut file = options.append(true).create(true).open(self.other_file()).expect("created");
-        for piece in [1 << 20, 4096] {
-            while file.write_all(&vec![7; piece]).and_then(|()| file.sync_all()).is_ok() {}
+        for chunk in [1 << 20, 4096] {
+            while file.write_all(&vec![7; chunk]).and_then(|()| file.sync_all()).is_ok() {}
         }
     }
 
@@ -84,7 +84,7 @@ fn flags(command: &mut Command) {
 
 fn start(disk: &Disk) -> Server {
     let directory = tempfile::tempdir_in(&disk.at).expect("a directory");
-    Server::start_in(Place::in_directory(directory), flags)
+    Server::start_in(ServerSetup::in_directory(directory), flags)
 }
 
 fn value(key: &str) -> String {
@@ -95,7 +95,7 @@ fn value(key: &str) -> String {
 
 /// Writes new keys until the server persistently rejects them. Adds the acknowledged keys to
 /// `known`.
-fn put_until_full(server: &Server, round: &str, known: &Known) {
+fn put_until_full(server: &Server, round: &str, known: &AckedKeys) {
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
             scope.spawn(move || {
@@ -108,8 +108,8 @@ fn put_until_full(server: &Server, round: &str, known: &Known) {
                             known.lock().unwrap().insert(key, revision);
                             (accepted, n) = (Instant::now(), n + 1);
                         }
-                        Err(refusal) => {
-                            assert_no_space(&refusal);
+                        Err(rejection) => {
+                            assert_no_space(&rejection);
                             std::thread::sleep(Duration::from_millis(20));
                         }
                     }
@@ -119,43 +119,43 @@ fn put_until_full(server: &Server, round: &str, known: &Known) {
     });
 }
 
-fn assert_no_space(refusal: &Value) {
-    assert_eq!(refusal["message"], "etcdserver: mvcc: database space exceeded", "{refusal}");
+fn assert_no_space(rejection: &Value) {
+    assert_eq!(rejection["message"], "etcdserver: mvcc: database space exceeded", "{rejection}");
 }
 
 /// Checks that every acknowledged key has its value and revision.
-fn assert_all_there(server: &Server, known: &Known) {
+fn assert_all_there(server: &Server, known: &AckedKeys) {
     let mut http = server.http();
     for (key, revision) in known.lock().unwrap().iter() {
-        let (status, answer) =
+        let (status, response) =
             http.call("/v3/kv/range", &json!({"key": b64(key)})).expect("a response");
-        assert_eq!(status, 200, "{key}: {answer}");
-        let found = &answer["kvs"][0];
+        assert_eq!(status, 200, "{key}: {response}");
+        let found = &response["kvs"][0];
         assert_eq!(number(&found["mod_revision"]), *revision, "{key}");
         assert_eq!(text(&found["value"]), value(key), "{key}");
     }
 }
 
 fn call(server: &Server, path: &str, body: &Value) -> Value {
-    let (status, answer) = server.call(path, body);
-    assert_eq!(status, 200, "{path}: {answer}");
-    answer
+    let (status, response) = server.call(path, body);
+    assert_eq!(status, 200, "{path}: {response}");
+    response
 }
 
 fn is_raised(server: &Server) -> bool {
-    let answer = call(server, "/v3/maintenance/alarm", &json!({"action": "GET"}));
-    answer["alarms"][0]["alarm"] == "NOSPACE"
+    let response = call(server, "/v3/maintenance/alarm", &json!({"action": "GET"}));
+    response["alarms"][0]["alarm"] == "NOSPACE"
 }
 
 fn disarm(server: &Server) {
-    let answer = call(server, "/v3/maintenance/alarm", &json!({"action": "GET"}));
-    let member = &answer["alarms"][0]["memberID"];
+    let response = call(server, "/v3/maintenance/alarm", &json!({"action": "GET"}));
+    let member = &response["alarms"][0]["memberID"];
     let body = json!({"action": "DEACTIVATE", "memberID": member, "alarm": "NOSPACE"});
     call(server, "/v3/maintenance/alarm", &body);
 }
 
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 2 * common::PATIENCE;
+    let deadline = Instant::now() + 2 * common::TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(20));
@@ -164,7 +164,7 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 
 fn kill_and_start(server: &mut Server) {
     server.process.kill();
-    server.start_again_with(flags);
+    server.restart_with(flags);
 }
 
 fn reserve(server: &Server) -> PathBuf {
@@ -172,11 +172,11 @@ fn reserve(server: &Server) -> PathBuf {
 }
 
 fn delete_key(http: &mut Http, key: &str) -> i64 {
-    let (status, answer) =
+    let (status, response) =
         http.call("/v3/kv/deleterange", &json!({"key": b64(key)})).expect("a response");
-    assert_eq!(status, 200, "{answer}");
-    assert_eq!(number(&answer["deleted"]), 1, "{key}");
-    number(&answer["header"]["revision"])
+    assert_eq!(status, 200, "{response}");
+    assert_eq!(number(&response["deleted"]), 1, "{key}");
+    number(&response["header"]["revision"])
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
     let disk = Disk::new();
     let mut server = start(&disk);
     assert!(reserve(&server).exists(), "there is room for a reserve");
-    let known = Known::default();
+    let known = AckedKeys::default();
     put_until_full(&server, "a", &known);
     assert!(known.lock().unwrap().len() > 1_000, "a few hundred MiB fit");
     assert!(is_raised(&server));
@@ -228,7 +228,7 @@ fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
 fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is_space() {
     let disk = Disk::new();
     let mut server = start(&disk);
-    let known = Known::default();
+    let known = AckedKeys::default();
     for n in 0..50 {
         let key = format!("key/{n}");
         let revision = server.put(&key, &value(&key));
@@ -262,7 +262,7 @@ fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is
 #[ignore = "needs root and loop devices"]
 fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space() {
     let disk = Disk::new();
-    let place = Place::in_directory(tempfile::tempdir_in(&disk.at).expect("a directory"));
+    let place = ServerSetup::in_directory(tempfile::tempdir_in(&disk.at).expect("a directory"));
     let mut cluster = Cluster::start_in(place, &["--checkpoint-wal-bytes=67108864"]);
     let (is_over, port) = (AtomicBool::new(false), cluster.members[1].place.client);
     std::thread::scope(|scope| {
@@ -278,8 +278,8 @@ fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space()
             }
         });
         // Stops the writer even on a panic, so that the scope can exit.
-        let _over = Over(&is_over);
-        let ends_full = |cluster: &mut Cluster| {
+        let _over = SetOnDrop(&is_over);
+        let expect_exit_on_full_disk = |cluster: &mut Cluster| {
             let began = Instant::now();
             let process = &mut cluster.members[0].process;
             while process.child.try_wait().expect("a child").is_none() {
@@ -297,18 +297,18 @@ fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space()
             assert!(log.contains("No space left on device"), "{log}");
             assert!(log.contains("Make room on its file system"), "{log}");
         };
-        ends_full(&mut cluster);
+        expect_exit_on_full_disk(&mut cluster);
         fs::remove_file(disk.other_file()).expect("removed");
-        cluster.start_again(0);
+        cluster.restart(0);
         cluster.wait_ready(0);
     });
     cluster.wait_equal();
 }
 
 /// Sets the flag on drop.
-struct Over<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, SeqCst);
     }

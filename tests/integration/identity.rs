@@ -58,7 +58,7 @@ fn an_older_copy_of_a_data_directory_is_rejected() {
     let data = cluster.members[follower].place.data();
     let older = data.with_extension("older");
     copy(&data, &older);
-    cluster.start_again(follower);
+    cluster.restart(follower);
     cluster.wait_ready(follower);
     for n in 0..50 {
         put(&cluster, leader, &format!("later/{n}"));
@@ -67,7 +67,7 @@ fn an_older_copy_of_a_data_directory_is_rejected() {
     cluster.members[follower].process.kill();
     remove_data(&cluster, follower);
     std::fs::rename(older, data).expect("renamed");
-    cluster.start_again(follower);
+    cluster.restart(follower);
     expect_lost(&mut cluster, follower, "older copy");
     put(&cluster, leader, "the others go on");
 }
@@ -87,11 +87,11 @@ fn a_member_without_its_disk_does_not_vote() {
     cluster.members[lost].process.kill();
     remove_data(&cluster, lost);
     // It reaches no other member, so it bootstraps as if the cluster were new.
-    cluster.start_again(lost);
+    cluster.restart(lost);
     assert!(cluster.members[lost].process.output.wait_for("starting a cored member", 0));
-    cluster.start_again(behind);
+    cluster.restart(behind);
     expect_lost(&mut cluster, lost, "a data directory other than");
-    cluster.start_again(leader);
+    cluster.restart(leader);
     for at in [behind, leader] {
         cluster.wait_ready(at);
         let mut http = Http::connect(cluster.members[at].place.client);
@@ -99,7 +99,7 @@ fn a_member_without_its_disk_does_not_vote() {
     }
     // With another empty directory, it reaches the others before it creates a new identity.
     remove_data(&cluster, lost);
-    cluster.start_again(lost);
+    cluster.restart(lost);
     let (status, log) = cluster.members[lost].process.end();
     assert!(!status.success() && log.contains("already been bootstrapped"), "{log}");
 }
@@ -114,22 +114,22 @@ fn a_member_without_its_disk_is_replaced_with_the_same_flags() {
     let id = cluster.id(lost);
     cluster.members[lost].process.kill();
     remove_data(&cluster, lost);
-    let refused = |cluster: &mut Cluster, why: &str| {
-        cluster.start_again(lost);
+    let rejected = |cluster: &mut Cluster, why: &str| {
+        cluster.restart(lost);
         let (status, log) = cluster.members[lost].process.end();
         assert!(status.code() == Some(1) && log.contains(why), "{log}");
     };
-    refused(&mut cluster, "already been bootstrapped");
+    rejected(&mut cluster, "already been bootstrapped");
     cluster.leader(&[0, 1]);
     let change = |cluster: &Cluster, what: &str, body| {
-        let (status, answer) = cluster.call(other, &format!("/v3/cluster/member/{what}"), &body);
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = cluster.call(other, &format!("/v3/cluster/member/{what}"), &body);
+        assert_eq!(status, 200, "{response}");
     };
     change(&cluster, "remove", json!({ "ID": id.to_string() }));
-    refused(&mut cluster, "the cluster has no member at");
+    rejected(&mut cluster, "the cluster has no member at");
     let url = format!("http://127.0.0.1:{}", cluster.members[lost].place.peer);
     change(&cluster, "add", json!({ "peerURLs": [url] }));
-    cluster.start_again(lost);
+    cluster.restart(lost);
     cluster.wait_ready(lost);
     let mut http = Http::connect(cluster.members[lost].place.client);
     assert_eq!(http.get("before").expect("a response").as_deref(), Some("x"));
@@ -145,10 +145,10 @@ fn a_member_with_data_does_not_join_a_new_cluster_of_the_others() {
     cluster.wait_equal();
     cluster.members.iter_mut().for_each(|member| member.process.kill());
     (0..2).for_each(|at| remove_data(&cluster, at));
-    (0..2).for_each(|at| cluster.start_again(at));
+    (0..2).for_each(|at| cluster.restart(at));
     (0..2).for_each(|at| cluster.wait_ready(at));
     put(&cluster, 0, "new");
-    cluster.start_again(2);
+    cluster.restart(2);
     for at in [2, 0] {
         let output = &cluster.members[at].process.output;
         let is_logged = output.wait_for("data of different clusters with the same name", 0);
@@ -157,7 +157,7 @@ fn a_member_with_data_does_not_join_a_new_cluster_of_the_others() {
     put(&cluster, 1, "newer");
     // The operator chooses the old data.
     cluster.members.iter_mut().for_each(|member| member.process.kill());
-    cluster.start_again_with(2, |command| {
+    cluster.restart_with(2, |command| {
         command.arg("--force-new-cluster");
     });
     cluster.wait_ready(2);
@@ -182,7 +182,7 @@ fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
         cluster.members[replaced].process.end();
     }
     put(&cluster, 3, "missed");
-    cluster.start_again(away);
+    cluster.restart(away);
     cluster.wait_ready(away);
     cluster.members[4].process.kill();
     cluster.leader(&[away, 3]);
@@ -201,7 +201,7 @@ fn source_and_empty_cluster() -> (common::Server, Cluster) {
 }
 
 fn start_following(cluster: &mut Cluster, at: usize, source: &common::Server) {
-    cluster.start_again_with(at, |command| {
+    cluster.restart_with(at, |command| {
         command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
     });
 }
@@ -210,7 +210,7 @@ fn start_following(cluster: &mut Cluster, at: usize, source: &common::Server) {
 #[test]
 fn members_that_began_with_different_data_do_not_form_one_cluster() {
     let (source, mut cluster) = source_and_empty_cluster();
-    (1..3).for_each(|at| cluster.start_again(at));
+    (1..3).for_each(|at| cluster.restart(at));
     (1..3).for_each(|at| cluster.wait_ready(at));
     start_following(&mut cluster, 0, &source);
     let (status, log) = cluster.members[0].process.end();
@@ -227,7 +227,7 @@ fn an_empty_member_receives_the_initial_data_of_its_cluster() {
         start_following(&mut cluster, at, &source);
     }
     (0..2).for_each(|at| cluster.wait_ready(at));
-    cluster.start_again(2);
+    cluster.restart(2);
     cluster.wait_ready(2);
     cluster.wait_equal();
 }
@@ -236,12 +236,12 @@ fn an_empty_member_receives_the_initial_data_of_its_cluster() {
 fn a_new_cluster_is_not_forced_while_the_old_one_runs() {
     let mut cluster = Cluster::start();
     cluster.members[0].process.kill();
-    cluster.start_again_with(0, |command| {
+    cluster.restart_with(0, |command| {
         command.arg("--force-new-cluster");
     });
     let (status, log) = cluster.members[0].process.end();
     assert!(status.code() == Some(1) && log.contains("of the same cluster is running"), "{log}");
-    cluster.start_again(0);
+    cluster.restart(0);
     cluster.wait_ready(0);
     assert_eq!(cluster.member_ids(1).len(), 3);
 }
@@ -252,7 +252,7 @@ fn a_member_with_a_new_peer_url_logs_how_to_update_it() {
     let id = cluster.id(0);
     stop(&mut cluster, 0);
     let url = format!("http://127.0.0.1:{}", common::free_port());
-    cluster.start_again_with(0, |command| {
+    cluster.restart_with(0, |command| {
         command.arg(format!("--listen-peer-urls={url}"));
         command.arg(format!("--initial-advertise-peer-urls={url}"));
     });
@@ -260,7 +260,7 @@ fn a_member_with_a_new_peer_url_logs_how_to_update_it() {
     let output = &cluster.members[0].process.output;
     assert!(output.wait_for(&advice, 0), "{}", output.text());
     let body = json!({ "ID": id.to_string(), "peerURLs": [url] });
-    let (status, answer) = cluster.call(1, "/v3/cluster/member/update", &body);
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = cluster.call(1, "/v3/cluster/member/update", &body);
+    assert_eq!(status, 200, "{response}");
     cluster.wait_ready(0);
 }

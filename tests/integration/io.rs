@@ -25,19 +25,19 @@ fn assert_threads(server: &Server) {
 }
 
 /// Runs one of our binaries under the same restrictions and asserts that it succeeds.
-fn runs(program: &str, arguments: &[&str], refuse: fn(&mut Command)) {
-    let mut command = Command::new(program);
-    refuse(command.args(arguments));
+fn assert_succeeds(binary: &str, arguments: &[&str], reject: fn(&mut Command)) {
+    let mut command = Command::new(binary);
+    reject(command.args(arguments));
     let (status, text) = Process::spawn(&mut command).end();
-    assert!(status.success(), "{program} {arguments:?}: {status}\n{text}");
+    assert!(status.success(), "{binary} {arguments:?}: {status}\n{text}");
 }
 
 const NO_DIRECT_WRITES: &str = "the file system has no direct writes";
 
 /// Exercises writes, crashes, checkpoints, backup and restore under the restrictions. Returns the
 /// log of the first run.
-fn run_everything(refuse: fn(&mut Command)) -> String {
-    let mut server = Server::start_with(refuse);
+fn run_everything(reject: fn(&mut Command)) -> String {
+    let mut server = Server::start_with(reject);
     assert_threads(&server);
     let log = server.process.output.text();
     let value = "v".repeat(5_000);
@@ -45,13 +45,13 @@ fn run_everything(refuse: fn(&mut Command)) -> String {
         server.put(&format!("key{n:02}"), &value);
     }
     server.process.kill();
-    server.start_again_with(refuse);
+    server.restart_with(reject);
     assert_eq!(server.get("key99"), Some(value.clone()));
-    let (status, answer) = server.call("/v3/maintenance/defragment", &json!({}));
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = server.call("/v3/maintenance/defragment", &json!({}));
+    assert_eq!(status, 200, "{response}");
     server.put("key00", "new");
     server.process.kill();
-    server.start_again_with(refuse);
+    server.restart_with(reject);
     assert_eq!(server.get("key00").as_deref(), Some("new"));
     assert_eq!(server.get("key98"), Some(value.clone()));
 
@@ -59,23 +59,23 @@ fn run_everything(refuse: fn(&mut Command)) -> String {
     let (backup, restored, data) = (path("backup"), path("restored"), path("data.etcd"));
     let endpoint = format!("127.0.0.1:{}", server.place.client);
     let coredctl = env!("CARGO_BIN_EXE_coredctl");
-    runs(coredctl, &["snapshot", "save", &backup, "--endpoints", &endpoint], refuse);
-    runs(coredctl, &["snapshot", "restore", &backup, "--data-dir", &restored], refuse);
+    assert_succeeds(coredctl, &["snapshot", "save", &backup, "--endpoints", &endpoint], reject);
+    assert_succeeds(coredctl, &["snapshot", "restore", &backup, "--data-dir", &restored], reject);
     let (status, text) = server.stop();
     assert!(status.success(), "{text}");
     for directory in [&data, &restored] {
-        runs(env!("CARGO_BIN_EXE_cored"), &["verify", directory], refuse);
+        assert_succeeds(env!("CARGO_BIN_EXE_cored"), &["verify", directory], reject);
     }
     std::fs::remove_dir_all(&data).expect("removed");
     std::fs::rename(&restored, &data).expect("renamed");
-    server.start_again_with(refuse);
+    server.restart_with(reject);
     assert_eq!(server.get("key98"), Some(value));
     log
 }
 
 #[test]
 fn a_member_without_io_uring_serves_and_recovers() {
-    if !common::stand_in() {
+    if !common::is_other_server() {
         let log = run_everything(seccomp::uring);
         assert!(!log.contains(NO_DIRECT_WRITES), "{log}");
     }
@@ -83,7 +83,7 @@ fn a_member_without_io_uring_serves_and_recovers() {
 
 #[test]
 fn a_member_without_io_uring_and_direct_writes_serves_and_recovers() {
-    if !common::stand_in() {
+    if !common::is_other_server() {
         let log = run_everything(|command| {
             seccomp::uring(command);
             seccomp::direct_io(command);
@@ -94,7 +94,7 @@ fn a_member_without_io_uring_and_direct_writes_serves_and_recovers() {
 
 #[test]
 fn a_small_limit_of_locked_memory_is_accepted() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let server = Server::start_with(|command| {
@@ -109,12 +109,12 @@ fn writes_are_retried_when_the_kernel_is_out_of_memory() {
     let mut server = Server::start_with(|command| {
         command.env("CORED_IO", "auto");
     });
-    if common::stand_in() || metrics(&server).contains(THREADS[0]) {
-        return common::left_out("cored with io_uring");
+    if common::is_other_server() || metrics(&server).contains(THREADS[0]) {
+        return common::skip("cored with io_uring");
     }
     server.process.kill();
     let (data, mut disk) = (server.place.data(), None);
-    server.start_again_with(|command| {
+    server.restart_with(|command| {
         disk = Some(Disk::of(command, &data));
         command.env("CORED_IO", "epoll+uring");
     });
@@ -124,6 +124,6 @@ fn writes_are_retried_when_the_kernel_is_out_of_memory() {
     }
     let (status, text) = server.stop();
     assert!(status.success(), "{text}");
-    server.start_again();
+    server.restart();
     assert_eq!(server.get("key99").as_deref(), Some("v"));
 }

@@ -37,9 +37,9 @@ type History = BTreeMap<i64, Vec<Change>>;
 
 /// The acknowledged changes of all writers, by revision.
 #[derive(Default)]
-struct Acknowledged(Mutex<History>);
+struct AckedChanges(Mutex<History>);
 
-impl Acknowledged {
+impl AckedChanges {
     fn note(&self, revision: i64, changes: Vec<Change>) {
         let before = self.0.lock().unwrap().insert(revision, changes.clone());
         assert!(
@@ -51,7 +51,7 @@ impl Acknowledged {
 
 /// Writes until the server dies. Every value is unique in the test, so a write applied twice would
 /// be detected.
-fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &Acknowledged, seed: u64) {
+fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &AckedChanges, seed: u64) {
     let Ok(mut http) = Http::try_connect(port) else { return };
     let mut random = Random::new(seed);
     loop {
@@ -63,9 +63,9 @@ fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &Acknowledg
             0 => delete(&mut http, &key(random.below(KEYS))),
             // These three keys are not adjacent, since the keys of all writers interleave.
             1 | 2 => transaction(&mut http, vec![put(n), put(n + 13), put(n + 29)]),
-            _ => http.put(&key(n), &value).map(|answer| {
+            _ => http.put(&key(n), &value).map(|response| {
                 let revision =
-                    answer.unwrap_or_else(|refusal| panic!("a put was rejected: {refusal}"));
+                    response.unwrap_or_else(|rejection| panic!("a put was rejected: {rejection}"));
                 Some((revision, vec![put(n)]))
             }),
         };
@@ -77,22 +77,22 @@ fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &Acknowledg
     }
 }
 
-type Done = io::Result<Option<(i64, Vec<Change>)>>;
+type WriteResult = io::Result<Option<(i64, Vec<Change>)>>;
 
-fn delete(http: &mut Http, key: &str) -> Done {
-    let (status, answer) = http.call("/v3/kv/deleterange", &json!({"key": b64(key)}))?;
-    assert_eq!(status, 200, "{answer}");
-    let happened = number(&answer["deleted"]) == 1;
+fn delete(http: &mut Http, key: &str) -> WriteResult {
+    let (status, response) = http.call("/v3/kv/deleterange", &json!({"key": b64(key)}))?;
+    assert_eq!(status, 200, "{response}");
+    let happened = number(&response["deleted"]) == 1;
     let change = Change { key: key.to_owned(), value: None };
-    Ok(happened.then(|| (number(&answer["header"]["revision"]), vec![change])))
+    Ok(happened.then(|| (number(&response["header"]["revision"]), vec![change])))
 }
 
-fn transaction(http: &mut Http, changes: Vec<Change>) -> Done {
+fn transaction(http: &mut Http, changes: Vec<Change>) -> WriteResult {
     let put = |c: &Change| json!({"request_put": {"key": b64(&c.key), "value": b64(c.value.as_ref().expect("a put"))}});
     let success: Vec<Value> = changes.iter().map(put).collect();
-    let (status, answer) = http.call("/v3/kv/txn", &json!({ "success": success }))?;
-    assert_eq!(status, 200, "{answer}");
-    Ok(Some((number(&answer["header"]["revision"]), changes)))
+    let (status, response) = http.call("/v3/kv/txn", &json!({ "success": success }))?;
+    assert_eq!(status, 200, "{response}");
+    Ok(Some((number(&response["header"]["revision"]), changes)))
 }
 
 /// A watch of all keys that resumes after a restart from the last revision it saw.
@@ -140,9 +140,9 @@ impl Watcher {
 }
 
 fn current(server: &Server) -> i64 {
-    let (status, answer) = server.call("/v3/kv/range", &json!({"key": b64("?")}));
-    assert_eq!(status, 200, "{answer}");
-    number(&answer["header"]["revision"])
+    let (status, response) = server.call("/v3/kv/range", &json!({"key": b64("?")}));
+    assert_eq!(status, 200, "{response}");
+    number(&response["header"]["revision"])
 }
 
 /// The complete history that the server returns.
@@ -160,7 +160,7 @@ fn nothing_acknowledged_is_lost() {
     let mut server = Server::start();
     let port = server.place.client;
     let serial = Arc::new(AtomicU64::new(1));
-    let acknowledged = Arc::new(Acknowledged::default());
+    let acknowledged = Arc::new(AckedChanges::default());
     let watcher = Arc::new(Mutex::new(Watcher::default()));
     for kill in 0..kills {
         let writers: Vec<_> = (0..WRITERS)
@@ -186,22 +186,22 @@ fn nothing_acknowledged_is_lost() {
         }
         watching.join().expect("the watch saw nothing wrong");
         let checkpoints = |command: &mut Command| {
-            if kill % 3 != 2 && !common::stand_in() {
+            if kill % 3 != 2 && !common::is_other_server() {
                 command.args(["--checkpoint-wal-bytes", CHECKPOINT_BYTES]);
             }
         };
         if kill % 7 == 3 {
             kill_while_starting(&mut server, &mut random, checkpoints);
         }
-        server.start_again_with(checkpoints);
+        server.restart_with(checkpoints);
         check(&server, &acknowledged, &mut watcher.lock().unwrap());
     }
     let upto = current(&server);
     let history = complete_history(&server, upto);
     assert_eq!(history, watcher.lock().unwrap().seen, "the watch and the server's history differ");
     assert_values_once(&history);
-    let checkpoints = newest_checkpoint(&server);
-    assert!(common::stand_in() || kills < 6 || checkpoints > 0, "no checkpoint was made");
+    let checkpoints = latest_checkpoint(&server);
+    assert!(common::is_other_server() || kills < 6 || checkpoints > 0, "no checkpoint was made");
     println!(
         "{kills} kills, {} acknowledged, revision {upto}, {checkpoints} checkpoints",
         acknowledged.0.lock().unwrap().len()
@@ -224,14 +224,14 @@ fn wal_bytes(server: &Server) -> u64 {
 }
 
 /// The number of the latest checkpoint, or 0 if there is none.
-fn newest_checkpoint(server: &Server) -> u64 {
+fn latest_checkpoint(server: &Server) -> u64 {
     let manifests = files(server, "checkpoint", ".manifest");
     manifests.last().map_or(0, |name| name[..12].parse().expect("a number"))
 }
 
 #[test]
 fn the_wal_stays_small_however_much_is_written() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     const MEGABYTES: usize = 400;
@@ -246,16 +246,16 @@ fn the_wal_stays_small_however_much_is_written() {
         let revision = put(&server, n);
         if n % 16 == 15 {
             let compact = json!({"revision": revision.to_string(), "physical": true});
-            let (status, answer) = server.call("/v3/kv/compaction", &compact);
-            assert_eq!(status, 200, "{answer}");
+            let (status, response) = server.call("/v3/kv/compaction", &compact);
+            assert_eq!(status, 200, "{response}");
             most = most.max(wal_bytes(&server));
         }
     }
     // The bound is twice the checkpoint threshold plus 128 MB.
-    let made = newest_checkpoint(&server);
+    let made = latest_checkpoint(&server);
     assert!(most <= 130 << 20, "{most} bytes of WAL at the peak, {made} checkpoints");
     server.process.kill();
-    server.start_again_with(small);
+    server.restart_with(small);
     for n in MEGABYTES - 8..MEGABYTES {
         assert!(
             server.get(&format!("log/{}", n % 8)).as_deref() == Some(&*value(n)),
@@ -268,7 +268,7 @@ fn the_wal_stays_small_however_much_is_written() {
 /// The values are small, but each write fills a whole WAL block.
 #[test]
 fn wal_padding_counts_toward_the_checkpoint_threshold() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let server = Server::start_with(|command| {
@@ -295,7 +295,7 @@ fn kill_while_starting(
 
 /// Checks after a restart that the watch resumes without a gap and has seen all acknowledged
 /// changes.
-fn check(server: &Server, acknowledged: &Acknowledged, watcher: &mut Watcher) {
+fn check(server: &Server, acknowledged: &AckedChanges, watcher: &mut Watcher) {
     let upto = current(server);
     assert!(upto >= watcher.last, "revision {upto} after the watch saw {}", watcher.last);
     let lines = watcher.open(server.place.client).expect("a watch");

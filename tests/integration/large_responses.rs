@@ -34,7 +34,7 @@ fn fill(port: u16, prefix: &str, count: usize, value_bytes: usize) {
 }
 
 /// The range of all keys with this prefix, which ends with a slash.
-fn below(prefix: &str) -> pb::RangeRequest {
+fn prefix_range(prefix: &str) -> pb::RangeRequest {
     let end = prefix.strip_suffix('/').expect("a slash").to_owned() + "0";
     pb::RangeRequest { key: prefix.to_owned().into(), range_end: end.into(), ..<_>::default() }
 }
@@ -68,7 +68,7 @@ fn reset_ranges_do_not_starve_other_clients() {
     let mut attack = Attack::new();
     let port = attack.port();
     fill(port, "some/", 1000, 256);
-    let body = Request::new(RANGE, &below("some/").encode_to_vec()).body;
+    let body = Request::new(RANGE, &prefix_range("some/").encode_to_vec()).body;
     let (resets, times) = attack.with_other_client("ranges that are reset", || {
         let until = Instant::now() + Duration::from_secs(3);
         let reset = || grpc::runtime().block_on(reset_ranges(port, &body, until));
@@ -95,9 +95,9 @@ async fn request_without_reading(
         .expect("a request");
     let (response, mut stream) = send.send_request(head, false).expect("a stream");
     stream.send_data(body, true).expect("sent");
-    let mut answer = response.await.expect("a response").into_body();
-    answer.data().await.expect("a beginning").expect("a beginning");
-    (send, answer)
+    let mut response = response.await.expect("a response").into_body();
+    response.data().await.expect("a beginning").expect("a beginning");
+    (send, response)
 }
 
 #[test]
@@ -106,29 +106,30 @@ fn unread_large_ranges_use_bounded_memory() {
     let port = attack.port();
     fill(port, "long/", 100_000, 1000);
     attack.memory_bytes = attack.server.peak_memory_bytes();
-    let body = Request::new(RANGE, &below("long/").encode_to_vec()).body;
+    let body = Request::new(RANGE, &prefix_range("long/").encode_to_vec()).body;
     let runtime = grpc::runtime();
     let (unread, _) = attack.with_other_client("ranges that nobody reads", || {
-        let ask = async {
+        let request = async {
             let mut unread = Vec::new();
             for _ in 0..20 {
                 unread.push(request_without_reading(port, body.clone()).await);
             }
             unread
         };
-        runtime.block_on(ask)
+        runtime.block_on(request)
     });
     attack.assert_others_served("ranges that nobody reads");
     attack.assert_never_grew_by(100 * MIB, "20 ranges of 100 MB that nobody reads");
     drop(unread);
 
     // A client that reads gets the complete range, as it was at the time of the request.
-    let (answer, _) = attack.with_other_client("a long range", || {
-        let answer: Result<pb::RangeResponse, _> = grpc::unary(port, RANGE, &below("long/"));
-        answer.expect("a range")
+    let (response, _) = attack.with_other_client("a long range", || {
+        let response: Result<pb::RangeResponse, _> =
+            grpc::unary(port, RANGE, &prefix_range("long/"));
+        response.expect("a range")
     });
-    assert_eq!((answer.kvs.len(), answer.count, answer.more), (100_000, 100_000, false));
-    for (n, kv) in answer.kvs.iter().enumerate() {
+    assert_eq!((response.kvs.len(), response.count, response.more), (100_000, 100_000, false));
+    for (n, kv) in response.kvs.iter().enumerate() {
         assert_eq!(kv.key, format!("long/{n:07}"));
         assert_eq!(kv.value.len(), 1000);
     }
@@ -143,15 +144,15 @@ fn a_transaction_of_large_ranges_uses_bounded_memory() {
     let port = attack.port();
     fill(port, "txn/", 33_000, 1000);
     attack.memory_bytes = attack.server.peak_memory_bytes();
-    let range = pb::RequestOp { request: Some(Op::RequestRange(below("txn/"))) };
+    let range = pb::RequestOp { request: Some(Op::RequestRange(prefix_range("txn/"))) };
     let txn = |ranges| pb::TxnRequest { success: vec![range.clone(); ranges], ..<_>::default() };
-    let ask = |ranges| grpc::unary::<pb::TxnResponse>(port, TXN, &txn(ranges));
-    let (answer, _) = attack.with_other_client("a transaction of many long ranges", || ask(128));
-    assert_eq!(answer, Err((8, "etcdserver: response is too large".to_owned())));
-    let (answer, _) = attack.with_other_client("a transaction of 3 long ranges", || ask(3));
-    let answer = answer.expect("a response");
-    assert_eq!(answer.responses.len(), 3);
-    for response in answer.responses {
+    let request = |ranges| grpc::unary::<pb::TxnResponse>(port, TXN, &txn(ranges));
+    let (reply, _) = attack.with_other_client("a transaction of many long ranges", || request(128));
+    assert_eq!(reply, Err((8, "etcdserver: response is too large".to_owned())));
+    let (reply, _) = attack.with_other_client("a transaction of 3 long ranges", || request(3));
+    let reply = reply.expect("a response");
+    assert_eq!(reply.responses.len(), 3);
+    for response in reply.responses {
         let Some(Answer::ResponseRange(range)) = response.response else { panic!("a range") };
         assert_eq!((range.kvs.len(), range.count), (33_000, 33_000));
         assert_eq!(range.kvs[32_999].key, "txn/0032999");
@@ -166,18 +167,18 @@ fn a_large_range_is_complete_in_json() {
     let attack = Attack::new();
     fill(attack.port(), "json/", 6000, 500);
     let (key, range_end) = (b64("json/"), b64("json0"));
-    let ask = |limit| {
+    let request = |limit| {
         let body = json!({ "key": key, "range_end": range_end, "limit": limit });
-        let (status, answer) = attack.server.call("/v3/kv/range", &body);
+        let (status, response) = attack.server.call("/v3/kv/range", &body);
         assert_eq!(status, 200);
-        answer
+        response
     };
-    let whole = ask(0);
+    let whole = request(0);
     assert_eq!(number(&whole["count"]), 6000);
     let kvs = whole["kvs"].as_array().expect("rows");
     assert_eq!(kvs.len(), 6000);
-    assert_eq!(whole["header"], ask(1)["header"]);
-    assert_eq!(kvs[..900], ask(900)["kvs"].as_array().expect("rows")[..]);
+    assert_eq!(whole["header"], request(1)["header"]);
+    assert_eq!(kvs[..900], request(900)["kvs"].as_array().expect("rows")[..]);
     assert_eq!(text(&kvs[5999]["key"]), "json/0005999");
 }
 
@@ -190,10 +191,10 @@ fn large_ranges_are_sorted() {
     let port = attack.port();
     fill(port, "sort/b", 20_000, 1000);
     fill(port, "sort/a", 20_000, 1001);
-    let ask = |range: &pb::RangeRequest| {
+    let request = |range: &pb::RangeRequest| {
         grpc::unary::<pb::RangeResponse>(port, RANGE, range).expect("a range")
     };
-    let by_key = ask(&below("sort/")).kvs;
+    let by_key = request(&prefix_range("sort/")).kvs;
     for (target, limit) in [(SortTarget::Key, 0), (SortTarget::Mod, 30_000), (SortTarget::Value, 0)]
     {
         let mut expected = by_key.clone();
@@ -204,7 +205,8 @@ fn large_ranges_are_sorted() {
         });
         expected.truncate(if limit > 0 { limit as usize } else { usize::MAX });
         let (sort_target, sort_order) = (target as i32, SortOrder::Descend as i32);
-        let sorted = ask(&pb::RangeRequest { sort_target, sort_order, limit, ..below("sort/") });
+        let sorted =
+            request(&pb::RangeRequest { sort_target, sort_order, limit, ..prefix_range("sort/") });
         assert_eq!((sorted.count, sorted.more), (40_000, limit > 0));
         assert!(sorted.kvs == expected, "by {target:?}");
     }
@@ -230,9 +232,9 @@ fn a_cluster_deletes_a_large_prefix_in_one_revision() {
     let leader = cluster.leader(&[0, 1, 2]);
     let (follower, ports) = ((leader + 1) % 3, cluster.ports());
     fill(ports[leader], "events/", KEYS, 1000);
-    let before = grpc::unary::<pb::RangeResponse>(ports[leader], RANGE, &below("events/"));
+    let before = grpc::unary::<pb::RangeResponse>(ports[leader], RANGE, &prefix_range("events/"));
     let before = before.expect("a range");
-    let pb::RangeRequest { key, range_end, .. } = below("events/");
+    let pb::RangeRequest { key, range_end, .. } = prefix_range("events/");
     let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
     let path = "/etcdserverpb.KV/DeleteRange";
     let deleted = grpc::unary::<pb::DeleteRangeResponse>(ports[follower], path, &delete);
@@ -242,7 +244,7 @@ fn a_cluster_deletes_a_large_prefix_in_one_revision() {
     assert!(deleted.deleted == KEYS as i64 && deleted.prev_kvs == before.kvs);
     cluster.wait_equal();
     cluster.members[follower].process.kill();
-    cluster.start_again(follower);
+    cluster.restart(follower);
     cluster.wait_ready(follower);
     cluster.wait_equal();
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::cluster::{Cluster, wait_until};
-use crate::common::{Http, PATIENCE, Place, Server};
+use crate::common::{Http, Server, ServerSetup, TIMEOUT};
 
 /// A full 4 KiB pipe, so that writing to it blocks.
 fn full_pipe() -> (File, OwnedFd) {
@@ -30,7 +30,7 @@ fn full_pipe() -> (File, OwnedFd) {
 
 /// Waits for a process to exit and returns its exit code.
 fn code(child: &mut Child) -> Option<i32> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if let Some(status) = child.try_wait().expect("a child") {
             return status.code();
@@ -43,10 +43,10 @@ fn code(child: &mut Child) -> Option<i32> {
 
 #[test]
 fn a_member_works_while_nobody_reads_its_log() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
-    let place = Place::new();
+    let place = ServerSetup::new();
     let start = |command: &mut Command| {
         let (reader, writer) = full_pipe();
         (reader, command.stdout(Stdio::null()).stderr(writer).spawn().expect("it starts"))
@@ -71,8 +71,8 @@ fn a_member_works_while_nobody_reads_its_log() {
         let get = |mut http: Http| http.get("k").is_ok_and(|found| found.as_deref() == Some("v"));
         Http::try_connect(place.client).is_ok_and(get)
     });
-    let (_second, mut refused) = start(&mut place.command());
-    assert_eq!(code(&mut refused), Some(12));
+    let (_second, mut rejected) = start(&mut place.command());
+    assert_eq!(code(&mut rejected), Some(12));
     // SAFETY: as above.
     assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
     assert_eq!(code(&mut child), Some(0));
@@ -80,7 +80,7 @@ fn a_member_works_while_nobody_reads_its_log() {
 
 #[test]
 fn clients_cannot_flood_the_log() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     const REQUESTS: u64 = 2000;
@@ -106,7 +106,7 @@ fn clients_cannot_flood_the_log() {
 
 #[test]
 fn the_log_shows_who_leads_and_why() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut cluster = Cluster::start();
@@ -115,7 +115,7 @@ fn the_log_shows_who_leads_and_why() {
     let name = |at: usize| format!("m{at} ({:016x})", cluster.id(at));
     let names = [name(0), name(1), name(2)];
     // Waits for a line with this message and these parts.
-    let says = |cluster: &Cluster, at: usize, from: usize, message: &str, parts: &[&str]| {
+    let expect_line = |cluster: &Cluster, at: usize, from: usize, message: &str, parts: &[&str]| {
         let output = &cluster.members[at].process.output;
         wait_until(&format!("m{at} logs {message:?} {parts:?}"), || {
             let text = output.text();
@@ -126,49 +126,55 @@ fn the_log_shows_who_leads_and_why() {
     let end = |cluster: &Cluster, at: usize| cluster.members[at].process.output.text().len();
 
     for at in [leader, next, last] {
-        says(&cluster, at, 0, "a member leads the cluster", &[&names[leader]]);
+        expect_line(&cluster, at, 0, "a member leads the cluster", &[&names[leader]]);
         for other in [leader, next, last].into_iter().filter(|other| *other != at) {
-            says(&cluster, at, 0, "connected to a member", &[&names[other]]);
+            expect_line(&cluster, at, 0, "connected to a member", &[&names[other]]);
         }
     }
     let from = [0, 1, 2].map(|at| end(&cluster, at));
     let id = cluster.id(next).to_string();
-    let (status, answer) =
+    let (status, response) =
         cluster.call(leader, "/v3/maintenance/transfer-leadership", &json!({ "targetID": id }));
-    assert_eq!(status, 200, "{answer}");
+    assert_eq!(status, 200, "{response}");
     let lost = "a member no longer leads";
-    says(&cluster, leader, from[leader], lost, &[&names[leader], "asked to transfer leadership"]);
-    says(&cluster, next, from[next], "starting an election", &["term", "no longer leads: "]);
+    expect_line(
+        &cluster,
+        leader,
+        from[leader],
+        lost,
+        &[&names[leader], "asked to transfer leadership"],
+    );
+    expect_line(&cluster, next, from[next], "starting an election", &["term", "no longer leads: "]);
     for at in [0, 1, 2] {
-        says(&cluster, at, from[at], "a member leads the cluster", &[&names[next]]);
+        expect_line(&cluster, at, from[at], "a member leads the cluster", &[&names[next]]);
     }
 
     let from = [0, 1, 2].map(|at| end(&cluster, at));
     cluster.members[next].process.kill();
     for at in [leader, last] {
-        says(&cluster, at, from[at], "lost the connection to a member", &[&names[next]]);
-        says(&cluster, at, from[at], lost, &[&names[next]]);
+        expect_line(&cluster, at, from[at], "lost the connection to a member", &[&names[next]]);
+        expect_line(&cluster, at, from[at], lost, &[&names[next]]);
     }
     // One of the two may have seen the other campaign before it noticed the exit itself.
-    let tells = |at: usize| {
+    let logs_reason = |at: usize| {
         cluster.members[at].process.output.text()[from[at]..].contains("its process has exited")
     };
-    assert!(tells(leader) || tells(last), "no member logged the reason");
+    assert!(logs_reason(leader) || logs_reason(last), "no member logged the reason");
     cluster.leader(&[leader, last]);
-    cluster.start_again(next);
+    cluster.restart(next);
     cluster.wait_ready(next);
-    says(&cluster, last, from[last], "connected to a member", &[&names[next]]);
+    expect_line(&cluster, last, from[last], "connected to a member", &[&names[next]]);
 
     let from = end(&cluster, last);
     let number = cluster.grow(leader, true);
-    says(&cluster, last, from, "a member was added", &["\"is-learner\":true"]);
+    expect_line(&cluster, last, from, "a member was added", &["\"is-learner\":true"]);
     wait_until("the learner can be promoted", || {
         cluster.call(leader, "/v3/cluster/member/promote", &json!({ "ID": number })).0 == 200
     });
-    says(&cluster, last, from, "a learner was promoted", &["m3 ("]);
-    says(&cluster, last, from, "is now a voter", &["m3 ("]);
-    let (status, answer) =
+    expect_line(&cluster, last, from, "a learner was promoted", &["m3 ("]);
+    expect_line(&cluster, last, from, "is now a voter", &["m3 ("]);
+    let (status, response) =
         cluster.call(leader, "/v3/cluster/member/remove", &json!({ "ID": number }));
-    assert_eq!(status, 200, "{answer}");
-    says(&cluster, last, from, "a member was removed", &["m3 ("]);
+    assert_eq!(status, 200, "{response}");
+    expect_line(&cluster, last, from, "a member was removed", &["m3 ("]);
 }

@@ -23,9 +23,9 @@ fn fill(server: &Server) -> usize {
     let value = b64("v".repeat(100_000));
     for n in 0..100 {
         let put = json!({"key": b64(format!("fill{n:03}")), "value": value});
-        let (status, answer) = server.call("/v3/kv/put", &put);
+        let (status, response) = server.call("/v3/kv/put", &put);
         if status != 200 {
-            assert_eq!((status, &answer), (429, &json!({"code": 8, "message": NO_SPACE})));
+            assert_eq!((status, &response), (429, &json!({"code": 8, "message": NO_SPACE})));
             return n;
         }
     }
@@ -33,13 +33,13 @@ fn fill(server: &Server) -> usize {
 }
 
 fn status(server: &Server) -> Value {
-    let (status, answer) = server.call("/v3/maintenance/status", &json!({}));
-    assert_eq!(status, 200, "{answer}");
-    answer
+    let (status, response) = server.call("/v3/maintenance/status", &json!({}));
+    assert_eq!(status, 200, "{response}");
+    response
 }
 
-fn number(answer: &Value, field: &str) -> i64 {
-    answer[field].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
+fn number(response: &Value, field: &str) -> i64 {
+    response[field].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 fn alarms(server: &Server, action: &str) -> Value {
@@ -48,14 +48,14 @@ fn alarms(server: &Server, action: &str) -> Value {
         "GET" => json!({}),
         _ => json!({"action": action, "memberID": member, "alarm": "NOSPACE"}),
     };
-    let (status, answer) = server.call("/v3/maintenance/alarm", &request);
-    assert_eq!(status, 200, "{answer}");
-    answer["alarms"].clone()
+    let (status, response) = server.call("/v3/maintenance/alarm", &request);
+    assert_eq!(status, 200, "{response}");
+    response["alarms"].clone()
 }
 
 fn page(server: &Server, path: &str) -> (u16, String) {
-    let answer = server.http().request("GET", path, b"").expect("a response");
-    (answer.status, answer.text())
+    let response = server.http().request("GET", path, b"").expect("a response");
+    (response.status, response.text())
 }
 
 fn put(server: &Server, key: &str) -> u16 {
@@ -90,9 +90,9 @@ fn db_size_is_never_below_db_size_in_use() {
 fn only_garbage_counts_as_unused_and_defragmentation_removes_it() {
     let server = Server::start();
     let call = |path: &str, body: Value| {
-        let (status, answer) = server.call(path, &body);
-        assert_eq!(status, 200, "{answer}");
-        answer
+        let (status, response) = server.call(path, &body);
+        assert_eq!(status, 200, "{response}");
+        response
     };
     let sizes = || {
         let status = status(&server);
@@ -130,14 +130,14 @@ fn a_full_store_rejects_growth_until_it_is_emptied_and_the_alarm_disarmed() {
     let raised = json!([{"memberID": member, "alarm": "NOSPACE"}]);
     assert_eq!(alarms(&server, "GET"), raised);
 
-    let refused = [
+    let rejected = [
         ("/v3/kv/put", json!({"key": b64("small")})),
         ("/v3/kv/txn", json!({"success": [{"request_put": {"key": b64("small")}}]})),
         ("/v3/lease/grant", json!({"TTL": "10"})),
     ];
-    for (path, body) in &refused {
-        let answer = server.call(path, body);
-        assert_eq!(answer, (429, json!({"code": 8, "message": NO_SPACE})), "{path}");
+    for (path, body) in &rejected {
+        let response = server.call(path, body);
+        assert_eq!(response, (429, json!({"code": 8, "message": NO_SPACE})), "{path}");
     }
     assert_eq!(server.get("small").as_deref(), Some("1"), "reads still work");
     let health = page(&server, "/health");
@@ -157,9 +157,9 @@ fn a_full_store_rejects_growth_until_it_is_emptied_and_the_alarm_disarmed() {
 
     let full = number(&status(&server), "dbSizeInUse");
     let delete = json!({"key": b64("fill"), "range_end": b64("film")});
-    let (code, answer) = server.call("/v3/kv/deleterange", &delete);
-    assert_eq!((code, number(&answer, "deleted")), (200, accepted as i64), "deletes still work");
-    let revision = &answer["header"]["revision"];
+    let (code, response) = server.call("/v3/kv/deleterange", &delete);
+    assert_eq!((code, number(&response, "deleted")), (200, accepted as i64), "deletes still work");
+    let revision = &response["header"]["revision"];
     let compact = json!({"revision": revision, "physical": true});
     assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200, "compaction still works");
     let now = status(&server);
@@ -200,8 +200,8 @@ fn history_is_compacted_automatically() {
         r#""msg":"completed auto periodic compaction","revision":4,"compact-period":"1s""#;
     assert!(logged(completed), "{}", server.process.output.text());
     let old = json!({"key": b64("a"), "revision": "3"});
-    let (status, answer) = server.call("/v3/kv/range", &old);
-    assert_eq!((status, answer["code"].as_i64()), (400, Some(11)));
+    let (status, response) = server.call("/v3/kv/range", &old);
+    assert_eq!((status, response["code"].as_i64()), (400, Some(11)));
     assert_eq!(server.get("a").as_deref(), Some("3"));
 }
 
@@ -215,7 +215,7 @@ fn disk_bytes(path: &Path) -> u64 {
 /// etcd uses 123 MiB here.
 #[test]
 fn a_small_store_needs_little_disk_however_much_is_written() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let server = Server::start();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::http::{b64, number, text};
-use crate::common::{Place, Process, Server};
+use crate::common::{Process, Server, ServerSetup};
 
 /// The releases whose data directories are rejected.
 const PREVIEWS: [&str; 2] = ["0.1.0", "0.2.0"];
@@ -38,8 +38,8 @@ const BEFORE: &[&str] = &[
 
 fn keys(server: &Server, revision: i64) -> Vec<String> {
     let all = json!({"key": b64("\0"), "range_end": b64("\0"), "revision": revision.to_string()});
-    let (status, answer) = server.call("/v3/kv/range", &all);
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = server.call("/v3/kv/range", &all);
+    assert_eq!(status, 200, "{response}");
     let described = |kv: &Value| {
         let value = text(&kv["value"]);
         let value = if value.len() > 100 { value.len().to_string() } else { value };
@@ -47,17 +47,17 @@ fn keys(server: &Server, revision: i64) -> Vec<String> {
         let numbers = numbers.map(|name| kv.get(name).map_or(0, number).to_string());
         format!("{}={value} {}", text(&kv["key"]), numbers.join(" "))
     };
-    answer["kvs"].as_array().expect("keys").iter().map(described).collect()
+    response["kvs"].as_array().expect("keys").iter().map(described).collect()
 }
 
 fn leased_keys(server: &Server, lease: i64) -> Vec<String> {
     let request = json!({"ID": lease.to_string(), "keys": true});
-    let (status, answer) = server.call("/v3/lease/timetolive", &request);
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = server.call("/v3/lease/timetolive", &request);
+    assert_eq!(status, 200, "{response}");
     // The TTL was a million seconds when the fixture was created. It does not decrease while no
     // member runs.
-    assert!((900_000..=1_000_000).contains(&number(&answer["TTL"])), "{answer}");
-    answer["keys"].as_array().into_iter().flatten().map(text).collect()
+    assert!((900_000..=1_000_000).contains(&number(&response["TTL"])), "{response}");
+    response["keys"].as_array().into_iter().flatten().map(text).collect()
 }
 
 /// The files in `tests/releases` whose names end with `suffix`, each with its release.
@@ -74,8 +74,8 @@ fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
     found
 }
 
-fn unpack(archive: &Path) -> Place {
-    let place = Place::new();
+fn unpack(archive: &Path) -> ServerSetup {
+    let place = ServerSetup::new();
     let mut tar = Command::new("tar");
     let unpacked = tar.arg("-xzf").arg(archive).arg("-C").arg(place.directory.path()).status();
     assert!(unpacked.expect("there is tar").success());
@@ -83,7 +83,7 @@ fn unpack(archive: &Path) -> Place {
     place
 }
 
-fn check(place: Place) {
+fn check(place: ServerSetup) {
     let mut verify = Command::new(common::binary());
     let (status, output) = Process::spawn(verify.arg("verify").arg(place.data())).end();
     assert!(status.success(), "{output}");
@@ -113,7 +113,7 @@ fn check(place: Place) {
 
 #[test]
 fn data_directories_of_older_releases_open_intact() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     for (release, archive) in releases(".tar.gz") {
@@ -139,11 +139,11 @@ fn check_rejected(archive: &Path) {
 
 #[test]
 fn backups_of_all_releases_are_restored() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     for (release, packed) in releases(".snap.gz") {
-        let place = Place::new();
+        let place = ServerSetup::new();
         let backup = place.directory.path().join("backup");
         let mut packed = flate2::read::GzDecoder::new(fs::File::open(packed).expect("a file"));
         std::io::copy(&mut packed, &mut fs::File::create(&backup).expect("created"))

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{PATIENCE, Server};
+use crate::common::{Server, TIMEOUT};
 use flate2::read::GzDecoder;
 use prost::Message as _;
 
@@ -40,13 +40,13 @@ struct Function {
 
 fn take(server: &Server, query: &str) -> (u16, Vec<u8>) {
     let path = format!("/debug/pprof/profile?{query}");
-    let answer = server.http().request("GET", &path, b"").expect("a response");
-    (answer.status, answer.body)
+    let response = server.http().request("GET", &path, b"").expect("a response");
+    (response.status, response.body)
 }
 
 fn put_until(server: &Server, is_over: &AtomicBool) {
     let (began, mut http) = (Instant::now(), server.http());
-    while !is_over.load(Relaxed) && began.elapsed() < PATIENCE {
+    while !is_over.load(Relaxed) && began.elapsed() < TIMEOUT {
         http.put("key", "value").expect("a response").expect("a put is accepted");
     }
 }
@@ -60,17 +60,17 @@ fn a_profile_names_functions_and_disturbs_no_request() {
         });
         // Symbolization takes several seconds on a busy machine.
         let is_over = AtomicBool::new(false);
-        let (profile, refused, text) = thread::scope(|scope| {
+        let (profile, rejected, text) = thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| put_until(&server, &is_over));
             }
             let profile = scope.spawn(|| take(&server, "seconds=3"));
             thread::sleep(Duration::from_millis(500));
-            let refused = take(&server, "seconds=1");
+            let rejected = take(&server, "seconds=1");
             let profile = profile.join().expect("a profile");
             let text = take(&server, "seconds=3&debug=1");
             is_over.store(true, Relaxed);
-            (profile, refused, text)
+            (profile, rejected, text)
         });
         let read = |(status, body)| (status, String::from_utf8(body).expect("text"));
 
@@ -91,7 +91,7 @@ fn a_profile_names_functions_and_disturbs_no_request() {
         let whole = profile.samples.iter().filter(is_whole).count();
         assert!(whole > profile.samples.len() / 2, "{profile:?}");
         let message = "Could not enable CPU profiling: cpu profiling already in use\n";
-        assert_eq!(read(refused), (500, message.to_owned()));
+        assert_eq!(read(rejected), (500, message.to_owned()));
         let (status, text) = read(text);
         let count = |line: &str| line.rsplit_once(' ')?.1.parse::<u64>().ok();
         assert!(status == 200 && text.contains(";cored::"), "{text}");

@@ -10,14 +10,14 @@ const KEYS: usize = 50;
 /// Calls `path` on every member.
 fn call_all(cluster: &Cluster, path: &str, body: &Value) {
     for at in 0..cluster.members.len() {
-        let (status, answer) = cluster.call(at, path, body);
-        assert_eq!(status, 200, "{path}: {answer}");
+        let (status, response) = cluster.call(at, path, body);
+        assert_eq!(status, 200, "{path}: {response}");
     }
 }
 
 fn call(cluster: &Cluster, path: &str, body: &Value) {
-    let (status, answer) = cluster.call(0, path, body);
-    assert_eq!(status, 200, "{path}: {answer}");
+    let (status, response) = cluster.call(0, path, body);
+    assert_eq!(status, 200, "{path}: {response}");
 }
 
 /// A member's response to an unauthenticated serializable read of all keys.
@@ -44,13 +44,13 @@ fn a_member_restarted_alone_serves_everything_it_served_before() {
     let revision = number(&cluster.status(1)["header"]["revision"]);
     cluster.members.iter().for_each(|member| member.process.signal(libc::SIGTERM));
     cluster.members.iter_mut().for_each(|member| assert!(member.process.end().0.success()));
-    cluster.start_again(1);
-    let (status, answer) = read_alone(&cluster, 1);
-    assert_eq!((status, number(&answer["count"])), (200, KEYS as i64), "{answer}");
-    let shown = number(&answer["header"]["revision"]);
+    cluster.restart(1);
+    let (status, response) = read_alone(&cluster, 1);
+    assert_eq!((status, number(&response["count"])), (200, KEYS as i64), "{response}");
+    let shown = number(&response["header"]["revision"]);
     assert!(shown >= revision, "{shown} after {revision}");
     assert_eq!(number(&cluster.status(1)["header"]["revision"]), shown);
-    assert_eq!(number(&answer["kvs"][0]["lease"]), 7);
+    assert_eq!(number(&response["kvs"][0]["lease"]), 7);
     assert!(has_alarm(&cluster), "{}", cluster.status(1));
 }
 
@@ -66,9 +66,9 @@ fn a_member_restarted_alone_still_requires_authentication() {
     call(&cluster, "/v3/auth/enable", &json!({}));
     cluster.members.iter_mut().for_each(|member| member.process.kill());
     for at in 0..2 {
-        cluster.start_again(at);
-        let (status, answer) = read_alone(&cluster, at);
-        assert_ne!(status, 200, "{answer}");
+        cluster.restart(at);
+        let (status, response) = read_alone(&cluster, at);
+        assert_ne!(status, 200, "{response}");
         cluster.members[at].process.kill();
     }
 }

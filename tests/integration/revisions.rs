@@ -4,7 +4,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use cored_net::client::revisions::{Changes, Error, Known, Revisions, Step, compacted, newest};
+use cored_net::client::revisions::{
+    Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
+};
 use cored_net::client::{Client, Settings};
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -20,10 +22,10 @@ fn client_of(server: &Server) -> Rc<Client> {
         tls: None,
         server_name: None,
         tls_by_default: false,
-        login: None,
+        credentials: None,
         token: None,
         dial_timeout: Duration::from_secs(2),
-        command_timeout: common::PATIENCE,
+        command_timeout: common::TIMEOUT,
         keepalive: (Duration::from_secs(10), Duration::from_secs(10)),
         send_bytes_max: 2 << 20,
         receive_bytes_max: 64 << 20,
@@ -55,8 +57,8 @@ async fn failure(revisions: &mut Revisions) -> Error {
 
 async fn put(client: &Client, key: &str, value: &str) -> i64 {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
-    let answer = client.call(&pb::PutRequest { key, value, ..<_>::default() }).await;
-    answer.expect("a put").header.expect("a header").revision
+    let response = client.call(&pb::PutRequest { key, value, ..<_>::default() }).await;
+    response.expect("a put").header.expect("a header").revision
 }
 
 #[test]
@@ -67,9 +69,9 @@ fn revisions_arrive_complete_and_in_order() {
     });
     run(async {
         let client = client_of(&server);
-        assert_eq!(newest(&client).await.expect("a response").revision, 1);
-        let mut revisions = Revisions::after(Rc::clone(&client), Known::number(1));
-        assert_eq!(revisions.next().await.expect("an open watch"), Step::Opened { newest: 1 });
+        assert_eq!(latest_revision(&client).await.expect("a response").revision, 1);
+        let mut revisions = Revisions::after(Rc::clone(&client), KnownRevision::number(1));
+        assert_eq!(revisions.next().await.expect("an open watch"), Step::Opened { latest: 1 });
         for batch in 0..10 {
             let put = |number: usize| {
                 let key = format!("k{batch}{number:03}{}", "x".repeat(1000)).into();
@@ -107,7 +109,7 @@ fn large_writes_do_not_stop_a_reader() {
     let server = Server::start();
     run(async {
         let client = client_of(&server);
-        let mut revisions = Revisions::after(Rc::clone(&client), Known::number(1));
+        let mut revisions = Revisions::after(Rc::clone(&client), KnownRevision::number(1));
         let write = |writer: i64| {
             let client = client_of(&server);
             tokio::task::spawn_local(async move {
@@ -135,25 +137,25 @@ fn a_source_without_the_next_revision_is_rejected() {
         for value in ["1", "2", "3", "4"] {
             put(&client, "a", value).await;
         }
-        let after = |known: Known| Revisions::after(Rc::clone(&client), known);
-        let changed = changes(&mut after(Known::number(2))).await;
-        let same = Known::new(&changed);
+        let after = |known: KnownRevision| Revisions::after(Rc::clone(&client), known);
+        let changed = changes(&mut after(KnownRevision::number(2))).await;
+        let same = KnownRevision::new(&changed);
         assert_eq!(changes(&mut after(same.clone())).await.revision, 4);
 
         assert_eq!(compacted(&client).await.expect("a response"), 0);
         let physical = true;
         client.call(&pb::CompactionRequest { revision: 4, physical }).await.expect("a compaction");
         assert_eq!(compacted(&client).await.expect("a response"), 4);
-        assert_eq!(changes(&mut after(Known::number(4))).await.revision, 5);
+        assert_eq!(changes(&mut after(KnownRevision::number(4))).await.revision, 5);
         let error = failure(&mut after(same)).await;
         assert!(matches!(error, Error::Compacted { next: 4, compacted: 4 }), "{error}");
 
-        let error = failure(&mut after(Known::number(9))).await;
-        assert!(matches!(error, Error::WentBack { last: 9, newest: 5 }), "{error}");
-        let error = failure(&mut after(Known::number(4)).of_cluster(7)).await;
+        let error = failure(&mut after(KnownRevision::number(9))).await;
+        assert!(matches!(error, Error::WentBack { last: 9, latest: 5 }), "{error}");
+        let error = failure(&mut after(KnownRevision::number(4)).of_cluster(7)).await;
         assert!(matches!(error, Error::OtherCluster { expected: 7, .. }), "{error}");
 
-        let other = Known::new(&Changes { revision: 5, ..changed });
+        let other = KnownRevision::new(&Changes { revision: 5, ..changed });
         let error = failure(&mut after(other)).await;
         assert!(matches!(error, Error::Differs { revision: 5 }), "{error}");
     });

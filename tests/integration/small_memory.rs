@@ -86,8 +86,8 @@ fn write(port: u16, run: usize) -> usize {
                         json!({ "request_put": { "key": key, "value": b64("12345678") } })
                     };
                     let puts: Vec<Value> = (0..TXN_KEYS).map(put).collect();
-                    let answer = http.call("/v3/kv/txn", &json!({ "success": puts }));
-                    assert_eq!(answer.expect("a response").0, 200);
+                    let response = http.call("/v3/kv/txn", &json!({ "success": puts }));
+                    assert_eq!(response.expect("a response").0, 200);
                     written.fetch_add(TXN_KEYS, Relaxed);
                 }
             });
@@ -100,7 +100,7 @@ fn write(port: u16, run: usize) -> usize {
 #[test]
 fn startup_without_enough_memory_reports_how_much_it_needs() {
     let Some(cgroup) = Cgroup::create("less", 160 << 20) else {
-        return common::left_out("permission to create a cgroup with a memory limit");
+        return common::skip("permission to create a cgroup with a memory limit");
     };
     let mut server = Server::start();
     let value = "v".repeat(1 << 20);
@@ -113,24 +113,24 @@ fn startup_without_enough_memory_reports_how_much_it_needs() {
     let (status, text) = Process::spawn(&mut command).end();
     assert_eq!(status.code(), Some(11), "{text}");
     assert!(text.contains("the memory for this process"), "{text}");
-    server.start_again();
+    server.restart();
     assert_eq!(server.get("99").as_deref(), Some(&*value));
 }
 
 #[test]
 fn a_killed_member_has_enough_memory_to_recover() {
     let Some(cgroup) = Cgroup::create("killed", MEMORY_BYTES) else {
-        return common::left_out("permission to create a cgroup with a memory limit");
+        return common::skip("permission to create a cgroup with a memory limit");
     };
     let mut server = Server::start_with(|command| cgroup.add(command));
     let mut keys = 0;
     for run in 0..KILLS {
         keys += write(server.place.client, run);
         server.process.kill();
-        server.start_again_with(|command| cgroup.add(command));
+        server.restart_with(|command| cgroup.add(command));
         let all = json!({ "key": b64("\0"), "range_end": b64("\0"), "count_only": true });
-        let (status, answer) = server.call("/v3/kv/range", &all);
-        assert_eq!((status, number(&answer["count"])), (200, keys as i64), "{answer}");
+        let (status, response) = server.call("/v3/kv/range", &all);
+        assert_eq!((status, number(&response["count"])), (200, keys as i64), "{response}");
     }
     println!("{keys} keys, {} MB at most", server.peak_memory_bytes() >> 20);
 }

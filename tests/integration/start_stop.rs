@@ -14,10 +14,10 @@ use serde_json::json;
 
 use crate::common;
 use crate::common::http::{b64, number};
-use crate::common::{Http, Place, Process, Server, free_port};
+use crate::common::{Http, Process, Server, ServerSetup, free_port};
 
 /// Runs a command. It must fail and print all of `parts`.
-fn refuses(command: &mut Command, parts: &[&str]) -> String {
+fn assert_fails(command: &mut Command, parts: &[&str]) -> String {
     let (status, text) = Process::spawn(command).end();
     assert!(status.code().is_some_and(|code| code != 0), "exited with {status}:\n{text}");
     let low = text.to_lowercase();
@@ -30,9 +30,9 @@ fn refuses(command: &mut Command, parts: &[&str]) -> String {
 
 #[test]
 fn a_taken_port_is_reported() {
-    let place = Place::new();
+    let place = ServerSetup::new();
     let _taken = TcpListener::bind(("127.0.0.1", place.client)).expect("a free port");
-    refuses(&mut place.command(), &["address already in use", &place.client.to_string()]);
+    assert_fails(&mut place.command(), &["address already in use", &place.client.to_string()]);
 }
 
 /// Opens a pseudoterminal. The first end reads what a process writes to the second.
@@ -52,10 +52,10 @@ fn terminal() -> (File, OwnedFd) {
 
 #[test]
 fn a_terminal_shows_plain_lines() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
-    let place = Place::new();
+    let place = ServerSetup::new();
     let (output, stderr) = terminal();
     let open = format!("http://0.0.0.0:{}", place.client);
     let mut command = place.command();
@@ -85,25 +85,25 @@ fn a_terminal_shows_plain_lines() {
 #[test]
 fn a_data_directory_serves_one_process() {
     let mut server = Server::start();
-    if common::stand_in() {
+    if common::is_other_server() {
         return; // etcd waits for the lock instead.
     }
     let mut second = common::command(&server.place.data(), free_port(), free_port());
-    let text = refuses(&mut second, &["data.etcd"]).to_lowercase();
+    let text = assert_fails(&mut second, &["data.etcd"]).to_lowercase();
     assert!(text.contains("lock") || text.contains("in use"), "{text}");
     server.assert_serves();
 }
 
 #[test]
 fn a_directory_that_is_not_ours_is_left_alone() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
-    let place = Place::new();
+    let place = ServerSetup::new();
     let member = place.data().join("member/snap");
     std::fs::create_dir_all(&member).expect("a directory");
     std::fs::write(member.join("db"), b"of an etcd").expect("a file");
-    refuses(&mut place.command(), &["data.etcd"]);
+    assert_fails(&mut place.command(), &["data.etcd"]);
     assert_eq!(std::fs::read(member.join("db")).expect("still there"), b"of an etcd");
     let entries = std::fs::read_dir(place.data()).expect("a directory").count();
     assert_eq!(entries, 1, "something was written into a foreign directory");
@@ -113,12 +113,12 @@ fn a_directory_that_is_not_ours_is_left_alone() {
 fn a_directory_that_can_not_be_created_is_reported() {
     let mut command =
         common::command(std::path::Path::new("/proc/cored-test/data"), free_port(), free_port());
-    refuses(&mut command, &["/proc/cored-test"]);
+    assert_fails(&mut command, &["/proc/cored-test"]);
 }
 
 #[test]
 fn the_number_of_lanes_is_fixed() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start_with(|command| {
@@ -126,7 +126,7 @@ fn the_number_of_lanes_is_fixed() {
     });
     server.put("k", "1");
     assert!(server.stop().0.success());
-    refuses(server.place.command().args(["--lanes", "2"]), &["lanes", "3", "2"]);
+    assert_fails(server.place.command().args(["--lanes", "2"]), &["lanes", "3", "2"]);
     // The same value or none is accepted. The number of cores may change.
     for args in [&["--lanes", "3"][..], &[], &["--cores", "1"]] {
         let mut process = Process::spawn(server.place.command().args(args));
@@ -139,7 +139,7 @@ fn the_number_of_lanes_is_fixed() {
 
 #[test]
 fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     // Kill the server, so that all data is in the logs. The mapping of lanes to logs depends on the
@@ -153,7 +153,7 @@ fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
             server.put(key, &format!("{round} of {key}"));
         }
         server.process.kill();
-        server.start_again_with(|command| {
+        server.restart_with(|command| {
             command.args(["--cores", cores]);
         });
         for key in &keys {
@@ -164,8 +164,8 @@ fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
 
 #[test]
 fn an_unknown_flag_gets_the_usual_error() {
-    let place = Place::new();
-    let text = refuses(
+    let place = ServerSetup::new();
+    let text = assert_fails(
         place.command().arg("--no-such-flag=1"),
         &["flag provided but not defined: -no-such-flag"],
     );
@@ -189,7 +189,7 @@ fn invalid_flag_values_are_rejected() {
         ["--heartbeat-interval", "many"],
         ["--election-timeout", "100"],
     ] {
-        refuses(Place::new().command().args(args), &[]);
+        assert_fails(ServerSetup::new().command().args(args), &[]);
     }
 }
 
@@ -221,7 +221,7 @@ fn a_signal_stops_the_server_cleanly_under_load() {
         assert!(stopped_by(status, signal), "{status}:\n{text}");
         let acknowledged: Vec<u64> =
             writers.into_iter().map(|w| w.join().expect("a writer")).collect();
-        server.start_again();
+        server.restart();
         for (writer, acknowledged) in acknowledged.into_iter().enumerate() {
             let value = server.get(&format!("stop/{writer}")).expect("a value");
             let value: u64 = value.parse().expect("a number");
@@ -235,7 +235,7 @@ fn a_signal_stops_the_server_cleanly_under_load() {
 
 #[test]
 fn a_signal_interrupts_a_startup_that_waits_for_the_disk() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start();
@@ -254,19 +254,19 @@ fn a_signal_interrupts_a_startup_that_waits_for_the_disk() {
         assert!(status.success() && text.contains("during startup"), "{status}:\n{text}");
     }
     drop(held);
-    server.start_again();
+    server.restart();
     assert_eq!(server.get("k").as_deref(), Some("v"));
 }
 
 /// cored exits with code 0, whereas etcd is terminated by the signal.
 fn stopped_by(status: std::process::ExitStatus, signal: i32) -> bool {
     use std::os::unix::process::ExitStatusExt;
-    status.success() || (common::stand_in() && status.signal() == Some(signal))
+    status.success() || (common::is_other_server() && status.signal() == Some(signal))
 }
 
 #[test]
 fn idle_connections_and_watches_do_not_delay_shutdown() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return; // etcd waits for the gateway's watches for as long as they last.
     }
     let mut server = Server::start();
@@ -299,7 +299,7 @@ fn a_restart_keeps_everything() {
             server.crash();
         } else {
             assert!(stopped_by(server.stop().0, libc::SIGTERM));
-            server.start_again();
+            server.restart();
         }
         let after = server.call("/v3/kv/range", &range).1;
         assert_eq!(after["kvs"], before["kvs"]);
@@ -326,7 +326,7 @@ fn a_restart_keeps_everything() {
 
 #[test]
 fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
-    if common::stand_in() {
+    if common::is_other_server() {
         return;
     }
     let mut server = Server::start();
@@ -339,7 +339,7 @@ fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
     let hash = server.call("/v3/maintenance/hashkv", &json!({})).1["hash"].clone();
     let (status, text) = server.stop();
     assert!(status.success() && text.contains("made a checkpoint"), "{status}:\n{text}");
-    server.start_again();
+    server.restart();
     assert_eq!(server.call("/v3/maintenance/hashkv", &json!({})).1["hash"], hash);
     let (_, ttl) = server.call("/v3/lease/timetolive", &json!({"ID": "77"}));
     assert!(number(&ttl["TTL"]) > 4000, "{ttl}");
@@ -374,14 +374,14 @@ fn silence_after_stops(stops: usize) -> Duration {
             let (over, port) = (over.clone(), server.place.client);
             std::thread::spawn(move || {
                 let mut http = Http::connect(port);
-                let mut answers = Vec::new();
+                let mut responses = Vec::new();
                 while !over.load(Ordering::Relaxed) {
                     http.put(&format!("stops/{writer}"), "v")
                         .expect("a response")
                         .expect("accepted");
-                    answers.push(started.elapsed());
+                    responses.push(started.elapsed());
                 }
-                answers
+                responses
             })
         })
         .collect();
@@ -397,10 +397,10 @@ fn silence_after_stops(stops: usize) -> Duration {
     over.store(true, Ordering::Relaxed);
     let mut worst = Duration::ZERO;
     for writer in writers {
-        let answers = writer.join().expect("a writer");
+        let responses = writer.join().expect("a writer");
         for resumed in &resumed {
             let first =
-                answers.iter().find(|at| *at > resumed).expect("a response after each pause");
+                responses.iter().find(|at| *at > resumed).expect("a response after each pause");
             worst = worst.max(*first - *resumed);
         }
     }

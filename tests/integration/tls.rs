@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use rcgen::{SerialNumber, date_time_ymd};
 use rustls::{ClientConfig, HandshakeKind};
 
-use crate::common::certificates::{Authority, ask, connect};
-use crate::common::{Place, Process, READY, Server, free_port};
+use crate::common::certificates::{Authority, connect, get_status_line};
+use crate::common::{Process, READY, Server, ServerSetup, free_port};
 
 /// The first bytes of an HTTP/2 client.
 const HTTP2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const HTTP1: &[u8] = b"GET /health HTTP/1.1\r\nhost: localhost\r\n\r\n";
 
 /// Starts a server with TLS, and with plain HTTP on the same port for the test helpers.
-fn start(place: Place, flags: &[String]) -> Server {
+fn start(place: ServerSetup, flags: &[String]) -> Server {
     let urls = format!("http://127.0.0.1:{0},https://127.0.0.1:{0}", place.client);
     let mut command = place.command();
     command.args(["--listen-client-urls", &urls]).args(flags);
@@ -34,7 +34,7 @@ fn flag(name: &str, path: &Path) -> String {
 }
 
 /// Whether the server responds to a client that sends these first bytes.
-fn answers(port: u16, client: &Arc<ClientConfig>, first: &[u8]) -> bool {
+fn responds(port: u16, client: &Arc<ClientConfig>, first: &[u8]) -> bool {
     let mut connection = connect(port, client);
     let read = connection.write_all(first).and_then(|()| connection.read(&mut [0; 16]));
     read.is_ok_and(|count| count > 0)
@@ -42,7 +42,7 @@ fn answers(port: u16, client: &Arc<ClientConfig>, first: &[u8]) -> bool {
 
 #[test]
 fn only_clients_with_a_valid_certificate_are_accepted() {
-    let place = Place::new();
+    let place = ServerSetup::new();
     let directory = place.directory.path().to_owned();
     let authority = Authority::new(&directory, "authority");
     let other = Authority::new(&directory, "other");
@@ -81,17 +81,17 @@ fn only_clients_with_a_valid_certificate_are_accepted() {
         ("signed by another authority", unknown, false),
         ("none", authority.client(None), false),
     ] {
-        assert_eq!(answers(grpc, &client, HTTP2), is_good, "{what}, gRPC");
-        assert_eq!(answers(http, &client, HTTP1), is_good, "{what}, HTTP");
-        assert_eq!(answers(monitoring, &client, HTTP1), is_good, "{what}, monitoring");
+        assert_eq!(responds(grpc, &client, HTTP2), is_good, "{what}, gRPC");
+        assert_eq!(responds(http, &client, HTTP1), is_good, "{what}, HTTP");
+        assert_eq!(responds(monitoring, &client, HTTP1), is_good, "{what}, monitoring");
     }
-    assert!(!answers(grpc, &client("alice.example"), HTTP1), "this port serves only gRPC");
+    assert!(!responds(grpc, &client("alice.example"), HTTP1), "this port serves only gRPC");
 }
 
 /// Stops the load when the test ends, also after a panic.
-struct Ends<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -99,7 +99,7 @@ impl Drop for Ends<'_> {
 
 #[test]
 fn changed_certificates_are_reloaded_under_load() {
-    let place = Place::new();
+    let place = ServerSetup::new();
     let directory = place.directory.path().to_owned();
     let authority = Authority::new(&directory, "authority");
     let own = authority.issue("server");
@@ -126,13 +126,13 @@ fn changed_certificates_are_reloaded_under_load() {
         let load = scope.spawn(|| -> io::Result<()> {
             let mut kept = connect(port, &theirs);
             while !stop.load(Ordering::SeqCst) {
-                ask(&mut kept, "/health")?;
-                ask(&mut connect(port, &theirs), "/health")?;
+                get_status_line(&mut kept, "/health")?;
+                get_status_line(&mut connect(port, &theirs), "/health")?;
                 rounds.fetch_add(1, Ordering::SeqCst);
             }
             Ok(())
         });
-        let stop_guard = Ends(&stop);
+        let stop_guard = StopOnDrop(&stop);
         let more_rounds = || {
             let enough = rounds.load(Ordering::SeqCst) + 10;
             while rounds.load(Ordering::SeqCst) < enough && !load.is_finished() {
@@ -141,7 +141,7 @@ fn changed_certificates_are_reloaded_under_load() {
         };
         let see = |client: &Arc<ClientConfig>| {
             let mut connection = connect(port, client);
-            ask(&mut connection, "/health").map(|_| connection)
+            get_status_line(&mut connection, "/health").map(|_| connection)
         };
         // A new client without a session sees the current certificate.
         let shown = || {
@@ -177,7 +177,7 @@ fn changed_certificates_are_reloaded_under_load() {
 /// Archivers, mirrors and standbys run for longer than their certificates are valid.
 #[test]
 fn a_reconnecting_client_uses_renewed_certificates() {
-    let place = Place::new();
+    let place = ServerSetup::new();
     let directory = place.directory.path().to_owned();
     // The new files have the same names.
     let renew = || {
@@ -210,7 +210,7 @@ fn a_reconnecting_client_uses_renewed_certificates() {
 
 #[test]
 fn urls_of_all_kinds_are_served_side_by_side() {
-    let place = Place::new();
+    let place = ServerSetup::new();
     let directory = place.directory.path().to_owned();
     let (plain, secure) = (directory.join("plain.sock"), directory.join("secure.sock"));
     // A stale socket file from a killed process must not prevent startup.
@@ -226,21 +226,21 @@ fn urls_of_all_kinds_are_served_side_by_side() {
     let own = server.place.data().join("fixtures/client/cert.pem");
     let trust = cored_net::tls::Trust::File(&own);
     let client = Arc::new(cored_net::tls::client(trust, None).expect("the server has made it"));
-    assert!(answers(port, &client, HTTP1) && answers(port, &client, HTTP2));
+    assert!(responds(port, &client, HTTP1) && responds(port, &client, HTTP2));
     server.assert_serves();
 
     let mut local = UnixStream::connect(&plain).expect("it listens");
     local.write_all(HTTP1).expect("sent");
-    let mut answer = [0; 15];
-    local.read_exact(&mut answer).expect("a response");
-    assert_eq!(&answer, b"HTTP/1.1 200 OK");
+    let mut response = [0; 15];
+    local.read_exact(&mut response).expect("a response");
+    assert_eq!(&response, b"HTTP/1.1 200 OK");
     let name = "localhost".try_into().expect("a name");
     let secured = rustls::ClientConnection::new(client, name).expect("a client");
     let local = UnixStream::connect(&secure).expect("it listens");
     let mut local = rustls::StreamOwned::new(secured, local);
     local.write_all(HTTP1).expect("sent");
-    local.read_exact(&mut answer).expect("a response");
-    assert_eq!(&answer, b"HTTP/1.1 200 OK");
+    local.read_exact(&mut response).expect("a response");
+    assert_eq!(&response, b"HTTP/1.1 200 OK");
 
     assert!(server.stop().0.success());
     assert!(!plain.exists() && !secure.exists());
@@ -265,7 +265,7 @@ openssl req -x509 -newkey rsa:2048 -nodes -days 9 -subj /CN=mallory -keyout mall
 
 #[test]
 fn openssl_and_curl_are_served() {
-    let place = Place::new();
+    let place = ServerSetup::new();
     let directory = place.directory.path().to_owned();
     let made = shell(&directory, CERTIFICATES);
     // Clients must work with all these kinds of server keys.
@@ -296,12 +296,12 @@ fn openssl_and_curl_are_served() {
     };
     let health = r#"{"health":"true","reason":""}"#;
     for (flags, version) in [("--http1.1", "HTTP/1.1 200 OK"), ("--http2", "HTTP/2 200")] {
-        let answer = curl(&format!("{alice} {flags}"));
-        assert!(answer.starts_with(version) && answer.ends_with(health), "{answer}");
+        let response = curl(&format!("{alice} {flags}"));
+        assert!(response.starts_with(version) && response.ends_with(health), "{response}");
     }
     for strange in ["--cacert ca.crt", "--cacert ca.crt --cert mallory.crt --key mallory.key"] {
-        let answer = curl(strange);
-        assert!(!answer.contains("health"), "{answer}");
+        let response = curl(strange);
+        assert!(!response.contains("health"), "{response}");
     }
     let openssl = |flags: &str| {
         let request = r"printf 'GET /health HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n'";
@@ -315,9 +315,9 @@ fn openssl_and_curl_are_served() {
         let second = openssl(&format!("{version} -sess_in session"));
         assert!(second.contains("\nReused, ") && second.contains(health), "{second}");
     }
-    for refused in ["-tls1_1", "-tls1_2 -cipher ECDHE-RSA-AES128-GCM-SHA256"] {
-        let answer = openssl(refused);
-        assert!(!answer.contains("health"), "{answer}");
+    for rejected in ["-tls1_1", "-tls1_2 -cipher ECDHE-RSA-AES128-GCM-SHA256"] {
+        let response = openssl(rejected);
+        assert!(!response.contains("health"), "{response}");
     }
     for key in [
         "ec -pkeyopt ec_paramgen_curve:P-256",
@@ -326,8 +326,8 @@ fn openssl_and_curl_are_served() {
         "rsa:3072",
     ] {
         let made = certify(key);
-        let answer = openssl("");
-        assert!(answer.contains(health), "{key}: {made}{answer}");
-        assert!(answer.contains("Verify return code: 0 (ok)"), "{key}: {answer}");
+        let response = openssl("");
+        assert!(response.contains(health), "{key}: {made}{response}");
+        assert!(response.contains("Verify return code: 0 (ok)"), "{key}: {response}");
     }
 }

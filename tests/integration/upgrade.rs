@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::common::cluster::{Cluster, wait_until};
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{PATIENCE, READY, binary};
+use crate::common::{READY, TIMEOUT, binary};
 use serde_json::{Value, json};
 
 /// The longest acceptable gap between writes while a member is replaced. It is below the election
@@ -41,14 +41,14 @@ fn replace(cluster: &mut Cluster, at: usize, binary: PathBuf) {
     let (status, output) = cluster.members[at].process.end();
     assert!(status.success(), "{output}");
     cluster.members[at].place.binary = binary;
-    cluster.start_again(at);
+    cluster.restart(at);
     cluster.wait_ready(at);
     grant(cluster, at);
 }
 
 fn grant(cluster: &Cluster, at: usize) {
-    let (status, answer) = cluster.call(at, "/v3/lease/grant", &json!({ "TTL": "1000" }));
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = cluster.call(at, "/v3/lease/grant", &json!({ "TTL": "1000" }));
+    assert_eq!(status, 200, "{response}");
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
@@ -63,7 +63,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     (0..3).for_each(|at| grant(&cluster, at));
     // Like etcd's own clients, these must see no errors, and they verify what they read. The
     // writers measure pauses.
-    let work = Workload::start(cluster.ports(), PATIENCE);
+    let work = Workload::start(cluster.ports(), TIMEOUT);
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
     writers.measure();
@@ -85,18 +85,18 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     cluster.members[2].process.signal(libc::SIGTERM);
     assert!(cluster.members[2].process.end().0.success());
     cluster.members[2].place.binary = old.clone();
-    cluster.start_again(2);
+    cluster.restart(2);
     let (status, output) = cluster.members[2].process.end();
     assert_eq!(status.code(), Some(16), "{output}");
     assert!(!output.contains(READY) && output.contains("etcdctl downgrade enable"), "{output}");
     cluster.members[2].place.binary = next;
-    cluster.start_again(2);
+    cluster.restart(2);
     cluster.wait_ready(2);
 
-    let (status, answer) = downgrade(&cluster, "ENABLE");
-    assert_eq!((status, &answer["version"]), (200, &json!("0.3")), "{answer}");
-    let (_, answer) = downgrade(&cluster, "VALIDATE");
-    assert_eq!(answer["message"], "etcdserver: cluster has a downgrade job in progress");
+    let (status, response) = downgrade(&cluster, "ENABLE");
+    assert_eq!((status, &response["version"]), (200, &json!("0.3")), "{response}");
+    let (_, response) = downgrade(&cluster, "VALIDATE");
+    assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
     all_have(&cluster, ["0.3", "0.3"]);
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());

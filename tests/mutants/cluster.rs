@@ -39,8 +39,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a member that cannot take all lanes keeps lane 0",
         rule: "R4",
         file: "crates/engine/src/engine/epoch/change.rs",
-        replace: "if core.now_ms() >= self.since_ms + SERVES_WITHIN_MS &&",
-        with: "if core.now_ms() >= self.since_ms.max(u64::MAX - SERVES_WITHIN_MS) + SERVES_WITHIN_MS &&",
+        replace: "if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS &&",
+        with: "if core.now_ms() >= self.since_ms.max(u64::MAX - EPOCH_START_TIMEOUT_MS) + EPOCH_START_TIMEOUT_MS &&",
     },
     Mutant {
         name: "members that have a leader do not vote in the other lanes",
@@ -67,8 +67,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "of epochs that are committed together only the newest counts",
         rule: "R5",
         file: "crates/engine/src/engine/epoch/follower.rs",
-        replace: "epochs_in(&piece).try_for_each(",
-        with: "epochs_in(&piece).last().into_iter().try_for_each(",
+        replace: "epochs_in(&chunk).try_for_each(",
+        with: "epochs_in(&chunk).last().into_iter().try_for_each(",
     },
     Mutant {
         name: "the last valid revision of an epoch is above a gap",
@@ -109,16 +109,16 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "an answer that wrote nothing is not confirmed",
         rule: "R7",
-        file: "crates/engine/src/engine/confirmation/confirming.rs",
+        file: "crates/engine/src/engine/confirmation/pending.rs",
         replace: "if wrote || arrived <= self.confirmed {",
         with: "if wrote || arrived > 0 {",
     },
     Mutant {
         name: "a renewal of a lease is not confirmed",
         rule: "R7",
-        file: "crates/engine/src/engine/confirmation/confirming.rs",
-        replace: "Reply::Put(_) | Reply::Ttl(_), ..",
-        with: "Reply::Put(_) | Reply::Ttl(_) | Reply::Ttls(_), ..",
+        file: "crates/engine/src/engine/confirmation/pending.rs",
+        replace: "ReplyBody::Put(_) | ReplyBody::Ttl(_), ..",
+        with: "ReplyBody::Put(_) | ReplyBody::Ttl(_) | ReplyBody::Ttls(_), ..",
     },
     Mutant {
         name: "a request joins a confirmation round that has already begun",
@@ -132,8 +132,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a follower reads without asking the leader",
         rule: "R7",
         file: "crates/engine/src/engine/forwarding/mod.rs",
-        replace: "Request::Range(_) | Request::ReadIndex => AnsweredBy::ThisConfirmed,",
-        with: "Request::Range(_) | Request::ReadIndex => AnsweredBy::This,",
+        replace: "Request::Range(_) | Request::ReadIndex => Responder::ThisConfirmed,",
+        with: "Request::Range(_) | Request::ReadIndex => Responder::This,",
     },
     Mutant {
         name: "a follower reads before it has what the leader has confirmed",
@@ -175,8 +175,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a follower publishes a revision before its events are queued",
         rule: "R11",
         file: "crates/engine/src/engine/epoch/follower.rs",
-        replace: "core.order.install(core.id, self.installed)",
-        with: "core.order.install(core.id, self.merge.at())",
+        replace: "core.order.apply(core.id, self.applied)",
+        with: "core.order.apply(core.id, self.merge.at())",
     },
     Mutant {
         name: "a follower applies a large revision before it is committed",
@@ -189,7 +189,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "other members are answered before the records are durable",
         rule: "R12",
         file: "crates/engine/src/engine/lanes/log_writer.rs",
-        replace: "newest.messages.extend(messages);",
+        replace: "latest.messages.extend(messages);",
         with: "fx.peers.extend(messages);",
     },
     Mutant {
@@ -202,7 +202,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a start does not know the list of members in its checkpoint",
         rule: "R12",
-        file: "crates/engine/src/replay/start.rs",
+        file: "crates/engine/src/replay/recovery.rs",
         replace: "logged.chain(&checkpoint.members).max_by_key(",
         with: "logged.max_by_key(",
     },
@@ -210,8 +210,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a core that begins to serve late counts entries of the next leader as installed",
         rule: "R6",
         file: "crates/engine/src/engine/epoch/steps.rs",
-        replace: "state.proposals.begin(installed.index);",
-        with: "state.proposals.begin(installed.index.max(state.proposals.committed()));",
+        replace: "state.proposals.begin(applied.index);",
+        with: "state.proposals.begin(applied.index.max(state.proposals.committed()));",
     },
     Mutant {
         name: "a member without a leader shows its checkpoint and not its logs",
@@ -244,7 +244,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a member that has started follows an earlier leader than before",
         rule: "R8",
-        file: "crates/engine/src/replay/proven.rs",
+        file: "crates/engine/src/replay/committed.rs",
         replace: "let epoch = epochs.last().map_or(0, |last| last.epoch);",
         with: "let epoch = 0;",
     },
@@ -273,7 +273,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a checkpoint that the quorum needs waits for a move",
         rule: "R10",
         file: "crates/engine/src/engine/coordinator.rs",
-        replace: "self.end_deadlock(core, fx);",
+        replace: "self.break_deadlock(core, fx);",
         with: "",
     },
     Mutant {
@@ -314,9 +314,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a member does not replace its damaged checkpoint",
         rule: "R14",
-        file: "crates/engine/src/engine/control/damage.rs",
-        replace: "        self.damage.ask_for_repair(core, fx);",
-        with: "        let _ = Damage::ask_for_repair;",
+        file: "crates/engine/src/engine/control/corruption.rs",
+        replace: "        self.corruption.request_repair(core, fx);",
+        with: "        let _ = CorruptionHandler::request_repair;",
     },
     Mutant {
         name: "two changes of members run at the same time",
@@ -392,15 +392,15 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a leader whose disk hangs keeps the leadership",
         rule: "R6",
         file: "crates/engine/src/engine/transfer/disk_comparison.rs",
-        replace: "let found = if hangs {",
-        with: "let found = if hangs && core.now_ms() == 0 {",
+        replace: "let found = if is_stalled {",
+        with: "let found = if is_stalled && core.now_ms() == 0 {",
     },
     Mutant {
         name: "a member that has lost its disk votes under its old number",
         rule: "R15",
         file: "crates/store/src/cluster/mod.rs",
-        replace: "Some(mark) if *mark != theirs.own => Err(Unfit::Replaced),",
-        with: "Some(mark) if *mark != theirs.own && member == 0 => Err(Unfit::Replaced),",
+        replace: "Some(directory_id) if *directory_id != theirs.own => Err(IdentityError::Replaced),",
+        with: "Some(directory_id) if *directory_id != theirs.own && member == 0 => Err(IdentityError::Replaced),",
     },
     Mutant {
         name: "a newer format is written before all members know it",
@@ -413,8 +413,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a checkpoint is not converted on the way back",
         rule: "version",
         file: "crates/engine/src/checkpoint_format/manifest.rs",
-        replace: "let format = self.release().newest(MANIFESTS);",
-        with: "let format = Release::own().newest(MANIFESTS);",
+        replace: "let format = self.release().latest(MANIFESTS);",
+        with: "let format = Release::own().latest(MANIFESTS);",
     },
 ];
 
@@ -440,7 +440,8 @@ pub const FOLLOWING: &[Mutant] = &[
         name: "clients write before the cluster has taken over",
         rule: "follow",
         file: "crates/engine/src/control_state/alarms.rs",
-        replace: "if self.follows()\n            && matches!",
+        replace: "if self.is_standby()
+            && matches!",
         with: "if self.0.is_empty()\n            && matches!",
     },
 ];

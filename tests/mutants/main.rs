@@ -46,11 +46,11 @@ fn every_mutant_still_applies() {
 fn the_simulation_finds_every_mutant() {
     let wanted = std::env::var("CORED_MUTANTS").unwrap_or_default();
     let is_wanted = |mutant: &&Mutant| wanted.split(',').any(|part| mutant.name.contains(part));
-    let program = build();
+    let binary = build();
     let mut faults = Vec::new();
     for (flags, mutants) in SIMULATIONS {
         for Mutant { name, rule, .. } in mutants.iter().filter(is_wanted) {
-            let Some((seed, violation)) = simulate(&program, name, flags) else {
+            let Some((seed, violation)) = simulate(&binary, name, flags) else {
                 println!("{rule:<4} {name}: SURVIVES");
                 faults.push(format!("{name} ({rule}) survives"));
                 continue;
@@ -58,7 +58,7 @@ fn the_simulation_finds_every_mutant() {
             println!("{rule:<4} {name}: seed {seed}: {violation:.150}");
             // Check that the seed passes without the mutant.
             let alone = [flags, &["--seed", &seed, "--seeds", "1"]].concat();
-            if let Some((_, violation)) = simulate(&program, "", &alone) {
+            if let Some((_, violation)) = simulate(&binary, "", &alone) {
                 faults.push(format!("without a mutant, {alone:?}: {violation}"));
             }
         }
@@ -72,11 +72,12 @@ fn all_mutants() -> impl Iterator<Item = &'static Mutant> {
 
 /// Runs the simulation with the mutant of this name. Returns the first seed that fails, and its
 /// violation.
-fn simulate(program: &Path, name: &str, flags: &[&str]) -> Option<(String, String)> {
-    let output = Command::new(program).args(flags).env("CORED_MUTANT", name).output();
+fn simulate(binary: &Path, name: &str, flags: &[&str]) -> Option<(String, String)> {
+    let output = Command::new(binary).args(flags).env("CORED_MUTANT", name).output();
     let Output { status, stdout, .. } = output.expect("the simulation starts");
-    let said = String::from_utf8_lossy(&stdout);
-    let failed = said.lines().next().and_then(|line| line.strip_prefix("seed ")?.split_once(": "));
+    let output_text = String::from_utf8_lossy(&stdout);
+    let failed =
+        output_text.lines().next().and_then(|line| line.strip_prefix("seed ")?.split_once(": "));
     match (status.code(), failed) {
         (Some(0), _) => None,
         (Some(1), Some((seed, violation))) => Some((seed.into(), violation.into())),
@@ -154,7 +155,7 @@ fn build() -> PathBuf {
         fs::remove_dir_all(&root).expect("the previous copy can be removed");
     }
     for name in ["src", "proto", "wal", "crates", "loadgen", "benches"] {
-        copy_folder(&from.join(name), &root.join(name));
+        copy_directory(&from.join(name), &root.join(name));
     }
     let read = |file| fs::read_to_string(from.join(file)).expect("a file of the sources");
     let mut files = changed_sources();
@@ -179,18 +180,18 @@ fn build() -> PathBuf {
         .env("CARGO_TARGET_DIR", target)
         .output()
         .expect("cargo runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "the mutants do not build:\n{said}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "the mutants do not build:\n{output_text}");
     target.join("debug/mutant")
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         if from.is_dir() {
-            copy_folder(&from, &to);
+            copy_directory(&from, &to);
         } else {
             fs::copy(&from, &to).expect("a file");
         }

@@ -19,32 +19,32 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a write is answered before its gate",
         rule: "R1",
         file: "crates/engine/src/engine/core.rs",
-        replace: "self.waiting.push(gate, Then::Answer(origin, answer));",
+        replace: "self.waiting.push(gate, WaitAction::Reply(origin, reply));",
         with: "let _ = gate;
-        self.waiting.push(Revision::ZERO, Then::Answer(origin, answer));",
+        self.waiting.push(Revision::ZERO, WaitAction::Reply(origin, reply));",
     },
     Mutant {
         name: "a failed compare is answered without a gate",
         rule: "R1",
         file: "crates/engine/src/engine/requests/writes.rs",
-        replace: "Ok(Outcome { reply, revision: None }) => (seen,",
-        with: "Ok(Outcome { reply, revision: None }) => (Revision::ZERO,",
+        replace: "Ok(Outcome { reply: body, revision: None }) => (seen,",
+        with: "Ok(Outcome { body, revision: None }) => (Revision::ZERO,",
     },
     Mutant {
         name: "a failed compare across shards is answered without a gate",
         rule: "R1",
         file: "crates/engine/src/engine/operations/transactions.rs",
-        replace: "return core.respond_at(seen, origin, Ok(Answer { revision: seen, reply }));",
-        with: "return core.respond(origin, Ok(Answer { revision: seen, reply }), fx);",
+        replace: "return core.respond_at(seen, origin, Ok(Reply { revision: seen, body }));",
+        with: "return core.respond(origin, Ok(Reply { revision: seen, body }), fx);",
     },
     Mutant {
         name: "the header is the watermark when the answer is sent",
         rule: "R1",
-        file: "crates/engine/src/engine/waiting.rs",
-        replace: "Then::Answer(origin, answer) => self.core.respond(origin, answer, fx),",
-        with: "Then::Answer(origin, answer) => {
-                    let answer = answer.map(|a| Answer { revision: watermark, ..a });
-                    self.core.respond(origin, answer, fx);
+        file: "crates/engine/src/engine/wait_queue.rs",
+        replace: "WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),",
+        with: "WaitAction::Reply(origin, reply) => {
+                    let reply = reply.map(|a| Reply { revision: watermark, ..a });
+                    self.core.respond(origin, reply, fx);
                 }",
     },
     Mutant {
@@ -74,7 +74,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a revision is finished before every shard has installed it",
         rule: "R2",
         file: "crates/engine/src/engine/lanes/proposals.rs",
-        replace: "            && flight.is_installed
+        replace: "            && flight.is_applied
         {",
         with: "        {",
     },
@@ -111,22 +111,22 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the last valid revision of an epoch ignores a lane",
         rule: "R5",
         file: "crates/engine/src/replay/mod.rs",
-        replace: "epoch::cut(self.at.max(self.visited), &runs.collect::<Vec<_>>())",
-        with: "epoch::cut(self.at.max(self.visited), &runs.skip(1).collect::<Vec<_>>())",
+        replace: "epoch::resume_revision(self.at.max(self.visited), &runs.collect::<Vec<_>>())",
+        with: "epoch::resume_revision(self.at.max(self.visited), &runs.skip(1).collect::<Vec<_>>())",
     },
     Mutant {
         name: "no write is void",
         rule: "R5",
         file: "crates/engine/src/order/epoch.rs",
-        replace: "self.0.get(behind).map(|epoch| epoch.cut)",
+        replace: "self.0.get(behind).map(|epoch| epoch.resume_revision)",
         with: "self.0.get(behind).map(|_| Revision::MAX)",
     },
     Mutant {
         name: "only the newest epoch voids records",
         rule: "R5",
         file: "crates/engine/src/order/epoch.rs",
-        replace: "self.0.get(behind).map(|epoch| epoch.cut)",
-        with: "self.0.get(behind).and(self.0.last()).map(|epoch| epoch.cut)",
+        replace: "self.0.get(behind).map(|epoch| epoch.resume_revision)",
+        with: "self.0.get(behind).and(self.0.last()).map(|epoch| epoch.resume_revision)",
     },
     Mutant {
         name: "a checkpoint has only the newest epoch",
@@ -139,8 +139,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "no control record is void",
         rule: "R5",
         file: "crates/engine/src/replay/mod.rs",
-        replace: "Seen::Other(record @ Record::Control { stamp, .. }) if stamp <= self.limit => {",
-        with: "Seen::Other(record @ Record::Control { stamp, .. }) => {",
+        replace: "RecordRef::Other(record @ Record::Control { stamp, .. }) if stamp <= self.limit => {",
+        with: "RecordRef::Other(record @ Record::Control { stamp, .. }) => {",
     },
     Mutant {
         name: "lanes are replayed one after the other",
@@ -165,7 +165,7 @@ pub const MUTANTS: &[Mutant] = &[
         file: "crates/engine/src/engine/operations/latches.rs",
         replace: "match self.lanes[index].latches.claim(op, claim.clone(), kind, waiter) {",
         with: "let _ = (kind, waiter);
-        match Granted::Now {",
+        match Grant::Now {",
     },
     Mutant {
         name: "a later claim of an operation waits behind other waiting claims",
@@ -184,9 +184,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a revocation does not latch the keys of its lease",
         rule: "R9",
-        file: "crates/engine/src/engine/control/lease_end.rs",
+        file: "crates/engine/src/engine/control/revocation.rs",
         replace: "} else if let Round::Keys = ending.round {",
-        with: "} else if let Round::Keys | Round::Ask = ending.round {",
+        with: "} else if let Round::Keys | Round::Query = ending.round {",
     },
     Mutant {
         name: "a shard serves keys that are still being moved to it",
@@ -260,7 +260,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a large revision counts without its last part",
         rule: "R16",
         file: "crates/engine/src/replay/mod.rs",
-        replace: "                    && writes.completes()\n",
+        replace: "                    && writes.is_last_part()
+",
         with: "                    && writes.part.is_none_or(|part| part.first_sub == 0)\n",
     },
     Mutant {
@@ -326,13 +327,13 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a lease keeps keys that are now attached to another lease",
         rule: "R13",
         file: "crates/store/src/lease/index.rs",
-        replace: "            self.forget(before, key);",
+        replace: "            self.detach(before, key);",
         with: "            let _ = (before, Self::forget);",
     },
     Mutant {
         name: "a key stays attached to its lease after its own transaction has deleted it",
         rule: "R13",
-        file: "crates/engine/src/shard/install.rs",
+        file: "crates/engine/src/shard/apply.rs",
         replace: "        self.attached.bind(key, lease);\n        if",
         with: "        if lease.is_some() {\n            self.attached.bind(key, lease);\n        }\n        if",
     },
@@ -368,7 +369,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "the log loses a segment above the image",
         rule: "R13",
-        file: "crates/engine/src/lane/retain.rs",
+        file: "crates/engine/src/lane/retention.rs",
         replace: "first.or(self.segments.last_key_value()).map(|(&segment, _)| segment)",
         with: "first.or(self.segments.last_key_value()).map(|(&segment, _)| segment + 1)",
     },
@@ -376,8 +377,10 @@ pub const MUTANTS: &[Mutant] = &[
         name: "writes that the image contains are installed again",
         rule: "R13",
         file: "crates/engine/src/replay/mod.rs",
-        replace: "Seen::Write { revision, writes } if revision > at && revision <= self.limit => {",
-        with: "Seen::Write { revision, writes } if revision <= self.limit => {",
+        replace: "RecordRef::Write { revision, writes }
+                    if revision > at && revision <= self.limit =>
+                {",
+        with: "RecordRef::Write { revision, writes } if revision <= self.limit => {",
     },
     Mutant {
         name: "a tombstone above the image is collected",
@@ -396,31 +399,31 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a shard is asked for a lease's keys before all are latched",
         rule: "R9",
-        file: "crates/engine/src/engine/control/lease_end.rs",
+        file: "crates/engine/src/engine/control/revocation.rs",
         replace: "let steps =
             ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
         let (keyless, round) = (Vec::new(), Round::Leases);
-        self.operation = Some(LeaseEndOperation { claims, leases, told: 0, keyless, round });",
+        self.operation = Some(RevokeOperation { claims, leases, listed: 0, keyless, round });",
         with: "let want = Want::KeysOf(revokes.iter().copied().collect());
         let steps = ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &want);
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
-        let (told, keyless, round) = (leases.len(), Vec::new(), Round::Ask);
-        self.operation = Some(LeaseEndOperation { claims, leases, told, keyless, round });",
+        let (listed, keyless, round) = (leases.len(), Vec::new(), Round::Query);
+        self.operation = Some(RevokeOperation { claims, leases, listed, keyless, round });",
     },
     Mutant {
         name: "a lease ends before every shard has reported its keys",
         rule: "R9",
-        file: "crates/engine/src/engine/control/lease_end.rs",
-        replace: "self.told = self.told.min(keys.len());",
-        with: "self.told = self.told.max(keys.len());",
+        file: "crates/engine/src/engine/control/revocation.rs",
+        replace: "self.listed = self.listed.min(keys.len());",
+        with: "self.listed = self.listed.max(keys.len());",
     },
     Mutant {
         name: "of leases that end together only the first is latched",
         rule: "R9",
-        file: "crates/engine/src/engine/control/lease_end.rs",
+        file: "crates/engine/src/engine/control/revocation.rs",
         replace: "leases.iter().map(|lease| lease.id).collect();
         let steps",
         with: "leases.iter().map(|lease| lease.id).take(1).collect();
@@ -429,7 +432,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a lease that has ended keeps its expiry time",
         rule: "R13",
-        file: "crates/engine/src/engine/control/lease_end.rs",
+        file: "crates/engine/src/engine/control/revocation.rs",
         replace: "        self.clock.revoke(lease);",
         with: "",
     },
@@ -451,7 +454,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a draft keeps what the next epoch voids",
         rule: "R5",
         file: "crates/engine/src/replay/draft.rs",
-        replace: "if draft.store.highest() > cut {",
+        replace: "if draft.store.highest() > resume_revision {",
         with: "if draft.store.highest() > Revision::MAX {",
     },
     Mutant {
@@ -472,20 +475,20 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a shard that begins with a draft loses the leases of its keys",
         rule: "R9",
         file: "crates/engine/src/replay/draft.rs",
-        replace: "shard.begin_with(self.store, owned, self.binds)",
-        with: "shard.begin_with(self.store, owned, false)",
+        replace: "shard.init_with(self.store, owned, self.has_leases)",
+        with: "shard.init_with(self.store, owned, false)",
     },
     Mutant {
         name: "versions that other lanes wrote stay in their drafts",
         rule: "R8",
         file: "crates/store/src/mvcc/redistribute.rs",
-        replace: ".dismiss(|to| usize::from(to) != from, owners)",
-        with: ".dismiss(|to| usize::from(to) > from, owners)",
+        replace: ".unindex_ranges(|to| usize::from(to) != from, owners)",
+        with: ".unindex_ranges(|to| usize::from(to) > from, owners)",
     },
     Mutant {
         name: "garbage collection runs in a range that is being moved",
         rule: "R10",
-        file: "crates/engine/src/engine/control/garbage.rs",
+        file: "crates/engine/src/engine/control/gc.rs",
         replace: "if state.is_sending() {",
         with: "if false {",
     },
@@ -507,7 +510,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "an epoch that begins while a log is installed voids what was installed",
         rule: "R5",
         file: "crates/engine/src/replay/mod.rs",
-        replace: "epoch::cut(self.at.max(self.visited),",
-        with: "epoch::cut(self.at,",
+        replace: "epoch::resume_revision(self.at.max(self.visited),",
+        with: "epoch::resume_revision(self.at,",
     },
 ];

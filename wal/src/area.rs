@@ -62,9 +62,9 @@ impl Area {
     ///
     /// # Safety
     /// Nothing may write to the memory below `upto` any more.
-    pub(crate) unsafe fn arrived(&mut self, upto: usize) -> Arrived<'_> {
+    pub(crate) unsafe fn arrived(&mut self, upto: usize) -> ReceivedPart<'_> {
         assert!((self.handed_out..=self.capacity()).contains(&upto), "less than was handed out");
-        Arrived { area: self, upto }
+        ReceivedPart { area: self, upto }
     }
 }
 
@@ -79,12 +79,12 @@ unsafe impl Send for Area {}
 
 /// The part of an [`Area`] that has arrived and was not handed out.
 #[derive(Debug)]
-pub struct Arrived<'a> {
+pub struct ReceivedPart<'a> {
     area: &'a mut Area,
     upto: usize,
 }
 
-impl Arrived<'_> {
+impl ReceivedPart<'_> {
     /// The byte range within the area.
     pub fn range(&self) -> Range<usize> {
         self.area.handed_out..self.upto
@@ -98,7 +98,7 @@ impl Arrived<'_> {
     }
 
     /// Hands out the bytes up to offset `to`. Each returned slice keeps the whole area allocated.
-    pub fn give(&mut self, to: usize) -> Bytes {
+    pub fn hand_out(&mut self, to: usize) -> Bytes {
         assert!(self.range().contains(&to) || to == self.upto, "it has not arrived");
         let range = self.area.handed_out..to;
         self.area.handed_out = to;
@@ -141,12 +141,12 @@ mod tests {
         // SAFETY: only this test writes.
         let mut arrived = unsafe { area.arrived(8) };
         arrived.bytes()[..3].make_ascii_uppercase();
-        let one = arrived.give(4);
+        let one = arrived.hand_out(4);
         assert_eq!((arrived.range(), &*arrived.bytes()), (4..8, &b"two "[..]));
         area.fill(8, b"three");
         // SAFETY: as above.
         let mut arrived = unsafe { area.arrived(13) };
-        let rest = arrived.give(13);
+        let rest = arrived.hand_out(13);
         drop(area);
         assert_eq!((&one[..], &rest[..]), (&b"ONE "[..], &b"two three"[..]));
     }
@@ -156,7 +156,7 @@ mod tests {
         let mut area = Area::new(4096);
         area.fill(0, b"one");
         // SAFETY: only this test writes.
-        let one = unsafe { area.arrived(3) }.give(3);
+        let one = unsafe { area.arrived(3) }.hand_out(3);
         let mut area = area.reuse(4096);
         area.fill(0, b"two");
         assert_eq!(&one[..], b"one");
@@ -170,7 +170,7 @@ mod tests {
     fn overwriting_handed_out_bytes_panics() {
         let mut area = Area::new(10);
         // SAFETY: only this test writes.
-        let _given = unsafe { area.arrived(5) }.give(5);
+        let _given = unsafe { area.arrived(5) }.hand_out(5);
         area.fill(4, b"x");
     }
 }

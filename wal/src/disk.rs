@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::RawFd;
 use std::time::Duration;
 
-use crate::area::{Area, Arrived};
+use crate::area::{Area, ReceivedPart};
 use crate::buffer::Buffer;
 
 pub mod direct;
@@ -13,14 +13,14 @@ pub mod memory;
 
 /// Writes a message to stderr before the process exits on a disk failure. Gives up if stderr stays
 /// blocked for a second. Async-signal-safe.
-pub fn last_words(message: &[&[u8]]) {
-    let mut look = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
+pub fn write_fatal_message(message: &[&[u8]]) {
+    let mut on_data = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
     // SAFETY: the structure is valid during the call.
-    if unsafe { libc::poll(&raw mut look, 1, 1000) } == 1 {
+    if unsafe { libc::poll(&raw mut on_data, 1, 1000) } == 1 {
         for part in message {
             // SAFETY: the kernel only reads the bytes, which outlive the call. An error could not
             // be reported anywhere.
-            let _ = unsafe { libc::write(look.fd, part.as_ptr().cast(), part.len()) };
+            let _ = unsafe { libc::write(on_data.fd, part.as_ptr().cast(), part.len()) };
         }
     }
 }
@@ -73,15 +73,15 @@ pub trait Disk {
     /// ends. Returns the number of bytes read.
     fn read(&mut self, segment: u64, offset_bytes: u64, buffer: &mut Buffer) -> io::Result<usize>;
 
-    /// Reads a segment into `area`, calling `look` each time more data has arrived while further
-    /// reads are in flight. Stops when the area is full, the file ends, or `look` returns `false`.
-    /// Returns the number of bytes that the last call saw, and the area. `look` may have been
+    /// Reads a segment into `area`, calling `on_data` each time more data has arrived while further
+    /// reads are in flight. Stops when the area is full, the file ends, or `on_data` returns `false`.
+    /// Returns the number of bytes that the last call saw, and the area. `on_data` may have been
     /// called even if this fails.
     fn read_through(
         &mut self,
         segment: u64,
         area: Area,
-        look: &mut dyn FnMut(&mut Arrived<'_>) -> bool,
+        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
     ) -> io::Result<(usize, Area)>;
 
     /// Syncs this segment and the directory entries that `list` found. Writes that were in flight

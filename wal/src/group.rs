@@ -17,7 +17,7 @@ pub(crate) type Carry = ((u16, u8), Box<[u8]>);
 pub(crate) struct Group {
     pub(crate) buffer: Buffer,
     /// The latest record whose last frame is in this group.
-    pub(crate) ends: Option<u64>,
+    pub(crate) last_record: Option<u64>,
     /// The number of records whose last frame is in this group.
     pub(crate) records: u64,
     /// Carried state that was set while this group was being filled. It takes effect only once the
@@ -41,17 +41,17 @@ pub(crate) struct Queue {
     group_bytes_max: usize,
     waiting_bytes: usize,
     /// The latest sequence assigned.
-    newest: u64,
+    latest: u64,
     pool: Vec<Buffer>,
 }
 
 impl Queue {
-    pub(crate) fn new(group_bytes_max: usize, newest: u64) -> Queue {
+    pub(crate) fn new(group_bytes_max: usize, latest: u64) -> Queue {
         Queue {
             groups: VecDeque::new(),
             group_bytes_max,
             waiting_bytes: 0,
-            newest,
+            latest,
             pool: Vec::new(),
         }
     }
@@ -88,8 +88,8 @@ impl Queue {
 
     /// Assigns the next sequence without storing a record. A failed log uses this to drop appends.
     pub(crate) fn skip(&mut self) -> u64 {
-        self.newest += 1;
-        self.newest
+        self.latest += 1;
+        self.latest
     }
 
     /// Copies a record into the last group, and into new ones if it does not fit. Returns its
@@ -124,7 +124,7 @@ impl Queue {
             group.buffer.pad_to(FRAME_ALIGN);
             self.waiting_bytes += group.buffer.len() - before;
             if remaining == 0 {
-                group.ends = Some(sequence);
+                group.last_record = Some(sequence);
                 group.records += 1;
                 return sequence;
             }
@@ -137,7 +137,7 @@ impl Queue {
     pub(crate) fn seal(&mut self) {
         self.make_room(HEADER_BYTES);
         let group = self.groups.back_mut().expect("make_room leaves a group");
-        let header = Header { sequence: self.newest, flags: SEAL, ..Header::default() };
+        let header = Header { sequence: self.latest, flags: SEAL, ..Header::default() };
         record::begin(&mut group.buffer, &header);
         self.waiting_bytes += HEADER_BYTES;
     }
@@ -168,7 +168,7 @@ impl Queue {
 
     fn open_group(&mut self) {
         let buffer = self.pool.pop().unwrap_or_else(|| Buffer::with_capacity(self.group_bytes_max));
-        self.groups.push_back(Group { buffer, ends: None, records: 0, carries: Vec::new() });
+        self.groups.push_back(Group { buffer, last_record: None, records: 0, carries: Vec::new() });
     }
 }
 

@@ -29,11 +29,11 @@ pub mod record;
 pub mod recover;
 pub mod segment;
 
-pub use area::{Area, Arrived};
+pub use area::{Area, ReceivedPart};
 pub use buffer::{BLOCK_BYTES, Buffer};
 pub use disk::Disk;
 pub use error::Error;
 pub use log::{Log, Position, Stats};
 pub use options::{Options, Owner};
 pub use record::{PAYLOAD_BYTES_MAX, Sequence};
-pub use recover::{Record, Recovered, Torn};
+pub use recover::{Record, RecoverySummary, TornTail};

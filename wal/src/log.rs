@@ -11,15 +11,15 @@ use crate::error::Error;
 use crate::group::{self, Group, Queue};
 use crate::options::Options;
 use crate::record::{self, Sequence};
-use crate::recover::{self, Found, Record, Recovered};
+use crate::recover::{self, Record, RecoveredState, RecoverySummary};
 use crate::segment::{self, FIRST_FRAME, SegmentHeader};
 
-mod begin;
-mod full;
+mod full_disk;
+mod open;
 mod sizing;
 mod stats;
 
-use begin::{first_segment, make_safe, retire_small_segments};
+use open::{first_segment, retire_small_segments, sync_and_zero_tail};
 pub use stats::{Position, Stats};
 
 /// A durable sequence of byte records on a disk `D`.
@@ -44,10 +44,10 @@ pub struct Log<D> {
     /// Prepared segments after the current one, in order.
     ready: VecDeque<SegmentHeader>,
     preparing: Option<SegmentHeader>,
-    refused: Option<full::Refused>,
+    rejected: Option<full_disk::PrepareFailure>,
     /// Space may have been freed since the segment in `preparing` was requested, so retry if it
     /// fails.
-    asks_again: bool,
+    retry_prepare: bool,
     epoch: u64,
     segments: Segments,
     cycle: sizing::Cycle,
@@ -105,7 +105,7 @@ impl<D: Disk> Log<D> {
         mut disk: D,
         options: Options,
         mut visit: impl FnMut(Record<'_>),
-    ) -> Result<(Log<D>, Recovered), Error> {
+    ) -> Result<(Log<D>, RecoverySummary), Error> {
         options.check()?;
         let mut found = recover::recover(&mut disk, &options, false, &mut visit)?;
         let recovered = found.recovered.clone();
@@ -114,7 +114,7 @@ impl<D: Disk> Log<D> {
             found.headers.push(first_segment(&mut disk, &options, epoch)?);
             found.begins.insert(1, 1);
         } else {
-            make_safe(&mut disk, &options, &found)?;
+            sync_and_zero_tail(&mut disk, &options, &found)?;
             retire_small_segments(&mut disk, &options, &mut found)?;
         }
         let mut log = Log::resume(disk, options, found, epoch);
@@ -136,14 +136,14 @@ impl<D: Disk> Log<D> {
         mut disk: D,
         options: Options,
         mut visit: impl FnMut(Record<'_>),
-    ) -> Result<Recovered, Error> {
+    ) -> Result<RecoverySummary, Error> {
         options.check()?;
         Ok(recover::recover(&mut disk, &options, true, &mut visit)?.recovered)
     }
 
-    fn resume(disk: D, options: Options, found: Found, epoch: u64) -> Log<D> {
+    fn resume(disk: D, options: Options, found: RecoveredState, epoch: u64) -> Log<D> {
         let header = found.headers[found.current];
-        let whole = found.recovered.newest.0;
+        let whole = found.recovered.latest.0;
         Log {
             disk,
             queue: Queue::new(options.group_bytes_max, found.begun),
@@ -157,8 +157,8 @@ impl<D: Disk> Log<D> {
             current: CurrentSegment { header, offset_bytes: found.offset_bytes },
             ready: found.headers[found.current + 1..].iter().copied().collect(),
             preparing: None,
-            refused: None,
-            asks_again: false,
+            rejected: None,
+            retry_prepare: false,
             epoch,
             segments: Segments { begins: found.begins, headed: found.headed, carries_from: 0 },
             cycle: sizing::Cycle::default(),
@@ -222,7 +222,7 @@ impl<D: Disk> Log<D> {
     pub fn submit(&mut self) -> Result<(), Error> {
         self.check()?;
         let result = self.start_groups();
-        self.keep_error(result)
+        self.fail_on_error(result)
     }
 
     /// Processes completed writes and starts the next queued group. Returns the latest durable
@@ -231,7 +231,7 @@ impl<D: Disk> Log<D> {
     pub fn complete(&mut self) -> Result<Option<Sequence>, Error> {
         self.check()?;
         let result = self.reap(false);
-        self.keep_error(result)
+        self.fail_on_error(result)
     }
 
     /// Blocks up to `at_most` for a write to complete; may return early. For an otherwise idle
@@ -241,7 +241,7 @@ impl<D: Disk> Log<D> {
         let result = self.disk.wait(at_most);
         let segment = self.current.header.segment;
         let result = self.io("wait for a write to", segment, 0, result);
-        self.keep_error(result)
+        self.fail_on_error(result)
     }
 
     /// All records up to this one are durable.
@@ -360,7 +360,7 @@ impl<D: Disk> Log<D> {
                 self.give_up()?;
             }
             let result = self.reap(true);
-            self.keep_error(result)?;
+            self.fail_on_error(result)?;
         }
         Ok(Sequence(self.durable))
     }
@@ -389,7 +389,7 @@ impl<D: Disk> Log<D> {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    fn keep_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
+    fn fail_on_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(error) = &result {
             self.failed.get_or_insert_with(|| error.clone());
         }
@@ -405,7 +405,7 @@ impl<D: Disk> Log<D> {
     ) -> Result<T, Error> {
         let file = || segment::file_name(self.options.log, segment);
         let result = result.map_err(|source| Error::io(op, file(), offset_bytes, source));
-        self.keep_error(result)
+        self.fail_on_error(result)
     }
 
     /// Processes all completions. With `wait`, blocks until there is one.
@@ -424,14 +424,14 @@ impl<D: Disk> Log<D> {
                     if is_temporary(&error) =>
                 {
                     let file = segment::file_name(self.options.log, segment);
-                    self.refuse(Error::io("prepare", file, 0, error));
-                    if std::mem::take(&mut self.asks_again) {
+                    self.record_prepare_failure(Error::io("prepare", file, 0, error));
+                    if std::mem::take(&mut self.retry_prepare) {
                         self.prepare_next()?;
                     }
                 }
                 Some(Completion::Prepared { segment, result }) => {
                     self.io("prepare", segment, 0, result)?;
-                    self.refused = None;
+                    self.rejected = None;
                     let header = self.preparing.take();
                     let header = header.filter(|header| header.segment == segment);
                     self.ready.push_back(header.expect("this segment was requested"));
@@ -439,7 +439,7 @@ impl<D: Disk> Log<D> {
                 Some(Completion::Retired { segment, result }) => {
                     self.io("retire", segment, 0, result)?;
                     // Retiring the segment may have freed space.
-                    self.try_again()?;
+                    self.retry_prepare_next()?;
                 }
             }
         }
@@ -457,7 +457,7 @@ impl<D: Disk> Log<D> {
         let flight = flight.expect("a disk reports each write once");
         flight.done = true;
         let (position, bytes) = (flight.position, flight.bytes);
-        let result = result.and_then(|written| short_is_failed(written, bytes));
+        let result = result.and_then(|written| check_write_len(written, bytes));
         self.io("write", position.segment, position.offset_bytes, result)?;
         self.queue.reuse(buffer);
         while self.in_flight.front().is_some_and(|flight| flight.done) {
@@ -542,7 +542,7 @@ impl<D: Disk> Log<D> {
             token,
             position,
             bytes,
-            ends: group.ends,
+            ends: group.last_record,
             records: group.records,
             acked_through: self.durable,
             head,
@@ -567,7 +567,7 @@ impl<D: Disk> Log<D> {
     }
 }
 
-fn short_is_failed(written: usize, bytes: usize) -> std::io::Result<()> {
+fn check_write_len(written: usize, bytes: usize) -> std::io::Result<()> {
     if written == bytes {
         return Ok(());
     }

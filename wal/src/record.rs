@@ -107,7 +107,7 @@ pub(crate) fn finish(
         let frame = &mut group[at..];
         let len_bytes = read_u32(frame, 28) as usize;
         let place = u32::try_from(first_place + at / FRAME_ALIGN).expect("at most 1 GiB");
-        frame[4..8].copy_from_slice(&key.mark.to_le_bytes());
+        frame[4..8].copy_from_slice(&key.tag.to_le_bytes());
         frame[16..24].copy_from_slice(&acked_through.to_le_bytes());
         frame[24..28].copy_from_slice(&previous.to_le_bytes());
         frame[36..40].copy_from_slice(&place.to_le_bytes());
@@ -119,14 +119,14 @@ pub(crate) fn finish(
 }
 
 /// Whether the bytes at `at` carry this segment's tag. Does not verify the checksum.
-pub fn is_marked(bytes: &[u8], at: usize, key: Key) -> bool {
-    bytes.len() >= at + HEADER_BYTES && read_u32(bytes, at + 4) == key.mark
+pub fn has_tag(bytes: &[u8], at: usize, key: Key) -> bool {
+    bytes.len() >= at + HEADER_BYTES && read_u32(bytes, at + 4) == key.tag
 }
 
 /// Decodes the frame at `at` if its tag, flags and checksum are valid. Does not check whether it
 /// belongs at that offset.
 pub fn decode(bytes: &[u8], at: usize, key: Key) -> Option<Frame<'_>> {
-    if !is_marked(bytes, at, key) {
+    if !has_tag(bytes, at, key) {
         return None;
     }
     let frame = &bytes[at..];

@@ -22,7 +22,7 @@
 //!   sampled. To hide a record, corruption would have to be that large and be followed by fewer
 //!   than 16 groups.
 //!
-//! **Why a discarded tail never reappears.** `Found::voids` lists all blocks after the end that
+//! **Why a discarded tail never reappears.** `RecoveredState::voids` lists all blocks after the end that
 //! contain their segment's tag. The log durably zeroes them before it accepts a record, and
 //! continues at the next block. A power loss during zeroing leaves some of the same blocks behind.
 //! None of them continues the chain, so the next recovery reaches the same result.
@@ -37,7 +37,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::area::{Area, Arrived};
+use crate::area::{Area, ReceivedPart};
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::Disk;
 use crate::error::Error;
@@ -70,7 +70,7 @@ pub struct Record<'a> {
 
 /// A summary of what recovery found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoverySummary {
     /// Ordinary records returned.
     pub records: u64,
     /// Carried records returned.
@@ -83,14 +83,14 @@ pub struct Recovered {
     pub segments: u64,
     pub oldest_segment: u64,
     /// The latest record returned.
-    pub newest: Sequence,
+    pub latest: Sequence,
     /// Where a torn tail was discarded, if there was one.
-    pub torn: Option<Torn>,
+    pub torn: Option<TornTail>,
 }
 
 /// The start of a discarded torn tail.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Torn {
+pub struct TornTail {
     pub file: String,
     pub offset_bytes: u64,
 }
@@ -105,8 +105,8 @@ pub(crate) struct Void {
 
 /// The recovered state from which the log resumes.
 #[derive(Debug)]
-pub(crate) struct Found {
-    pub(crate) recovered: Recovered,
+pub(crate) struct RecoveredState {
+    pub(crate) recovered: RecoverySummary,
     pub(crate) headers: Vec<SegmentHeader>,
     /// Index in `headers` of the segment with the last frame.
     pub(crate) current: usize,
@@ -133,14 +133,14 @@ pub(crate) fn recover<D: Disk>(
     options: &Options,
     thorough: bool,
     visit: &mut dyn FnMut(Record<'_>),
-) -> Result<Found, Error> {
+) -> Result<RecoveredState, Error> {
     let headers = headers(disk, options)?;
     let mut chain = Chain::new(headers.first().map_or(1, |header| header.segment));
-    let mut found = Found {
-        recovered: Recovered {
+    let mut found = RecoveredState {
+        recovered: RecoverySummary {
             segments: headers.len() as u64,
             oldest_segment: headers.first().map_or(0, |header| header.segment),
-            ..Recovered::default()
+            ..RecoverySummary::default()
         },
         current: 0,
         offset_bytes: FIRST_FRAME,
@@ -165,12 +165,13 @@ pub(crate) fn recover<D: Disk>(
             continue;
         }
         let quiet_bytes = if thorough { u64::MAX } else { quiet_bytes(options) };
-        let mut reading = Reading { header, index, at: FIRST_FRAME, entered: false, quiet_bytes };
+        let mut reading =
+            SegmentReader { header, index, at: FIRST_FRAME, entered: false, quiet_bytes };
         let bytes = usize::try_from(header.segment_bytes).expect("at most 1 GiB");
         let next = area.take().map_or_else(|| Area::new(bytes), |area: Area| area.reuse(bytes));
         let mut ended = None;
-        let mut look = |arrived: &mut Arrived<'_>| {
-            ended = reading.look(arrived, &mut chain, &mut tail, &mut found, visit);
+        let mut look = |arrived: &mut ReceivedPart<'_>| {
+            ended = reading.on_data(arrived, &mut chain, &mut tail, &mut found, visit);
             ended.is_none()
         };
         let read = disk.read_through(header.segment, next, &mut look);
@@ -192,9 +193,9 @@ pub(crate) fn recover<D: Disk>(
         let room = header.segment_bytes.saturating_sub(found.offset_bytes);
         is_unreached = found.current == index && room >= in_flight_bytes_bound(options);
     }
-    tail.judge(&chain, &found, options)?;
+    tail.check_for_data_loss(&chain, &found, options)?;
     found.recovered.torn = tail.torn(options);
-    found.recovered.newest = Sequence(chain.whole);
+    found.recovered.latest = Sequence(chain.whole);
     let before = found.headers.iter().take(found.current).map(|header| header.segment_bytes);
     found.recovered.used_bytes = before.sum::<u64>() + found.offset_bytes;
     found.voids = tail.voids;
@@ -224,7 +225,7 @@ fn sample_remainder<D: Disk>(
     options: &Options,
     header: &SegmentHeader,
     read_bytes: u64,
-    found: &Found,
+    found: &RecoveredState,
     tail: &mut Tail,
 ) -> Result<(), Error> {
     let group_bytes = options.group_bytes_max as u64;
@@ -254,7 +255,7 @@ fn is_untouched<D: Disk>(
 }
 
 #[derive(Debug)]
-struct Reading {
+struct SegmentReader {
     header: SegmentHeader,
     index: usize,
     /// The end of the last frame of the chain.
@@ -265,16 +266,16 @@ struct Reading {
     quiet_bytes: u64,
 }
 
-impl Reading {
+impl SegmentReader {
     /// Processes the bytes that have arrived. Returns the offset read up to once no more data is
     /// needed. A partially read frame looks the same as the end of the log, so the end is only
     /// certain after many more bytes have arrived.
-    fn look(
+    fn on_data(
         &mut self,
-        arrived: &mut Arrived<'_>,
+        arrived: &mut ReceivedPart<'_>,
         chain: &mut Chain,
         tail: &mut Tail,
-        found: &mut Found,
+        found: &mut RecoveredState,
         visit: &mut dyn FnMut(Record<'_>),
     ) -> Option<u64> {
         let (header, key) = (self.header, self.header.key());
@@ -339,7 +340,7 @@ struct Window<'a> {
 }
 
 impl<'a> Window<'a> {
-    fn of(arrived: &'a mut Arrived<'_>) -> Window<'a> {
+    fn of(arrived: &'a mut ReceivedPart<'_>) -> Window<'a> {
         Window { from: arrived.range().start, bytes: arrived.bytes() }
     }
 
@@ -396,7 +397,7 @@ fn read<D: Disk>(
     })
 }
 
-impl Found {
+impl RecoveredState {
     fn hand_out(&mut self, record: Record<'_>, visit: &mut dyn FnMut(Record<'_>)) {
         let who = (record.lane, record.kind);
         if record.carry {

@@ -50,7 +50,7 @@ pub struct SegmentHeader {
 pub struct Key {
     /// A non-zero tag in each frame, which identifies this segment's frames without computing a
     /// checksum.
-    pub mark: u32,
+    pub tag: u32,
     /// The initial value of each frame's checksum.
     pub seed: u32,
 }
@@ -65,10 +65,10 @@ impl Key {
         let seed = crc32c::crc32c(&bytes);
         // The tag uses a different hash (FNV-1a), so that a collision of seeds does not imply a
         // collision of tags.
-        let mark = bytes.iter().fold(0x811c_9dc5_u32, |mark, byte| {
-            (mark ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-        });
-        Key { mark: mark | 1, seed }
+        let tag = bytes
+            .iter()
+            .fold(0x811c_9dc5_u32, |tag, byte| (tag ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+        Key { tag: tag | 1, seed }
     }
 }
 

@@ -19,10 +19,10 @@ pub async fn change(
 ) -> Result<(), Error> {
     let change = pb::AlarmRequest { action: action as i32, member_id, alarm: alarm as i32 };
     loop {
-        match queue.ask(Permit::MEMBER, Request::Alarm(change)).await {
+        match queue.call(Permit::MEMBER, Request::Alarm(change)).await {
             // The outcome is unknown, but the request is idempotent, so retry.
             Err(Error::LeaderChanged) => {}
-            answer => return answer.map(drop),
+            reply => return reply.map(drop),
         }
     }
 }

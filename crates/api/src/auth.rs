@@ -10,10 +10,10 @@ use cored_engine::request::Request;
 use cored_proto::Method;
 use cored_proto::authpb::{Permission, permission::Type};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Command, Hash, Permit, ROOT, Refusal, Store};
+use cored_store::auth::{AuthError, Command, Hash, Permit, ROOT, Store};
 
-use super::guard::Who;
-use super::passwords::significant;
+use super::guard::Credential;
+use super::passwords::truncate_password;
 use super::status::Status;
 use super::{Api, Caller, decode, encode};
 
@@ -32,7 +32,7 @@ impl Api {
             "AuthStatus" => {
                 let pb::AuthStatusRequest {} = decode(request)?;
                 who.principal()?;
-                let header = Some(self.queue.header(self.current().await?.0));
+                let header = Some(self.queue.header(self.read_index().await?.0));
                 let auth = self.queue.auth();
                 let (enabled, auth_revision) = (auth.is_enabled(), auth.revision());
                 Ok(encode(&pb::AuthStatusResponse { header, enabled, auth_revision }))
@@ -42,24 +42,25 @@ impl Api {
             "UserList" => {
                 let pb::AuthUserListRequest {} = decode(request)?;
                 let (header, users) = self
-                    .listed(&who, |auth| auth.users().map(|user| text(&user.name)).collect())
+                    .list_names(&who, |auth| auth.users().map(|user| text(&user.name)).collect())
                     .await?;
                 Ok(encode(&pb::AuthUserListResponse { header, users }))
             }
             "RoleList" => {
                 let pb::AuthRoleListRequest {} = decode(request)?;
                 let (header, roles) = self
-                    .listed(&who, |auth| auth.roles().map(|role| text(&role.name)).collect())
+                    .list_names(&who, |auth| auth.roles().map(|role| text(&role.name)).collect())
                     .await?;
                 Ok(encode(&pb::AuthRoleListResponse { header, roles }))
             }
             _ => {
                 let command = self.command(method, &who, caller.client, request).await?;
                 let by = who.principal()?.cloned();
-                let header = self.done(Permit::MEMBER, Request::Auth { by, command }).await?;
+                let header =
+                    self.call_for_header(Permit::MEMBER, Request::Auth { by, command }).await?;
                 // Wait until this member has applied the change too, since it will authorize the
                 // client's next call. The change stands even if the wait fails.
-                drop(self.current().await);
+                drop(self.read_index().await);
                 // The responses of all these methods have the same encoding.
                 Ok(encode(&pb::AuthEnableResponse { header: Some(header) }))
             }
@@ -73,17 +74,19 @@ impl Api {
         request: pb::AuthenticateRequest,
     ) -> Result<pb::AuthenticateResponse, Status> {
         let pb::AuthenticateRequest { name, password } = request;
-        let password = significant(password);
-        self.current().await?;
+        let password = truncate_password(password);
+        self.read_index().await?;
         let known = || {
             let auth = self.queue.auth();
             if !auth.is_enabled() {
                 return Err(Status::AUTH_NOT_ENABLED);
             }
             let password = match auth.user(&name) {
-                Some(user) if user.has_no_password() => return Err(Refusal::NoPasswordUser.into()),
+                Some(user) if user.has_no_password() => {
+                    return Err(AuthError::NoPasswordUser.into());
+                }
                 Some(user) => user.record().password.clone(),
-                None => self.settings.passwords.of_unknown(&name),
+                None => self.settings.passwords.dummy_hash(&name),
             };
             Ok((password, auth.revision()))
         };
@@ -96,14 +99,15 @@ impl Api {
                 tracing::warn!(user, "authentication failed: wrong user name or password");
                 return Err(Status::AUTH_FAILED);
             }
-            let revision = self.current().await?;
+            let revision = self.read_index().await?;
             // The password may have changed during the comparison.
             let checked = auth_revision;
             (hash, auth_revision) = known()?;
-            if self.queue.auth().honours(&name, checked) {
+            if self.queue.auth().is_token_valid(&name, checked) {
                 let (issuer, now_ms) = (self.tokens.issuer(), self.queue.now_ms());
-                let (token, login) = issuer.issue(&name, auth_revision, revision.0, now_ms)?;
-                login.into_iter().for_each(|login| self.queue.announce(login));
+                let (token, credentials) =
+                    issuer.issue(&name, auth_revision, revision.0, now_ms)?;
+                credentials.into_iter().for_each(|credentials| self.queue.announce(credentials));
                 let header = Some(self.queue.header(revision.0));
                 return Ok(pb::AuthenticateResponse { header, token });
             }
@@ -114,7 +118,7 @@ impl Api {
     async fn command(
         &self,
         method: &Method,
-        who: &Who,
+        who: &Credential,
         client: Option<SocketAddr>,
         request: Bytes,
     ) -> Result<Command, Status> {
@@ -184,7 +188,7 @@ impl Api {
     /// administrator.
     async fn hash_for(
         &self,
-        who: &Who,
+        who: &Credential,
         client: Option<SocketAddr>,
         password: String,
     ) -> Result<Hash, Status> {
@@ -196,32 +200,32 @@ impl Api {
     /// Returns a user's roles. Only administrators and the user themselves may call this.
     async fn user_get(
         &self,
-        who: &Who,
+        who: &Credential,
         request: pb::AuthUserGetRequest,
     ) -> Result<pb::AuthUserGetResponse, Status> {
         let principal = who.principal()?;
-        let header = Some(self.queue.header(self.current().await?.0));
+        let header = Some(self.queue.header(self.read_index().await?.0));
         let auth = self.queue.auth();
         let own = principal.map_or("", |principal| &*principal.user);
         auth.check_admin(principal)
             .or_else(|denied| if request.name == own { Ok(()) } else { Err(denied) })?;
-        let user = auth.user(&request.name).ok_or(Refusal::UserNotFound)?;
+        let user = auth.user(&request.name).ok_or(AuthError::UserNotFound)?;
         Ok(pb::AuthUserGetResponse { header, roles: user.record().roles.clone() })
     }
 
     /// Returns a role's permissions. Only administrators and holders of the role may call this.
     async fn role_get(
         &self,
-        who: &Who,
+        who: &Credential,
         request: pb::AuthRoleGetRequest,
     ) -> Result<pb::AuthRoleGetResponse, Status> {
         let principal = who.principal()?;
-        let header = Some(self.queue.header(self.current().await?.0));
+        let header = Some(self.queue.header(self.read_index().await?.0));
         let auth = self.queue.auth();
         let user = principal.and_then(|principal| auth.user(&principal.user));
         let is_own = user.is_some_and(|user| user.has_role(&request.role));
         auth.check_admin(principal).or_else(|denied| if is_own { Ok(()) } else { Err(denied) })?;
-        let role = auth.role(&request.role).ok_or(Refusal::RoleNotFound)?;
+        let role = auth.role(&request.role).ok_or(AuthError::RoleNotFound)?;
         let perm = if request.role == ROOT {
             let (perm_type, range_end) = (Type::Readwrite as i32, Bytes::from_static(b"\0"));
             vec![Permission { perm_type, key: Bytes::new(), range_end }]
@@ -232,13 +236,13 @@ impl Api {
     }
 
     /// Lists user or role names. Only administrators may call this.
-    async fn listed(
+    async fn list_names(
         &self,
-        who: &Who,
+        who: &Credential,
         names: impl FnOnce(&Store) -> Vec<String>,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<String>), Status> {
         who.principal()?;
-        let header = Some(self.queue.header(self.current().await?.0));
+        let header = Some(self.queue.header(self.read_index().await?.0));
         self.permit(who, Store::check_admin)?;
         Ok((header, names(&self.queue.auth())))
     }

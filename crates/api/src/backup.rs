@@ -21,28 +21,28 @@ const BLOB_BYTES: usize = 32 << 10;
 
 /// Backups are zero-padded to a multiple of this size. `etcdctl` and `etcdutl` look for a trailing
 /// checksum only if the file size is such a multiple plus 32.
-pub const LENGTH_BYTES: u64 = 512;
+pub const ALIGNMENT_BYTES: u64 = 512;
 
 /// A boxed future, for trait methods.
-pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// Provides backups from the member's latest checkpoint, or from memory in tests.
 pub trait Source {
     /// Opens the latest backup. It stays readable even if a newer checkpoint replaces it.
     ///
     /// Fails if there is no backup, or too many are open.
-    fn open(&self, format: Format) -> Later<'_, io::Result<Box<dyn Backup>>>;
+    fn open(&self, format: Format) -> BoxFuture<'_, io::Result<Box<dyn Backup>>>;
 }
 
 /// An open backup.
 pub trait Backup {
-    /// A constant, nonzero multiple of [`LENGTH_BYTES`].
+    /// A constant, nonzero multiple of [`ALIGNMENT_BYTES`].
     fn len_bytes(&self) -> u64;
 
     /// Returns the next chunk, at most one checkpoint block. Empty only at EOF.
     ///
     /// Fails if the files are unreadable or corrupt, in which case the client gets no checksum.
-    fn read(&mut self) -> Later<'_, io::Result<Bytes>>;
+    fn read(&mut self) -> BoxFuture<'_, io::Result<Bytes>>;
 }
 
 impl Api {
@@ -55,18 +55,18 @@ impl Api {
     ) -> Result<(), Status> {
         self.permit(&self.identify(caller), Store::check_admin)?;
         let source = self.source.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
-        self.queue.ask_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
+        self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
-        let mut backup = source.open(format).await.map_err(failed)?;
+        let mut backup = source.open(format).await.map_err(io_status)?;
         // This reservation closes the connection if the client stalls for minutes. Take it only
         // now, because opening the backup can take longer than that.
-        let held = caller.memory.hold(1, 0).await?.sends_backup();
+        let held = caller.memory.reserve(1, 0).await?.start_sending_backup();
         let mut left_bytes = backup.len_bytes();
         let mut sha = Sha256::new();
         while left_bytes > 0 {
-            let mut bytes = backup.read().await.map_err(failed)?;
+            let mut bytes = backup.read().await.map_err(io_status)?;
             if bytes.is_empty() || bytes.len() as u64 > left_bytes {
-                return Err(failed(io::ErrorKind::UnexpectedEof.into()));
+                return Err(io_status(io::ErrorKind::UnexpectedEof.into()));
             }
             while !bytes.is_empty() {
                 let blob = bytes.split_to(bytes.len().min(BLOB_BYTES));
@@ -75,11 +75,11 @@ impl Api {
                 if !send(responses, left_bytes, blob).await {
                     return Ok(());
                 }
-                held.taken();
+                held.record_progress();
             }
         }
         send(responses, 0, Bytes::copy_from_slice(&sha.finalize())).await;
-        responses.emptied().await;
+        responses.drained().await;
         Ok(())
     }
 }
@@ -94,7 +94,7 @@ async fn send(responses: &Responses, remaining_bytes: u64, blob: Bytes) -> bool 
 }
 
 /// Passes the I/O error's text to the client, as etcd does.
-fn failed(error: io::Error) -> Status {
+fn io_status(error: io::Error) -> Status {
     Status { code: Code::Unknown, message: error.to_string().into() }
 }
 

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use cored_config::Url;
 use cored_engine::request::{
-    Answer, Error, MemberChange, MemberError, Reply, Request, StatusReply,
+    Error, MemberChange, MemberError, Reply, ReplyBody, Request, StatusReply,
 };
 use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
@@ -64,7 +64,7 @@ impl Api {
     /// Checks that the caller may modify member `id`, and that the member exists.
     async fn check_member(&self, caller: &Caller, id: u64) -> Result<(), Status> {
         self.permit(&self.identify(caller), Store::check_admin)?;
-        let (_, StatusReply { members, .. }) = self.ask_status().await?;
+        let (_, StatusReply { members, .. }) = self.engine_status().await?;
         let is_known = members.iter().any(|member| member.id == id);
         if is_known { Ok(()) } else { Err(MemberError::NotFound.into()) }
     }
@@ -76,19 +76,19 @@ impl Api {
         change: MemberChange,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         let permit = self.permit(&self.identify(caller), Store::check_admin)?;
-        self.check_root_there(caller, Ok(permit)).await?;
+        self.check_root_at_source(caller, Ok(permit)).await?;
         let own_id = self.queue.identity().member_id;
         let removes_this = matches!(change, MemberChange::Remove(id) if id == own_id);
         let request = Request::Members(change);
-        let answer = match self.queue.ask(permit, request.clone()).await {
+        let reply = match self.queue.call(permit, request.clone()).await {
             // This member is the leader and is transferring leadership before its removal.
             Err(Error::NoLeader) if removes_this => {
                 self.wait_for_leader(|leader| leader != own_id).await?;
-                self.queue.ask(permit, request).await?
+                self.queue.call(permit, request).await?
             }
-            answer => answer?,
+            reply => reply?,
         };
-        let Answer { reply: Reply::Members(members), .. } = answer else {
+        let Reply { body: ReplyBody::Members(members), .. } = reply else {
             unreachable!("expected Reply::Members")
         };
         Ok((Some(self.queue.header(0)), members))
@@ -100,12 +100,12 @@ impl Api {
         list: pb::MemberListRequest,
     ) -> Result<Bytes, Status> {
         if list.linearizable {
-            self.current().await?;
+            self.read_index().await?;
         }
-        let permitted = self.permit(&self.identify(caller), Store::check_known);
+        let permitted = self.permit(&self.identify(caller), Store::check_authenticated);
         let source_method = ("etcdserverpb.Cluster", "MemberList");
-        self.or_permitted_there(caller, source_method, permitted, false).await?;
-        let (_, StatusReply { mut members, .. }) = self.ask_status().await?;
+        self.or_permitted_at_source(caller, source_method, permitted, false).await?;
+        let (_, StatusReply { mut members, .. }) = self.engine_status().await?;
         let own_id = self.queue.identity().member_id;
         if let Some(own) = members.iter_mut().find(|member| member.id == own_id) {
             // After a restart, the membership may not have this member's new client URLs yet.

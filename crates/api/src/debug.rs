@@ -12,14 +12,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use cored_metrics::hot::{self, Rate};
-use cored_metrics::slow::{self, SlowRequest};
+use cored_metrics::hot_keys::{self, Rate};
+use cored_metrics::slow_requests::{self, SlowRequest};
 use cored_store::auth::Store;
 use serde_json::{Value, json};
 
-use super::pages::{JSON, Page, TEXT, decoded, values};
+use super::endpoints::{JSON, Page, TEXT, decoded, values};
 use super::status::{Code, Status};
-use super::{Api, Caller, ProfileForm, Profiled};
+use super::{Api, Caller, ProfileFormat, ProfileFuture};
 use crate::upstream::Command;
 
 /// Default and maximum profile duration.
@@ -45,11 +45,11 @@ impl Api {
             Ok(()) => match (command, &self.settings.source) {
                 (Some(command), Some(source)) => match source.command(command).await {
                     Some(report) => (200, report),
-                    None => refusal(&Status::TOO_MANY_REQUESTS),
+                    None => rejection(&Status::TOO_MANY_REQUESTS),
                 },
                 _ => return Some(profile_page(profile?, query).await),
             },
-            Err(status) => refusal(&status),
+            Err(status) => rejection(&status),
         };
         Some(Page { status, content_type: JSON, body: body.to_string().into() })
     }
@@ -58,14 +58,14 @@ impl Api {
     /// certificates, because root may have no password.
     async fn check_operator(&self, caller: &Caller) -> Result<(), Status> {
         let who = self.identify(&Caller { json: false, ..caller.clone() });
-        self.check_root_there(caller, self.permit(&who, Store::check_admin)).await
+        self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await
     }
 
     /// The `prefix` parameter restricts the report to keys with that prefix.
     fn hot_page(&self, query: &str) -> Value {
         let cores = self.settings.cores.iter().map(|core| &core.hot);
         let prefix = decoded(query, "prefix").next().unwrap_or_default();
-        let found = hot::report(cores, &prefix, Instant::now());
+        let found = hot_keys::report(cores, &prefix, Instant::now());
         let list = |rates: &[Rate]| rates.iter().map(rate).collect::<Vec<_>>();
         json!({
             "reads": rounded(found.all.reads),
@@ -79,7 +79,8 @@ impl Api {
     /// `limit` keeps only the slowest.
     fn slow_page(&self, query: &str) -> Value {
         let cores = self.settings.cores.iter().map(|core| &core.slow);
-        let mut found = slow::report(cores, self.queue.now_ms() / slow::INTERVAL_MS);
+        let mut found =
+            slow_requests::report(cores, self.queue.now_ms() / slow_requests::INTERVAL_MS);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let ago = |name| {
             let seconds = values(query, name).next()?.parse().ok()?;
@@ -113,12 +114,12 @@ fn follow_command(name: &str, query: &str) -> Option<Command> {
 }
 
 /// As in Go, `seconds` sets the duration and `debug` selects the text format.
-async fn profile_page(take: fn(Duration, ProfileForm) -> Profiled, query: &str) -> Page {
+async fn profile_page(take: fn(Duration, ProfileFormat) -> ProfileFuture, query: &str) -> Page {
     let seconds = values(query, "seconds").next().and_then(|text| text.parse().ok());
     let seconds = seconds.filter(|seconds| *seconds > 0).unwrap_or(PROFILE_S).min(PROFILE_MAX_S);
     let (form, content_type) = match values(query, "debug").next().as_deref() {
-        None | Some("0") => (ProfileForm::Pprof, "application/octet-stream"),
-        Some(_) => (ProfileForm::Text, TEXT),
+        None | Some("0") => (ProfileFormat::Pprof, "application/octet-stream"),
+        Some(_) => (ProfileFormat::Text, TEXT),
     };
     match take(Duration::from_secs(seconds), form).await {
         Ok(profile) => Page { status: 200, content_type, body: profile.into() },
@@ -129,7 +130,7 @@ async fn profile_page(take: fn(Duration, ProfileForm) -> Profiled, query: &str) 
     }
 }
 
-fn refusal(status: &Status) -> (u16, Value) {
+fn rejection(status: &Status) -> (u16, Value) {
     let http = match status.code {
         Code::Unauthenticated => 401,
         Code::PermissionDenied => 403,
@@ -160,7 +161,7 @@ fn request(request: &SlowRequest) -> Value {
         "key": BASE64_STANDARD.encode(&request.key),
         "range_end": BASE64_STANDARD.encode(&request.range_end),
         "request_bytes": request.request_bytes,
-        "answer_bytes": request.answer_bytes,
+        "answer_bytes": request.response_bytes,
         "queue_ms": ms(parts.queue),
         "disk_ms": ms(parts.disk),
         "replication_ms": ms(parts.replication),

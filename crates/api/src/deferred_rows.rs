@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::order::Pin;
-use cored_engine::request::{LongRange, Request};
+use cored_engine::request::{LargeRange, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::types::set::KeySet;
@@ -25,40 +25,41 @@ use cored_store::types::{KeyRange, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
-use super::guard::Who;
-use super::long::Response;
-use super::memory::Held;
-use super::parts::{
+use super::guard::Credential;
+use super::large_range::Response;
+use super::lazy_response::{
     KVS, PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
 };
+use super::memory::Reservation;
 use super::status::Status;
 use super::{Api, encode};
 
 /// Adds the deferred rows to a write's response.
-struct Completion<'a> {
+struct ResponseBuilder<'a> {
     api: &'a Api,
     /// The revisions before and after the write. Equal if it changed nothing.
     before: Pin,
     after: Pin,
     /// Keys written by the operations processed so far.
     written: KeySet,
-    held: Held,
+    held: Reservation,
 }
 
 impl Api {
     /// Runs an already validated `DeleteRange` with `prev_kv`.
     pub(super) async fn delete_range_deferred(
         &self,
-        who: &Who,
+        who: &Credential,
         delete: pb::DeleteRangeRequest,
-        held: Held,
+        held: Reservation,
     ) -> Result<Response, Status> {
         let permit = self.permit_write(who, &Request::DeleteRange(delete.clone())).await?;
         let _history = self.pin_history().await?;
         let keys = KeyRange::from_request(&delete.key, &delete.range_end);
         let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
-        let (response, held) = self.ask_delete(permit, Request::DeleteRange(delete), held).await?;
-        let mut completion = Completion::new(self, response.header, response.deleted > 0, held);
+        let (response, held) = self.call_delete(permit, Request::DeleteRange(delete), held).await?;
+        let mut completion =
+            ResponseBuilder::new(self, response.header, response.deleted > 0, held);
         let parts = completion.with_previous(encode(&response), PREV_KVS, &keys).await?;
         parts.respond(&self.queue, completion.held).await
     }
@@ -66,9 +67,9 @@ impl Api {
     /// Runs an already validated transaction.
     pub(super) async fn txn_deferred(
         &self,
-        who: &Who,
+        who: &Credential,
         txn: pb::TxnRequest,
-        held: Held,
+        held: Reservation,
     ) -> Result<Response, Status> {
         let permit = self.permit_write(who, &Request::Txn(txn.clone())).await?;
         let mut pins = vec![self.pin_history().await?];
@@ -78,8 +79,9 @@ impl Api {
                 self.settings.pins.pin(at).map(|it| pins.push(it)).is_some()
             });
         }
-        let (response, held) = self.ask_txn(permit, Request::Txn(sent.clone()), held).await?;
-        let mut completion = Completion::new(self, response.header, has_written(&response), held);
+        let (response, held) = self.call_txn(permit, Request::Txn(sent.clone()), held).await?;
+        let mut completion =
+            ResponseBuilder::new(self, response.header, has_written(&response), held);
         let parts = completion.txn(&txn, &sent, response).await?;
         parts.respond(&self.queue, completion.held).await
     }
@@ -87,7 +89,7 @@ impl Api {
     /// Keeps the current revision and all later ones readable.
     async fn pin_history(&self) -> Result<Pin, Status> {
         loop {
-            let revision = self.queue.ask(Permit::MEMBER, Request::Watermark).await?.revision;
+            let revision = self.queue.call(Permit::MEMBER, Request::Watermark).await?.revision;
             if let Some(pin) = self.settings.pins.pin(revision) {
                 return Ok(pin);
             }
@@ -164,18 +166,18 @@ fn has_written(response: &pb::TxnResponse) -> bool {
     })
 }
 
-impl Completion<'_> {
+impl ResponseBuilder<'_> {
     /// `header` is the write's response header. The history must have been pinned before the write.
     fn new(
         api: &Api,
         header: Option<pb::ResponseHeader>,
         has_written: bool,
-        held: Held,
-    ) -> Completion<'_> {
+        held: Reservation,
+    ) -> ResponseBuilder<'_> {
         let after = Revision(header.map_or(0, |header| header.revision));
         let before = if has_written { after.prev() } else { after };
-        let [before, after] = [before, after].map(|at| Completion::pin(api, at));
-        Completion { api, before, after, written: KeySet::default(), held }
+        let [before, after] = [before, after].map(|at| ResponseBuilder::pin(api, at));
+        ResponseBuilder { api, before, after, written: KeySet::default(), held }
     }
 
     fn pin(api: &Api, at: Revision) -> Pin {
@@ -207,7 +209,7 @@ impl Completion<'_> {
         Ok(parts)
     }
 
-    /// Like [`Completion::txn`], for one operation. Also returns its field key in `ResponseOp`.
+    /// Like [`ResponseBuilder::txn`], for one operation. Also returns its field key in `ResponseOp`.
     async fn operation(
         &mut self,
         original: &Op,
@@ -247,10 +249,10 @@ impl Completion<'_> {
         let pin = match request.revision {
             ..=0 if self.written.overlaps(&keys) => Arc::clone(&self.after),
             ..=0 => Arc::clone(&self.before),
-            at => Completion::pin(self.api, Revision(at)),
+            at => ResponseBuilder::pin(self.api, Revision(at)),
         };
         let rows =
-            LongRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };
+            LargeRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };
         Parts::range(&self.api.queue, counted.header, rows, &mut self.held).await
     }
 
@@ -266,7 +268,7 @@ impl Completion<'_> {
         for KeyRange { start, end } in self.written.outside(keys) {
             let (key, range_end) = (start.into(), end.unwrap_or_else(|| vec![0]).into());
             let request = Arc::new(pb::RangeRequest { key, range_end, ..Default::default() });
-            let rows = LongRange { request, pin: Arc::clone(&self.before), count: None };
+            let rows = LargeRange { request, pin: Arc::clone(&self.before), count: None };
             parts.add_rows(&self.api.queue, rows_key, rows, &mut self.held).await?;
         }
         Ok(parts)

@@ -152,7 +152,7 @@ impl Api {
             };
             let key = leader.key.clone();
             let header = self.queue.header(revision.0);
-            if !tell(caller, responses, header, leader).await? {
+            if !send_leader(caller, responses, header, leader).await? {
                 return Ok(());
             }
             let mut changes = self.changes(caller, key, Bytes::new(), revision.next(), false)?;
@@ -162,7 +162,7 @@ impl Api {
                         break 'led;
                     }
                     let Some(kv) = event.kv else { continue };
-                    if !tell(caller, responses, header, kv).await? {
+                    if !send_leader(caller, responses, header, kv).await? {
                         return Ok(());
                     }
                 }
@@ -190,7 +190,7 @@ impl Api {
 }
 
 /// Sends a response. Returns false if the client has disconnected.
-async fn tell(
+async fn send_leader(
     caller: &Caller,
     responses: &Responses,
     header: pb::ResponseHeader,
@@ -200,12 +200,12 @@ async fn tell(
     let response = encode(&electionpb::LeaderResponse { header, kv });
     let bytes = response.len();
     // Small responses need no memory reservation.
-    if cost::written(bytes) == 0 {
+    if cost::write_reservation(bytes) == 0 {
         responses.push(response);
     } else {
-        let held = caller.memory.hold(bytes, 0).await?.sends(bytes);
+        let held = caller.memory.reserve(bytes, 0).await?.start_sending(bytes);
         responses.push(response);
-        responses.emptied().await;
+        responses.drained().await;
         drop(held);
     }
     Ok(responses.ready().await)

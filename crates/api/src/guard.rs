@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cored_engine::request::Request;
-use cored_store::auth::{Access, Forbidden, Permit, Principal, Refusal, Store};
+use cored_store::auth::{Access, AuthError, ForbiddenKeys, Permit, Principal, Store};
 use cored_store::txn::Footprint;
 use cored_store::types::LeaseId;
 use futures_lite::future;
@@ -22,29 +22,29 @@ const TOKEN_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The caller's identity, from its token or certificate.
 #[derive(Clone, Debug)]
-pub(super) enum Who {
+pub(super) enum Credential {
     /// No token or certificate was given, or authentication is disabled.
-    Nobody,
+    Anonymous,
     /// The token is unknown, expired or forged.
     Invalid,
     /// The user may have been deleted since authenticating.
     User(Principal),
 }
 
-impl Who {
+impl Credential {
     /// Fails with [`Status::INVALID_AUTH_TOKEN`], which takes precedence over permission errors.
     pub(super) fn principal(&self) -> Result<Option<&Principal>, Status> {
         match self {
-            Who::Nobody => Ok(None),
-            Who::Invalid => Err(Status::INVALID_AUTH_TOKEN),
-            Who::User(principal) => Ok(Some(principal)),
+            Credential::Anonymous => Ok(None),
+            Credential::Invalid => Err(Status::INVALID_AUTH_TOKEN),
+            Credential::User(principal) => Ok(Some(principal)),
         }
     }
 
     pub(super) fn user(&self) -> Option<&Arc<str>> {
         match self {
-            Who::Nobody | Who::Invalid => None,
-            Who::User(principal) => Some(&principal.user),
+            Credential::Anonymous | Credential::Invalid => None,
+            Credential::User(principal) => Some(&principal.user),
         }
     }
 }
@@ -53,44 +53,46 @@ impl Api {
     /// Identifies the caller. A certificate's common name is used only if there is no token, and
     /// never in the JSON gateway, where in etcd it would be the gateway's own certificate
     /// (CVE-2018-16886, CVE-2020-15136).
-    pub(super) fn identify(&self, caller: &Caller) -> Who {
+    pub(super) fn identify(&self, caller: &Caller) -> Credential {
         let auth = self.queue.auth();
         if !auth.is_enabled() {
-            return Who::Nobody;
+            return Credential::Anonymous;
         }
         match (&caller.token, &caller.common_name) {
             (Some(token), _) => match self.tokens.principal(token, &auth, self.queue.now_ms()) {
-                Some(principal) => Who::User(principal),
-                None => Who::Invalid,
+                Some(principal) => Credential::User(principal),
+                None => Credential::Invalid,
             },
             (None, Some(name)) if !caller.json => {
-                Who::User(Principal { user: Arc::clone(name), revision: auth.revision() })
+                Credential::User(Principal { user: Arc::clone(name), revision: auth.revision() })
             }
-            _ => Who::Nobody,
+            _ => Credential::Anonymous,
         }
     }
 
     /// Like [`Api::identify`], for a call's first use of its token. An unknown token may have just
     /// been issued by another member, so this waits for it to arrive.
-    pub(super) async fn identify_first(&self, caller: &Caller) -> Who {
+    pub(super) async fn identify_first(&self, caller: &Caller) -> Credential {
         match self.identify(caller) {
-            Who::Invalid if !self.queue.is_alone() => Box::pin(self.identify_later(caller)).await,
+            Credential::Invalid if !self.queue.is_alone() => {
+                Box::pin(self.identify_later(caller)).await
+            }
             who => who,
         }
     }
 
-    async fn identify_later(&self, caller: &Caller) -> Who {
+    async fn identify_later(&self, caller: &Caller) -> Credential {
         let token = caller.token.as_deref().unwrap_or_default();
-        let Some(arrival) = self.tokens.issuer().arrival(token) else { return Who::Invalid };
+        let Some(arrival) = self.tokens.issuer().arrival(token) else { return Credential::Invalid };
         let timeout = async {
             (self.settings.sleep)(TOKEN_ARRIVAL_TIMEOUT).await;
             false
         };
         let has_arrived = future::or(arrival, timeout).await;
         match self.identify(caller) {
-            Who::Invalid if has_arrived => {
+            Credential::Invalid if has_arrived => {
                 // This member does not know the token's user yet.
-                drop(self.current().await);
+                drop(self.read_index().await);
                 self.identify(caller)
             }
             who => who,
@@ -100,8 +102,8 @@ impl Api {
     /// Validates the token, then runs `check` against this core's view of users and roles.
     pub(super) fn permit(
         &self,
-        who: &Who,
-        check: impl FnOnce(&Store, Option<&Principal>) -> Result<(), Refusal>,
+        who: &Credential,
+        check: impl FnOnce(&Store, Option<&Principal>) -> Result<(), AuthError>,
     ) -> Result<Permit, Status> {
         let principal = who.principal()?;
         let auth = self.queue.auth();
@@ -111,14 +113,14 @@ impl Api {
 
     /// Like [`Api::permit`], but catches up with the latest users and roles before denying access.
     /// Another member may have just acknowledged a change.
-    pub(super) async fn permit_newest(
+    pub(super) async fn permit_latest(
         &self,
-        who: &Who,
-        check: impl Fn(&Store, Option<&Principal>) -> Result<(), Refusal>,
+        who: &Credential,
+        check: impl Fn(&Store, Option<&Principal>) -> Result<(), AuthError>,
     ) -> Result<Permit, Status> {
         match self.permit(who, &check) {
-            Err(refused) if refused != Status::INVALID_AUTH_TOKEN && !self.queue.is_alone() => {
-                Box::pin(self.permit_later(who, check, refused)).await
+            Err(rejected) if rejected != Status::INVALID_AUTH_TOKEN && !self.queue.is_alone() => {
+                Box::pin(self.permit_later(who, check, rejected)).await
             }
             permitted => permitted,
         }
@@ -126,19 +128,21 @@ impl Api {
 
     async fn permit_later(
         &self,
-        who: &Who,
-        check: impl Fn(&Store, Option<&Principal>) -> Result<(), Refusal>,
-        refused: Status,
+        who: &Credential,
+        check: impl Fn(&Store, Option<&Principal>) -> Result<(), AuthError>,
+        rejected: Status,
     ) -> Result<Permit, Status> {
         let known = self.queue.auth().permit();
-        drop(self.current().await);
+        drop(self.read_index().await);
         let auth = self.queue.auth();
         match who {
-            _ if auth.permit() == known => Err(refused),
+            _ if auth.permit() == known => Err(rejected),
             // Treat the user as if identified at the current auth revision.
-            Who::User(Principal { user, revision }) if auth.honours(user, *revision) => {
+            Credential::User(Principal { user, revision })
+                if auth.is_token_valid(user, *revision) =>
+            {
                 let (user, revision) = (Arc::clone(user), auth.revision());
-                self.permit(&Who::User(Principal { user, revision }), check)
+                self.permit(&Credential::User(Principal { user, revision }), check)
             }
             who => self.permit(who, check),
         }
@@ -148,7 +152,7 @@ impl Api {
     /// alarm would also reject the request, the alarm takes precedence.
     pub(super) async fn permit_write(
         &self,
-        who: &Who,
+        who: &Credential,
         request: &Request,
     ) -> Result<Permit, Status> {
         let check = |auth: &Store, by: Option<&Principal>| match request {
@@ -157,9 +161,11 @@ impl Api {
             Request::Txn(txn) => auth.check_txn(by, txn),
             other => unreachable!("{other:?} is not a write"),
         };
-        let permitted = self.permit_newest(who, check).await;
+        let permitted = self.permit_latest(who, check).await;
         match permitted {
-            Ok(permit) if matches!(who, Who::Nobody) || !may_attach_lease(request) => Ok(permit),
+            Ok(permit) if matches!(who, Credential::Anonymous) || !may_attach_lease(request) => {
+                Ok(permit)
+            }
             permitted => Box::pin(self.permit_leases(who, request, permitted)).await,
         }
     }
@@ -168,7 +174,7 @@ impl Api {
     /// the lease, deleting all its keys, so they need write access to all of them.
     async fn permit_leases(
         &self,
-        who: &Who,
+        who: &Credential,
         request: &Request,
         permitted: Result<Permit, Status>,
     ) -> Result<Permit, Status> {
@@ -185,8 +191,8 @@ impl Api {
         };
         match permitted {
             Err(status) if status != Status::INVALID_AUTH_TOKEN => {
-                let refused = self.alarms().await?.refuse(request);
-                Err(refused.map_or(status, Status::from))
+                let rejected = self.alarms().await?.rejection(request);
+                Err(rejected.map_or(status, Status::from))
             }
             permitted => permitted,
         }
@@ -198,14 +204,14 @@ impl Api {
     /// if the leases have keys.
     pub(super) async fn check_lease_keys(
         &self,
-        who: &Who,
+        who: &Credential,
         access: Access,
         leases: Option<Vec<LeaseId>>,
-    ) -> Result<(Permit, Arc<Forbidden>), Status> {
+    ) -> Result<(Permit, Arc<ForbiddenKeys>), Status> {
         let (permit, forbidden) = self.forbidden(who, access)?;
         if !forbidden.ranges.is_empty() {
             let forbidden = Arc::clone(&forbidden);
-            self.done(permit, Request::CheckLeaseKeys { leases, forbidden }).await?;
+            self.call_for_header(permit, Request::CheckLeaseKeys { leases, forbidden }).await?;
             self.queue.auth().admit(permit)?;
         }
         Ok((permit, forbidden))
@@ -214,9 +220,9 @@ impl Api {
     /// Returns the key ranges to which the caller does not have `access`.
     pub(super) fn forbidden(
         &self,
-        who: &Who,
+        who: &Credential,
         access: Access,
-    ) -> Result<(Permit, Arc<Forbidden>), Status> {
+    ) -> Result<(Permit, Arc<ForbiddenKeys>), Status> {
         let principal = who.principal()?;
         let auth = self.queue.auth();
         Ok((auth.permit(), Arc::new(auth.forbidden(principal, access))))

@@ -127,14 +127,14 @@ impl Jwt {
             let (signer, verifier) = (Some(Signer::Hmac(key.clone())), Verifier::Hmac(key));
             return Ok(Jwt { method, signer, verifier, ttl });
         }
-        let refused = |path: &PathBuf| {
+        let rejected = |path: &PathBuf| {
             let path = path.clone();
             move |source| Error::Key { path, method, source }
         };
         let signer = match private {
             Some((path, pem)) => Some(family.signer(&pem).map_err(|error| match error {
                 KeyError::Pem(source) => Error::Pem { path: path.clone(), source },
-                KeyError::Key(source) => refused(path)(source),
+                KeyError::Key(source) => rejected(path)(source),
             })?),
             None => None,
         };
@@ -144,7 +144,7 @@ impl Jwt {
                 let source = pem::Error::NoItemsFound;
                 let der =
                     public_key(&pem).ok_or_else(|| Error::Pem { path: path.clone(), source })?;
-                Some(ParsedPublicKey::new(verification, &der).map_err(refused(path))?)
+                Some(ParsedPublicKey::new(verification, &der).map_err(rejected(path))?)
             }
             None => None,
         };
@@ -167,7 +167,7 @@ impl Jwt {
         let verify_only = "auth: token signing attempted with verify-only key";
         let signer = self.signer.as_ref().ok_or(Status::fixed(Code::Unknown, verify_only))?;
         let header = serde_json::json!({ "alg": self.method, "typ": "JWT" });
-        let expiry_s = (since_1970() + self.ttl).as_secs();
+        let expiry_s = (unix_time() + self.ttl).as_secs();
         let claims =
             serde_json::json!({ "username": user, "revision": auth_revision, "exp": expiry_s });
         let mut token =
@@ -191,8 +191,8 @@ impl Jwt {
         let user = claims.get("username")?.as_str()?;
         // Other issuers may write integers with a decimal point.
         let revision = claims.get("revision")?.as_f64()? as u64;
-        let now = since_1970();
-        let begins = |name| match claims.get(name) {
+        let now = unix_time();
+        let has_started = |name| match claims.get(name) {
             Some(at) => at.as_f64().is_some_and(|at| at <= now.as_secs_f64()),
             None => true,
         };
@@ -200,7 +200,7 @@ impl Jwt {
             Some(end) => Duration::try_from_secs_f64(end.as_f64()?).ok()?.checked_sub(now)?,
             None => Duration::MAX,
         };
-        if left.is_zero() || !begins("nbf") {
+        if left.is_zero() || !has_started("nbf") {
             return None;
         }
         let signature = BASE64.decode(signature).ok()?;
@@ -274,7 +274,7 @@ impl Signer {
     }
 }
 
-fn since_1970() -> Duration {
+fn unix_time() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 

@@ -17,10 +17,10 @@ use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
-use super::memory::Held;
+use super::memory::Reservation;
 use super::request_queue::{RequestQueue, WatchStream};
 use super::status::{Code, Status};
-use super::{Api, Caller, check};
+use super::{Api, Caller, precheck};
 
 /// TTL of the lease granted to a caller that supplies none.
 const SESSION_TTL_S: i64 = 60;
@@ -116,8 +116,8 @@ impl Api {
             return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;
-        check::size(len_bytes, self.settings.max_request_bytes)?;
-        Ok(self.txn(&who, txn, Held::default()).await?.0)
+        precheck::size(len_bytes, self.settings.max_request_bytes)?;
+        Ok(self.txn(&who, txn, Reservation::default()).await?.0)
     }
 
     /// Returns the first key of a range, and the revision at which it was read.
@@ -128,7 +128,7 @@ impl Api {
     ) -> Result<(Revision, Option<KeyValue>), Status> {
         let who = self.identify(caller);
         let permit = self.permit(&who, |auth, by| auth.check_range(by, &range))?;
-        let (revision, reply) = self.ask_range(permit, range).await?;
+        let (revision, reply) = self.call_range(permit, range).await?;
         let response = pb::RangeResponse::decode(reply.kvs).expect("a valid message");
         Ok((revision, response.kvs.into_iter().next()))
     }
@@ -242,7 +242,7 @@ impl<'a> SendOnDrop<'a> {
 impl Drop for SendOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(request) = self.request.take() {
-            self.queue.tell(request);
+            self.queue.send_detached(request);
         }
     }
 }

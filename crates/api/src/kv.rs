@@ -4,7 +4,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_engine::request::validate;
-use cored_engine::request::{Answer, RangeReply, ReadLimits, Reply, Request};
+use cored_engine::request::{RangeReply, ReadLimits, Reply, ReplyBody, Request};
 use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Permit, Store};
@@ -13,13 +13,13 @@ use cored_store::types::Revision;
 use prost::Message;
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
-use super::guard::Who;
-use super::long::{Measured, Response, Rows};
-use super::memory::{Account, Held};
-use super::read_txn::is_read_here;
+use super::guard::Credential;
+use super::large_range::{RangeSummary, Response, Rows};
+use super::memory::{Account, Reservation};
+use super::read_txn::is_pinned_read;
 use super::status::Status;
 use super::stream::Responses;
-use super::{Api, Caller, check, decode, encode};
+use super::{Api, Caller, decode, encode, precheck};
 
 /// For rows of at least this size, the header is appended to them instead of prepended, to avoid a
 /// copy that would dominate the cost of a large response. Protobuf allows any field order.
@@ -34,7 +34,7 @@ const RANGE_RESPONSE: u8 = 1 << 3 | WireType::LengthDelimited as u8;
 impl Api {
     pub(super) async fn put(
         &self,
-        who: Who,
+        who: Credential,
         memory: &Account,
         request: Bytes,
     ) -> Result<Response, Status> {
@@ -47,14 +47,14 @@ impl Api {
         validate::put(&put)?;
         // An invalid token takes precedence over an oversized request.
         who.principal()?;
-        check::size(len_bytes, self.settings.max_request_bytes)?;
-        let bytes = cost::put_answer(&put) + cost::written(len_bytes);
-        let held = memory.hold(bytes, len_bytes).await?;
+        precheck::size(len_bytes, self.settings.max_request_bytes)?;
+        let bytes = cost::put_response(&put) + cost::write_reservation(len_bytes);
+        let held = memory.reserve(bytes, len_bytes).await?;
         let put = Request::Put(put);
         let permit = self.permit_write(&who, &put).await?;
         drop(who);
-        let (answer, held) = self.queue.ask_for(permit, put, held).await?;
-        let Answer { revision, reply: Reply::Put(mut response) } = answer else {
+        let (reply, held) = self.queue.call_with_reservation(permit, put, held).await?;
+        let Reply { revision, body: ReplyBody::Put(mut response) } = reply else {
             unreachable!("expected Reply::Put")
         };
         response.header = Some(self.queue.header(revision.0));
@@ -63,21 +63,22 @@ impl Api {
 
     pub(super) async fn range(
         &self,
-        who: Who,
+        who: Credential,
         memory: &Account,
         request: Bytes,
     ) -> Result<Response, Status> {
         let len_bytes = request.len();
         let range: pb::RangeRequest = decode(request)?;
         validate::range(&range)?;
-        let held = memory.hold(ReadLimits::of(&range).bytes, len_bytes).await?;
-        let permit = self.permit_newest(&who, |auth, by| auth.check_range(by, &range)).await?;
+        let held = memory.reserve(ReadLimits::of(&range).bytes, len_bytes).await?;
+        let permit = self.permit_latest(&who, |auth, by| auth.check_range(by, &range)).await?;
         drop(who);
-        let (answer, held) = self.queue.ask_for(permit, Request::Range(range), held).await?;
-        let header = Some(self.queue.header(answer.revision.0));
-        match answer.reply {
-            Reply::Range(reply) => Ok(Response::whole(range_response(header, reply), held)),
-            Reply::LongRange(range) => {
+        let (reply, held) =
+            self.queue.call_with_reservation(permit, Request::Range(range), held).await?;
+        let header = Some(self.queue.header(reply.revision.0));
+        match reply.body {
+            ReplyBody::Range(reply) => Ok(Response::whole(range_response(header, reply), held)),
+            ReplyBody::LargeRange(range) => {
                 drop(held);
                 let head = move |reply| range_response(header, reply);
                 Box::pin(async { Rows::new(&self.queue, range, memory).await?.respond(head).await })
@@ -103,21 +104,21 @@ impl Api {
                 validate::delete_range(&delete)?;
                 // An invalid token takes precedence over an oversized request.
                 who.principal()?;
-                check::size(len_bytes, self.settings.max_request_bytes)?;
-                let bytes = cost::delete_answer(&delete) + cost::written(len_bytes);
-                let held = memory.hold(bytes, len_bytes).await?;
+                precheck::size(len_bytes, self.settings.max_request_bytes)?;
+                let bytes = cost::delete_response(&delete) + cost::write_reservation(len_bytes);
+                let held = memory.reserve(bytes, len_bytes).await?;
                 match self.delete_range(&who, delete, held).await {
                     Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
                     Err(status) if status == Status::RESPONSE_TOO_LARGE => {
                         let held =
-                            memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                            memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
                         Box::pin(self.delete_range_deferred(&who, decode(request)?, held)).await
                     }
                     Err(status) => Err(status),
                 }
             }
             "Txn" => {
-                check::encoded_txn(&request, self.settings.max_txn_ops)?;
+                precheck::encoded_txn(&request, self.settings.max_txn_ops)?;
                 let txn: pb::TxnRequest = decode(request.clone())?;
                 if !self.has_space(cost::txn(&txn)) {
                     return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
@@ -125,22 +126,23 @@ impl Api {
                 validate::txn(&txn, self.settings.max_txn_ops)?;
                 // An invalid token takes precedence over an oversized request.
                 who.principal()?;
-                if !cost::only_reads(&txn) {
-                    check::size(len_bytes, self.settings.max_request_bytes)?;
+                if !cost::is_read_only(&txn) {
+                    precheck::size(len_bytes, self.settings.max_request_bytes)?;
                 }
-                let bytes = cost::txn_answer(&txn);
-                if is_read_here(&txn) {
-                    let held = memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                let bytes = cost::txn_response(&txn);
+                if is_pinned_read(&txn) {
+                    let held =
+                        memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
                     let permit =
-                        self.permit_newest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
+                        self.permit_latest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
                     return Box::pin(self.read_txn(permit, &txn, held)).await;
                 }
-                let bytes = bytes + cost::written(len_bytes);
-                match self.txn(&who, txn, memory.hold(bytes, len_bytes).await?).await {
+                let bytes = bytes + cost::write_reservation(len_bytes);
+                match self.txn(&who, txn, memory.reserve(bytes, len_bytes).await?).await {
                     Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
                     Err(status) if status == Status::RESPONSE_TOO_LARGE => {
                         let held =
-                            memory.hold(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                            memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
                         Box::pin(self.txn_deferred(&who, decode(request)?, held)).await
                     }
                     Err(status) => Err(status),
@@ -151,7 +153,7 @@ impl Api {
                 self.permit(&who, Store::check_admin)?;
                 let (revision, physical) = (compact.revision, compact.physical);
                 let compact = Request::Compact { revision, physical };
-                let header = Some(self.done(Permit::MEMBER, compact).await?);
+                let header = Some(self.call_for_header(Permit::MEMBER, compact).await?);
                 Ok(encode(&pb::CompactionResponse { header }).into())
             }
             name => Err(Status::unimplemented(name)),
@@ -166,22 +168,23 @@ impl Api {
         range: pb::RangeRequest,
         responses: &Responses,
     ) -> Result<(), Status> {
-        check::range_stream(&range)?;
+        precheck::range_stream(&range)?;
         let memory = &caller.memory;
-        let held = memory.hold(ReadLimits::of(&range).bytes, range.encoded_len()).await?;
+        let held = memory.reserve(ReadLimits::of(&range).bytes, range.encoded_len()).await?;
         let who = self.identify(caller);
-        let permit = self.permit_newest(&who, |auth, by| auth.check_range(by, &range)).await?;
-        let (answer, held) = self.queue.ask_for(permit, Request::Range(range), held).await?;
-        let header = Some(self.queue.header(answer.revision.0));
-        let (last, held) = match answer.reply {
-            Reply::Range(reply) => {
-                let held = held.sends(reply.kvs.len());
+        let permit = self.permit_latest(&who, |auth, by| auth.check_range(by, &range)).await?;
+        let (reply, held) =
+            self.queue.call_with_reservation(permit, Request::Range(range), held).await?;
+        let header = Some(self.queue.header(reply.revision.0));
+        let (last, held) = match reply.body {
+            ReplyBody::Range(reply) => {
+                let held = held.start_sending(reply.kvs.len());
                 (reply, held)
             }
-            Reply::LongRange(range) => {
+            ReplyBody::LargeRange(range) => {
                 drop(held);
                 let mut rows = Rows::new(&self.queue, range, memory).await?;
-                let Measured { count, more, .. } = rows.measure(false).await?;
+                let RangeSummary { count, more, .. } = rows.measure(false).await?;
                 while let Some(kvs) = rows.next().await? {
                     responses.push(stream_response(kvs));
                     if !responses.ready().await {
@@ -194,54 +197,54 @@ impl Api {
         };
         responses.push(stream_response(range_response(header, last)));
         // Keep the memory reserved until the client has received most of the response.
-        responses.emptied().await;
+        responses.drained().await;
         drop(held);
         Ok(())
     }
 
     /// Reads an already validated range that is small enough to buffer.
-    pub(super) async fn ask_range(
+    pub(super) async fn call_range(
         &self,
         permit: Permit,
         range: pb::RangeRequest,
     ) -> Result<(Revision, RangeReply), Status> {
-        let answer = self.queue.ask(permit, Request::Range(range)).await?;
-        let reply = match answer.reply {
-            Reply::Range(reply) => reply,
-            Reply::LongRange(range) => {
-                let mut rows = Rows::with(&self.queue, range, Held::default());
-                let Measured { count, more, .. } = rows.measure(false).await?;
+        let response = self.queue.call(permit, Request::Range(range)).await?;
+        let reply = match response.body {
+            ReplyBody::Range(reply) => reply,
+            ReplyBody::LargeRange(range) => {
+                let mut rows = Rows::with(&self.queue, range, Reservation::default());
+                let RangeSummary { count, more, .. } = rows.measure(false).await?;
                 let mut kvs = BytesMut::new();
-                while let Some(piece) = rows.next().await? {
-                    kvs.extend_from_slice(&piece);
+                while let Some(chunk) = rows.next().await? {
+                    kvs.extend_from_slice(&chunk);
                 }
                 RangeReply { kvs, more, count }
             }
             other => unreachable!("unexpected reply to a range: {other:?}"),
         };
-        Ok((answer.revision, reply))
+        Ok((response.revision, reply))
     }
 
     /// Runs an already validated delete. Returns the memory reservation with the response.
     pub(super) async fn delete_range(
         &self,
-        who: &Who,
+        who: &Credential,
         delete: pb::DeleteRangeRequest,
-        held: Held,
-    ) -> Result<(pb::DeleteRangeResponse, Held), Status> {
+        held: Reservation,
+    ) -> Result<(pb::DeleteRangeResponse, Reservation), Status> {
         let delete = Request::DeleteRange(delete);
         let permit = self.permit_write(who, &delete).await?;
-        self.ask_delete(permit, delete, held).await
+        self.call_delete(permit, delete, held).await
     }
 
-    pub(super) async fn ask_delete(
+    pub(super) async fn call_delete(
         &self,
         permit: Permit,
         delete: Request,
-        held: Held,
-    ) -> Result<(pb::DeleteRangeResponse, Held), Status> {
-        let (answer, held) = self.queue.ask_for(permit, delete, held).await?;
-        let Answer { revision, reply: Reply::DeleteRange(mut response) } = answer else {
+        held: Reservation,
+    ) -> Result<(pb::DeleteRangeResponse, Reservation), Status> {
+        let (reply, held) = self.queue.call_with_reservation(permit, delete, held).await?;
+        let Reply { revision, body: ReplyBody::DeleteRange(mut response) } = reply else {
             unreachable!("expected Reply::DeleteRange")
         };
         response.header = Some(self.queue.header(revision.0));
@@ -251,23 +254,23 @@ impl Api {
     /// Runs an already validated transaction. Returns the memory reservation with the response.
     pub(super) async fn txn(
         &self,
-        who: &Who,
+        who: &Credential,
         txn: pb::TxnRequest,
-        held: Held,
-    ) -> Result<(pb::TxnResponse, Held), Status> {
+        held: Reservation,
+    ) -> Result<(pb::TxnResponse, Reservation), Status> {
         let txn = Request::Txn(txn);
         let permit = self.permit_write(who, &txn).await?;
-        self.ask_txn(permit, txn, held).await
+        self.call_txn(permit, txn, held).await
     }
 
-    pub(super) async fn ask_txn(
+    pub(super) async fn call_txn(
         &self,
         permit: Permit,
         txn: Request,
-        held: Held,
-    ) -> Result<(pb::TxnResponse, Held), Status> {
-        let (answer, held) = self.queue.ask_for(permit, txn, held).await?;
-        let Answer { revision, reply: Reply::Txn(mut response) } = answer else {
+        held: Reservation,
+    ) -> Result<(pb::TxnResponse, Reservation), Status> {
+        let (reply, held) = self.queue.call_with_reservation(permit, txn, held).await?;
+        let Reply { revision, body: ReplyBody::Txn(mut response) } = reply else {
             unreachable!("expected Reply::Txn")
         };
         response.header = Some(self.queue.header(revision.0));
@@ -313,13 +316,13 @@ fn put_header(buffer: &mut BytesMut, header: Option<pb::ResponseHeader>) {
     }
 }
 
-/// Wraps `piece` in a `RangeStreamResponse`.
-fn stream_response(piece: Bytes) -> Bytes {
-    let len = piece.len();
+/// Wraps `chunk` in a `RangeStreamResponse`.
+fn stream_response(chunk: Bytes) -> Bytes {
+    let len = chunk.len();
     let mut buffer = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + len);
     buffer.put_u8(RANGE_RESPONSE);
     encode_varint(len as u64, &mut buffer);
-    buffer.extend_from_slice(&piece);
+    buffer.extend_from_slice(&chunk);
     buffer.freeze()
 }
 

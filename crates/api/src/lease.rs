@@ -1,7 +1,7 @@
 //! The Lease service. It generates an ID if the client supplies none; the engine does the rest.
 
 use bytes::Bytes;
-use cored_engine::request::{Answer, Reply, Request};
+use cored_engine::request::{Reply, ReplyBody, Request};
 use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Store};
@@ -10,7 +10,7 @@ use cored_store::types::LeaseId;
 
 use super::status::Status;
 use super::stream::{Requests, Responses};
-use super::{Api, Caller, check, decode, decode_streamed, encode};
+use super::{Api, Caller, decode, decode_streamed, encode, precheck};
 
 /// Maximum leases renewed per engine request. A full batch takes about half a millisecond.
 const KEEP_ALIVE_BATCH_MAX: usize = 500;
@@ -31,12 +31,13 @@ impl Api {
                 let revoke: pb::LeaseRevokeRequest = decode(request)?;
                 let id = LeaseId(revoke.id);
                 let who = self.identify(caller);
-                self.permit(&who, Store::check_known)?;
+                self.permit(&who, Store::check_authenticated)?;
                 // Check before the revocation starts, so that a rejected one leaves the lease
                 // untouched.
                 let (permit, forbidden) =
                     self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
-                let header = self.done(permit, Request::LeaseRevoke { id, forbidden }).await?;
+                let header =
+                    self.call_for_header(permit, Request::LeaseRevoke { id, forbidden }).await?;
                 let header = Some(header);
                 Ok(encode(&pb::LeaseRevokeResponse { header }))
             }
@@ -44,11 +45,11 @@ impl Api {
                 let query: pb::LeaseTimeToLiveRequest = decode(request)?;
                 let id = LeaseId(query.id);
                 let who = self.identify(caller);
-                self.permit(&who, Store::check_known)?;
+                self.permit(&who, Store::check_authenticated)?;
                 let (permit, forbidden) = self.forbidden(&who, Access::Read)?;
-                let ask = Request::LeaseTimeToLive { id, keys: query.keys };
-                let Answer { revision, reply: Reply::TimeToLive { ttl_s, granted_s, keys } } =
-                    self.queue.ask(permit, ask).await?
+                let query = Request::LeaseTimeToLive { id, keys: query.keys };
+                let Reply { revision, body: ReplyBody::TimeToLive { ttl_s, granted_s, keys } } =
+                    self.queue.call(permit, query).await?
                 else {
                     unreachable!("expected Reply::TimeToLive")
                 };
@@ -67,10 +68,10 @@ impl Api {
             "LeaseLeases" => {
                 let pb::LeaseLeasesRequest {} = decode(request)?;
                 let who = self.identify(caller);
-                self.permit(&who, Store::check_known)?;
+                self.permit(&who, Store::check_authenticated)?;
                 let (permit, _) = self.check_lease_keys(&who, Access::Read, None).await?;
-                let Answer { revision, reply: Reply::Leases(ids) } =
-                    self.queue.ask(permit, Request::LeaseLeases).await?
+                let Reply { revision, body: ReplyBody::Leases(ids) } =
+                    self.queue.call(permit, Request::LeaseLeases).await?
                 else {
                     unreachable!("expected Reply::Leases")
                 };
@@ -92,7 +93,7 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         loop {
-            let messages = requests.next_some(KEEP_ALIVE_BATCH_MAX).await?;
+            let messages = requests.next_batch(KEEP_ALIVE_BATCH_MAX).await?;
             if messages.is_empty() {
                 return Ok(());
             }
@@ -107,9 +108,9 @@ impl Api {
                     }
                 }
             }
-            if let Err(refused) = self.renew(caller, &ids, responses).await {
+            if let Err(rejected) = self.renew(caller, &ids, responses).await {
                 if ids.len() == 1 {
-                    return Err(refused);
+                    return Err(rejected);
                 }
                 // One rejected lease must not prevent the others from being renewed.
                 for id in ids {
@@ -128,10 +129,11 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let who = self.identify(caller);
-        self.permit(&who, Store::check_known)?;
+        self.permit(&who, Store::check_authenticated)?;
         let (permit, _) = self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
-        let ask = Request::LeaseKeepAlive { ids: ids.to_vec() };
-        let Answer { revision, reply: Reply::Ttls(ttls_s) } = self.queue.ask(permit, ask).await?
+        let request = Request::LeaseKeepAlive { ids: ids.to_vec() };
+        let Reply { revision, body: ReplyBody::Ttls(ttls_s) } =
+            self.queue.call(permit, request).await?
         else {
             unreachable!("expected Reply::Ttls")
         };
@@ -149,7 +151,7 @@ impl Api {
         wanted: LeaseId,
         ttl_s: i64,
     ) -> Result<pb::LeaseGrantResponse, Status> {
-        let permit = self.permit(&self.identify(caller), Store::check_known);
+        let permit = self.permit(&self.identify(caller), Store::check_authenticated);
         if !self.has_space(cost::LEASE_BYTES) {
             if permit.is_ok() {
                 self.raise_no_space().await;
@@ -157,18 +159,18 @@ impl Api {
             return Err(Status::NO_SPACE);
         }
         let permit = permit?;
-        let ttl_s = match check::lease_ttl_s(ttl_s, self.settings.min_lease_ttl_s) {
+        let ttl_s = match precheck::lease_ttl_s(ttl_s, self.settings.min_lease_ttl_s) {
             Ok(ttl_s) => ttl_s,
             // etcd checks the alarms before the TTL.
             Err(status) => {
-                let refused =
-                    self.alarms().await?.refuse(&Request::LeaseGrant { id: wanted, ttl_s });
-                return Err(refused.map_or(status, Status::from));
+                let rejected =
+                    self.alarms().await?.rejection(&Request::LeaseGrant { id: wanted, ttl_s });
+                return Err(rejected.map_or(status, Status::from));
             }
         };
-        let id = if wanted.is_some() { wanted } else { generated() };
-        let answer = self.queue.ask(permit, Request::LeaseGrant { id, ttl_s }).await?;
-        let Answer { revision, reply: Reply::Ttl(ttl) } = answer else {
+        let id = if wanted.is_some() { wanted } else { random_lease_id() };
+        let reply = self.queue.call(permit, Request::LeaseGrant { id, ttl_s }).await?;
+        let Reply { revision, body: ReplyBody::Ttl(ttl) } = reply else {
             unreachable!("expected Reply::Ttl")
         };
         let header = Some(self.queue.header(revision.0));
@@ -177,7 +179,7 @@ impl Api {
 }
 
 /// Returns a random positive ID. With 63 bits, collisions are negligible.
-fn generated() -> LeaseId {
+fn random_lease_id() -> LeaseId {
     let number = getrandom::u64().expect("the OS random source works");
     LeaseId((number >> 1).max(1).cast_signed())
 }

@@ -24,20 +24,20 @@
 
 pub mod alarm;
 pub mod backup;
+pub mod endpoints;
 pub mod jwt;
 pub mod memory;
-pub mod pages;
 pub mod passwords;
 pub mod quota;
 pub mod request_queue;
 pub mod sessions;
-mod sorted;
+mod sorted_range;
 pub mod status;
 pub mod stream;
 pub mod tokens;
 pub mod upstream;
 
-pub(crate) mod check;
+pub(crate) mod precheck;
 mod wire;
 
 mod auth;
@@ -49,12 +49,12 @@ mod guard;
 mod health;
 mod key_queue;
 mod kv;
+mod large_range;
+mod lazy_response;
 mod lease;
 mod lock;
-mod long;
 mod maintenance;
-mod parts;
-mod passing;
+mod proxy;
 mod read_txn;
 mod timing;
 mod watch;
@@ -68,8 +68,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use cored_engine::order::{Leader, Pins, Usage};
-use cored_engine::request::{Answer, ReadLimits, Reply, Request};
-use cored_metrics::slow::SlowRequest;
+use cored_engine::request::{ReadLimits, Reply, ReplyBody, Request};
+use cored_metrics::slow_requests::SlowRequest;
 use cored_proto::Method;
 use cored_proto::etcdserverpb::ResponseHeader;
 use cored_store::auth::Permit;
@@ -84,10 +84,10 @@ use passwords::Passwords;
 use request_queue::RequestQueue;
 use status::{Code, Status};
 use stream::{Requests, Responses};
-use timing::{Noted, Timed};
-use tokens::{Issuer, Tokens};
+use timing::{CallTimer, SlowFilter};
+use tokens::{Issuer, TokenCache};
 
-pub use long::{LongResponse, Response};
+pub use large_range::{LargeResponse, Response};
 
 /// The cluster and storage version reported to clients: etcd's, with the patch level zeroed.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
@@ -118,7 +118,7 @@ pub struct Caller {
 pub type Sleep = Pin<Box<dyn Future<Output = ()>>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProfileForm {
+pub enum ProfileFormat {
     /// The format that `go tool pprof` reads.
     Pprof,
     /// One line per stack.
@@ -126,7 +126,7 @@ pub enum ProfileForm {
 }
 
 /// See [`Settings::profile`].
-pub type Profiled = Pin<Box<dyn Future<Output = std::io::Result<Vec<u8>>>>>;
+pub type ProfileFuture = Pin<Box<dyn Future<Output = std::io::Result<Vec<u8>>>>>;
 
 /// A stream that requires a leader fails after this many election timeouts without one.
 const LEADERLESS_TIMEOUTS: u32 = 3;
@@ -166,7 +166,7 @@ pub struct Settings {
     /// `--follow-reads local`.
     pub follow_reads_locally: bool,
     /// Profiles the process's CPU usage for the given duration. `None` without `--enable-pprof`.
-    pub profile: Option<fn(Duration, ProfileForm) -> Profiled>,
+    pub profile: Option<fn(Duration, ProfileFormat) -> ProfileFuture>,
 }
 
 /// One core's instance of the services.
@@ -174,11 +174,11 @@ pub struct Api {
     settings: Settings,
     queue: Rc<RequestQueue>,
     /// Cache of valid tokens.
-    tokens: Tokens,
+    tokens: TokenCache,
     /// Provides backups. If `None`, `Snapshot` returns `Unimplemented`.
     source: Option<Rc<dyn Source>>,
     metrics: Arc<cored_metrics::Core>,
-    noted: Cell<Noted>,
+    slow_filter: Cell<SlowFilter>,
 }
 
 impl Api {
@@ -188,8 +188,8 @@ impl Api {
         source: Option<Rc<dyn Source>>,
         metrics: Arc<cored_metrics::Core>,
     ) -> Rc<Api> {
-        let tokens = Tokens::new(Arc::clone(&settings.issuer));
-        Rc::new(Api { settings, queue, tokens, source, metrics, noted: Cell::default() })
+        let tokens = TokenCache::new(Arc::clone(&settings.issuer));
+        Rc::new(Api { settings, queue, tokens, source, metrics, slow_filter: Cell::default() })
     }
 
     pub fn settings(&self) -> &Settings {
@@ -205,13 +205,14 @@ impl Api {
     ) -> Result<Response, Status> {
         self.metrics.clients.count(caller.client_api_version.as_deref(), false);
         if let Some(source) = self.source_for(method, &caller, &request)
-            && let Some(answer) = Box::pin(self.pass(source, method, &caller, &request)).await
+            && let Some(response) =
+                Box::pin(self.proxy_unary(source, method, &caller, &request)).await
         {
-            return answer;
+            return response;
         }
         self.require_leader(&caller)?;
         let who = self.identify_first(&caller).await;
-        let mut timed = Timed::begin(&self, method, &caller, &who, &request);
+        let mut timed = CallTimer::begin(&self, method, &caller, &who, &request);
         match (method.service, method.name) {
             ("etcdserverpb.KV", "Put") => {
                 let memory = std::mem::take(&mut caller.memory);
@@ -240,11 +241,11 @@ impl Api {
                 ReadLimits::RANGE.bytes
             }
             "Leader" => ReadLimits::RANGE.bytes,
-            "Proclaim" | "Authenticate" => cost::written(request.len()),
+            "Proclaim" | "Authenticate" => cost::write_reservation(request.len()),
             _ => 0,
         };
-        let held = caller.memory.hold(bytes, request.len()).await?;
-        let answer = match method.service {
+        let held = caller.memory.reserve(bytes, request.len()).await?;
+        let response = match method.service {
             "etcdserverpb.KV" => return self.kv(method, &caller, request).await,
             "etcdserverpb.Lease" => self.lease(method, &caller, request).await,
             "etcdserverpb.Cluster" => self.cluster(method, &caller, request).await,
@@ -255,7 +256,7 @@ impl Api {
             "grpc.health.v1.Health" => health::unary(method, request),
             _ => Err(Status::unimplemented(method.name)),
         };
-        answer.map(|message| Response::whole(message, held))
+        response.map(|message| Response::whole(message, held))
     }
 
     /// Serves a streaming call until it completes or the client disconnects, then closes
@@ -269,7 +270,7 @@ impl Api {
     ) {
         self.metrics.clients.count(caller.client_api_version.as_deref(), true);
         if let Some(source) = self.source_for(method, &caller, &Bytes::new()) {
-            let end = self.pass_stream(source, method, &caller, requests, &responses).await;
+            let end = self.proxy_stream(source, method, &caller, requests, &responses).await;
             return responses.end(end);
         }
         if let Err(status) = self.require_leader(&caller) {
@@ -286,16 +287,17 @@ impl Api {
                     self.lease_keep_alive(&caller, &mut requests, &responses).await
                 }
                 ("etcdserverpb.KV", "RangeStream") => {
-                    self.range_stream(&caller, only(&mut requests).await?, &responses).await
+                    self.range_stream(&caller, single_request(&mut requests).await?, &responses)
+                        .await
                 }
                 ("etcdserverpb.Maintenance", "Snapshot") => {
-                    self.snapshot(&caller, only(&mut requests).await?, &responses).await
+                    self.snapshot(&caller, single_request(&mut requests).await?, &responses).await
                 }
                 ("v3electionpb.Election", "Observe") => {
-                    self.observe(&caller, only(&mut requests).await?, &responses).await
+                    self.observe(&caller, single_request(&mut requests).await?, &responses).await
                 }
                 ("grpc.health.v1.Health", "Watch") => {
-                    health::watch(only(&mut requests).await?, &responses).await
+                    health::watch(single_request(&mut requests).await?, &responses).await
                 }
                 _ => Err(Status::unimplemented(method.name)),
             }
@@ -306,7 +308,7 @@ impl Api {
         };
         let served = future::or(work, disconnected);
         let end = match caller.requires_leader {
-            true => future::or(served, self.leaderless()).await,
+            true => future::or(served, self.fail_when_leaderless()).await,
             false => served.await,
         };
         responses.end(end);
@@ -322,7 +324,7 @@ impl Api {
 
     /// Fails after [`LEADERLESS_TIMEOUTS`] without a leader, so that the client can try another
     /// member.
-    async fn leaderless(&self) -> Result<(), Status> {
+    async fn fail_when_leaderless(&self) -> Result<(), Status> {
         let mut timeouts = 0;
         while timeouts < LEADERLESS_TIMEOUTS {
             (self.settings.sleep)(self.settings.election).await;
@@ -332,13 +334,18 @@ impl Api {
     }
 
     /// Returns the current revision, confirmed by a quorum, once this member has applied it.
-    async fn current(&self) -> Result<Revision, Status> {
-        Ok(self.queue.ask(Permit::MEMBER, Request::ReadIndex).await?.revision)
+    async fn read_index(&self) -> Result<Revision, Status> {
+        Ok(self.queue.call(Permit::MEMBER, Request::ReadIndex).await?.revision)
     }
 
     /// Runs a request whose response consists of just a header.
-    async fn done(&self, permit: Permit, request: Request) -> Result<ResponseHeader, Status> {
-        let Answer { revision, reply: Reply::Done } = self.queue.ask(permit, request).await? else {
+    async fn call_for_header(
+        &self,
+        permit: Permit,
+        request: Request,
+    ) -> Result<ResponseHeader, Status> {
+        let Reply { revision, body: ReplyBody::Done } = self.queue.call(permit, request).await?
+        else {
             unreachable!("expected Reply::Done")
         };
         Ok(self.queue.header(revision.0))
@@ -346,7 +353,7 @@ impl Api {
 }
 
 /// Reads the single request of a server-streaming call.
-async fn only<M: Message + Default>(requests: &mut Requests) -> Result<M, Status> {
+async fn single_request<M: Message + Default>(requests: &mut Requests) -> Result<M, Status> {
     match requests.next().await {
         Some(request) => decode_streamed(request?),
         None => Err(Status::NO_REQUEST),

@@ -11,7 +11,7 @@ use cored_store::types::{LeaseId, Revision};
 use pb::request_op::Request as Op;
 
 use super::key_queue::{KeyQueue, SendOnDrop, created_at, op, read_at};
-use super::memory::Held;
+use super::memory::Reservation;
 use super::status::Status;
 use super::{Api, Caller, decode, encode};
 
@@ -78,8 +78,11 @@ impl Api {
     ) -> Result<lockpb::UnlockResponse, Status> {
         let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
         validate::delete_range(&delete)?;
-        let header =
-            self.delete_range(&self.identify(caller), delete, Held::default()).await?.0.header;
+        let header = self
+            .delete_range(&self.identify(caller), delete, Reservation::default())
+            .await?
+            .0
+            .header;
         Ok(lockpb::UnlockResponse { header })
     }
 }

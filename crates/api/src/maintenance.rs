@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_engine::control_state::Alarms;
-use cored_engine::request::{Answer, Reply, Request, StatusReply};
+use cored_engine::request::{Reply, ReplyBody, Request, StatusReply};
 use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Permit, Store};
@@ -39,7 +39,7 @@ impl Api {
         match method.name {
             "Status" => {
                 let pb::StatusRequest {} = decode(request)?;
-                self.permit(&who, Store::check_known)?;
+                self.permit(&who, Store::check_authenticated)?;
                 Ok(encode(&self.status().await?))
             }
             "HashKV" => {
@@ -63,7 +63,7 @@ impl Api {
                 self.permit(
                     &who,
                     match alarm.action() {
-                        AlarmAction::Get => Store::check_known,
+                        AlarmAction::Get => Store::check_authenticated,
                         AlarmAction::Activate | AlarmAction::Deactivate => Store::check_admin,
                     },
                 )?;
@@ -73,7 +73,7 @@ impl Api {
                 let pb::DefragmentRequest {} = decode(request)?;
                 self.permit(&who, Store::check_admin)?;
                 // The new checkpoint omits compacted versions.
-                self.queue.ask_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
+                self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
                 // etcd sends no header either.
                 Ok(encode(&pb::DefragmentResponse { header: None }))
             }
@@ -100,7 +100,7 @@ impl Api {
         if leader.id() != Some(own_id) {
             return Err(Status::NOT_LEADER);
         }
-        let (_, StatusReply { members, .. }) = self.ask_status().await?;
+        let (_, StatusReply { members, .. }) = self.engine_status().await?;
         if !members.iter().any(|member| member.id == to && !member.is_learner) {
             return Err(Status::BAD_LEADER_TRANSFEREE);
         }
@@ -109,7 +109,7 @@ impl Api {
         }
         leader.hand_to(Some(to));
         // This request triggers a turn on every core, in which core 0 starts the transfer.
-        self.ask_status().await?;
+        self.engine_status().await?;
         self.wait_for_leader(|leader| leader == to).await
     }
 
@@ -141,7 +141,7 @@ impl Api {
         {
             return Err(Status::WRONG_DOWNGRADE_VERSION_FORMAT);
         }
-        let revision = self.current().await?;
+        let revision = self.read_index().await?;
         let ClusterVersion { mut release, downgrade } = self.queue.version();
         let change = if action == DowngradeAction::Cancel {
             (downgrade != Downgrade::No).then_some(Request::Downgrade { to: None })
@@ -156,14 +156,14 @@ impl Api {
             })
         };
         if let Some(change) = change {
-            self.done(Permit::MEMBER, change).await?;
+            self.call_for_header(Permit::MEMBER, change).await?;
         }
         let header = Some(self.queue.header(revision.0));
         Ok(pb::DowngradeResponse { header, version: release.to_string() })
     }
 
     async fn status(&self) -> Result<pb::StatusResponse, Status> {
-        let (header, status) = self.ask_status().await?;
+        let (header, status) = self.engine_status().await?;
         let is_learner = self.is_learner(&status);
         let mut errors = Vec::new();
         if status.leader == 0 {
@@ -172,7 +172,7 @@ impl Api {
         if status.is_disk_full {
             errors.push(FULL_DISK.to_owned());
         }
-        errors.extend(status.alarms.iter().map(described));
+        errors.extend(status.alarms.iter().map(format_alarm));
         let ClusterVersion { release, downgrade } = self.queue.version();
         let is_enabled = downgrade != Downgrade::No;
         let readable_by = if status.has_newer_formats { Release::OWN } else { release };
@@ -205,9 +205,9 @@ impl Api {
     }
 
     /// Fetches the engine's status, which is available even while it is not serving.
-    pub(super) async fn ask_status(&self) -> Result<(pb::ResponseHeader, StatusReply), Status> {
-        let answer = self.queue.ask(Permit::MEMBER, Request::Status).await?;
-        let Answer { revision, reply: Reply::Status(status) } = answer else {
+    pub(super) async fn engine_status(&self) -> Result<(pb::ResponseHeader, StatusReply), Status> {
+        let reply = self.queue.call(Permit::MEMBER, Request::Status).await?;
+        let Reply { revision, body: ReplyBody::Status(status) } = reply else {
             unreachable!("expected Reply::Status")
         };
         Ok((self.queue.header(revision.0), status))
@@ -215,14 +215,14 @@ impl Api {
 
     /// Returns the active alarms.
     pub(super) async fn alarms(&self) -> Result<Alarms, Status> {
-        let (_, StatusReply { alarms, .. }) = self.ask_status().await?;
+        let (_, StatusReply { alarms, .. }) = self.engine_status().await?;
         Ok(alarms.into_iter().collect())
     }
 
     async fn hash(&self, request: Request) -> Result<pb::HashKvResponse, Status> {
-        let answer = self.queue.ask_any_leader(Permit::MEMBER, request).await?;
-        let Answer { revision, reply: Reply::Hash { hash, compact_revision, hash_revision } } =
-            answer
+        let reply = self.queue.call_any_leader(Permit::MEMBER, request).await?;
+        let Reply { revision, body: ReplyBody::Hash { hash, compact_revision, hash_revision } } =
+            reply
         else {
             unreachable!("expected Reply::Hash")
         };
@@ -239,8 +239,8 @@ impl Api {
         if is_internal_alarm(request.alarm) {
             return Err(Status::fixed(Code::InvalidArgument, "this alarm type is reserved"));
         }
-        let answer = self.queue.ask(Permit::MEMBER, Request::Alarm(request)).await?;
-        let Answer { revision, reply: Reply::Alarms(alarms) } = answer else {
+        let reply = self.queue.call(Permit::MEMBER, Request::Alarm(request)).await?;
+        let Reply { revision, body: ReplyBody::Alarms(alarms) } = reply else {
             unreachable!("expected Reply::Alarms")
         };
         Ok(pb::AlarmResponse { header: Some(self.queue.header(revision.0)), alarms })
@@ -264,7 +264,7 @@ pub(super) fn is_raised(alarms: &[pb::AlarmMember], kind: pb::AlarmType) -> bool
 }
 
 /// Formats an alarm as Go does, omitting a member ID or type of 0.
-fn described(alarm: &pb::AlarmMember) -> String {
+fn format_alarm(alarm: &pb::AlarmMember) -> String {
     let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
     let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));
     member.into_iter().chain(kind).collect::<Vec<_>>().join(" ")

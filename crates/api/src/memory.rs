@@ -26,7 +26,7 @@ const ROUNDS_MAX: u32 = 6;
 
 /// The same limit when nobody else is waiting. It always applies to watches, and to backups, whose
 /// clients may pause to store what they have received.
-const PATIENT_ROUNDS_MAX: u32 = 10 * ROUNDS_MAX;
+const STALL_ROUNDS_MAX: u32 = 10 * ROUNDS_MAX;
 
 /// Small requests may overtake a large waiting one for at most this many rounds.
 const OVERTAKEN_ROUNDS_MAX: u32 = 3;
@@ -36,7 +36,7 @@ const OVERTAKEN_MAX: usize = 100;
 
 /// A connection without a reservation immediately gets up to `1 / SMALL_PARTS` of the memory (1
 /// KiB), even if none is free. Health checks and other small responses thus never wait.
-const SMALL_PARTS: usize = 1 << 16;
+const SMALL_DIVISOR: usize = 1 << 16;
 
 /// A connection that holds more than `1 / LARGE_DIVISOR` of the memory is considered to be waiting
 /// for its own client, not for other connections.
@@ -58,14 +58,14 @@ struct Shared {
     /// is pointless.
     least: Cell<usize>,
     /// The connections with waiting requests.
-    queue: RefCell<BTreeMap<Place, Rc<Client>>>,
+    queue: RefCell<BTreeMap<QueuePosition, Rc<Client>>>,
     /// The next ID for a connection or a waiting request.
     next: Cell<u64>,
 }
 
 /// A queue position: whether the connection holds memory, then the ID of its first waiting request.
 /// Connections without a reservation sort first.
-type Place = (bool, u64);
+type QueuePosition = (bool, u64);
 
 /// One connection's share of the memory. Clones refer to the same connection. The default account
 /// is unlimited.
@@ -77,45 +77,45 @@ struct Client {
     memory: Rc<Shared>,
     used: Cell<usize>,
     /// Keyed by request ID.
-    waiting: RefCell<BTreeMap<u64, Waiting>>,
+    waiting: RefCell<BTreeMap<u64, Waiter>>,
     waiting_bytes: Cell<usize>,
-    place: Cell<Option<Place>>,
+    place: Cell<Option<QueuePosition>>,
     /// The current round, see [`Account::begin_round`].
     round: Cell<u32>,
     /// In-flight responses, indexed by the number of rounds since they last made progress.
-    sending: RefCell<VecDeque<Sending>>,
+    sending: RefCell<VecDeque<InFlight>>,
 }
 
 /// Counts of in-flight responses by kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Sending {
-    answers: usize,
+struct InFlight {
+    responses: usize,
     backups: usize,
 }
 
-impl Sending {
-    const NOTHING: Sending = Sending { answers: 0, backups: 0 };
+impl InFlight {
+    const NOTHING: InFlight = InFlight { responses: 0, backups: 0 };
 
     /// The counter that `held` belongs to.
-    fn of(&mut self, held: &Held) -> &mut usize {
-        if held.is_patient { &mut self.backups } else { &mut self.answers }
+    fn of(&mut self, held: &Reservation) -> &mut usize {
+        if held.may_stall { &mut self.backups } else { &mut self.responses }
     }
 }
 
 /// A request waiting for `bytes` of memory.
-struct Waiting {
+struct Waiter {
     bytes: usize,
     since: Instant,
-    served: oneshot::Sender<Held>,
+    served: oneshot::Sender<Reservation>,
 }
 
 /// A memory reservation, released on drop.
 #[derive(Debug, Default)]
-pub struct Held {
+pub struct Reservation {
     client: Option<Rc<Client>>,
     bytes: usize,
-    /// Whether the client may always stall for [`PATIENT_ROUNDS_MAX`].
-    is_patient: bool,
+    /// Whether the client may always stall for [`STALL_ROUNDS_MAX`].
+    may_stall: bool,
     /// The round in which the response last made progress, or 0 before sending starts.
     round: Cell<u32>,
     /// Bytes the client has received since then.
@@ -157,7 +157,7 @@ impl Memory {
             waiting_bytes: Cell::new(0),
             place: Cell::new(None),
             round: Cell::new(1),
-            sending: RefCell::new([Sending::NOTHING].into()),
+            sending: RefCell::new([InFlight::NOTHING].into()),
         })))
     }
 }
@@ -195,7 +195,7 @@ impl Shared {
     }
 
     /// The next connection in the queue after `last`.
-    fn next(&self, last: Bound<Place>) -> Option<(Place, Rc<Client>)> {
+    fn next(&self, last: Bound<QueuePosition>) -> Option<(QueuePosition, Rc<Client>)> {
         let queue = self.queue.borrow();
         let next = queue.range((last, Unbounded)).next();
         next.map(|(place, client)| (*place, Rc::clone(client)))
@@ -211,16 +211,16 @@ impl Account {
     /// Reserves `bytes` for the response to a request of size `request_bytes`. Waits behind this
     /// connection's earlier requests, and until the fairness rule allows it. Fails with
     /// [`Status::TOO_MANY_REQUESTS`] if too many request bytes are already waiting.
-    pub async fn hold(&self, bytes: usize, request_bytes: usize) -> Result<Held, Status> {
+    pub async fn reserve(&self, bytes: usize, request_bytes: usize) -> Result<Reservation, Status> {
         let Some(client) = self.0.as_ref().filter(|_| bytes > 0) else {
-            return Ok(Held::default());
+            return Ok(Reservation::default());
         };
         if client.waiting.borrow().is_empty() && client.needs(bytes) <= client.memory.free() {
-            return Ok(Held::new(client, bytes));
+            return Ok(Reservation::new(client, bytes));
         }
-        let waits = Waits::new(client, request_bytes)?;
+        let waits = WaitGuard::new(client, request_bytes)?;
         let (served, held) = oneshot::channel();
-        let waiting = Waiting { bytes, since: Instant::now(), served };
+        let waiting = Waiter { bytes, since: Instant::now(), served };
         client.waiting.borrow_mut().insert(waits.number, waiting);
         client.requeue();
         Ok(held.await.expect("a request waits until it is served or dropped"))
@@ -228,14 +228,16 @@ impl Account {
 
     /// Tracks watch events in flight. They use a separate memory pool, but have the same stall
     /// timeout as a backup.
-    pub fn sends_events(&self) -> Held {
-        self.0.as_ref().map_or_else(Held::default, |client| Held::new(client, 0).sends_backup())
+    pub fn start_sending_events(&self) -> Reservation {
+        self.0.as_ref().map_or_else(Reservation::default, |client| {
+            Reservation::new(client, 0).start_sending_backup()
+        })
     }
 
     /// Whether any response is in flight.
     pub fn is_sending(&self) -> bool {
         let Some(client) = &self.0 else { return false };
-        client.sending.borrow().iter().any(|counts| *counts != Sending::NOTHING)
+        client.sending.borrow().iter().any(|counts| *counts != InFlight::NOTHING)
     }
 
     /// Starts a new round. Returns true if the connection must be closed because its client has
@@ -248,15 +250,15 @@ impl Account {
         let Some(client) = &self.0 else { return false };
         client.round.update(|round| round + 1);
         let mut sending = client.sending.borrow_mut();
-        sending.push_front(Sending::NOTHING);
-        while sending.len() > 1 && sending.back() == Some(&Sending::NOTHING) {
+        sending.push_front(InFlight::NOTHING);
+        while sending.len() > 1 && sending.back() == Some(&InFlight::NOTHING) {
             sending.pop_back();
         }
         // Convert the oldest occupied index to the number of full rounds without progress.
         let complete = |oldest: Option<usize>| oldest.map_or(0, |oldest| oldest as u32 - 1);
-        let rounds = complete(sending.iter().rposition(|counts| counts.answers > 0));
+        let rounds = complete(sending.iter().rposition(|counts| counts.responses > 0));
         let backup_rounds = complete(sending.iter().rposition(|counts| counts.backups > 0));
-        backup_rounds >= PATIENT_ROUNDS_MAX || rounds >= client.rounds_max()
+        backup_rounds >= STALL_ROUNDS_MAX || rounds >= client.rounds_max()
     }
 }
 
@@ -264,7 +266,7 @@ impl Client {
     /// How many bytes must be free before this connection may reserve `bytes`.
     fn needs(&self, bytes: usize) -> usize {
         match self.used.get() {
-            0 if bytes <= self.memory.bytes_max / SMALL_PARTS => 0,
+            0 if bytes <= self.memory.bytes_max / SMALL_DIVISOR => 0,
             0 => bytes,
             used => used + bytes + self.memory.bytes_max / 8,
         }
@@ -284,7 +286,7 @@ impl Client {
         let others = queue.values().take(OVERTAKEN_MAX).filter(|other| !Rc::ptr_eq(other, self));
         let blocked = others.filter(|other| other.used.get() <= large && other.has_waited(1));
         let rounds = blocked.map(|other| if other.used < self.used { 1 } else { ROUNDS_MAX });
-        rounds.min().unwrap_or(PATIENT_ROUNDS_MAX)
+        rounds.min().unwrap_or(STALL_ROUNDS_MAX)
     }
 
     /// Updates this connection's queue position after its first waiter or its reservation has
@@ -317,9 +319,9 @@ impl Client {
         if needs > self.memory.free() {
             return Some(needs);
         }
-        let Waiting { bytes, served, .. } = first.remove();
+        let Waiter { bytes, served, .. } = first.remove();
         drop(waiting);
-        let held = Held::new(self, bytes);
+        let held = Reservation::new(self, bytes);
         self.requeue();
         served.send(held).expect("dropped requests leave the queue");
         None
@@ -334,27 +336,27 @@ impl fmt::Debug for Client {
 }
 
 /// Accounts for a waiting request's size, and dequeues the request if it is cancelled.
-struct Waits<'a> {
+struct WaitGuard<'a> {
     client: &'a Rc<Client>,
     number: u64,
     request_bytes: usize,
 }
 
-impl Waits<'_> {
-    fn new(client: &Rc<Client>, request_bytes: usize) -> Result<Waits<'_>, Status> {
+impl WaitGuard<'_> {
+    fn new(client: &Rc<Client>, request_bytes: usize) -> Result<WaitGuard<'_>, Status> {
         let (own, all) = (&client.waiting_bytes, &client.memory.waiting_bytes);
         if own.get() + request_bytes > client.memory.waiting_bytes_max - all.get() {
             return Err(Status::TOO_MANY_REQUESTS);
         }
         own.set(own.get() + request_bytes);
         all.set(all.get() + request_bytes);
-        Ok(Waits { client, number: client.memory.number(), request_bytes })
+        Ok(WaitGuard { client, number: client.memory.number(), request_bytes })
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let &mut Waits { client, number, request_bytes } = self;
+        let &mut WaitGuard { client, number, request_bytes } = self;
         for waiting_bytes in [&client.waiting_bytes, &client.memory.waiting_bytes] {
             waiting_bytes.set(waiting_bytes.get() - request_bytes);
         }
@@ -366,15 +368,15 @@ impl Drop for Waits<'_> {
     }
 }
 
-impl Held {
+impl Reservation {
     /// Whether no memory was reserved.
     pub fn is_none(&self) -> bool {
         self.client.is_none()
     }
 
-    fn new(client: &Rc<Client>, bytes: usize) -> Held {
+    fn new(client: &Rc<Client>, bytes: usize) -> Reservation {
         let (client, round, received) = (Some(Rc::clone(client)), Cell::new(0), Cell::new(0));
-        let mut held = Held { client, bytes: 0, is_patient: false, round, received };
+        let mut held = Reservation { client, bytes: 0, may_stall: false, round, received };
         held.resize(bytes);
         held
     }
@@ -407,28 +409,28 @@ impl Held {
     }
 
     /// Grows the reservation to at least `bytes`. To avoid deadlock, the old reservation is
-    /// released while waiting. Fails like [`Account::hold`].
+    /// released while waiting. Fails like [`Account::reserve`].
     pub async fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
         if !self.try_grow_to(bytes) {
             let (account, before) = (Account(self.client.clone()), self.bytes);
-            *self = Held::default();
-            *self = account.hold(bytes, before).await?;
+            *self = Reservation::default();
+            *self = account.reserve(bytes, before).await?;
         }
         Ok(())
     }
 
     /// Resizes the reservation to the response's actual size and starts the stall timer.
-    pub fn sends(mut self, bytes: usize) -> Held {
+    pub fn start_sending(mut self, bytes: usize) -> Reservation {
         self.resize(bytes);
-        self.taken();
+        self.record_progress();
         self
     }
 
     /// Starts the stall timer for a backup and releases the memory. Few backups run concurrently,
     /// and the connection's other requests must not wait for one to finish.
-    pub fn sends_backup(mut self) -> Held {
-        self.is_patient = true;
-        self.sends(0)
+    pub fn start_sending_backup(mut self) -> Reservation {
+        self.may_stall = true;
+        self.start_sending(0)
     }
 
     /// Records that the client has received `bytes` more. Each quarter of the response counts as
@@ -438,12 +440,12 @@ impl Held {
         self.received.set(received);
         if 4 * received as usize >= self.bytes {
             self.received.set(0);
-            self.taken();
+            self.record_progress();
         }
     }
 
     /// Records progress, which resets the stall timer.
-    pub fn taken(&self) {
+    pub fn record_progress(&self) {
         let Some(client) = &self.client else { return };
         let round = client.round.get();
         let before = self.round.replace(round);
@@ -457,7 +459,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.resize(0);
         let round = self.round.get();

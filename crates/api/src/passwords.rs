@@ -13,7 +13,7 @@ use std::task::Poll;
 
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
-use cored_net::fair_queue::{Source, Turns};
+use cored_net::fair_queue::{FairQueue, Source};
 use cored_store::auth::Hash;
 
 use super::status::{Code, Status};
@@ -30,23 +30,23 @@ const WAITING_MAX: usize = 10_000;
 /// The job queue between the cores and the hashing threads.
 pub struct Passwords {
     cost: u32,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<JobQueue>,
     arrived: Condvar,
-    /// For [`Passwords::of_unknown`].
+    /// For [`Passwords::dummy_hash`].
     salts: RandomState,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct JobQueue {
     /// Grouped by address, user and connection, and keyed by arrival order.
-    jobs: Turns<String, u64, Job>,
+    jobs: FairQueue<String, u64, Job>,
     next: u64,
 }
 
 struct Job {
     password: Vec<u8>,
     work: Work,
-    done: Arc<Done>,
+    done: Arc<ResultSlot>,
 }
 
 enum Work {
@@ -59,14 +59,14 @@ type Outcome = Result<Option<Hash>, Status>;
 
 /// A job's result slot, shared with the caller. The job is skipped if the caller has dropped it.
 #[derive(Default)]
-struct Done {
+struct ResultSlot {
     outcome: Mutex<Option<Outcome>>,
     waker: AtomicWaker,
 }
 
 /// Truncates a password to the part that bcrypt uses, so that a huge one does not stay in memory
 /// while it is queued.
-pub fn significant(password: String) -> Vec<u8> {
+pub fn truncate_password(password: String) -> Vec<u8> {
     let mut bytes = password.into_bytes();
     bytes.truncate(PASSWORD_BYTES_MAX);
     bytes.shrink_to_fit();
@@ -83,7 +83,7 @@ impl Passwords {
     /// Returns a dummy hash to verify an unknown user's password against, so that timing does not
     /// reveal which users exist. It differs by name, because jobs with the same password and hash
     /// are coalesced.
-    pub fn of_unknown(&self, user: &str) -> Bytes {
+    pub fn dummy_hash(&self, user: &str) -> Bytes {
         format!("$2a${:02}${:016x}{:.<37}", self.cost, self.salts.hash_one(user), "").into()
     }
 
@@ -104,7 +104,7 @@ impl Passwords {
         Ok(hashed.expect("a password of this length can be hashed"))
     }
 
-    /// Verifies the [`significant`] part of a password against `hash`, on behalf of `user` at
+    /// Verifies the [`truncate_password`] part of a password against `hash`, on behalf of `user` at
     /// address `client`. Fails if the queue is full.
     pub async fn matches(
         &self,
@@ -123,16 +123,16 @@ impl Passwords {
         password: Vec<u8>,
         work: Work,
     ) -> Outcome {
-        let done = Arc::new(Done::default());
+        let done = Arc::new(ResultSlot::default());
         let job = Job { password, work, done: Arc::clone(&done) };
-        let refused = {
-            let Waiting { jobs, next } =
+        let rejected = {
+            let JobQueue { jobs, next } =
                 &mut *self.waiting.lock().expect("panics abort the process");
             *next += 1;
             jobs.add(&owners(user, client), *next, job);
             if jobs.len() > WAITING_MAX { jobs.take_excess() } else { None }
         };
-        if let Some((_, job)) = refused {
+        if let Some((_, job)) = rejected {
             job.done.set(Err(Status::TOO_MANY_REQUESTS));
         }
         self.arrived.notify_one();
@@ -188,7 +188,7 @@ fn owners(user: &str, client: Option<SocketAddr>) -> [String; 3] {
     ]
 }
 
-impl Done {
+impl ResultSlot {
     fn set(&self, outcome: Outcome) {
         *self.outcome.lock().expect("panics abort the process") = Some(outcome);
         self.waker.wake();
@@ -252,7 +252,7 @@ mod tests {
         let hash = block_on(passwords.hash("root", None, "secret".into())).expect("hashed").0;
         assert!(hash.starts_with(b"$2a$04$"), "{hash:?}");
         let matches = |password: &str, hash: &Bytes| {
-            let password = significant(password.into());
+            let password = truncate_password(password.into());
             block_on(passwords.matches("ann", None, password, hash.clone())).expect("compared")
         };
         assert!(matches("secret", &hash) && !matches("Secret", &hash) && !matches("", &hash));
@@ -271,17 +271,21 @@ mod tests {
     fn jobs_with_the_same_password_are_coalesced() {
         let passwords = Passwords::new(4);
         let hash = Bytes::from(bcrypt::hash("secret", 4).expect("a hash"));
-        let login = |from, password: &str| {
+        let authenticate = |from, password: &str| {
             Box::pin(passwords.matches("ann", client(from), password.into(), hash.clone()))
         };
         let cx = &mut Context::from_waker(Waker::noop());
         let mut right =
-            ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"].map(|from| login(from, "secret"));
-        let mut wrong = login("10.0.0.3:1", "Secret");
-        assert!(right.iter_mut().all(|login| login.as_mut().poll(cx).is_pending()));
+            ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"].map(|from| authenticate(from, "secret"));
+        let mut wrong = authenticate("10.0.0.3:1", "Secret");
+        assert!(right.iter_mut().all(|authenticate| authenticate.as_mut().poll(cx).is_pending()));
         assert!(wrong.as_mut().poll(cx).is_pending());
         passwords.run_next();
-        assert!(right.iter_mut().all(|login| login.as_mut().poll(cx) == Poll::Ready(Ok(true))));
+        assert!(
+            right
+                .iter_mut()
+                .all(|authenticate| authenticate.as_mut().poll(cx) == Poll::Ready(Ok(true)))
+        );
         assert!(wrong.as_mut().poll(cx).is_pending(), "a different password is a separate job");
         passwords.run_next();
         assert_eq!(wrong.as_mut().poll(cx), Poll::Ready(Ok(false)));
@@ -294,16 +298,19 @@ mod tests {
         let cx = &mut Context::from_waker(Waker::noop());
         let mut waiting = Vec::new();
         for (number, (from, user)) in logins.iter().enumerate() {
-            let (password, hash) = (vec![number as u8], passwords.of_unknown(user));
-            let login = passwords.matches(user, client(from), password, hash);
-            waiting.push((format!("{from} {user}"), Box::pin(login)));
+            let (password, hash) = (vec![number as u8], passwords.dummy_hash(user));
+            let authenticate = passwords.matches(user, client(from), password, hash);
+            waiting.push((format!("{from} {user}"), Box::pin(authenticate)));
         }
-        assert!(waiting.iter_mut().all(|(_, login)| login.as_mut().poll(cx).is_pending()));
+        assert!(
+            waiting.iter_mut().all(|(_, authenticate)| authenticate.as_mut().poll(cx).is_pending())
+        );
         let mut order = Vec::new();
         while !waiting.is_empty() {
             passwords.run_next();
-            let answered = waiting.extract_if(.., |(_, login)| login.as_mut().poll(cx).is_ready());
-            order.extend(answered.map(|(login, _)| login));
+            let responded = waiting
+                .extract_if(.., |(_, authenticate)| authenticate.as_mut().poll(cx).is_ready());
+            order.extend(responded.map(|(authenticate, _)| authenticate));
         }
         order
     }
@@ -329,8 +336,8 @@ mod tests {
     #[test]
     fn each_unknown_user_gets_a_distinct_dummy_hash() {
         let passwords = Passwords::new(5);
-        let [ann, bob] = ["ann", "bob"].map(|user| passwords.of_unknown(user));
-        assert!(ann != bob && ann == passwords.of_unknown("ann"));
+        let [ann, bob] = ["ann", "bob"].map(|user| passwords.dummy_hash(user));
+        assert!(ann != bob && ann == passwords.dummy_hash("ann"));
         // The dummy must be well-formed, or verifying it would not take the usual time.
         let text = std::str::from_utf8(&ann).expect("ASCII");
         assert!(matches!(bcrypt::verify("", text), Ok(false)), "{text}");
@@ -339,13 +346,13 @@ mod tests {
     #[test]
     fn a_flooding_client_does_not_lock_others_out() {
         let passwords = Passwords::new(4);
-        let login =
+        let authenticate =
             |from| Box::pin(passwords.matches("root", client(from), Vec::new(), Bytes::new()));
         let cx = &mut Context::from_waker(Waker::noop());
-        let mut many: Vec<_> = (0..WAITING_MAX).map(|_| login("10.0.0.1:1")).collect();
-        assert!(many.iter_mut().all(|login| login.as_mut().poll(cx).is_pending()));
-        assert!(login("10.0.0.1:2").as_mut().poll(cx).is_pending(), "it is queued");
-        let newest = many.last_mut().expect("many").as_mut().poll(cx);
-        assert_eq!(newest, Poll::Ready(Err(Status::TOO_MANY_REQUESTS)));
+        let mut many: Vec<_> = (0..WAITING_MAX).map(|_| authenticate("10.0.0.1:1")).collect();
+        assert!(many.iter_mut().all(|authenticate| authenticate.as_mut().poll(cx).is_pending()));
+        assert!(authenticate("10.0.0.1:2").as_mut().poll(cx).is_pending(), "it is queued");
+        let latest = many.last_mut().expect("many").as_mut().poll(cx);
+        assert_eq!(latest, Poll::Ready(Err(Status::TOO_MANY_REQUESTS)));
     }
 }

@@ -10,8 +10,8 @@ use cored_proto::etcdserverpb::AlarmType;
 
 use super::Api;
 use super::alarm::{self, AlarmAction};
-use super::check;
-use super::guard::Who;
+use super::guard::Credential;
+use super::precheck;
 use super::status::Status;
 
 impl Api {
@@ -25,7 +25,12 @@ impl Api {
 
     /// Handles a write of `len_bytes` that exceeds the quota: raises the alarm if the write is
     /// valid and permitted, and returns [`Status::NO_SPACE`].
-    pub(super) async fn out_of_space(&self, who: &Who, write: Request, len_bytes: usize) -> Status {
+    pub(super) async fn out_of_space(
+        &self,
+        who: &Credential,
+        write: Request,
+        len_bytes: usize,
+    ) -> Status {
         let checked = match &write {
             Request::Put(put) => validate::put(put),
             Request::Txn(txn) => validate::txn(txn, self.settings.max_txn_ops),
@@ -33,7 +38,7 @@ impl Api {
         };
         let sized = checked
             .map_err(Status::from)
-            .and_then(|()| check::size(len_bytes, self.settings.max_request_bytes));
+            .and_then(|()| precheck::size(len_bytes, self.settings.max_request_bytes));
         if sized.is_ok() && self.permit_write(who, &write).await.is_ok() {
             self.raise_no_space().await;
         }
@@ -95,14 +100,15 @@ mod tests {
         assert_eq!(put(&mut world, "a", 4 << 20), Err(Status::NO_SPACE));
         let op = pb::RequestOp { request: Some(Op::RequestPut(pb::PutRequest::default())) };
         let txn = pb::TxnRequest { success: vec![op; 200], ..Default::default() };
-        let refused = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn);
-        assert_eq!(refused, Err(Status::NO_SPACE));
+        let rejected = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn);
+        assert_eq!(rejected, Err(Status::NO_SPACE));
         let grant = pb::LeaseGrantRequest { id: 1, ttl: i64::MAX };
-        let refused = world.call::<pb::LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", &grant);
-        assert_eq!(refused, Err(Status::NO_SPACE));
+        let rejected =
+            world.call::<pb::LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", &grant);
+        assert_eq!(rejected, Err(Status::NO_SPACE));
         let lock = v3lockpb::LockRequest { name: "l".into(), lease: 0 };
-        let refused = world.call::<v3lockpb::LockResponse>("v3lockpb.Lock/Lock", &lock);
-        assert_eq!(refused, Err(Status { code: Code::Unknown, ..Status::NO_SPACE }));
+        let rejected = world.call::<v3lockpb::LockResponse>("v3lockpb.Lock/Lock", &lock);
+        assert_eq!(rejected, Err(Status { code: Code::Unknown, ..Status::NO_SPACE }));
     }
 
     /// Otherwise an unauthorized client could stop all writes.
@@ -120,8 +126,8 @@ mod tests {
         let mut full = world(10_000);
         full.api.settings().usage.changed(0, 20_000);
         let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
-        let answer = full.call::<pb::DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", &delete);
-        assert!(answer.is_ok());
+        let response = full.call::<pb::DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", &delete);
+        assert!(response.is_ok());
         let op = pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
         let txn = pb::TxnRequest { success: vec![op], ..Default::default() };
         assert!(full.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn).is_ok());
@@ -136,13 +142,13 @@ mod tests {
         let mut world = world(-1);
         let grant = pb::LeaseGrantRequest { id: 1, ttl: i64::MAX };
         let path = "etcdserverpb.Lease/LeaseGrant";
-        let mut refused = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
-        assert_eq!(refused(), Some(Status::LEASE_TTL_TOO_LARGE));
+        let mut rejected = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
+        assert_eq!(rejected(), Some(Status::LEASE_TTL_TOO_LARGE));
         world.model.alarms.set(AlarmType::Nospace as i32, 1, true);
-        let mut refused = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
-        assert_eq!(refused(), Some(Status::NO_SPACE));
+        let mut rejected = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
+        assert_eq!(rejected(), Some(Status::NO_SPACE));
         world.model.alarms.set(AlarmType::Corrupt as i32, 1, true);
-        let mut refused = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
-        assert_eq!(refused(), Some(Status::CORRUPT));
+        let mut rejected = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
+        assert_eq!(rejected(), Some(Status::CORRUPT));
     }
 }

@@ -10,27 +10,27 @@
 use std::sync::Arc;
 
 use cored_engine::order::Pin;
-use cored_engine::request::{Error, LongRange, RangeReply, Reply, Request};
+use cored_engine::request::{Error, LargeRange, RangeReply, ReplyBody, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
-use cored_store::txn::{self, Refusal, Verdict, Verdicts, cost};
+use cored_store::txn::{self, TxnError, Verdict, Verdicts, cost};
 use cored_store::types::Revision;
 use pb::request_op::Request as Op;
 use prost::Message;
 
 use super::kv::range_response;
-use super::long::{Response, Rows};
-use super::memory::Held;
-use super::parts::{Parts, RESPONSE_RANGE};
+use super::large_range::{Response, Rows};
+use super::lazy_response::{Parts, RESPONSE_RANGE};
+use super::memory::Reservation;
 use super::status::Status;
 use super::{Api, encode};
 
 /// Whether this module handles the transaction: it is read-only, and is either serializable or
 /// contains a multi-key range. Negative revisions are rejected elsewhere.
-pub(super) fn is_read_here(txn: &pb::TxnRequest) -> bool {
+pub(super) fn is_pinned_read(txn: &pb::TxnRequest) -> bool {
     let ops = || txn.success.iter().chain(&txn.failure);
     let ranges = || ops().filter_map(|op| as_range(op.request.as_ref()?));
-    cost::only_reads(txn)
+    cost::is_read_only(txn)
         && ranges().all(|range| range.revision >= 0)
         && (cost::is_serializable(txn)
             || ranges().any(|range| !range.range_end.is_empty())
@@ -45,7 +45,7 @@ fn as_range(op: &Op) -> Option<&pb::RangeRequest> {
 }
 
 /// The pinned revision at which a transaction reads.
-struct At {
+struct PinnedRevision {
     revision: Revision,
     pin: Pin,
 }
@@ -56,14 +56,15 @@ impl Api {
         &self,
         permit: Permit,
         txn: &pb::TxnRequest,
-        mut held: Held,
+        mut held: Reservation,
     ) -> Result<Response, Status> {
         let serializable = cost::is_serializable(txn);
         let parts = loop {
             let current = if serializable { Request::Watermark } else { Request::ReadIndex };
-            let revision = self.queue.ask(permit, current).await?.revision;
+            let revision = self.queue.call(permit, current).await?.revision;
             if let Some(pin) = self.settings.pins.pin(revision)
-                && let Some(parts) = self.read_at(&At { revision, pin }, txn, &mut held).await?
+                && let Some(parts) =
+                    self.read_at(&PinnedRevision { revision, pin }, txn, &mut held).await?
             {
                 break parts;
             }
@@ -75,9 +76,9 @@ impl Api {
     /// Evaluates the transaction. Returns `None` if its revision was compacted in the meantime.
     async fn read_at(
         &self,
-        at: &At,
+        at: &PinnedRevision,
         txn: &pb::TxnRequest,
-        held: &mut Held,
+        held: &mut Reservation,
     ) -> Result<Option<Parts>, Status> {
         let mut verdicts = Verdicts::default();
         for compare in &txn.compare {
@@ -94,37 +95,41 @@ impl Api {
             Parts::of(encode(&pb::TxnResponse { header, succeeded, responses: Vec::new() }));
         for range in plan.operations(txn).into_iter().filter_map(as_range) {
             if range.revision > at.revision.0 {
-                return Err(Error::from(Refusal::FutureRevision).into());
+                return Err(Error::from(TxnError::FutureRevision).into());
             }
-            let Some(reply) = self.range_at(at, range).await? else { return Ok(None) };
+            let Some(body) = self.range_at(at, range).await? else { return Ok(None) };
             let pin = match range.revision {
                 0 => Some(Arc::clone(&at.pin)),
                 revision => self.settings.pins.pin(Revision(revision)),
             };
-            let pin = pin.ok_or_else(|| Error::from(Refusal::Compacted))?;
-            self.add_range(at, range, pin, reply, &mut parts, held).await?;
+            let pin = pin.ok_or_else(|| Error::from(TxnError::Compacted))?;
+            self.add_range(at, range, pin, body, &mut parts, held).await?;
         }
         Ok(Some(parts))
     }
 
     /// Reads a range at its own revision, or else at the transaction's. Returns `None` if the
     /// latter was compacted.
-    async fn range_at(&self, at: &At, range: &pb::RangeRequest) -> Result<Option<Reply>, Status> {
+    async fn range_at(
+        &self,
+        at: &PinnedRevision,
+        range: &pb::RangeRequest,
+    ) -> Result<Option<ReplyBody>, Status> {
         let revision = if range.revision == 0 { at.revision.0 } else { range.revision };
         // The revision is already confirmed.
         let request = pb::RangeRequest { revision, serializable: true, ..range.clone() };
-        match self.queue.ask(Permit::MEMBER, Request::Range(request)).await {
-            Err(Error::Refused(Refusal::Compacted)) if range.revision == 0 => Ok(None),
-            answer => Ok(Some(answer?.reply)),
+        match self.queue.call(Permit::MEMBER, Request::Range(request)).await {
+            Err(Error::Rejected(TxnError::Compacted)) if range.revision == 0 => Ok(None),
+            reply => Ok(Some(reply?.body)),
         }
     }
 
     /// Evaluates a compare over its rows. Returns `None` if the revision was compacted.
     async fn compare_at(
         &self,
-        at: &At,
+        at: &PinnedRevision,
         compare: &pb::Compare,
-        held: &mut Held,
+        held: &mut Reservation,
     ) -> Result<Option<Verdict>, Status> {
         let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
@@ -135,8 +140,8 @@ impl Api {
         };
         match self.range_at(at, &range).await? {
             None => return Ok(None),
-            Some(Reply::Range(reply)) => _ = add(&reply.kvs),
-            Some(Reply::LongRange(range)) => {
+            Some(ReplyBody::Range(reply)) => _ = add(&reply.kvs),
+            Some(ReplyBody::LargeRange(range)) => {
                 let mut rows = Rows::with(&self.queue, range, std::mem::take(held));
                 while rows.next().await?.is_some_and(|kvs| add(&kvs)) {}
                 *held = rows.into_held();
@@ -148,24 +153,24 @@ impl Api {
 
     async fn add_range(
         &self,
-        at: &At,
+        at: &PinnedRevision,
         range: &pb::RangeRequest,
         pin: Pin,
-        reply: Reply,
+        body: ReplyBody,
         parts: &mut Parts,
-        held: &mut Held,
+        held: &mut Reservation,
     ) -> Result<(), Status> {
         // As in etcd, an operation's header contains only the revision.
         let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
-        let response = match reply {
-            Reply::Range(reply) if parts.can_keep(reply.kvs.len()) => {
-                Parts::of(range_response(header, reply))
+        let response = match body {
+            ReplyBody::Range(body) if parts.can_keep(body.kvs.len()) => {
+                Parts::of(range_response(header, body))
             }
-            Reply::Range(RangeReply { count, .. }) => {
-                let rows = LongRange { request: Arc::new(range.clone()), pin, count: Some(count) };
+            ReplyBody::Range(RangeReply { count, .. }) => {
+                let rows = LargeRange { request: Arc::new(range.clone()), pin, count: Some(count) };
                 Parts::range(&self.queue, header, rows, held).await?
             }
-            Reply::LongRange(rows) => Parts::range(&self.queue, header, rows, held).await?,
+            ReplyBody::LargeRange(rows) => Parts::range(&self.queue, header, rows, held).await?,
             other => unreachable!("unexpected reply to a range: {other:?}"),
         };
         parts.add_operation(RESPONSE_RANGE, response);

@@ -12,14 +12,14 @@ use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use bytes::Bytes;
-use cored_engine::request::{Answer, Error, Request, RequestId};
+use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Login, Permit, Principal, Store};
+use cored_store::auth::{IssuedToken, Permit, Principal, Store};
 use cored_store::format_version::ClusterVersion;
 use cored_store::types::Revision;
 use cored_store::watch::{StreamId, WatchInput};
 
-use super::memory::Held;
+use super::memory::Reservation;
 
 /// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
 pub const IN_FLIGHT_MAX: usize = 50_000;
@@ -41,19 +41,19 @@ pub struct Inbox {
     /// Requests whose client has disconnected or cancelled the call.
     pub abandoned: Vec<RequestId>,
     /// Newly issued tokens to broadcast to the other members.
-    pub logins: Vec<Login>,
+    pub issued_tokens: Vec<IssuedToken>,
 }
 
 impl Inbox {
     pub fn is_empty(&self) -> bool {
-        let Inbox { requests, watch, abandoned, logins } = self;
-        requests.is_empty() && watch.is_empty() && abandoned.is_empty() && logins.is_empty()
+        let Inbox { requests, watch, abandoned, issued_tokens } = self;
+        requests.is_empty() && watch.is_empty() && abandoned.is_empty() && issued_tokens.is_empty()
     }
 }
 
 /// Identifies an engine request, so that a slow call's latency can be broken down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct RequestTrace {
     /// Its [`RequestId::number`].
     pub number: u64,
     /// The reply's revision, or `None` if there is no successful reply yet.
@@ -66,13 +66,13 @@ struct Slot {
     state: State,
     /// Memory for the response. It stays reserved until the engine replies, even if the caller is
     /// gone. Otherwise clients could exhaust memory by sending requests and disconnecting.
-    held: Held,
+    held: Reservation,
 }
 
 #[derive(Debug)]
 enum State {
     Waiting(Option<Waker>),
-    Answered(Result<Answer, Error>),
+    Replied(Result<Reply, Error>),
     /// The caller dropped its future.
     Abandoned,
 }
@@ -83,7 +83,7 @@ struct ResponseQueue {
     waker: Option<Waker>,
 }
 
-/// The future returned by [`RequestQueue::followed`].
+/// The future returned by [`RequestQueue::taken_over`].
 #[derive(Debug)]
 pub struct TakeoverFuture<'a> {
     queue: &'a RequestQueue,
@@ -97,14 +97,14 @@ impl Future for TakeoverFuture<'_> {
         if !self.queue.follows() {
             return Poll::Ready(());
         }
-        self.queue.passed_on.borrow_mut().insert(self.number, cx.waker().clone());
+        self.queue.takeover_wakers.borrow_mut().insert(self.number, cx.waker().clone());
         Poll::Pending
     }
 }
 
 impl Drop for TakeoverFuture<'_> {
     fn drop(&mut self) {
-        self.queue.passed_on.borrow_mut().remove(&self.number);
+        self.queue.takeover_wakers.borrow_mut().remove(&self.number);
     }
 }
 
@@ -115,14 +115,14 @@ pub struct RequestQueue {
     term: Cell<u64>,
     now_ms: Cell<u64>,
     turn_ended: Cell<Option<Instant>>,
-    asked: Cell<Option<Asked>>,
+    trace: Cell<Option<RequestTrace>>,
     is_alone: Cell<bool>,
     /// Users and roles, as seen by this core's engine.
     auth: RefCell<Arc<Store>>,
     version: Cell<ClusterVersion>,
     /// Whether this cluster is a standby, and the wakers of calls waiting for the takeover.
     follows: Cell<bool>,
-    passed_on: RefCell<HashMap<u64, Waker>>,
+    takeover_wakers: RefCell<HashMap<u64, Waker>>,
     next: Cell<u64>,
     inbox: RefCell<Inbox>,
     drive: RefCell<Option<Waker>>,
@@ -141,12 +141,12 @@ impl RequestQueue {
             term: Cell::new(0),
             now_ms: Cell::new(0),
             turn_ended: Cell::new(None),
-            asked: Cell::new(None),
+            trace: Cell::new(None),
             is_alone: Cell::new(true),
             auth: RefCell::default(),
             version: Cell::default(),
             follows: Cell::new(false),
-            passed_on: RefCell::default(),
+            takeover_wakers: RefCell::default(),
             next: Cell::new(1),
             inbox: RefCell::default(),
             drive: RefCell::default(),
@@ -199,28 +199,30 @@ impl RequestQueue {
     /// request, but it may still be executed.
     ///
     /// Fails with [`Error::TooManyRequests`] if [`IN_FLIGHT_MAX`] requests are already in flight.
-    pub async fn ask(&self, permit: Permit, request: Request) -> Result<Answer, Error> {
-        self.ask_for(permit, request, Held::default()).await.map(|(answer, _)| answer)
+    pub async fn call(&self, permit: Permit, request: Request) -> Result<Reply, Error> {
+        self.call_with_reservation(permit, request, Reservation::default())
+            .await
+            .map(|(reply, _)| reply)
     }
 
-    /// Like [`RequestQueue::ask`], but retries after a leader change. Only for requests that have
+    /// Like [`RequestQueue::call`], but retries after a leader change. Only for requests that have
     /// no side effects and need no leader.
-    pub async fn ask_any_leader(&self, permit: Permit, request: Request) -> Result<Answer, Error> {
+    pub async fn call_any_leader(&self, permit: Permit, request: Request) -> Result<Reply, Error> {
         loop {
-            match self.ask(permit, request.clone()).await {
+            match self.call(permit, request.clone()).await {
                 Err(Error::LeaderChanged) => {}
-                answer => return answer,
+                reply => return reply,
             }
         }
     }
 
-    /// Like [`RequestQueue::ask`], but keeps `held` until the engine replies, then returns it.
-    pub async fn ask_for(
+    /// Like [`RequestQueue::call`], but keeps `held` until the engine replies, then returns it.
+    pub async fn call_with_reservation(
         &self,
         permit: Permit,
         request: Request,
-        held: Held,
-    ) -> Result<(Answer, Held), Error> {
+        held: Reservation,
+    ) -> Result<(Reply, Reservation), Error> {
         if let Some(error) = self.closed.get() {
             return Err(error);
         }
@@ -231,7 +233,7 @@ impl RequestQueue {
         // A slice's timing says nothing about the large range it belongs to.
         let is_slice = matches!(request, Request::Slice(_));
         if !is_slice {
-            self.asked.set(Some(Asked { number: id.number, revision: None }));
+            self.trace.set(Some(RequestTrace { number: id.number, revision: None }));
         }
         self.slots.borrow_mut().insert(id, Slot { state: State::Waiting(None), held });
         self.push(|inbox| inbox.requests.push((id, request)));
@@ -243,20 +245,20 @@ impl RequestQueue {
                 *waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            let Some(Slot { state: State::Answered(answer), held }) = slots.remove(&id) else {
+            let Some(Slot { state: State::Replied(reply), held }) = slots.remove(&id) else {
                 unreachable!("the caller polls, so the request is not abandoned")
             };
             if !is_slice {
-                let revision = answer.as_ref().ok().map(|answer| answer.revision);
-                self.asked.set(Some(Asked { number: id.number, revision }));
+                let revision = reply.as_ref().ok().map(|reply| reply.revision);
+                self.trace.set(Some(RequestTrace { number: id.number, revision }));
             }
-            Poll::Ready(answer.map(|answer| (answer, held)))
+            Poll::Ready(reply.map(|reply| (reply, held)))
         })
         .await
     }
 
     /// Sends a request without waiting for the reply. Used to clean up after a disconnected caller.
-    pub fn tell(&self, request: Request) {
+    pub fn send_detached(&self, request: Request) {
         if self.closed.get().is_none() {
             let id = RequestId::of_member(self.number());
             self.push(|inbox| inbox.requests.push((id, request)));
@@ -286,22 +288,22 @@ impl RequestQueue {
     }
 
     /// Broadcasts a newly issued token to the other members.
-    pub fn announce(&self, login: Login) {
-        self.push(|inbox| inbox.logins.push(login));
+    pub fn announce(&self, credentials: IssuedToken) {
+        self.push(|inbox| inbox.issued_tokens.push(credentials));
     }
 
     /// For the drive loop: delivers a reply, if the caller is still waiting.
-    pub fn deliver(&self, id: RequestId, answer: Result<Answer, Error>) {
+    pub fn deliver(&self, id: RequestId, reply: Result<Reply, Error>) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&id) else { return };
         match &mut slot.state {
             State::Waiting(waker) => {
                 let waker = waker.take();
-                slot.state = State::Answered(answer);
+                slot.state = State::Replied(reply);
                 waker.into_iter().for_each(Waker::wake);
             }
             // The first reply wins.
-            State::Answered(_) => {}
+            State::Replied(_) => {}
             State::Abandoned => drop(slots.remove(&id)),
         }
     }
@@ -335,8 +337,8 @@ impl RequestQueue {
 
     /// Takes the engine request most recently sent or completed. Calling this after each poll of a
     /// call reveals which request belongs to that call.
-    pub fn take_asked(&self) -> Option<Asked> {
-        self.asked.take()
+    pub fn take_trace(&self) -> Option<RequestTrace> {
+        self.trace.take()
     }
 
     /// For the drive loop: updates [`RequestQueue::now_ms`], once per turn.
@@ -370,12 +372,12 @@ impl RequestQueue {
     /// For the drive loop: sets [`RequestQueue::follows`]. Call before delivering replies.
     pub fn set_follows(&self, follows: bool) {
         if self.follows.replace(follows) != follows && !follows {
-            self.passed_on.take().into_values().for_each(Waker::wake);
+            self.takeover_wakers.take().into_values().for_each(Waker::wake);
         }
     }
 
     /// Completes once this cluster is not a standby.
-    pub fn followed(&self) -> TakeoverFuture<'_> {
+    pub fn taken_over(&self) -> TakeoverFuture<'_> {
         let number = self.next.get();
         self.next.set(number + 1);
         TakeoverFuture { queue: self, number }
@@ -414,7 +416,7 @@ impl RequestQueue {
     }
 
     /// Whether there are no requests and no watch streams.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.slots.borrow().is_empty()
             && self.streams.borrow().is_empty()
             && self.inbox.borrow().is_empty()
@@ -476,8 +478,8 @@ impl WatchStream {
     }
 
     /// Rejects a create request. This goes through the engine to keep responses in request order.
-    pub fn refuse(&self, reason: String) {
-        let input = (self.id, WatchInput::Refused(reason));
+    pub fn reject(&self, reason: String) {
+        let input = (self.id, WatchInput::Rejected(reason));
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 

@@ -3,7 +3,7 @@
 //! only in memory, so a restart discards them. As in etcd, each member tracks expiry on its own.
 //!
 //! A client may present a token to a member that has not received it yet, so a request with an
-//! unknown token waits briefly; see [`Arrival`].
+//! unknown token waits briefly; see [`TokenArrival`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
@@ -26,11 +26,11 @@ const PER_USER_MAX: usize = 100_000;
 /// The valid tokens.
 pub struct Sessions {
     ttl_ms: u64,
-    open: Mutex<Open>,
+    open: Mutex<SessionTable>,
 }
 
 #[derive(Default)]
-struct Open {
+struct SessionTable {
     sessions: HashMap<String, Session>,
     /// Each user's tokens, oldest first. Some may have expired.
     by_user: HashMap<Arc<str>, VecDeque<String>>,
@@ -67,7 +67,7 @@ impl Sessions {
     pub fn add(&self, token: String, user: &str, since: u64, now_ms: u64) {
         let mut open = self.open();
         if open.sessions.len() >= open.sweep_at {
-            open.sweep(|session| self.counts(session, now_ms));
+            open.sweep(|session| self.is_live(session, now_ms));
         }
         let open = &mut *open;
         let user: Arc<str> = match open.by_user.get_key_value(user) {
@@ -95,7 +95,7 @@ impl Sessions {
             // Another member issued the token, and this one does not know the user yet.
             return None;
         }
-        if !self.counts(session, now_ms) || !auth.honours(&session.user, session.since) {
+        if !self.is_live(session, now_ms) || !auth.is_token_valid(&session.user, session.since) {
             open.sessions.remove(token);
             return None;
         }
@@ -104,21 +104,21 @@ impl Sessions {
     }
 
     /// Waits for another member to send this token. Returns `None` if the token is malformed.
-    pub fn arrival<'a>(&'a self, token: &'a str) -> Option<Arrival<'a>> {
-        is_token(token).then_some(Arrival { sessions: self, token, number: None })
+    pub fn arrival<'a>(&'a self, token: &'a str) -> Option<TokenArrival<'a>> {
+        is_token(token).then_some(TokenArrival { sessions: self, token, number: None })
     }
 
-    fn counts(&self, session: &Session, now_ms: u64) -> bool {
+    fn is_live(&self, session: &Session, now_ms: u64) -> bool {
         let idle_ms = now_ms.saturating_sub(session.used_ms);
         idle_ms <= self.ttl_ms.saturating_add(self.grace_ms())
     }
 
-    fn open(&self) -> MutexGuard<'_, Open> {
+    fn open(&self) -> MutexGuard<'_, SessionTable> {
         self.open.lock().expect("panics abort the process")
     }
 }
 
-impl Open {
+impl SessionTable {
     fn sweep(&mut self, counts: impl Fn(&Session) -> bool) {
         self.sessions.retain(|_, session| counts(session));
         let sessions = &self.sessions;
@@ -131,14 +131,14 @@ impl Open {
 }
 
 /// Resolves to `true` once the token is known, or to `false` if too many requests are waiting.
-pub struct Arrival<'a> {
+pub struct TokenArrival<'a> {
     sessions: &'a Sessions,
     token: &'a str,
-    /// This waiter's key in [`Open::awaited`].
+    /// This waiter's key in [`SessionTable::awaited`].
     number: Option<u64>,
 }
 
-impl Future for Arrival<'_> {
+impl Future for TokenArrival<'_> {
     type Output = bool;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
@@ -157,7 +157,7 @@ impl Future for Arrival<'_> {
     }
 }
 
-impl Drop for Arrival<'_> {
+impl Drop for TokenArrival<'_> {
     fn drop(&mut self) {
         if let Some(number) = self.number {
             self.sessions.open().awaited.remove(&number);

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use cored_engine::request::{self, MemberError};
 use cored_store::auth;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 
 /// A gRPC status code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,7 +32,7 @@ pub enum Code {
 
 impl Code {
     /// Converts a numeric code. Unrecognized ones map to `Unknown`.
-    pub fn of_number(number: u32) -> Code {
+    pub fn from_number(number: u32) -> Code {
         use Code::*;
         let all = [
             Ok,
@@ -84,7 +84,7 @@ impl Status {
     }
 
     /// Formats the status as Go does. etcd reports watch request errors in this form.
-    pub fn in_go_words(&self) -> String {
+    pub fn to_go_string(&self) -> String {
         format!("rpc error: code = {:?} desc = {}", self.code, self.message)
     }
 
@@ -185,16 +185,16 @@ statuses! {
     NO_REQUEST = Internal "cardinality violation: received no request message from non-client-streaming RPC";
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Status {
-        match refusal {
-            Refusal::KeyNotFound => Status::KEY_NOT_FOUND,
-            Refusal::LeaseNotFound => Status::LEASE_NOT_FOUND,
-            Refusal::Compacted => Status::COMPACTED,
-            Refusal::FutureRevision => Status::FUTURE_REVISION,
-            Refusal::TooLong => Status::RESPONSE_TOO_LARGE,
-            Refusal::KeepsTooMuch => Status::REQUEST_TOO_LARGE,
-            Refusal::ReadsTooMuch => Status::TOO_MANY_OPS,
+impl From<TxnError> for Status {
+    fn from(rejection: TxnError) -> Status {
+        match rejection {
+            TxnError::KeyNotFound => Status::KEY_NOT_FOUND,
+            TxnError::LeaseNotFound => Status::LEASE_NOT_FOUND,
+            TxnError::Compacted => Status::COMPACTED,
+            TxnError::FutureRevision => Status::FUTURE_REVISION,
+            TxnError::ResponseTooLarge => Status::RESPONSE_TOO_LARGE,
+            TxnError::KeptValuesTooLarge => Status::REQUEST_TOO_LARGE,
+            TxnError::TooManyRepeatedReads => Status::TOO_MANY_OPS,
         }
     }
 }
@@ -211,24 +211,24 @@ impl From<MemberError> for Status {
     }
 }
 
-impl From<auth::Refusal> for Status {
-    fn from(refusal: auth::Refusal) -> Status {
-        match refusal {
-            auth::Refusal::RootUserNotExist => Status::ROOT_USER_NOT_EXIST,
-            auth::Refusal::RootRoleNotExist => Status::ROOT_ROLE_NOT_EXIST,
-            auth::Refusal::UserAlreadyExist => Status::USER_ALREADY_EXIST,
-            auth::Refusal::UserEmpty => Status::USER_EMPTY,
-            auth::Refusal::UserNotFound => Status::USER_NOT_FOUND,
-            auth::Refusal::RoleAlreadyExist => Status::ROLE_ALREADY_EXIST,
-            auth::Refusal::RoleNotFound => Status::ROLE_NOT_FOUND,
-            auth::Refusal::RoleEmpty => Status::ROLE_EMPTY,
-            auth::Refusal::PermissionNotGiven => Status::PERMISSION_NOT_GIVEN,
-            auth::Refusal::PermissionDenied => Status::PERMISSION_DENIED,
-            auth::Refusal::RoleNotGranted => Status::ROLE_NOT_GRANTED,
-            auth::Refusal::PermissionNotGranted => Status::PERMISSION_NOT_GRANTED,
-            auth::Refusal::NoPasswordUser => Status::NO_PASSWORD_USER,
-            auth::Refusal::OldRevision => Status::AUTH_OLD_REVISION,
-            auth::Refusal::InvalidManagement => Status::INVALID_AUTH_MANAGEMENT,
+impl From<auth::AuthError> for Status {
+    fn from(rejection: auth::AuthError) -> Status {
+        match rejection {
+            auth::AuthError::RootUserNotExist => Status::ROOT_USER_NOT_EXIST,
+            auth::AuthError::RootRoleNotExist => Status::ROOT_ROLE_NOT_EXIST,
+            auth::AuthError::UserAlreadyExist => Status::USER_ALREADY_EXIST,
+            auth::AuthError::UserEmpty => Status::USER_EMPTY,
+            auth::AuthError::UserNotFound => Status::USER_NOT_FOUND,
+            auth::AuthError::RoleAlreadyExist => Status::ROLE_ALREADY_EXIST,
+            auth::AuthError::RoleNotFound => Status::ROLE_NOT_FOUND,
+            auth::AuthError::RoleEmpty => Status::ROLE_EMPTY,
+            auth::AuthError::PermissionNotGiven => Status::PERMISSION_NOT_GIVEN,
+            auth::AuthError::PermissionDenied => Status::PERMISSION_DENIED,
+            auth::AuthError::RoleNotGranted => Status::ROLE_NOT_GRANTED,
+            auth::AuthError::PermissionNotGranted => Status::PERMISSION_NOT_GRANTED,
+            auth::AuthError::NoPasswordUser => Status::NO_PASSWORD_USER,
+            auth::AuthError::OldRevision => Status::AUTH_OLD_REVISION,
+            auth::AuthError::InvalidManagement => Status::INVALID_AUTH_MANAGEMENT,
         }
     }
 }
@@ -236,9 +236,9 @@ impl From<auth::Refusal> for Status {
 impl From<request::Error> for Status {
     fn from(error: request::Error) -> Status {
         match error {
-            request::Error::Refused(refusal) => refusal.into(),
+            request::Error::Rejected(rejection) => rejection.into(),
             request::Error::Member(error) => error.into(),
-            request::Error::Auth(refusal) => refusal.into(),
+            request::Error::Auth(rejection) => rejection.into(),
             request::Error::LeaseExists => Status::LEASE_EXISTS,
             request::Error::NoSpace => Status::NO_SPACE,
             request::Error::Corrupt => Status::CORRUPT,

@@ -32,7 +32,7 @@ struct Shared {
     end: Option<Result<(), Status>>,
     /// The consumer was dropped.
     closed: bool,
-    /// The producer is waiting in [`Responses::emptied`].
+    /// The producer is waiting in [`Responses::drained`].
     waits_for_last: bool,
     consumer: Option<Waker>,
     producer: Option<Waker>,
@@ -40,7 +40,7 @@ struct Shared {
 
 impl Shared {
     /// Accounts for a message that was dequeued.
-    fn took(&mut self, message: &Bytes) {
+    fn on_dequeue(&mut self, message: &Bytes) {
         self.bytes -= cost_bytes(message);
         if self.queue.is_empty() {
             self.queue.shrink_to(KEPT_MESSAGES);
@@ -82,14 +82,14 @@ impl Requests {
 
     /// Waits for a message, then returns up to `most` of those available. Empty if the stream has
     /// finished successfully.
-    pub async fn next_some(&mut self, most: usize) -> Result<Vec<Bytes>, Status> {
+    pub async fn next_batch(&mut self, most: usize) -> Result<Vec<Bytes>, Status> {
         let Some(first) = self.next().await else { return Ok(Vec::new()) };
         let mut messages = vec![first?];
         let mut shared = self.0.borrow_mut();
         while messages.len() < most
             && let Some(message) = shared.queue.pop_front()
         {
-            shared.took(&message);
+            shared.on_dequeue(&message);
             messages.push(message);
         }
         Ok(messages)
@@ -104,7 +104,7 @@ impl Requests {
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let mut shared = self.0.borrow_mut();
         if let Some(message) = shared.queue.pop_front() {
-            shared.took(&message);
+            shared.on_dequeue(&message);
             return Poll::Ready(Some(Ok(message)));
         }
         match shared.end.clone() {
@@ -175,7 +175,7 @@ impl Responses {
     /// Waits until the reader has taken all messages or is dropped. Call this only after the last
     /// message: the frontend does not resume this task until that message has been sent. Shares its
     /// waker like [`Responses::closed`].
-    pub async fn emptied(&self) {
+    pub async fn drained(&self) {
         self.0.borrow_mut().waits_for_last = true;
         self.until(|shared| shared.closed || shared.queue.is_empty()).await;
     }

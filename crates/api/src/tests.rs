@@ -12,7 +12,7 @@ use cored_proto::grpc::health::v1 as healthpb;
 use cored_store::auth::Store;
 use cored_store::format_version::Release;
 use cored_store::redo::Auth;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use prost::Message;
 
 use super::Caller;
@@ -49,24 +49,28 @@ fn put(world: &mut World, key: &str, lease: i64) {
 #[test]
 fn engine_errors_have_etcds_codes_and_messages() {
     let cases = [
-        (Error::Refused(Refusal::KeyNotFound), Code::InvalidArgument, "etcdserver: key not found"),
         (
-            Error::Refused(Refusal::LeaseNotFound),
+            Error::Rejected(TxnError::KeyNotFound),
+            Code::InvalidArgument,
+            "etcdserver: key not found",
+        ),
+        (
+            Error::Rejected(TxnError::LeaseNotFound),
             Code::NotFound,
             "etcdserver: requested lease not found",
         ),
         (
-            Error::Refused(Refusal::Compacted),
+            Error::Rejected(TxnError::Compacted),
             Code::OutOfRange,
             "etcdserver: mvcc: required revision has been compacted",
         ),
         (
-            Error::Refused(Refusal::FutureRevision),
+            Error::Rejected(TxnError::FutureRevision),
             Code::OutOfRange,
             "etcdserver: mvcc: required revision is a future revision",
         ),
         (
-            Error::Refused(Refusal::ReadsTooMuch),
+            Error::Rejected(TxnError::TooManyRepeatedReads),
             Code::InvalidArgument,
             "etcdserver: too many operations in txn request",
         ),
@@ -78,10 +82,10 @@ fn engine_errors_have_etcds_codes_and_messages() {
     ];
     for (error, code, text) in cases {
         let mut world = World::new();
-        world.model.refuses = Some(error);
+        world.model.rejects = Some(error);
         let put = pb::PutRequest { key: "a".into(), ..Default::default() };
-        let refused = world.call::<pb::PutResponse>("etcdserverpb.KV/Put", &put);
-        assert_eq!(refused, Err(Status::fixed(code, text)));
+        let rejected = world.call::<pb::PutResponse>("etcdserverpb.KV/Put", &put);
+        assert_eq!(rejected, Err(Status::fixed(code, text)));
     }
 }
 
@@ -119,18 +123,18 @@ fn a_cluster_can_only_downgrade_to_the_previous_release() {
     };
     let (validate, enable, cancel) = (0, 1, 2);
     for version in ["", "x", "3", "3.6.x", "3.6.0.1", "-3.6.0", "3.6.0-a_b"] {
-        let refused = downgrade(validate, version).expect_err(version);
+        let rejected = downgrade(validate, version).expect_err(version);
         assert_eq!(
-            refused.message, "etcdserver: wrong downgrade target version format",
+            rejected.message, "etcdserver: wrong downgrade target version format",
             "{version}"
         );
     }
     for version in ["3.6", "3.6.0", "3.7", "4.0.0-rc.1+x"] {
-        let refused = downgrade(enable, version).expect_err(version);
-        assert_eq!(refused.message, "etcdserver: invalid downgrade target version", "{version}");
+        let rejected = downgrade(enable, version).expect_err(version);
+        assert_eq!(rejected.message, "etcdserver: invalid downgrade target version", "{version}");
     }
-    let answer = downgrade(cancel, "").expect("nothing to cancel");
-    assert_eq!((answer.header, answer.version), (header(1), Release::default().to_string()));
+    let response = downgrade(cancel, "").expect("nothing to cancel");
+    assert_eq!((response.header, response.version), (header(1), Release::default().to_string()));
     assert_eq!(downgrade(3, "3.6"), Err(Status::UNKNOWN_METHOD));
 }
 
@@ -145,7 +149,7 @@ fn clients_can_neither_raise_nor_clear_internal_alarms() {
             assert_eq!(rejected.code, Code::InvalidArgument);
         }
     }
-    assert_eq!(world.model.asked, []);
+    assert_eq!(world.model.requests, []);
 }
 
 #[test]
@@ -174,8 +178,8 @@ fn every_method_rejects_malformed_requests() {
     for method in cored_proto::METHODS {
         let path = format!("{}/{}", method.service, method.name);
         if method.kind == cored_proto::Kind::Unary {
-            let refused = World::new().call_bytes(&path, Bytes::from_static(b"\xff"));
-            let code = refused.expect_err(&path).code;
+            let rejected = World::new().call_bytes(&path, Bytes::from_static(b"\xff"));
+            let code = rejected.expect_err(&path).code;
             assert!(matches!(code, Code::Internal | Code::Unknown | Code::Unimplemented), "{path}");
         } else {
             let mut world = World::new();
@@ -201,7 +205,7 @@ fn a_single_member_is_listed() {
     assert_eq!((member.name.as_str(), member.peer_ur_ls.len()), ("default", 1));
     assert_eq!(member.client_ur_ls, settings().client_urls);
     // Only the linearizable list needs a leader.
-    world.model.refuses = Some(Error::NoLeader);
+    world.model.rejects = Some(Error::NoLeader);
     assert!(list(&mut world, false).is_ok());
     assert_eq!(list(&mut world, true), Err(Status::NO_LEADER));
 }
@@ -255,14 +259,14 @@ fn digests_alarms_and_defragmentation() {
     let path = "etcdserverpb.Maintenance/Status";
     let status = world.call::<pb::StatusResponse>(path, &pb::StatusRequest {}).expect("a status");
     assert_eq!(status.errors, ["memberID:9 alarm:NOSPACE", "alarm:7"]);
-    let code = |answer: Result<_, Status>| answer.map_err(|status| status.code);
+    let code = |response: Result<_, Status>| response.map_err(|status| status.code);
     // An unknown action makes etcd 3.7.3 panic, again on every restart.
     assert_eq!(code(alarm(&mut world, 5)), Err(Code::InvalidArgument));
 
     let path = "etcdserverpb.Maintenance/Defragment";
     let done = world.call::<pb::DefragmentResponse>(path, &pb::DefragmentRequest {});
     assert_eq!(done, Ok(pb::DefragmentResponse { header: None }));
-    assert_eq!(world.model.asked.last(), Some(&Request::Checkpoint));
+    assert_eq!(world.model.requests.last(), Some(&Request::Checkpoint));
 }
 
 #[test]
@@ -273,13 +277,14 @@ fn authentication_is_reported_as_disabled() {
     let off = pb::AuthStatusResponse { header: header(1), enabled: false, auth_revision: 1 };
     assert_eq!(status, Ok(off));
     let path = "etcdserverpb.Auth/Authenticate";
-    let refused = world.call::<pb::AuthenticateResponse>(path, &pb::AuthenticateRequest::default());
+    let rejected =
+        world.call::<pb::AuthenticateResponse>(path, &pb::AuthenticateRequest::default());
     let text = "etcdserver: authentication is not enabled";
-    assert_eq!(refused, Err(Status::fixed(Code::FailedPrecondition, text)));
+    assert_eq!(rejected, Err(Status::fixed(Code::FailedPrecondition, text)));
     // Invalid UTF-8.
-    let refused = world.call_bytes(path, Bytes::from_static(b"\x0a\x01\xff"));
+    let rejected = world.call_bytes(path, Bytes::from_static(b"\x0a\x01\xff"));
     let text = "grpc: error unmarshalling request: string field contains invalid UTF-8";
-    assert_eq!(refused, Err(Status::fixed(Code::Internal, text)));
+    assert_eq!(rejected, Err(Status::fixed(Code::Internal, text)));
 }
 
 #[test]
@@ -295,9 +300,9 @@ fn authentication_timing_does_not_reveal_which_users_exist() {
     world
         .call::<pb::AuthEnableResponse>("etcdserverpb.Auth/AuthEnable", &pb::AuthEnableRequest {})
         .expect("enabled");
-    let login = pb::AuthenticateRequest { name: "nobody".into(), password: "secret".into() };
-    let login = world.start("etcdserverpb.Auth/Authenticate", &login);
-    assert_eq!(world.outcome(&login), None, "rejected only after hashing a password");
+    let credentials = pb::AuthenticateRequest { name: "nobody".into(), password: "secret".into() };
+    let credentials = world.start("etcdserverpb.Auth/Authenticate", &credentials);
+    assert_eq!(world.outcome(&credentials), None, "rejected only after hashing a password");
 }
 
 #[test]
@@ -339,11 +344,11 @@ fn leases_are_granted_queried_listed_and_revoked() {
     put(&mut world, "held", -7);
 
     let path = "etcdserverpb.Lease/LeaseTimeToLive";
-    let ask = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
-    let left: pb::LeaseTimeToLiveResponse = world.call(path, &ask(-7)).expect("a TTL");
+    let request = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
+    let left: pb::LeaseTimeToLiveResponse = world.call(path, &request(-7)).expect("a TTL");
     assert_eq!((left.id, left.ttl, left.granted_ttl), (-7, 1, 2));
     assert_eq!(left.keys, ["held"]);
-    let none: pb::LeaseTimeToLiveResponse = world.call(path, &ask(8)).expect("a TTL");
+    let none: pb::LeaseTimeToLiveResponse = world.call(path, &request(8)).expect("a TTL");
     assert_eq!((none.id, none.ttl, none.granted_ttl, none.header), (8, -1, 0, header(2)));
 
     let path = "etcdserverpb.Lease/LeaseLeases";
@@ -414,7 +419,7 @@ fn a_forbidden_lease_does_not_block_renewals_in_its_batch() {
 fn an_engine_error_closes_the_keepalive_stream() {
     let mut world = World::new();
     let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", Caller::default());
-    world.model.refuses = Some(Error::NoLeader);
+    world.model.rejects = Some(Error::NoLeader);
     world.send(&stream, &pb::LeaseKeepAliveRequest { id: 5 });
     assert_eq!(world.receive_or_end::<pb::LeaseKeepAliveResponse>(&mut stream), None);
     assert_eq!(stream.end, Some(Status::NO_LEADER));
@@ -430,7 +435,7 @@ fn unbounded_lists_wait_for_memory() {
         "etcdserverpb.Auth/RoleList",
     ] {
         let other = memory.account();
-        let held = futures_lite::future::block_on(other.hold(ReadLimits::RANGE.bytes + 1, 0));
+        let held = futures_lite::future::block_on(other.reserve(ReadLimits::RANGE.bytes + 1, 0));
         let caller = Caller { memory: memory.account(), ..Caller::default() };
         let call = world.start_as(caller, path, Bytes::new());
         assert_eq!(world.outcome(&call), None, "{path}");
@@ -524,11 +529,11 @@ fn watches_fail_on_shutdown_so_that_clients_reconnect() {
 #[test]
 fn a_detached_request_leaves_no_state_in_the_queue() {
     let mut world = World::new();
-    world.queue.tell(Request::ReadIndex);
+    world.queue.send_detached(Request::ReadIndex);
     world.run();
-    assert_eq!(world.model.asked, [Request::ReadIndex]);
+    assert_eq!(world.model.requests, [Request::ReadIndex]);
     assert_eq!(world.queue.in_flight(), 0, "a detached request has no slot");
     world.queue.close(Error::Stopped);
-    world.queue.tell(Request::ReadIndex);
+    world.queue.send_detached(Request::ReadIndex);
     assert!(world.queue.take().is_empty());
 }

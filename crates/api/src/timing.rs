@@ -15,14 +15,14 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use cored_metrics::progress::Mark;
-use cored_metrics::slow::{self, Parts, SlowRequest};
+use cored_metrics::progress::ProgressSample;
+use cored_metrics::slow_requests::{self, Parts, SlowRequest};
 use cored_proto::{METHODS, Method};
 use futures_lite::Stream;
 
-use super::guard::Who;
-use super::long::{LongResponse, Response};
-use super::request_queue::Asked;
+use super::guard::Credential;
+use super::large_range::{LargeResponse, Response};
+use super::request_queue::RequestTrace;
 use super::status::Status;
 use super::{Api, Caller, wire};
 
@@ -31,7 +31,7 @@ use super::{Api, Caller, wire};
 const HEAD_BYTES: usize = 256;
 
 /// Maximum slow requests logged per second and core.
-const LINES_MAX: u64 = 10;
+const LOG_LINES_PER_SECOND_MAX: u64 = 10;
 
 /// Methods that block by design, and so are not timed.
 const BLOCKING_METHODS: [(&str, &str); 2] =
@@ -42,7 +42,7 @@ const CANCELLED: &str = "the client has cancelled the request, or its deadline h
 
 /// The current threshold for recording slow requests, and the log rate limiter.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Noted {
+pub(super) struct SlowFilter {
     /// The interval for which `least` is valid.
     interval: u64,
     /// Faster requests are not recorded.
@@ -52,14 +52,14 @@ pub(super) struct Noted {
     lines: u64,
 }
 
-impl Default for Noted {
-    fn default() -> Noted {
-        Noted { interval: 0, least: slow::LEAST, second: 0, lines: 0 }
+impl Default for SlowFilter {
+    fn default() -> SlowFilter {
+        SlowFilter { interval: 0, least: slow_requests::DURATION_MIN, second: 0, lines: 0 }
     }
 }
 
 /// Times one in-flight unary call.
-pub(super) struct Timed<'a> {
+pub(super) struct CallTimer<'a> {
     api: &'a Rc<Api>,
     /// Its index in [`METHODS`].
     method: usize,
@@ -69,24 +69,24 @@ pub(super) struct Timed<'a> {
     head: [u8; HEAD_BYTES],
     request_bytes: usize,
     /// This call's most recent engine request.
-    asked: Option<Asked>,
-    is_answered: bool,
+    trace: Option<RequestTrace>,
+    is_responded: bool,
 }
 
-impl<'a> Timed<'a> {
+impl<'a> CallTimer<'a> {
     pub(super) fn begin(
         api: &'a Rc<Api>,
         method: &'static Method,
         caller: &Caller,
-        who: &Who,
+        who: &Credential,
         request: &Bytes,
-    ) -> Timed<'a> {
+    ) -> CallTimer<'a> {
         // This lookup is fast for KV methods, which come first.
         let index = cored_proto::index(method.service, method.name);
         let mut head = [0; HEAD_BYTES];
         let len = request.len().min(HEAD_BYTES);
         head[..len].copy_from_slice(&request[..len]);
-        Timed {
+        CallTimer {
             api,
             method: index.expect("a method of the table"),
             arrived: caller.arrived.unwrap_or_else(Instant::now),
@@ -94,8 +94,8 @@ impl<'a> Timed<'a> {
             user: who.user().cloned(),
             head,
             request_bytes: request.len(),
-            asked: None,
-            is_answered: false,
+            trace: None,
+            is_responded: false,
         }
     }
 
@@ -105,46 +105,46 @@ impl<'a> Timed<'a> {
         mut call: Pin<&mut impl Future<Output = Result<Response, Status>>>,
     ) -> Result<Response, Status> {
         let queue = &self.api.queue;
-        let answer = poll_fn(|cx| {
+        let response = poll_fn(|cx| {
             // Discard what other calls left behind.
-            queue.take_asked();
+            queue.take_trace();
             let polled = call.as_mut().poll(cx);
-            self.asked = queue.take_asked().or(self.asked);
+            self.trace = queue.take_trace().or(self.trace);
             polled
         })
         .await;
-        self.answered(answer)
+        self.finish(response)
     }
 
-    fn answered(&mut self, answer: Result<Response, Status>) -> Result<Response, Status> {
-        self.is_answered = true;
+    fn finish(&mut self, response: Result<Response, Status>) -> Result<Response, Status> {
+        self.is_responded = true;
         let method = &METHODS[self.method];
         if BLOCKING_METHODS.contains(&(method.service, method.name)) {
-            return answer;
+            return response;
         }
         // Other methods may do work after their last engine request, or make none.
         let turn = self.api.queue.turn_ended().filter(|_| method.service == "etcdserverpb.KV");
         let ended = turn.unwrap_or_else(Instant::now).max(self.arrived);
         let took = ended - self.arrived;
-        self.api.metrics.durations.calls[self.method].answered.observe(took);
-        match answer {
-            Ok(Response::Long(long)) => {
+        self.api.metrics.durations.calls[self.method].latency.observe(took);
+        match response {
+            Ok(Response::Large(large)) => {
                 let noted = self.describe(ended, None, None);
                 let api = Rc::clone(self.api);
                 let reply =
-                    TimedPieces { api, noted, ended, bytes: long.len_bytes, pieces: long.pieces };
-                let pieces = Box::pin(reply);
-                Ok(Response::Long(LongResponse { len_bytes: long.len_bytes, pieces }))
+                    TimedChunks { api, noted, ended, bytes: large.len_bytes, chunks: large.chunks };
+                let chunks = Box::pin(reply);
+                Ok(Response::Large(LargeResponse { len_bytes: large.len_bytes, chunks }))
             }
-            answer if !self.api.is_slow(took) => answer,
-            answer => {
-                let (message, error) = match &answer {
+            response if !self.api.is_slow(took) => response,
+            response => {
+                let (message, error) = match &response {
                     Ok(Response::Whole(message, _)) => (Some(message), None),
                     Err(status) => (None, Some(status.message.to_string())),
-                    Ok(Response::Long(_)) => unreachable!("matched above"),
+                    Ok(Response::Large(_)) => unreachable!("matched above"),
                 };
                 self.api.record_slow(self.describe(ended, message, error));
-                answer
+                response
             }
         }
     }
@@ -152,7 +152,7 @@ impl<'a> Timed<'a> {
     fn describe(
         &self,
         ended: Instant,
-        answer: Option<&Bytes>,
+        response: Option<&Bytes>,
         error: Option<String>,
     ) -> SlowRequest {
         let method = &METHODS[self.method];
@@ -169,9 +169,9 @@ impl<'a> Timed<'a> {
             user: self.user.clone(),
             key: key.into(),
             range_end: range_end.into(),
-            keys: answer.and_then(|answer| count(method, answer)),
+            keys: response.and_then(|response| count(method, response)),
             request_bytes: self.request_bytes as u64,
-            answer_bytes: answer.map_or(0, |answer| answer.len() as u64),
+            response_bytes: response.map_or(0, |response| response.len() as u64),
             error,
         }
     }
@@ -180,15 +180,15 @@ impl<'a> Timed<'a> {
     fn parts(&self, ended: Instant) -> Parts {
         let Api { queue, metrics, settings, .. } = &**self.api;
         let took = ended - self.arrived;
-        let Some(asked) = self.asked else { return Parts { other: took, ..Parts::default() } };
+        let Some(trace) = self.trace else { return Parts { other: took, ..Parts::default() } };
         let own = metrics.progress.lock().unwrap_or_else(PoisonError::into_inner);
         if !own.reaches(self.arrived) {
             return Parts { other: took, ..Parts::default() };
         }
-        let Some(taken) = own.first(self.arrived, |mark| mark.taken >= asked.number) else {
+        let Some(taken) = own.first(self.arrived, |sample| sample.taken >= trace.number) else {
             return Parts { queue: took, ..Parts::default() };
         };
-        if self.api.disk_hangs().is_some() {
+        if self.api.disk_stall().is_some() {
             // Everything that needs the latest revision is waiting for the disk.
             let queue = taken.at.clamp(self.arrived, ended) - self.arrived;
             return Parts { queue, disk: took - queue, ..Parts::default() };
@@ -198,15 +198,16 @@ impl<'a> Timed<'a> {
         let leads = settings.leader.id() == Some(queue.identity().member_id);
         // Phase boundaries, in the order of the fields of `Parts`.
         let mut times = [taken.at; 3];
-        match asked.revision {
+        match trace.revision {
             Some(revision) if leads => {
                 // A write gets its revision when it is processed. A range waits for what it read to
                 // commit.
-                let is_processed =
-                    |mark: &Mark| method.name == "Range" || mark.counter >= revision.0;
-                let processed = own.first(taken.at, is_processed).map_or(ended, |mark| mark.at);
-                let visible = own.first(processed, |mark| mark.watermark >= revision.0);
-                let visible = visible.map_or(ended, |mark| mark.at);
+                let is_processed = |sample: &ProgressSample| {
+                    method.name == "Range" || sample.counter >= revision.0
+                };
+                let processed = own.first(taken.at, is_processed).map_or(ended, |sample| sample.at);
+                let visible = own.first(processed, |sample| sample.watermark >= revision.0);
+                let visible = visible.map_or(ended, |sample| sample.at);
                 drop(own);
                 times =
                     [processed, self.durable(processed).unwrap_or(visible).min(visible), visible];
@@ -244,10 +245,10 @@ impl<'a> Timed<'a> {
     }
 }
 
-impl Drop for Timed<'_> {
+impl Drop for CallTimer<'_> {
     fn drop(&mut self) {
         let method = &METHODS[self.method];
-        if self.is_answered || BLOCKING_METHODS.contains(&(method.service, method.name)) {
+        if self.is_responded || BLOCKING_METHODS.contains(&(method.service, method.name)) {
             return;
         }
         let ended = Instant::now().max(self.arrived);
@@ -260,49 +261,49 @@ impl Drop for Timed<'_> {
 impl Api {
     /// Whether a request with this latency must be recorded or logged.
     fn is_slow(&self, took: Duration) -> bool {
-        let noted = self.noted.get();
-        let is_current = noted.interval == self.queue.now_ms() / slow::INTERVAL_MS;
-        let least = if is_current { noted.least } else { slow::LEAST };
+        let noted = self.slow_filter.get();
+        let is_current = noted.interval == self.queue.now_ms() / slow_requests::INTERVAL_MS;
+        let least = if is_current { noted.least } else { slow_requests::DURATION_MIN };
         took > least.min(self.settings.slow_request)
     }
 
     fn record_slow(&self, request: SlowRequest) {
         let now_ms = self.queue.now_ms();
-        let (interval, second) = (now_ms / slow::INTERVAL_MS, now_ms / 1000);
-        let mut noted = self.noted.get();
+        let (interval, second) = (now_ms / slow_requests::INTERVAL_MS, now_ms / 1000);
+        let mut noted = self.slow_filter.get();
         if request.took > self.settings.slow_request {
             if noted.second != second {
                 (noted.second, noted.lines) = (second, 0);
             }
             noted.lines += 1;
-            if noted.lines <= LINES_MAX {
+            if noted.lines <= LOG_LINES_PER_SECOND_MAX {
                 (self.settings.log_slow)(&request);
             }
         }
-        if request.took > slow::LEAST {
+        if request.took > slow_requests::DURATION_MIN {
             let mut slow = self.metrics.slow.lock().unwrap_or_else(PoisonError::into_inner);
             (noted.interval, noted.least) = (interval, slow.add(interval, request));
         }
-        self.noted.set(noted);
+        self.slow_filter.set(noted);
     }
 }
 
 /// Wraps a large response's chunks. When the client has received them or disconnected, the request
 /// is recorded if it was slow.
-struct TimedPieces {
+struct TimedChunks {
     api: Rc<Api>,
     noted: SlowRequest,
     /// When the first chunk was ready.
     ended: Instant,
     bytes: u32,
-    pieces: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+    chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
 }
 
-impl Stream for TimedPieces {
+impl Stream for TimedChunks {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let polled = self.pieces.as_mut().poll_next(cx);
+        let polled = self.chunks.as_mut().poll_next(cx);
         if let Poll::Ready(Some(Err(status))) = &polled {
             self.noted.error = Some(status.message.to_string());
         }
@@ -310,13 +311,13 @@ impl Stream for TimedPieces {
     }
 }
 
-impl Drop for TimedPieces {
+impl Drop for TimedChunks {
     fn drop(&mut self) {
         let reply = self.ended.elapsed();
         let mut request = self.noted.clone();
         request.took += reply;
         request.parts.reply = reply;
-        request.answer_bytes = u64::from(self.bytes);
+        request.response_bytes = u64::from(self.bytes);
         if self.api.is_slow(request.took) {
             self.api.record_slow(request);
         }
@@ -347,12 +348,12 @@ fn keys<'a>(method: &Method, head: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
 }
 
 /// The number of keys read or deleted, or of operations in a transaction.
-fn count(method: &Method, answer: &[u8]) -> Option<u64> {
+fn count(method: &Method, response: &[u8]) -> Option<u64> {
     match (method.service, method.name) {
-        ("etcdserverpb.KV", "Range") => Some(wire::number(answer, 4)),
-        ("etcdserverpb.KV", "DeleteRange") => Some(wire::number(answer, 2)),
+        ("etcdserverpb.KV", "Range") => Some(wire::number(response, 4)),
+        ("etcdserverpb.KV", "DeleteRange") => Some(wire::number(response, 2)),
         ("etcdserverpb.KV", "Txn") => {
-            Some(wire::fields(answer).filter(|(number, _)| *number == 3).count() as u64)
+            Some(wire::fields(response).filter(|(number, _)| *number == 3).count() as u64)
         }
         _ => None,
     }

@@ -6,14 +6,14 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
-use cored_store::auth::{Login, Principal, Store};
+use cored_store::auth::{IssuedToken, Principal, Store};
 
 use super::jwt::Jwt;
-use super::sessions::{self, Arrival, Sessions};
+use super::sessions::{self, Sessions, TokenArrival};
 use super::status::Status;
 
 /// The cache is cleared when it exceeds this many tokens.
-const KNOWN_MAX: usize = 100_000;
+const CACHED_MAX: usize = 100_000;
 
 /// Issues and verifies tokens for all cores, as configured by `--auth-token`.
 pub enum Issuer {
@@ -26,7 +26,7 @@ pub enum Issuer {
 }
 
 impl Issuer {
-    /// Issues a token for a user who authenticated at `auth_revision`. Also returns a [`Login`] if
+    /// Issues a token for a user who authenticated at `auth_revision`. Also returns a [`IssuedToken`] if
     /// the token must be broadcast to the other members. Fails if tokens are disabled or there is
     /// no private key.
     pub fn issue(
@@ -35,29 +35,30 @@ impl Issuer {
         auth_revision: u64,
         revision: i64,
         now_ms: u64,
-    ) -> Result<(String, Option<Login>), Status> {
+    ) -> Result<(String, Option<IssuedToken>), Status> {
         match self {
             Issuer::None => Err(Status::AUTH_FAILED),
             Issuer::Simple(_) => {
                 let token = sessions::token(revision);
-                let login = Login { token: token.clone(), user: user.into(), since: auth_revision };
-                self.learn(login.clone(), now_ms);
-                Ok((token, Some(login)))
+                let issued =
+                    IssuedToken { token: token.clone(), user: user.into(), since: auth_revision };
+                self.learn(issued.clone(), now_ms);
+                Ok((token, Some(issued)))
             }
             Issuer::Jwt(jwt) => Ok((jwt.sign(user, auth_revision)?, None)),
         }
     }
 
     /// Registers a simple token issued by this or another member.
-    pub fn learn(&self, login: Login, now_ms: u64) {
+    pub fn learn(&self, issued: IssuedToken, now_ms: u64) {
         if let Issuer::Simple(sessions) = self {
-            sessions.add(login.token, &login.user, login.since, now_ms);
+            sessions.add(issued.token, &issued.user, issued.since, now_ms);
         }
     }
 
-    /// Waits for another member to send this token; see [`Arrival`]. Returns `None` if it is not
+    /// Waits for another member to send this token; see [`TokenArrival`]. Returns `None` if it is not
     /// the kind of token that members broadcast.
-    pub(super) fn arrival<'a>(&'a self, token: &'a str) -> Option<Arrival<'a>> {
+    pub(super) fn arrival<'a>(&'a self, token: &'a str) -> Option<TokenArrival<'a>> {
         match self {
             Issuer::Simple(sessions) => sessions.arrival(token),
             Issuer::None | Issuer::Jwt(_) => None,
@@ -77,7 +78,7 @@ impl Issuer {
                 let (principal, left) = jwt.verify(token)?;
                 // A user who authenticated through another member may not be known here yet.
                 let Principal { user, revision } = &principal;
-                if *revision <= auth.revision() && !auth.honours(user, *revision) {
+                if *revision <= auth.revision() && !auth.is_token_valid(user, *revision) {
                     return None;
                 }
                 let left_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
@@ -88,26 +89,26 @@ impl Issuer {
 }
 
 /// One core's token cache.
-pub(super) struct Tokens {
+pub(super) struct TokenCache {
     issuer: Arc<Issuer>,
-    known: RefCell<Known>,
+    known: RefCell<CacheState>,
     salts: RandomState,
 }
 
 #[derive(Default)]
-struct Known {
+struct CacheState {
     /// The auth revision at which `tokens` were looked up.
     revision: u64,
     tokens: HashMap<String, (Principal, u64)>,
     /// Hashes of signed tokens rejected in the current second. Verifying them again would be
     /// expensive.
-    refused: HashSet<u64>,
+    rejected: HashSet<u64>,
     second: u64,
 }
 
-impl Tokens {
-    pub(super) fn new(issuer: Arc<Issuer>) -> Tokens {
-        Tokens { issuer, known: RefCell::default(), salts: RandomState::new() }
+impl TokenCache {
+    pub(super) fn new(issuer: Arc<Issuer>) -> TokenCache {
+        TokenCache { issuer, known: RefCell::default(), salts: RandomState::new() }
     }
 
     pub(super) fn issuer(&self) -> &Issuer {
@@ -117,8 +118,8 @@ impl Tokens {
     /// Returns the token's user, if the token is valid.
     pub(super) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
         let mut known = self.known.borrow_mut();
-        if known.revision != auth.revision() || known.tokens.len() > KNOWN_MAX {
-            *known = Known { revision: auth.revision(), ..Known::default() };
+        if known.revision != auth.revision() || known.tokens.len() > CACHED_MAX {
+            *known = CacheState { revision: auth.revision(), ..CacheState::default() };
         }
         if let Some((principal, until_ms)) = known.tokens.get(token)
             && now_ms < *until_ms
@@ -129,14 +130,14 @@ impl Tokens {
         let (hash, second) = (self.salts.hash_one(token), now_ms / 1000);
         if known.second != second {
             known.second = second;
-            known.refused.clear();
+            known.rejected.clear();
         }
-        if known.refused.contains(&hash) {
+        if known.rejected.contains(&hash) {
             return None;
         }
         let Some((principal, until_ms)) = self.issuer.look_up(token, auth, now_ms) else {
             if let Issuer::Jwt(_) = *self.issuer {
-                known.refused.insert(hash);
+                known.rejected.insert(hash);
             }
             return None;
         };

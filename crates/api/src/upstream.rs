@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::Caller;
-use super::backup::Later;
+use super::backup::BoxFuture;
 use super::status::Status;
 
 /// The source cluster of `--follow`.
@@ -21,7 +21,7 @@ pub trait Upstream: Debug + Send + Sync {
         caller: &Caller,
         request: Bytes,
         is_read: bool,
-    ) -> Later<'static, Result<Bytes, Status>>;
+    ) -> BoxFuture<'static, Result<Bytes, Status>>;
 
     /// Starts a client's streaming call at the source. Returns the sender of requests and the receiver of responses,
     /// whose last item is the error, if any. Dropping the receiver cancels the call.
@@ -32,7 +32,7 @@ pub trait Upstream: Debug + Send + Sync {
     ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Result<Bytes, Status>>);
 
     /// Runs an operator's command. Returns `None` if too many are queued.
-    fn command(&self, command: Command) -> Later<'_, Option<Value>>;
+    fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>>;
 }
 
 /// An operator command. The response is JSON.

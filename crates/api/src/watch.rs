@@ -9,7 +9,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Principal};
 use pb::watch_request::RequestUnion;
 
-use super::memory::Held;
+use super::memory::Reservation;
 use super::request_queue::WatchStream;
 use super::status::Status;
 use super::stream::{Requests, Responses};
@@ -23,14 +23,14 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let stream = self.queue.watch(caller.memory.number());
-        let (unread, unread_bytes) = (Held::default(), 0);
+        let (unread, unread_bytes) = (Reservation::default(), 0);
         let mut relay = Relay {
             api: self,
             caller,
             stream,
             requests,
             responses,
-            asks: true,
+            accepts_requests: true,
             unread_bytes,
             unread,
         };
@@ -58,11 +58,11 @@ struct Relay<'a> {
     requests: &'a mut Requests,
     responses: &'a Responses,
     /// False once the client has half-closed the stream. Existing watches continue.
-    asks: bool,
+    accepts_requests: bool,
     /// Bytes of responses that were queued but not yet received by the client.
     unread_bytes: usize,
     /// The stall timer for those bytes. A client that stalls for minutes is disconnected.
-    unread: Held,
+    unread: Reservation,
 }
 
 /// Maximum requests forwarded per poll, before yielding so that responses can be sent.
@@ -75,7 +75,7 @@ impl Relay<'_> {
         if self.unread_bytes > 0 && self.responses.is_empty() {
             // The frontend has sent them, or it would not have resumed this task.
             self.stream.received(std::mem::take(&mut self.unread_bytes));
-            self.unread = Held::default();
+            self.unread = Reservation::default();
         }
         for _ in 0..REQUESTS_MAX {
             if let Poll::Ready(end) = self.poll_responses(cx) {
@@ -84,12 +84,12 @@ impl Relay<'_> {
             if !ready!(self.responses.poll_ready(cx)) {
                 return Poll::Ready(Ok(()));
             }
-            if !self.asks || !self.stream.is_open() {
+            if !self.accepts_requests || !self.stream.is_open() {
                 return Poll::Pending;
             }
             match ready!(self.requests.poll_next(cx)) {
-                Some(request) => self.pass_on(decode_streamed(request?)?),
-                None => self.asks = false,
+                Some(request) => self.forward(decode_streamed(request?)?),
+                None => self.accepts_requests = false,
             }
         }
         cx.waker().wake_by_ref();
@@ -98,7 +98,7 @@ impl Relay<'_> {
 
     /// Forwards a request to the hub. Rejections also go through the hub, to keep responses in
     /// order.
-    fn pass_on(&self, request: pb::WatchRequest) {
+    fn forward(&self, request: pb::WatchRequest) {
         // As in etcd, a negative revision is rejected before permissions are checked.
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && create.start_revision >= 0
@@ -106,7 +106,7 @@ impl Relay<'_> {
             match self.api.permit_watch(self.caller, create) {
                 Ok(Some(principal)) => self.stream.identify(principal),
                 Ok(None) => {}
-                Err(status) => return self.stream.refuse(status.in_go_words()),
+                Err(status) => return self.stream.reject(status.to_go_string()),
             }
         }
         self.stream.send(request);
@@ -119,7 +119,7 @@ impl Relay<'_> {
             match self.stream.poll_next(cx) {
                 Poll::Ready(Some(response)) => {
                     if self.unread_bytes == 0 {
-                        self.unread = self.caller.memory.sends_events();
+                        self.unread = self.caller.memory.start_sending_events();
                     }
                     self.unread_bytes += response.len();
                     self.responses.push(response);

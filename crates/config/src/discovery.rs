@@ -5,11 +5,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::check::{duration, flag, initial_cluster};
 use super::file::ITEM_END;
 use super::read::Values;
 use super::tls::Pair;
-use super::{Error, Level, Note};
+use super::validate::{duration, flag, initial_cluster};
+use super::{Error, Level, Notice};
 
 /// How the members of a new cluster find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Service {
     /// Whether endpoints without `http://` or `https://` use TLS.
     pub is_secure: bool,
     /// `--discovery-insecure-skip-tls-verify`.
-    pub trusts_all: bool,
+    pub skips_verification: bool,
     /// `--discovery-cacert`.
     pub trusted_ca_file: Option<PathBuf>,
     /// `--discovery-cert` and `--discovery-key`.
@@ -89,14 +89,14 @@ pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
         request_timeout: Duration::from_secs(5),
         keepalive: (Duration::from_secs(10), Duration::from_secs(6)),
         is_secure: trusted_ca_file.is_some() || pair.is_some(),
-        trusts_all: false,
+        skips_verification: false,
         trusted_ca_file,
         pair,
         user: user(text("follow-user"), text("follow-password")),
     })))
 }
 
-pub(super) fn read(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Discovery>, Error> {
+pub(super) fn read(values: &Values, notes: &mut Vec<Notice>) -> Result<Option<Discovery>, Error> {
     let text = |flag: &str| values.text(flag).to_owned();
     let (domain, endpoints, token) =
         (text("discovery-srv"), text("discovery-endpoints"), text("discovery-token"));
@@ -127,11 +127,11 @@ pub(super) fn read(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Disc
         (None, None) => None,
         _ => return Err(Error::DiscoveryPair),
     };
-    let trusts_all = flag(values, "discovery-insecure-skip-tls-verify");
-    if trusts_all {
+    let skips_verification = flag(values, "discovery-insecure-skip-tls-verify");
+    if skips_verification {
         let (text, key) = ("the certificate of the discovery service is not verified", "flag");
         let value = "--discovery-insecure-skip-tls-verify".to_owned();
-        notes.push(Note { level: Level::Warn, text, key, value });
+        notes.push(Notice { level: Level::Warn, text, key, value });
     }
     let insecure = flag(values, "discovery-insecure-transport");
     Ok(Some(Discovery::Service(Box::new(Service {
@@ -143,8 +143,8 @@ pub(super) fn read(values: &Values, notes: &mut Vec<Note>) -> Result<Option<Disc
             duration(values, "discovery-keepalive-time"),
             duration(values, "discovery-keepalive-timeout"),
         ),
-        is_secure: !insecure || trusts_all || trusted_ca_file.is_some() || pair.is_some(),
-        trusts_all,
+        is_secure: !insecure || skips_verification || trusted_ca_file.is_some() || pair.is_some(),
+        skips_verification,
         trusted_ca_file,
         pair,
         user: user(text("discovery-user"), text("discovery-password")),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::flag::CLIENT_ALLOWED_CN;
-use super::ignored::{Cause, Ignored};
+use super::ignored::{Cause, IgnoredSetting};
 use super::table::{self, Flag, Form};
 use super::value;
 use super::yaml::{self, Map, Node, Stream, Value};
@@ -79,7 +79,7 @@ pub enum Error {
 pub(super) struct Content {
     /// Keyed by flag name.
     pub settings: BTreeMap<&'static str, Setting>,
-    pub ignored: Vec<Ignored>,
+    pub ignored: Vec<IgnoredSetting>,
 }
 
 /// A flag's value in the file.
@@ -108,7 +108,7 @@ pub(super) fn read(path: &str) -> Result<Content, Error> {
     match &first.value {
         Value::Null => {}
         Value::Map(map) => content.read_section("", map, &stream)?,
-        other => return Err(Error::NoMap(described(other))),
+        other => return Err(Error::NoMap(describe_type(other))),
     }
     later.iter().for_each(|document| content.ignore("", document, Cause::LaterDocument, None));
     Ok(content)
@@ -128,7 +128,7 @@ impl Content {
                 (other, _) if is_section => {
                     return Err(Error::Type {
                         key: name,
-                        found: described(other),
+                        found: describe_type(other),
                         wanted: "object",
                     });
                 }
@@ -161,7 +161,7 @@ impl Content {
             _ => self.settings.insert(flag.name, setting),
         };
         if let Some(Setting { name, text, .. }) = loser {
-            self.ignored.push(Ignored { name, value: text, cause: Cause::ReplacedKey });
+            self.ignored.push(IgnoredSetting { name, value: text, cause: Cause::ReplacedKey });
         }
     }
 
@@ -192,7 +192,7 @@ impl Content {
             Value::Float(value) => value.to_string(),
             Value::Text(value) => value.clone(),
         };
-        self.ignored.push(Ignored { name: name.to_owned(), value, cause });
+        self.ignored.push(IgnoredSetting { name: name.to_owned(), value, cause });
     }
 }
 
@@ -233,39 +233,39 @@ fn find(section: &str, key: &str) -> Option<(&'static Flag, Priority)> {
 /// Converts a value to command-line syntax and validates it.
 fn text(flag: &Flag, value: &Value) -> Result<String, Error> {
     let key = || flag.name.to_owned();
-    let wrong = |wanted| Error::Type {
+    let type_error = |wanted| Error::Type {
         key: key(),
-        found: flag.shown(&described(value)).to_owned(),
+        found: flag.shown(&describe_type(value)).to_owned(),
         wanted,
     };
     let text = match (flag.form, value) {
         (Form::Bool, Value::Bool(is_on)) => is_on.to_string(),
-        (Form::Bool, _) => return Err(wrong("bool")),
+        (Form::Bool, _) => return Err(type_error("bool")),
         (Form::Count, Value::Integer(number @ 0..)) => number.to_string(),
-        (Form::Count, _) => return Err(wrong("uint")),
+        (Form::Count, _) => return Err(type_error("uint")),
         (Form::Number, Value::Integer(number)) => number.to_string(),
-        (Form::Number, _) => return Err(wrong("int64")),
+        (Form::Number, _) => return Err(type_error("int64")),
         (Form::Duration, Value::Integer(ns)) => format!("{ns}ns"),
-        (Form::Duration, _) => return Err(wrong("time.Duration")),
+        (Form::Duration, _) => return Err(type_error("time.Duration")),
         (Form::List, Value::List(items)) => {
             let item = |item: &Node| match &item.value {
                 Value::Text(text) => Ok(format!("{text}{ITEM_END}")),
                 Value::Null => Ok(ITEM_END.to_string()),
-                _ => Err(wrong("[]string")),
+                _ => Err(type_error("[]string")),
             };
             items.iter().map(item).collect::<Result<_, _>>()?
         }
-        (Form::List, _) => return Err(wrong("[]string")),
+        (Form::List, _) => return Err(type_error("[]string")),
         (_, Value::Text(text)) if text.is_empty() => return Ok(String::new()),
         (_, Value::Text(text)) => text.clone(),
-        _ => return Err(wrong("string")),
+        _ => return Err(type_error("string")),
     };
     value::check(flag.form, &text).map_err(|reason| Error::Value { key: key(), reason })?;
     Ok(text)
 }
 
 /// Describes a value's type as Go's JSON errors do.
-fn described(value: &Value) -> String {
+fn describe_type(value: &Value) -> String {
     match value {
         Value::Text(_) => "string".to_owned(),
         Value::Bool(_) => "bool".to_owned(),

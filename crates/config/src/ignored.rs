@@ -12,12 +12,12 @@
 //! enable-auth: true                                error: an unknown security setting
 //! ```
 
-use super::tls::{Allowed, Tls, Version};
-use super::{Config, Error, Level, Note, Url, table};
+use super::tls::{CertificateFilter, Tls, Version};
+use super::{Config, Error, Level, Notice, Url, table};
 
 /// A setting that has no effect.
 #[derive(Clone, Debug)]
-pub(super) struct Ignored {
+pub(super) struct IgnoredSetting {
     /// As written: a flag, a variable, or a dotted key path.
     pub name: String,
     /// Never logged: it may be a password.
@@ -65,9 +65,9 @@ const UNRESTRICTING: &[&str] = &["certfile", "keyfile", "autotls", "sanverificat
 /// Adds a warning for each ignored setting. Fails with [`Error::Ignored`] on the first one whose
 /// absence could weaken `config`'s security.
 pub(super) fn check(
-    settings: Vec<Ignored>,
+    settings: Vec<IgnoredSetting>,
     config: &Config,
-    notes: &mut Vec<Note>,
+    notes: &mut Vec<Notice>,
 ) -> Result<(), Error> {
     for setting in settings {
         let (text, key) = setting.cause.message();
@@ -75,15 +75,15 @@ pub(super) fn check(
             return Err(Error::Ignored { name: setting.name, reason: text });
         }
         // Warn only once for all items of a list.
-        let note = Note { level: Level::Warn, text, key, value: setting.name };
-        if notes.last() != Some(&note) {
-            notes.push(note);
+        let event = Notice { level: Level::Warn, text, key, value: setting.name };
+        if notes.last() != Some(&event) {
+            notes.push(event);
         }
     }
     Ok(())
 }
 
-impl Ignored {
+impl IgnoredSetting {
     /// Whether this setting requests a protection that `config` lacks, or an unknown one.
     fn is_needed_by(&self, config: &Config) -> bool {
         let key = self.name.rsplit('.').next().unwrap_or_default();
@@ -115,15 +115,15 @@ impl Ignored {
         };
         let side_is = |test: fn(&Tls) -> bool| sides.into_iter().flatten().any(test);
         let any_is = |test: fn(&Tls) -> bool| [clients, peers].into_iter().flatten().any(test);
-        let asks_for_tls = value.contains("https:") || value.contains("unixs:");
+        let requests_tls = value.contains("https:") || value.contains("unixs:");
         if is(&["clientcertauth", "certauth", "clientauth"]) {
-            side_is(|tls| !tls.demands_certificate())
+            side_is(|tls| !tls.requires_certificate())
         } else if is(&["trustedcafile", "trustedca", "cafile"]) {
             side_is(|tls| tls.trusted_ca_file.is_none())
         } else if is(&["crl"]) {
             side_is(|tls| tls.crl_file.is_none())
         } else if is(&["allowedcn", "allowedhostname"]) {
-            side_is(|tls| tls.allowed == Allowed::All)
+            side_is(|tls| tls.allowed == CertificateFilter::All)
         } else if is(&["ciphersuites", "cipher"]) {
             any_is(|tls| tls.cipher_suites.is_empty() && tls.min < Version::Tls13)
         } else if is(&["minversion", "tlsmin", "mintls"]) {
@@ -133,9 +133,9 @@ impl Ignored {
         } else if name.ends_with("cors") {
             value != "*" && config.cors.is_empty()
         } else if is(&["listenclienturls"]) {
-            asks_for_tls && !has_tls(&config.listen_client_urls)
+            requests_tls && !has_tls(&config.listen_client_urls)
         } else if is(&["listenpeerurls"]) {
-            asks_for_tls && peers.is_none()
+            requests_tls && peers.is_none()
         } else {
             let is_about_security = SECURITY_WORDS.iter().any(|word| path.contains(word));
             is_unknown_key && is_about_security && !is(UNRESTRICTING)

@@ -9,7 +9,6 @@
 //! must never weaken the member's security; see `ignored`.
 #![forbid(unsafe_code)]
 
-mod check;
 pub mod discovery;
 mod features;
 mod file;
@@ -22,6 +21,7 @@ mod read;
 pub mod table;
 pub mod tls;
 mod url;
+mod validate;
 mod value;
 mod yaml;
 
@@ -32,7 +32,7 @@ pub use cored_store::types::Retention;
 pub use features::{Features, INITIAL_CORRUPT_CHECK};
 pub use file::Error as FileError;
 pub use log::{Level, LogConfig, LogFormat, Rotation};
-pub use read::{Note, Stop, read, without_secrets};
+pub use read::{EarlyExit, Notice, read, without_secrets};
 pub use url::{Scheme, Url};
 
 /// The etcd release that this server and `coredctl` are compatible with. Clients use it for feature
@@ -62,7 +62,7 @@ pub struct Config {
     pub advertise_client_urls: Vec<Url>,
     pub listen_peer_urls: Vec<Url>,
     /// Whether `--listen-peer-urls` was set explicitly.
-    pub names_peer_urls: bool,
+    pub has_explicit_peer_urls: bool,
     /// `--initial-advertise-peer-urls`.
     pub advertise_peer_urls: Vec<Url>,
     /// `--socket-reuse-port`: other processes may listen on the same ports.
@@ -133,7 +133,7 @@ pub struct Config {
     pub lanes: Option<u16>,
     pub checkpoint_wal_bytes: u64,
     /// `--checkpoint-wal-bytes` was not set, so the WAL limit scales with the store's size.
-    pub logs_scale: bool,
+    pub scales_wal_limit: bool,
     pub io: Io,
     /// How long an idle core polls for work before sleeping.
     pub spin: Duration,
@@ -147,7 +147,7 @@ impl Config {
 
     /// Parses a membership in `--initial-cluster` format.
     pub fn parse_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
-        check::members(text)
+        validate::members(text)
     }
 }
 

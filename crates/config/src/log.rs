@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::Error;
-use super::check::flag;
 use super::read::Values;
+use super::validate::flag;
 
 /// The meaning of `maxsize` 0.
 const ROTATION_SIZE_MIB: u64 = 100;

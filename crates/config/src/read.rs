@@ -9,9 +9,9 @@ use clap::{Arg, ArgAction, Command};
 
 use super::flag::CLIENT_ALLOWED_CN;
 use super::help::{USAGE, help};
-use super::ignored::{self, Cause, Ignored};
+use super::ignored::{self, Cause, IgnoredSetting};
 use super::table::{self, FLAGS, Flag, Form, Support};
-use super::{Config, Error, Level, check, file, value, version_text};
+use super::{Config, Error, Level, file, validate, value, version_text};
 
 /// Variables that are not flags. etcd's container images set the first; `dns` reads the second.
 const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER"];
@@ -35,7 +35,7 @@ const OBSOLETE: &[&str] = &[
 
 /// A log message deferred until logging is set up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct Notice {
     pub level: Level,
     pub text: &'static str,
     /// The name of the structured field that holds `value`.
@@ -45,7 +45,7 @@ pub struct Note {
 
 /// Why the process exits without starting a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum EarlyExit {
     /// Help or version output: print it to stdout and exit with 0.
     Print(String),
     /// An invalid command line: print the text to stderr and exit with 2.
@@ -54,9 +54,9 @@ pub enum Stop {
     Invalid(Error),
 }
 
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        Stop::Invalid(error)
+impl From<Error> for EarlyExit {
+    fn from(error: Error) -> EarlyExit {
+        EarlyExit::Invalid(error)
     }
 }
 
@@ -108,7 +108,7 @@ pub fn read(
     arguments: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
     cpus: usize,
-) -> Result<(Config, Vec<Note>), Stop> {
+) -> Result<(Config, Vec<Notice>), EarlyExit> {
     let mut values = defaults();
     let mut notes = Vec::new();
     command_line(arguments, &mut values, &mut notes)?;
@@ -131,7 +131,7 @@ pub fn read(
         None => variables(environment, &mut values, &mut notes)?,
     };
     note_without_effect(&values, &mut notes);
-    let config = check::config(&values, cpus, &mut notes)?;
+    let config = validate::config(&values, cpus, &mut notes)?;
     ignored::check(ignored, &config, &mut notes)?;
     Ok((config, notes))
 }
@@ -142,13 +142,13 @@ fn defaults() -> Values {
 }
 
 /// Adds a note for each no-effect flag that differs from its default.
-fn note_without_effect(values: &Values, notes: &mut Vec<Note>) {
+fn note_without_effect(values: &Values, notes: &mut Vec<Notice>) {
     for flag in FLAGS.iter().filter(|flag| flag.support == Support::NoEffect) {
         let text = values.text(flag.name);
         if text.is_empty() || value::is_same(flag.form, text, flag.default) {
             continue;
         }
-        notes.push(Note {
+        notes.push(Notice {
             // Most of these tune something cored lacks, but a user who enables tracing expects
             // traces.
             level: if flag.help == table::NO_TRACES { Level::Warn } else { Level::Info },
@@ -160,7 +160,10 @@ fn note_without_effect(values: &Values, notes: &mut Vec<Note>) {
 }
 
 /// Returns the flags and variables that are ignored because of `--config-file`.
-fn overridden_by_file(values: &Values, environment: BTreeMap<String, String>) -> Vec<Ignored> {
+fn overridden_by_file(
+    values: &Values,
+    environment: BTreeMap<String, String>,
+) -> Vec<IgnoredSetting> {
     let flags = FLAGS.iter().filter(|flag| flag.name != "config-file" && values.is_set(flag.name));
     let flags = flags.map(|flag| (format!("--{}", flag.name), values.text(flag.name).to_owned()));
     let variables = environment.into_iter().filter(|(name, value)| {
@@ -168,7 +171,7 @@ fn overridden_by_file(values: &Values, environment: BTreeMap<String, String>) ->
         let is_used = name.ends_with("_CONFIG_FILE") || NOT_FLAGS.contains(&name.as_str());
         is_ours && !is_used && !value.is_empty()
     });
-    let ignored = |(name, value)| Ignored { name, value, cause: Cause::NextToFile };
+    let ignored = |(name, value)| IgnoredSetting { name, value, cause: Cause::NextToFile };
     flags.chain(variables).map(ignored).collect()
 }
 
@@ -176,11 +179,11 @@ fn overridden_by_file(values: &Values, environment: BTreeMap<String, String>) ->
 fn configuration_file(
     path: String,
     values: &mut Values,
-    notes: &mut Vec<Note>,
-) -> Result<Vec<Ignored>, Error> {
+    notes: &mut Vec<Notice>,
+) -> Result<Vec<IgnoredSetting>, Error> {
     let file::Content { settings, ignored } = file::read(&path)?;
     values.0.extend(settings.into_iter().map(|(flag, it)| (flag, (it.text, Source::File))));
-    notes.push(Note {
+    notes.push(Notice {
         level: Level::Info,
         text: "loaded server configuration, other configuration command line flags and environment \
                variables will be ignored if provided",
@@ -193,12 +196,12 @@ fn configuration_file(
 fn command_line(
     arguments: impl IntoIterator<Item = String>,
     values: &mut Values,
-    notes: &mut Vec<Note>,
-) -> Result<(), Stop> {
+    notes: &mut Vec<Notice>,
+) -> Result<(), EarlyExit> {
     let matches = command().try_get_matches_from(to_clap_arguments(arguments, notes));
     let matches = matches.map_err(|error| to_go_error(&error))?;
     if matches.get_flag("help") {
-        return Err(Stop::Print(help()));
+        return Err(EarlyExit::Print(help()));
     }
     for flag in FLAGS {
         let Some(texts) = matches.get_many::<String>(flag.name) else { continue };
@@ -216,7 +219,7 @@ fn command_line(
         return Err(Error::NotAFlag(rest.clone()).into());
     }
     if matches.get_flag("version") {
-        return Err(Stop::Print(version_text()));
+        return Err(EarlyExit::Print(version_text()));
     }
     Ok(())
 }
@@ -251,7 +254,7 @@ fn command() -> Command {
 /// first non-flag argument.
 fn to_clap_arguments(
     arguments: impl IntoIterator<Item = String>,
-    notes: &mut Vec<Note>,
+    notes: &mut Vec<Notice>,
 ) -> Vec<String> {
     let mut read = Vec::new();
     let mut arguments = arguments.into_iter();
@@ -269,7 +272,7 @@ fn to_clap_arguments(
         };
         if OBSOLETE.contains(&name) {
             let (text, value) = ("flag is no longer supported and is ignored", format!("--{name}"));
-            notes.push(Note { level: Level::Warn, text, key: "flag", value });
+            notes.push(Notice { level: Level::Warn, text, key: "flag", value });
             continue;
         }
         let flag = table::find(name);
@@ -307,7 +310,7 @@ pub fn without_secrets(arguments: impl IntoIterator<Item = String>) -> Vec<Strin
     shown.collect()
 }
 
-fn to_go_error(error: &clap::Error) -> Stop {
+fn to_go_error(error: &clap::Error) -> EarlyExit {
     let named = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(name)) => name.as_str(),
         _ => "",
@@ -322,8 +325,8 @@ fn to_go_error(error: &clap::Error) -> Stop {
     }
 }
 
-fn usage(line: &str) -> Stop {
-    Stop::Usage(format!("{line}\n{USAGE}"))
+fn usage(line: &str) -> EarlyExit {
+    EarlyExit::Usage(format!("{line}\n{USAGE}"))
 }
 
 /// Reads the environment variables and returns those that have no effect. `CORED_…` is read first
@@ -331,8 +334,8 @@ fn usage(line: &str) -> Stop {
 fn variables(
     environment: BTreeMap<String, String>,
     values: &mut Values,
-    notes: &mut Vec<Note>,
-) -> Result<Vec<Ignored>, Error> {
+    notes: &mut Vec<Notice>,
+) -> Result<Vec<IgnoredSetting>, Error> {
     let mut ignored = Vec::new();
     let is_old = |variable: &str| variable.starts_with("ETCD_EXPERIMENTAL_");
     let mut environment = Vec::from_iter(environment);
@@ -343,19 +346,27 @@ fn variables(
         let flag = flag.filter(|flag| prefix == "CORED" || flag.support != Support::Own);
         match flag {
             None if NOT_FLAGS.contains(&variable.as_str()) => {}
-            None => ignored.push(Ignored { name: variable, value, cause: Cause::UnknownVariable }),
+            None => ignored.push(IgnoredSetting {
+                name: variable,
+                value,
+                cause: Cause::UnknownVariable,
+            }),
             Some(_) if value.is_empty() => {}
             Some(flag) if values.is_given(flag.name) => {
-                ignored.push(Ignored { name: variable, value, cause: Cause::ShadowedVariable });
+                ignored.push(IgnoredSetting {
+                    name: variable,
+                    value,
+                    cause: Cause::ShadowedVariable,
+                });
             }
             Some(flag) if is_old(&variable) && value::check(flag.form, &value).is_err() => {
-                ignored.push(Ignored { name: variable, value, cause: Cause::InvalidValue });
+                ignored.push(IgnoredSetting { name: variable, value, cause: Cause::InvalidValue });
             }
             Some(flag) => {
                 if let Err(reason) = value::check(flag.form, &value) {
                     return Err(Error::Variable { variable, value, reason });
                 }
-                notes.push(Note {
+                notes.push(Notice {
                     level: Level::Info,
                     text: "recognized and used environment variable",
                     key: "variable",

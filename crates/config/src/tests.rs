@@ -10,7 +10,10 @@ mod file;
 mod ignored;
 mod tls;
 
-fn with(arguments: &[&str], environment: &[(&str, &str)]) -> Result<(Config, Vec<Note>), Stop> {
+fn with(
+    arguments: &[&str],
+    environment: &[(&str, &str)],
+) -> Result<(Config, Vec<Notice>), EarlyExit> {
     let own = |text: &&str| (*text).to_owned();
     read(
         arguments.iter().map(own),
@@ -25,7 +28,7 @@ fn config(arguments: &[&str]) -> Config {
 
 fn invalid(arguments: &[&str]) -> String {
     match with(arguments, &[]) {
-        Err(Stop::Invalid(error)) => error.to_string(),
+        Err(EarlyExit::Invalid(error)) => error.to_string(),
         other => panic!("{arguments:?} gave {other:?}"),
     }
 }
@@ -33,7 +36,7 @@ fn invalid(arguments: &[&str]) -> String {
 /// Returns the first line of the usage error for an invalid command line.
 fn usage(arguments: &[&str]) -> String {
     match with(arguments, &[]) {
-        Err(Stop::Usage(text)) => {
+        Err(EarlyExit::Usage(text)) => {
             let (line, rest) = text.split_once('\n').expect("a line and the usage");
             assert_eq!(rest, help::USAGE);
             line.to_owned()
@@ -198,8 +201,8 @@ fn unknown_variables_only_warn() {
     assert_eq!(config.cores, 1);
     let warned: Vec<_> = notes
         .iter()
-        .filter(|note| note.level == Level::Warn)
-        .map(|note| (note.text, note.value.as_str()))
+        .filter(|event| event.level == Level::Warn)
+        .map(|event| (event.text, event.value.as_str()))
         .collect();
     let text = "unrecognized environment variable";
     assert_eq!(warned, [(text, "ETCD_CORES"), (text, "ETCD_FOO")]);
@@ -224,8 +227,8 @@ fn secrets_never_appear_in_messages() {
         let wrong = [&flags[..], &["--election-timeout=x"]].concat();
         assert!(!format!("{:?}", with(&wrong, &environment)).contains(SECRET));
         // A number where a string is expected.
-        let refusal = file::refused(&format!("{flag}: {SECRET}"));
-        assert!(refusal.contains(flag) && !refusal.contains(SECRET), "{refusal}");
+        let rejection = file::rejected(&format!("{flag}: {SECRET}"));
+        assert!(rejection.contains(flag) && !rejection.contains(SECRET), "{rejection}");
 
         let flags = ["cored", &*long, SECRET, "--pre-vote", &*short, "--name", "n"];
         let shown = without_secrets(flags.map(str::to_owned));
@@ -237,7 +240,7 @@ fn secrets_never_appear_in_messages() {
 #[test]
 fn a_malformed_variable_is_reported_by_name() {
     let stop = with(&[], &[("ETCD_HEARTBEAT_INTERVAL", "zz")]).expect_err("no number");
-    let Stop::Invalid(error) = stop else { panic!("{stop:?}") };
+    let EarlyExit::Invalid(error) = stop else { panic!("{stop:?}") };
     assert_eq!(error.to_string(), "invalid value \"zz\" for ETCD_HEARTBEAT_INTERVAL: parse error");
 }
 
@@ -270,11 +273,11 @@ fn urls_have_a_scheme_a_host_and_a_port() {
 }
 
 /// URLs are kept sorted by scheme, host and port.
-trait Sorted {
+trait SortedUrls {
     fn sorted(self) -> Self;
 }
 
-impl<const N: usize> Sorted for [String; N] {
+impl<const N: usize> SortedUrls for [String; N] {
     fn sorted(mut self) -> Self {
         self.sort();
         self
@@ -340,13 +343,13 @@ fn rotation_needs_one_file_and_valid_json() {
 #[test]
 fn help_and_version_print_without_starting() {
     for arguments in [["--help"], ["-h"], ["-help"]] {
-        let Err(Stop::Print(text)) = with(&arguments, &[]) else { panic!("{arguments:?}") };
+        let Err(EarlyExit::Print(text)) = with(&arguments, &[]) else { panic!("{arguments:?}") };
         for flag in table::FLAGS {
             let name = format!("--{}", flag.name);
             assert!(text.split_whitespace().any(|word| word == name), "{name}");
         }
     }
-    let Err(Stop::Print(text)) = with(&["--version"], &[]) else { panic!("no version") };
+    let Err(EarlyExit::Print(text)) = with(&["--version"], &[]) else { panic!("no version") };
     assert!(text.starts_with("etcd Version: 3.7.3\n"));
     assert!(text.contains(&format!("cored Version: {VERSION}\n")));
 }
@@ -375,11 +378,11 @@ fn retention_accepts_hours_durations_or_revisions() {
     let revision = "--auto-compaction-mode=revision";
     assert_eq!(kept(&[revision, retention, "1000"]), Some(Retention::Revisions(1000)));
     assert_eq!(kept(&[revision]), None);
-    let refused = |value: &str| {
+    let rejected = |value: &str| {
         format!("error parsing CompactionRetention: time: invalid duration {value:?}")
     };
     for value in ["x", "-5", "-5h"] {
-        assert_eq!(invalid(&[retention, value]), refused(value));
+        assert_eq!(invalid(&[retention, value]), rejected(value));
     }
     assert_eq!(kept(&[retention, ""]), None);
     assert_eq!(kept(&[revision, retention, "1s"]), Some(Retention::Revisions(1_000_000_000)));
@@ -392,8 +395,8 @@ fn retention_accepts_hours_durations_or_revisions() {
 fn the_effective_quota_is_logged() {
     let noted = |bytes: &str| {
         let (config, notes) = with(&["--name=n", "--quota-backend-bytes", bytes], &[]).expect("ok");
-        let notes = notes.into_iter().filter(|note| note.key == "quota-size-bytes");
-        (config.quota_bytes, notes.map(|note| (note.level, note.text)).collect::<Vec<_>>())
+        let notes = notes.into_iter().filter(|event| event.key == "quota-size-bytes");
+        (config.quota_bytes, notes.map(|event| (event.level, event.text)).collect::<Vec<_>>())
     };
     let info = |text| (Level::Info, text);
     let default = info("enabled backend quota with default value");
@@ -436,7 +439,7 @@ fn wildcard_allowlists_are_empty() {
     let some = allowed(&["--cors=http://a:1,http://b:2", "--host-whitelist=a,b"]);
     assert_eq!(some, ("http://a:1 http://b:2".to_owned(), "a b".to_owned()));
     assert_eq!(allowed(&["--host-whitelist=a,*"]).1, "");
-    let refused =
+    let rejected =
         "invalid value \"a\" for flag -cors: URL scheme must be http, https, unix, or unixs: a";
-    assert_eq!(usage(&["--cors=a"]), refused);
+    assert_eq!(usage(&["--cors=a"]), rejected);
 }

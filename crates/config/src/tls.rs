@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use super::check::{count, flag};
 use super::read::Values;
+use super::validate::{count, flag};
 
 /// TLS settings for client or peer connections. The flags named below are the client ones; the peer
 /// flags are prefixed with `peer-`.
@@ -21,7 +21,7 @@ pub struct Tls {
     /// `--client-cert-auth`: the other side must present a certificate, and is identified by its
     /// common name.
     pub client_cert_auth: bool,
-    pub allowed: Allowed,
+    pub allowed: CertificateFilter,
     /// `--auto-tls`: generate a self-signed certificate if `pair` is unset.
     pub auto: bool,
     /// `--self-signed-cert-validity`.
@@ -45,7 +45,7 @@ impl Default for Tls {
             trusted_ca_file: None,
             crl_file: None,
             client_cert_auth: false,
-            allowed: Allowed::All,
+            allowed: CertificateFilter::All,
             auto: false,
             auto_years: 1,
             check_address: false,
@@ -63,7 +63,7 @@ impl Tls {
     }
 
     /// Whether the other side must present a certificate.
-    pub fn demands_certificate(&self) -> bool {
+    pub fn requires_certificate(&self) -> bool {
         self.trusted_ca_file.is_some() || self.client_cert_auth
     }
 }
@@ -78,7 +78,7 @@ pub struct Pair {
 
 /// Which of the otherwise valid certificates are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Allowed {
+pub enum CertificateFilter {
     All,
     /// Those with one of these common names: `--peer-cert-allowed-cn`, or `allowed-cn` in the
     /// configuration file.
@@ -105,7 +105,7 @@ pub enum Error {
     #[error(
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns={common}, hostnames={hosts})"
     )]
-    Allowed { common: String, hosts: String },
+    CertificateFilter { common: String, hosts: String },
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
     Version(String),
     #[error("min version ({min}) is greater than max version ({max})")]
@@ -166,19 +166,19 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
     })
 }
 
-fn allowed(values: &Values, is_peer: bool) -> Result<Allowed, Error> {
+fn allowed(values: &Values, is_peer: bool) -> Result<CertificateFilter, Error> {
     let side = if is_peer { "peer" } else { "client" };
     let common = values.list(&format!("{side}-cert-allowed-cn"));
     let hosts = values.list(&format!("{side}-cert-allowed-hostname"));
     match (common.is_empty(), hosts.is_empty()) {
-        (true, true) => Ok(Allowed::All),
-        (false, true) => Ok(Allowed::CommonNames(common)),
-        (true, false) => Ok(Allowed::Hostnames(hosts)),
+        (true, true) => Ok(CertificateFilter::All),
+        (false, true) => Ok(CertificateFilter::CommonNames(common)),
+        (true, false) => Ok(CertificateFilter::Hostnames(hosts)),
         (false, false) => {
             // Format the lists as Go does.
             let [common, hosts] =
                 [common, hosts].map(|names| format!("{names:?}").replace(',', ""));
-            Err(Error::Allowed { common, hosts })
+            Err(Error::CertificateFilter { common, hosts })
         }
     }
 }

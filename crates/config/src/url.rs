@@ -38,7 +38,7 @@ impl Url {
     }
 
     /// Whether both URLs have the same host and port.
-    pub fn is_same_place(&self, other: &Url) -> bool {
+    pub fn has_same_address(&self, other: &Url) -> bool {
         (&self.host, self.port) == (&other.host, other.port)
     }
 

@@ -5,7 +5,7 @@
 //! - this module: tails the source, saves snapshots and applies retention
 //! - `changes`: the change file format
 //! - `directory`: file names and the lock
-//! - `moment`: finds the files needed for a restore
+//! - `restore_point`: finds the files needed for a restore
 //!
 //! Changes are written while their base snapshot is still downloading, because a large snapshot
 //! takes minutes and the source may compact in the meantime. A write error exits the process, since
@@ -13,7 +13,7 @@
 
 mod changes;
 mod directory;
-mod moment;
+mod restore_point;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +25,9 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use cored_net::client::revisions::{Changes, Error, Known, Revisions, Step, newest};
+use cored_net::client::revisions::{
+    Changes, Error, KnownRevision, Revisions, Step, latest_revision,
+};
 use cored_net::client::snapshot::Format;
 use cored_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use futures_lite::future::or;
@@ -36,11 +38,11 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::file::{BackupFile, Kind};
 use crate::flags::Context;
-use crate::print::{Printed, Printer};
+use crate::print::{Outcome, Printer};
 use crate::{etcd, go, process, save};
 use changes::Writer;
 use directory::Directory;
-pub use moment::{Later, Moment, When};
+pub use restore_point::{LaterChanges, RestorePoint, RestoreTarget};
 
 /// Changes are synced at this interval.
 const TICK: Duration = Duration::from_secs(1);
@@ -55,8 +57,8 @@ const CHANGES_BYTES: u64 = 1 << 30;
 /// Delay before retrying a failed snapshot.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Delay before reconnecting to the source.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in [`moment`].
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in [`restore_point`].
 const LEASE_LOOKUPS_MAX: usize = 1000;
 /// Maximum size of the set that prevents repeated lease lookups.
 const LEASES_KNOWN_MAX: usize = 100_000;
@@ -90,7 +92,7 @@ fn days(text: &str) -> Result<Duration, String> {
 impl Archive {
     /// Archives until the process is interrupted. Fails if the source denies access or was restored
     /// from a backup, or if a file cannot be written.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let directory = Directory::open(&self.path)?;
         let client = Rc::new(context.client()?);
         let mut archiver = Archiver {
@@ -139,7 +141,7 @@ struct Chain {
     /// Bytes of changes since that snapshot.
     changes_bytes: u64,
     /// When the current change file was created.
-    file_begun: Instant,
+    file_created: Instant,
     /// When a record was last written.
     written: Instant,
 }
@@ -148,12 +150,12 @@ impl Chain {
     fn new(writer: Writer, cluster: u64) -> Chain {
         let (now, first) = (Instant::now(), writer.first);
         let (snapshot, changes_bytes) = (None, 0);
-        Chain { writer, cluster, first, snapshot, changes_bytes, file_begun: now, written: now }
+        Chain { writer, cluster, first, snapshot, changes_bytes, file_created: now, written: now }
     }
 }
 
 impl Archiver {
-    async fn run(&mut self) -> Printed {
+    async fn run(&mut self) -> Outcome {
         let mut stopped = pin!(process::stopped());
         let mut found = self.resume()?;
         loop {
@@ -168,42 +170,42 @@ impl Archiver {
                 stopped.as_mut().await.map_err(Failure::from)?;
                 Ok(None)
             };
-            let outcome: Result<Option<Infallible>, Stop> = or(stop, follow).await;
+            let outcome: Result<Option<Infallible>, StopReason> = or(stop, follow).await;
             // Persist what was received, whatever the reason for stopping.
             chain.writer.sync()?;
             match outcome {
                 Ok(_) => return Ok(()),
-                Err(Stop::Source(error @ Error::Compacted { .. })) => {
+                Err(StopReason::Source(error @ Error::Compacted { .. })) => {
                     self.warn(&format!("{error}. The archive has a gap there"));
                     self.directory.end(&mut chain.writer)?;
                 }
-                Err(Stop::Source(Error::Call(error))) => return Err(error.into()),
-                Err(Stop::Source(error)) => {
+                Err(StopReason::Source(Error::Call(error))) => return Err(error.into()),
+                Err(StopReason::Source(error)) => {
                     let text = format!("the archive needs a new directory: {error}");
-                    return Err(Failure::Refused(text));
+                    return Err(Failure::Rejected(text));
                 }
-                Err(Stop::Failed(failure)) => return Err(failure),
+                Err(StopReason::Failed(failure)) => return Err(failure),
             }
         }
     }
 
     /// Resumes from an earlier run's files, if any.
-    fn resume(&self) -> Result<Option<(Chain, Known)>, Failure> {
+    fn resume(&self) -> Result<Option<(Chain, KnownRevision)>, Failure> {
         let files = self.directory.files()?;
         let mut found: Vec<_> = files.changes_from(i64::MAX).collect::<Result<_, _>>()?;
         let last = found.iter().rev().find_map(|file| file.last_changes());
-        let Some(newest) = found.pop() else { return Ok(None) };
+        let Some(latest) = found.pop() else { return Ok(None) };
         let last = match last {
-            Some(changes) if changes.revision == newest.extent.last => Known::new(&changes),
-            _ => Known::number(newest.extent.last),
+            Some(changes) if changes.revision == latest.extent.last => KnownRevision::new(&changes),
+            _ => KnownRevision::number(latest.extent.last),
         };
         let writer = match files.open {
-            Some(_) => Writer::resume(&newest)?,
-            None => self.directory.begin(newest.cluster, newest.extent.last + 1, now_ms())?,
+            Some(_) => Writer::resume(&latest)?,
+            None => self.directory.begin(latest.cluster, latest.extent.last + 1, now_ms())?,
         };
-        let mut chain = Chain::new(writer, newest.cluster);
+        let mut chain = Chain::new(writer, latest.cluster);
         // If no usable snapshot exists (say, the first never completed), a new one is taken.
-        if let Ok(moment) = Moment::find(&self.options.path, When::End) {
+        if let Ok(moment) = RestorePoint::find(&self.options.path, RestoreTarget::End) {
             chain.first = 0;
             let saved = moment.snapshot.metadata().ok();
             chain.snapshot = saved.and_then(|saved| Some((saved.len(), saved.modified().ok()?)));
@@ -213,44 +215,44 @@ impl Archiver {
     }
 
     /// Starts a new chain at the source's latest revision.
-    async fn begin(&self) -> Result<(Chain, Known), Failure> {
-        let header = newest(&self.client).await?;
+    async fn begin(&self) -> Result<(Chain, KnownRevision), Failure> {
+        let header = latest_revision(&self.client).await?;
         let writer = self.directory.begin(header.cluster_id, header.revision + 1, now_ms())?;
-        Ok((Chain::new(writer, header.cluster_id), Known::number(header.revision)))
+        Ok((Chain::new(writer, header.cluster_id), KnownRevision::number(header.revision)))
     }
 
     async fn follow(
         &mut self,
         chain: &mut Chain,
         mut revisions: Revisions,
-    ) -> Result<Infallible, Stop> {
+    ) -> Result<Infallible, StopReason> {
         let mut tick = Instant::now();
         loop {
             let due = (&mut tick, TICK);
             match revisions.next_ticking(due, async || self.tick(chain).await).await? {
-                Ok(Step::Opened { newest }) => {
+                Ok(Step::Opened { latest }) => {
                     if !self.is_connected {
-                        self.say(&format!(
+                        self.print_line(&format!(
                             "Archiving from revision {}",
                             chain.writer.extent.last + 1
                         ))?;
                     }
                     self.is_connected = true;
-                    chain.writer.newest(newest, now_ms())?;
+                    chain.writer.latest(latest, now_ms())?;
                 }
                 Ok(Step::Changes(changes)) => self.add(chain, &changes)?,
-                Err(Error::Call(error)) if !error.is_refusal() => {
+                Err(Error::Call(error)) if !error.is_rejection() => {
                     if std::mem::take(&mut self.is_connected) {
                         self.warn(&format!("the source is not responding: {error}; retrying"));
                     }
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
-                Err(error) => return Err(Stop::Source(error)),
+                Err(error) => return Err(StopReason::Source(error)),
             }
         }
     }
 
-    fn add(&mut self, chain: &mut Chain, changes: &Changes) -> Printed {
+    fn add(&mut self, chain: &mut Chain, changes: &Changes) -> Outcome {
         let before = chain.writer.bytes;
         chain.writer.changes(changes, now_ms())?;
         chain.changes_bytes += chain.writer.bytes - before;
@@ -266,39 +268,39 @@ impl Archiver {
     }
 
     /// Runs the once-per-second maintenance.
-    async fn tick(&mut self, chain: &mut Chain) -> Printed {
+    async fn tick(&mut self, chain: &mut Chain) -> Outcome {
         chain.writer.sync()?;
         if self.is_connected {
             self.record_lease_ttls(chain).await?;
             if chain.written.elapsed() >= IDLE_RECORD_INTERVAL {
                 let (time_ms, last) = (now_ms(), chain.writer.extent.last);
-                if newest(&self.client).await.is_ok_and(|header| header.revision == last) {
-                    chain.writer.newest(last, time_ms)?;
+                if latest_revision(&self.client).await.is_ok_and(|header| header.revision == last) {
+                    chain.writer.latest(last, time_ms)?;
                 }
                 chain.written = Instant::now();
             }
         }
         let has_changes = chain.writer.extent.last >= chain.writer.first;
         let is_full =
-            chain.writer.bytes >= FILE_BYTES || chain.file_begun.elapsed() >= FILE_AGE_MAX;
+            chain.writer.bytes >= FILE_BYTES || chain.file_created.elapsed() >= FILE_AGE_MAX;
         if has_changes && is_full {
             let next = chain.writer.extent.last + 1;
             // After a crash between these two steps, the next run creates the next file.
             self.directory.end(&mut chain.writer)?;
             chain.writer = self.directory.begin(chain.cluster, next, now_ms())?;
-            chain.file_begun = Instant::now();
+            chain.file_created = Instant::now();
         }
         self.save_snapshot(chain).await
     }
 
-    async fn record_lease_ttls(&mut self, chain: &mut Chain) -> Printed {
+    async fn record_lease_ttls(&mut self, chain: &mut Chain) -> Outcome {
         for id in std::mem::take(&mut self.new_leases) {
             let request = LeaseTimeToLiveRequest { id, keys: false };
             // An expired or revoked lease has no TTL.
-            if let Ok(answer) = self.client.call(&request).await
-                && answer.granted_ttl > 0
+            if let Ok(response) = self.client.call(&request).await
+                && response.granted_ttl > 0
             {
-                chain.writer.lease(id, answer.granted_ttl, now_ms())?;
+                chain.writer.lease(id, response.granted_ttl, now_ms())?;
             }
         }
         if self.leases.len() > LEASES_KNOWN_MAX {
@@ -308,7 +310,7 @@ impl Archiver {
     }
 
     /// Starts a snapshot if one is due, or registers one that has finished downloading.
-    async fn save_snapshot(&mut self, chain: &mut Chain) -> Printed {
+    async fn save_snapshot(&mut self, chain: &mut Chain) -> Outcome {
         if let Some(saving) = self.saving.take_if(|saving| saving.is_finished()) {
             return match saving.await.expect("the snapshot task does not panic") {
                 Ok(saved) if saved.revision + 1 >= chain.first => self.keep(chain, &saved),
@@ -316,7 +318,7 @@ impl Archiver {
                     self.try_later(&format!("its revision {revision} is too old"));
                     Ok(())
                 }
-                Err(Failure::Server { source, .. }) if !source.is_refusal() => {
+                Err(Failure::Server { source, .. }) if !source.is_rejection() => {
                     self.try_later(&source.to_string());
                     Ok(())
                 }
@@ -346,18 +348,18 @@ impl Archiver {
         self.warn(&format!("no snapshot could be saved: {why}; retrying"));
     }
 
-    fn keep(&mut self, chain: &mut Chain, saved: &SavedSnapshot) -> Printed {
+    fn keep(&mut self, chain: &mut Chain, saved: &SavedSnapshot) -> Outcome {
         let (SavedSnapshot { revision, bytes }, now) = (saved, SystemTime::now());
         self.directory.name_snapshot(*revision)?;
         (chain.snapshot, chain.changes_bytes, chain.first) = (Some((*bytes, now)), 0, 0);
-        self.say(&format!("Snapshot saved at revision {revision}"))?;
+        self.print_line(&format!("Snapshot saved at revision {revision}"))?;
         match self.options.keep.and_then(|keep| now.checked_sub(keep)) {
             Some(time) => self.directory.remove_before(time),
             None => Ok(()),
         }
     }
 
-    fn say(&self, text: &str) -> Printed {
+    fn print_line(&self, text: &str) -> Outcome {
         self.out.line(format_args!("{text}"))?;
         self.out.flush()
     }
@@ -368,14 +370,14 @@ impl Archiver {
 }
 
 /// Why the archiver stopped tailing the source.
-enum Stop {
+enum StopReason {
     Source(Error),
     Failed(Failure),
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Stop {
-        Stop::Failed(failure)
+impl From<Failure> for StopReason {
+    fn from(failure: Failure) -> StopReason {
+        StopReason::Failed(failure)
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::print::{Printed, Printer};
+use crate::print::{Outcome, Printer};
 use crate::{go, kv, process};
 
 /// Duration of the performance check.
@@ -70,7 +70,7 @@ impl Load {
     }
 
     /// Deletes the keys, then compacts and defragments if requested.
-    async fn clean(&self, out: &Printer, client: &Client, prefix: &str) -> Printed {
+    async fn clean(&self, out: &Printer, client: &Client, prefix: &str) -> Outcome {
         let (key, range_end) = kv::prefix(prefix.to_owned().into());
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
         let deleted = client.call(&request).await?;
@@ -94,7 +94,7 @@ impl Load {
 
 impl Check {
     /// Runs the check and prints the result. Fails if the cluster does not pass.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let (Check::Perf { load, prefix } | Check::Datascale { load, prefix }) = &self;
         let size = load.size()?;
         let settings = Settings { command_timeout: CLEANUP_TIMEOUT, ..context.settings()? };
@@ -116,7 +116,7 @@ impl Check {
     }
 }
 
-async fn perf(out: &Printer, client: &Client, size: usize, load: &Load, prefix: &str) -> Printed {
+async fn perf(out: &Printer, client: &Client, size: usize, load: &Load, prefix: &str) -> Outcome {
     let (per_second, clients) = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)][size];
     let work = Work {
         clients,
@@ -129,25 +129,25 @@ async fn perf(out: &Printer, client: &Client, size: usize, load: &Load, prefix: 
     load.clean(out, client, prefix).await?;
     let result = result?;
     let mut has_passed = result.show_errors(out)?;
-    let mut say = |is_ok: bool, good: String, bad: String| {
+    let mut report = |is_ok: bool, good: String, bad: String| {
         has_passed &= is_ok;
         out.line(format_args!("{}", if is_ok { good } else { bad }))
     };
     let speed = result.per_second();
     let shown = speed as u64 + 1;
-    say(
+    report(
         speed / per_second as f64 > 0.9,
         format!("PASS: Throughput is {shown} writes/s"),
         format!("FAIL: Throughput too low: {shown} writes/s"),
     )?;
     let slowest = result.slowest;
-    say(
+    report(
         slowest <= 0.5,
         format!("PASS: Slowest request took {slowest:.6}s"),
         format!("Slowest request took too long: {slowest:.6}s"),
     )?;
     let deviation = result.deviation();
-    say(
+    report(
         deviation <= 0.1,
         format!("PASS: Stddev is {deviation:.6}s"),
         format!("Stddev too high: {deviation:.6}s"),
@@ -162,7 +162,7 @@ async fn datascale(
     size: usize,
     load: &Load,
     prefix: &str,
-) -> Printed {
+) -> Outcome {
     let (puts, clients) = [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][size];
     let memory = async |when: &str| {
         let page = client.page("/metrics").await.unwrap_or_default();
@@ -203,7 +203,7 @@ struct Work {
 
 /// Workload results. Times are in seconds.
 #[derive(Default)]
-struct Seen {
+struct WorkloadStats {
     done: u64,
     elapsed: f64,
     slowest: f64,
@@ -214,8 +214,9 @@ struct Seen {
 
 impl Work {
     /// Runs until all puts are done or the process is interrupted.
-    async fn run(self, client: &Client, prefix: &str) -> Result<Seen, Failure> {
-        let (stats, next) = (Rc::new(RefCell::new(Seen::default())), Rc::new(Cell::new(0)));
+    async fn run(self, client: &Client, prefix: &str) -> Result<WorkloadStats, Failure> {
+        let (stats, next) =
+            (Rc::new(RefCell::new(WorkloadStats::default())), Rc::new(Cell::new(0)));
         let started = Instant::now();
         let tasks: Vec<_> = (0..self.clients)
             .map(|_| {
@@ -261,7 +262,7 @@ impl Work {
         Ok(stats)
     }
 
-    async fn put(&self, client: &Client, prefix: &str, stats: &RefCell<Seen>) {
+    async fn put(&self, client: &Client, prefix: &str, stats: &RefCell<WorkloadStats>) {
         let mut key = prefix.as_bytes().to_vec();
         let mut random = [0; 8];
         getrandom::fill(&mut random).expect("the operating system has random bytes");
@@ -270,10 +271,10 @@ impl Work {
         let value = vec![0; self.value_bytes].into();
         let request = PutRequest { key: key.into(), value, ..<_>::default() };
         let started = Instant::now();
-        let answer = client.call(&request).await;
+        let response = client.call(&request).await;
         let took = started.elapsed().as_secs_f64();
         let mut stats = stats.borrow_mut();
-        match answer {
+        match response {
             Ok(_) => {
                 stats.done += 1;
                 stats.slowest = stats.slowest.max(took);
@@ -285,7 +286,7 @@ impl Work {
     }
 }
 
-impl Seen {
+impl WorkloadStats {
     fn per_second(&self) -> f64 {
         self.done as f64 / self.elapsed
     }

@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::flags::Context;
 use crate::go;
 use crate::kv::exactly;
-use crate::print::{Format, Printed};
+use crate::print::{Format, Outcome};
 
 /// Manages alarms.
 #[derive(Subcommand, Debug)]
@@ -27,7 +27,7 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let (name, action, words) = match &self {
             Alarm::List { words } => ("list", AlarmAction::Get, words),
             Alarm::Disarm { words } => ("disarm", AlarmAction::Deactivate, words),
@@ -36,30 +36,30 @@ impl Alarm {
         let (client, out) = (context.client()?, &context.out);
         let request =
             |action: AlarmAction| AlarmRequest { action: action.into(), ..<_>::default() };
-        let mut answer = client.call(&request(AlarmAction::Get)).await?;
+        let mut response = client.call(&request(AlarmAction::Get)).await?;
         if action == AlarmAction::Deactivate {
             // Like etcd's client, clear each alarm separately. The combined response has no header.
-            answer.header = None;
-            for armed in std::mem::take(&mut answer.alarms) {
+            response.header = None;
+            for armed in std::mem::take(&mut response.alarms) {
                 let (member_id, alarm) = (armed.member_id, armed.alarm);
                 let request = AlarmRequest { action: action.into(), member_id, alarm };
-                answer.alarms.extend(client.call(&request).await?.alarms);
+                response.alarms.extend(client.call(&request).await?.alarms);
             }
         }
         match out.format() {
-            Format::Simple => answer.alarms.iter().try_for_each(|member| {
+            Format::Simple => response.alarms.iter().try_for_each(|member| {
                 let (id, alarm) = (member.member_id, member.alarm().as_str_name());
                 out.line(format_args!("memberID:{id} alarm:{alarm}"))
             }),
             Format::Fields => {
-                out.header(answer.header.as_ref())?;
-                answer.alarms.iter().try_for_each(|member| {
+                out.header(response.header.as_ref())?;
+                response.alarms.iter().try_for_each(|member| {
                     out.id("MemberID", member.member_id)?;
                     let alarm = member.alarm().as_str_name();
                     out.line(format_args!("\"AlarmType\" : {alarm}\n"))
                 })
             }
-            _ => out.message(&answer),
+            _ => out.message(&response),
         }
     }
 }
@@ -84,7 +84,7 @@ pub enum Downgrade {
 }
 
 impl Downgrade {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let version = |words: Vec<String>| match &words[..] {
             [] => Err(Failure::bad_args("TARGET_VERSION not provided")),
             [version] if version.is_empty() => {
@@ -101,13 +101,13 @@ impl Downgrade {
             Downgrade::Cancel => ("cancel", DowngradeAction::Cancel, String::new()),
         };
         let request = DowngradeRequest { action: action.into(), version };
-        let answer = context.client()?.call(&request).await?;
+        let response = context.client()?.call(&request).await?;
         match context.out.format() {
             Format::Simple => {
                 let text = format!("Downgrade {name} success, cluster version");
-                context.out.line(format_args!("{text} {}", answer.version))
+                context.out.line(format_args!("{text} {}", response.version))
             }
-            _ => context.out.message(&answer),
+            _ => context.out.message(&response),
         }
     }
 }
@@ -121,7 +121,7 @@ pub struct MoveLeader {
 }
 
 impl MoveLeader {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let [target] = exactly(&self.words, "move-leader command needs 1 argument")?;
         let target_id: u64 = go::parse_number(target, 16).map_err(Failure::bad_args)?;
         let all = context.client()?;
@@ -132,14 +132,14 @@ impl MoveLeader {
             if status.header.unwrap_or_default().member_id != status.leader {
                 continue;
             }
-            let answer = client.call(&MoveLeaderRequest { target_id }).await?;
+            let response = client.call(&MoveLeaderRequest { target_id }).await?;
             return match context.out.format() {
                 Format::Simple => {
                     let leader = status.leader;
                     let text = "Leadership transferred from";
                     context.out.line(format_args!("{text} {leader:x} to {target_id:x}"))
                 }
-                _ => context.out.message(&answer),
+                _ => context.out.message(&response),
             };
         }
         let endpoints = endpoints.join(" ");

@@ -17,7 +17,7 @@ use crate::client::{Client, Error};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
-use crate::print::{Format, Printed, Printer, size, value};
+use crate::print::{Format, Outcome, Printer, size, value};
 
 /// Queries individual members.
 #[derive(clap::Args, Debug)]
@@ -26,11 +26,11 @@ pub struct Endpoint {
     #[arg(long, global = true)]
     cluster: bool,
     #[command(subcommand)]
-    what: What,
+    what: EndpointCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
+enum EndpointCommand {
     /// Checks the health of each member.
     Health,
     /// Shows each member's version, size and role.
@@ -45,12 +45,12 @@ enum What {
 
 impl Endpoint {
     /// Queries the members and prints their responses. Fails if any member does not respond.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
         let endpoints = endpoints(&client, self.cluster).await?;
         match self.what {
-            What::Health => health(&context.out, &client, &endpoints).await,
-            What::Status => {
+            EndpointCommand::Health => health(&context.out, &client, &endpoints).await,
+            EndpointCommand::Status => {
                 let mut found = Vec::new();
                 for endpoint in &endpoints {
                     match client.only(endpoint).call(&StatusRequest {}).await {
@@ -72,7 +72,7 @@ impl Endpoint {
                 show_status(&context.out, &found)?;
                 if found.len() < endpoints.len() { Err(Failure::AlreadyPrinted) } else { Ok(()) }
             }
-            What::Hashkv { rev } => {
+            EndpointCommand::Hashkv { rev } => {
                 let (mut found, mut last) = (Vec::new(), Ok(()));
                 for endpoint in &endpoints {
                     let request = HashKvRequest { revision: rev };
@@ -101,14 +101,14 @@ pub struct Defrag {
 
 impl Defrag {
     /// Defragments the members one at a time. Fails if any of them fails.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
         let mut done = Ok(());
         for endpoint in &endpoints(&client, self.cluster).await? {
             let started = Instant::now();
-            let answer = client.only(endpoint).call(&DefragmentRequest {}).await;
+            let response = client.only(endpoint).call(&DefragmentRequest {}).await;
             let took = go::duration(started.elapsed());
-            match answer {
+            match response {
                 Ok(_) => {
                     let text = "Finished defragmenting etcd member";
                     context.out.line(format_args!("{text}[{endpoint}]. took {took}"))?;
@@ -146,8 +146,8 @@ struct Health {
 }
 
 /// Checks all members concurrently.
-async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Printed {
-    let (sender, answers) = mpsc::unbounded();
+async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Outcome {
+    let (sender, responses) = mpsc::unbounded();
     for endpoint in endpoints {
         let (client, sender, endpoint) = (client.only(endpoint), sender.clone(), endpoint.clone());
         tokio::task::spawn_local(async move {
@@ -159,10 +159,10 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Printed
         });
     }
     drop(sender);
-    let answers: Vec<Health> = answers.collect().await;
+    let responses: Vec<Health> = responses.collect().await;
     match out.format() {
         Format::Simple => {
-            for Health { endpoint, took, error } in &answers {
+            for Health { endpoint, took, error } in &responses {
                 if error.is_empty() {
                     let text = "is healthy: successfully committed proposal: took =";
                     out.line(format_args!("{endpoint} {text} {took}"))?;
@@ -172,14 +172,14 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Printed
             }
         }
         Format::Fields => {
-            for Health { endpoint, took, error } in &answers {
+            for Health { endpoint, took, error } in &responses {
                 out.line(format_args!("\"Endpoint\" : {}", go::quoted(endpoint.as_bytes())))?;
                 out.line(format_args!("\"Health\" : {}", error.is_empty()))?;
                 out.line(format_args!("\"Took\" : {took}\n\"Error\" : {error}\n"))?;
             }
         }
         Format::Json => {
-            let all = answers.iter().map(|Health { endpoint, took, error }| {
+            let all = responses.iter().map(|Health { endpoint, took, error }| {
                 let health = error.is_empty();
                 let mut fields = json!({"endpoint": endpoint, "health": health, "took": took});
                 if !health {
@@ -190,7 +190,7 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Printed
             out.json(&all.collect())?;
         }
         Format::Table => {
-            let rows = answers.iter().map(|Health { endpoint, took, error }| {
+            let rows = responses.iter().map(|Health { endpoint, took, error }| {
                 let health = error.is_empty().to_string();
                 vec![endpoint.clone(), health, took.clone(), error.clone()]
             });
@@ -199,7 +199,7 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Printed
         }
         _ => return Err(out.unsupported()),
     }
-    if answers.iter().any(|health| !health.error.is_empty()) {
+    if responses.iter().any(|health| !health.error.is_empty()) {
         return Err(Failure::new(Code::Error, "unhealthy cluster"));
     }
     Ok(())
@@ -210,11 +210,11 @@ async fn check(client: &Client) -> Result<(), String> {
     match client.call(&RangeRequest { key: "health".into(), ..<_>::default() }).await {
         // This response also required a quorum.
         Err(Error::Status { message, .. }) if message == "etcdserver: permission denied" => {}
-        answer => drop(answer.map_err(|error| error.to_string())?),
+        response => drop(response.map_err(|error| error.to_string())?),
     }
     let request = AlarmRequest { action: AlarmAction::Get.into(), ..<_>::default() };
-    let answer = client.call(&request).await;
-    let alarms = answer.map_err(|_| "Unable to fetch the alarm list".to_owned())?.alarms;
+    let response = client.call(&request).await;
+    let alarms = response.map_err(|_| "Unable to fetch the alarm list".to_owned())?.alarms;
     if alarms.is_empty() {
         return Ok(());
     }
@@ -227,7 +227,7 @@ async fn check(client: &Client) -> Result<(), String> {
     Err(format!("Active Alarm(s): {names}"))
 }
 
-fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Printed {
+fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
     match out.format() {
         Format::Simple => lines(out, found.iter().map(status_row)),
         Format::Table => {
@@ -324,7 +324,7 @@ fn status_row((endpoint, status): &(&String, StatusResponse)) -> Vec<String> {
     ]
 }
 
-fn show_hashes(out: &Printer, found: &[(&String, HashKvResponse)]) -> Printed {
+fn show_hashes(out: &Printer, found: &[(&String, HashKvResponse)]) -> Outcome {
     let row = |(endpoint, hash): &(&String, HashKvResponse)| {
         vec![(*endpoint).clone(), hash.hash.to_string(), hash.hash_revision.to_string()]
     };
@@ -349,12 +349,12 @@ fn show_hashes(out: &Printer, found: &[(&String, HashKvResponse)]) -> Printed {
     }
 }
 
-fn lines(out: &Printer, mut rows: impl Iterator<Item = Vec<String>>) -> Printed {
+fn lines(out: &Printer, mut rows: impl Iterator<Item = Vec<String>>) -> Outcome {
     rows.try_for_each(|row| out.line(format_args!("{}", row.join(", "))))
 }
 
 /// Prints a JSON array. Go prints an empty one as `null`.
-fn objects<T>(out: &Printer, found: &[T], each: impl Fn(&T) -> serde_json::Value) -> Printed {
+fn objects<T>(out: &Printer, found: &[T], each: impl Fn(&T) -> serde_json::Value) -> Outcome {
     match found {
         [] => out.json(&serde_json::Value::Null),
         found => out.json(&found.iter().map(each).collect()),

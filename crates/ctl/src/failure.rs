@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use cored_engine::checkpoint_format::ManifestError;
 
 use super::client::{self, Error};
-use super::{bbolt, etcd, own};
+use super::{bbolt, etcd, native};
 
 /// etcdctl's exit codes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,10 +49,10 @@ pub enum Failure {
     Occupied(String),
     /// The file is not a backup.
     #[error("{path}: {why}")]
-    NotOurs { path: PathBuf, why: String },
+    NotABackup { path: PathBuf, why: String },
     /// The backup is valid but cannot be used as requested.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The file was written by a newer release.
     #[error("{path}: {why}")]
     Newer { path: PathBuf, why: String },
@@ -61,7 +61,7 @@ pub enum Failure {
     Node(#[from] cored_disk::Error),
     /// A backup is corrupt.
     #[error("{path}: {why}")]
-    Damaged { path: PathBuf, why: String },
+    Corrupt { path: PathBuf, why: String },
 }
 
 impl From<Error> for Failure {
@@ -83,7 +83,7 @@ impl Failure {
 
     /// Converts a failed call.
     pub fn call(code: Code, error: &Error) -> Failure {
-        let code = if let Error::Login(_) = error { Code::BadConnection } else { code };
+        let code = if let Error::Authentication(_) = error { Code::BadConnection } else { code };
         Failure::Command { code: code as u8, text: error.to_string(), advice: advice(error) }
     }
 
@@ -114,22 +114,24 @@ impl Failure {
         move |error| {
             let (path, why) = (path.to_owned(), error.to_string());
             match error {
-                etcd::Error::NoBucket(_) | etcd::Error::File(bbolt::Error::Foreign) => {
-                    Failure::NotOurs { path, why }
+                etcd::Error::NoBucket(_) | etcd::Error::File(bbolt::Error::NoMetaPage) => {
+                    Failure::NotABackup { path, why }
                 }
-                etcd::Error::Entry { .. } | etcd::Error::File(_) => Failure::Damaged { path, why },
+                etcd::Error::Entry { .. } | etcd::Error::File(_) => Failure::Corrupt { path, why },
             }
         }
     }
 
     /// Returns a converter for errors in the cored backup at `path`.
-    pub fn own<E: Into<own::Error>>(path: &Path) -> impl Fn(E) -> Failure + use<'_, E> {
+    pub fn own<E: Into<native::Error>>(path: &Path) -> impl Fn(E) -> Failure + use<'_, E> {
         move |error| {
             let (path, error) = (path.to_owned(), error.into());
             let why = error.to_string();
             match error {
-                own::Error::Manifest(ManifestError::Newer { .. }) => Failure::Newer { path, why },
-                _ => Failure::Damaged { path, why },
+                native::Error::Manifest(ManifestError::Newer { .. }) => {
+                    Failure::Newer { path, why }
+                }
+                _ => Failure::Corrupt { path, why },
             }
         }
     }
@@ -138,12 +140,12 @@ impl Failure {
     pub fn code(&self) -> u8 {
         match self {
             Failure::Command { code, .. } => *code,
-            Failure::Refused(_) | Failure::AlreadyPrinted | Failure::Io(_) => 1,
+            Failure::Rejected(_) | Failure::AlreadyPrinted | Failure::Io(_) => 1,
             Failure::Server { .. } => 3,
             Failure::File { .. } => 14,
-            Failure::Occupied(_) | Failure::NotOurs { .. } => 15,
+            Failure::Occupied(_) | Failure::NotABackup { .. } => 15,
             Failure::Newer { .. } => 16,
-            Failure::Damaged { .. } => 19,
+            Failure::Corrupt { .. } => 19,
             Failure::Node(failure) => failure.code(),
         }
     }
@@ -177,7 +179,7 @@ fn advice(error: &Error) -> Option<String> {
         Error::Deadline { last: Some((endpoint, why)) } => {
             return Some(format!("{endpoint}: {why}. {}", connection_advice(&why.to_string())));
         }
-        Error::Login(error) => return advice(error),
+        Error::Authentication(error) => return advice(error),
         Error::Status { message, .. } => message.strip_prefix("etcdserver: ")?,
         _ => return None,
     };

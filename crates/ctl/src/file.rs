@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use cored_engine::checkpoint_format::Snapshot;
 use cored_net::client::snapshot::{SHA256_BYTES, has_checksum};
-use cored_store::mvcc::base::{Image, Mapped};
+use cored_store::mvcc::base::{Image, MappedBlocks};
 use memmap2::Mmap;
 use sha2::{Digest as _, Sha256};
 
 use super::bbolt::Database;
 use super::failure::Failure;
-use super::own;
+use super::native;
 
 /// Which server wrote a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,7 +52,7 @@ impl Image for Map {
 }
 
 impl BackupFile {
-    /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotOurs`] if
+    /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotABackup`] if
     /// it is not a backup.
     pub fn open(path: &Path) -> Result<BackupFile, Failure> {
         let map = || -> io::Result<Map> {
@@ -66,16 +66,16 @@ impl BackupFile {
         };
         let mapped = Arc::new(map().map_err(Failure::file(path))?);
         let path = path.to_owned();
-        let kind = if Snapshot::is_one(&mapped) {
+        let kind = if Snapshot::has_magic(&mapped) {
             Kind::Own
-        } else if Database::is_one(&mapped) {
+        } else if Database::has_magic(&mapped) {
             Kind::Etcd
         } else if mapped[..] == *cored_disk::DB_PLACEHOLDER.as_bytes() {
             let why = cored_disk::DB_PLACEHOLDER.trim_end().into();
-            return Err(Failure::NotOurs { path, why });
+            return Err(Failure::NotABackup { path, why });
         } else {
             let why = "not a backup in a known format".into();
-            return Err(Failure::NotOurs { path, why });
+            return Err(Failure::NotABackup { path, why });
         };
         Ok(BackupFile { path, mapped, kind })
     }
@@ -102,9 +102,9 @@ impl BackupFile {
 
     /// Opens a cored backup, reading everything but the keys. Fails with [`Failure::Newer`] if a
     /// newer release wrote it.
-    pub fn own(&self) -> Result<own::Snapshot, Failure> {
-        let file = Arc::clone(&self.mapped) as Mapped;
-        own::Snapshot::open(file, self.bytes().len()).map_err(Failure::own(&self.path))
+    pub fn own(&self) -> Result<native::Snapshot, Failure> {
+        let file = Arc::clone(&self.mapped) as MappedBlocks;
+        native::Snapshot::open(file, self.bytes().len()).map_err(Failure::own(&self.path))
     }
 
     /// Verifies the checksum, if the file has one. Reads the whole file.
@@ -119,7 +119,7 @@ impl BackupFile {
         let found = Sha256::digest(bytes);
         if check && !checksum.is_empty() && found[..] != *checksum {
             let why = format!("expected sha256 {}, got {}", hex(checksum), hex(&found));
-            return Err(Failure::Damaged { path: self.path.clone(), why });
+            return Err(Failure::Corrupt { path: self.path.clone(), why });
         }
         let first = found.first_chunk().expect("32 bytes");
         Ok(u64::from_be_bytes(*first))

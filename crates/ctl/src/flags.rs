@@ -10,7 +10,7 @@ use cored_config::tls::Pair;
 use cored_net::dns;
 use cored_net::tls::{self, Files};
 
-use crate::client::{Client, Login, Settings};
+use crate::client::{Client, Credentials, Settings};
 use crate::failure::{Code, Failure};
 use crate::go;
 use crate::print::{Format, Printer};
@@ -158,11 +158,11 @@ impl Context {
             })?;
             Ok::<_, Failure>(value.filter(|bytes| *bytes > 0).unwrap_or(default))
         };
-        let secure = Secure {
+        let secure = TlsFlags {
             cacert: path(&flags.cacert, "cacert")?,
             cert: path(&flags.cert, "cert")?,
             key: path(&flags.key, "key")?,
-            skips: flags.insecure_skip_tls_verify
+            skips_verification: flags.insecure_skip_tls_verify
                 || given(None, "insecure-skip-tls-verify", go::parse_bool)?.unwrap_or(false),
             transport: !given(flags.insecure_transport, "insecure-transport", go::parse_bool)?
                 .unwrap_or(true),
@@ -172,12 +172,12 @@ impl Context {
         let token = flags.auth_jwt_token.clone().or_else(|| variable("auth-jwt-token"));
         Ok(Settings {
             tls: secure.files(&endpoints)?,
-            tls_by_default: secure.is_asked_for(),
+            tls_by_default: secure.is_requested(),
             server_name: secure.server_name,
             endpoints,
-            login: match token {
+            credentials: match token {
                 Some(_) => None,
-                None => login(
+                None => credentials(
                     user.or_else(|| variable("user")),
                     password.or_else(|| variable("password")),
                     "Password: ",
@@ -232,29 +232,29 @@ impl Context {
 
 /// The TLS flags.
 #[derive(Debug, Default)]
-pub struct Secure {
+pub struct TlsFlags {
     pub cacert: Option<PathBuf>,
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     /// Skip verification of the server's certificate.
-    pub skips: bool,
+    pub skips_verification: bool,
     /// Use TLS even if no file is given.
     pub transport: bool,
     /// The name to verify all server certificates against.
     pub server_name: Option<String>,
 }
 
-impl Secure {
+impl TlsFlags {
     /// Whether endpoints without a scheme use TLS.
-    pub fn is_asked_for(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         let has_file = self.cacert.is_some() || self.cert.is_some() || self.key.is_some();
-        has_file || self.skips || self.transport || self.server_name.is_some()
+        has_file || self.skips_verification || self.transport || self.server_name.is_some()
     }
 
     /// Returns the validated TLS files, or `None` if no endpoint uses TLS.
     pub fn files(&self, endpoints: &[String]) -> Result<Option<Files>, Failure> {
         let is_https = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
-        if !self.is_asked_for() && !is_https {
+        if !self.is_requested() && !is_https {
             return Ok(None);
         }
         let pair = match (&self.cert, &self.key) {
@@ -264,7 +264,11 @@ impl Secure {
             (None, None) => None,
             _ => return Err(Failure::bad_args("--cert and --key must be set together")),
         };
-        let files = Files { trusted_ca_file: self.cacert.clone(), trusts_all: self.skips, pair };
+        let files = Files {
+            trusted_ca_file: self.cacert.clone(),
+            skips_verification: self.skips_verification,
+            pair,
+        };
         // Report bad files now, not on the first connection.
         files.read().map_err(|error| match error {
             tls::Error::Open { path, source } => {
@@ -279,18 +283,21 @@ impl Secure {
 
 /// Returns the credentials for `user`, which may be `name:password` if `password` is unset. Prompts
 /// if neither provides a password.
-pub fn login(
+pub fn credentials(
     user: Option<String>,
     password: Option<String>,
     prompt: &str,
-) -> Result<Option<Login>, Failure> {
+) -> Result<Option<Credentials>, Failure> {
     let Some(user) = user.filter(|user| !user.is_empty()) else { return Ok(None) };
-    let login = match (password.filter(|password| !password.is_empty()), user.split_once(':')) {
-        (Some(password), _) => Login { name: user, password },
-        (None, Some((name, password))) => Login { name: name.into(), password: password.into() },
-        (None, None) => Login { password: terminal::ask(prompt)?, name: user },
+    let credentials = match (password.filter(|password| !password.is_empty()), user.split_once(':'))
+    {
+        (Some(password), _) => Credentials { name: user, password },
+        (None, Some((name, password))) => {
+            Credentials { name: name.into(), password: password.into() }
+        }
+        (None, None) => Credentials { password: terminal::prompt_secret(prompt)?, name: user },
     };
-    Ok(Some(login))
+    Ok(Some(credentials))
 }
 
 /// Reads a flag's environment variable. Empty means unset.

@@ -8,10 +8,10 @@ use serde_json::Value;
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::print::{Format, Printed};
+use crate::print::{Format, Outcome};
 
 /// The default timeout. Comparing large stores takes minutes.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Manages a standby cluster (`cored --follow`).
 #[derive(Subcommand, Debug)]
@@ -34,7 +34,7 @@ pub enum Follow {
 
 impl Follow {
     /// Sends the command to the leader.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let (verb, path) = match self {
             Follow::Status => ("GET", "/debug/follow"),
             Follow::TakeOver { dry_run: true, .. } => ("GET", "/debug/follow?check"),
@@ -45,16 +45,16 @@ impl Follow {
         };
         let mut settings = context.settings()?;
         if !context.has_command_timeout() {
-            settings.command_timeout = PATIENCE;
+            settings.command_timeout = TAKEOVER_TIMEOUT;
         }
-        let report = ask(settings, verb, path).await?;
+        let report = leader_report(settings, verb, path).await?;
         if context.out.format() == Format::Json {
             context.out.json(&report)?;
         } else {
             show(&context, &report, verb == "POST")?;
         }
-        let refusals = report["refusals"].as_array().map_or(0, Vec::len);
-        if refusals > 0 && !matches!(self, Follow::Status) {
+        let rejections = report["refusals"].as_array().map_or(0, Vec::len);
+        if rejections > 0 && !matches!(self, Follow::Status) {
             return Err(Failure::new(Code::Error, "taking over is not possible now"));
         }
         Ok(())
@@ -62,7 +62,7 @@ impl Follow {
 }
 
 /// Returns the leader's report, or any member's if the cluster is not a standby.
-async fn ask(settings: Settings, verb: &str, path: &str) -> Result<Value, Failure> {
+async fn leader_report(settings: Settings, verb: &str, path: &str) -> Result<Value, Failure> {
     let mut failure = Failure::new(Code::Error, "none of the --endpoints is the leader");
     for endpoint in &settings.endpoints {
         let client =
@@ -78,7 +78,7 @@ async fn ask(settings: Settings, verb: &str, path: &str) -> Result<Value, Failur
     Err(failure)
 }
 
-fn show(context: &Context, report: &Value, is_change: bool) -> Printed {
+fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
     let out = &context.out;
     let revision = &report["revision"];
     let source = report["source"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -119,12 +119,12 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Printed {
         let (at, ms) = (&compared["revision"], &compared["took_ms"]);
         out.line(format_args!("hashes    {is_equal} at revision {at}, compared in {ms} ms"))?;
     }
-    let refusals = report["refusals"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let refusals: Vec<_> = refusals.collect();
-    for refusal in &refusals {
-        out.line(format_args!("blocked   {refusal}"))?;
+    let rejections = report["refusals"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let rejections: Vec<_> = rejections.collect();
+    for rejection in &rejections {
+        out.line(format_args!("blocked   {rejection}"))?;
     }
-    if refusals.is_empty() && !is_change {
+    if rejections.is_empty() && !is_change {
         out.line(format_args!("ready     coredctl follow take-over"))?;
     }
     Ok(())

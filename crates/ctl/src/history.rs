@@ -14,13 +14,13 @@ use tokio::time::sleep;
 use crate::client::{Client, Error};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::pages::Pages;
-use crate::print::{Format, Printed, Printer, event};
+use crate::paging::Pages;
+use crate::print::{Format, Outcome, Printer, event};
 use crate::watch::{Feed, is_delete};
-use crate::{human, kv};
+use crate::{kv, readable};
 
 /// Interval between watch progress requests.
-const PAUSE: Duration = Duration::from_millis(50);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Shows all versions of a key since the last compaction, oldest first.
 #[derive(Args, Debug)]
@@ -31,10 +31,10 @@ pub struct History {
 }
 
 impl History {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let client = Rc::new(context.client()?);
         let key = kv::bytes(&self.word);
-        let mut past = Past::open(&client, (key.clone(), Bytes::new()), false).await?;
+        let mut past = HistoryReader::open(&client, (key.clone(), Bytes::new()), false).await?;
         if past.compacted > 0 {
             // A compaction keeps the version that was current at its revision.
             let request = RangeRequest { key, revision: past.compacted, ..<_>::default() };
@@ -49,14 +49,14 @@ impl History {
     }
 }
 
-fn print(out: &Printer, event: &Event) -> Printed {
+fn print(out: &Printer, event: &Event) -> Outcome {
     show(out, event, || {
         let pair = event.kv.clone().unwrap_or_default();
         let revision = pair.mod_revision;
         if is_delete(event) {
             return format!("revision {revision}: deleted\n");
         }
-        let (version, value) = (pair.version, human::readable(&pair.value));
+        let (version, value) = (pair.version, readable::readable(&pair.value));
         format!("revision {revision}: version {version}\n{value}\n")
     })
 }
@@ -77,7 +77,7 @@ pub struct Diff {
 
 impl Diff {
     /// Merges the key lists of both revisions, and fetches values only for keys that differ.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         if self.old <= 0 || self.new <= 0 {
             return Err(Failure::bad_args("revisions must be positive"));
         }
@@ -112,10 +112,10 @@ impl Diff {
             let kv = after.clone().or_else(gone);
             let event = Event { r#type: kind.into(), kv, prev_kv: before.clone() };
             show(&context.out, &event, || {
-                let key = human::key(&event.kv.clone().unwrap_or_default().key);
+                let key = readable::key(&event.kv.clone().unwrap_or_default().key);
                 let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.value.clone());
                 let (before, after) = (value(&before), value(&after));
-                format!("{key}\n{}", human::compared(before.as_deref(), after.as_deref()))
+                format!("{key}\n{}", readable::compared(before.as_deref(), after.as_deref()))
             })?;
         }
     }
@@ -127,12 +127,12 @@ async fn with_value(
     revision: i64,
 ) -> Result<Option<KeyValue>, Error> {
     let Some(KeyValue { key, .. }) = kv else { return Ok(None) };
-    let answer = client.call(&RangeRequest { key, revision, ..<_>::default() }).await?;
-    Ok(answer.kvs.into_iter().next())
+    let response = client.call(&RangeRequest { key, revision, ..<_>::default() }).await?;
+    Ok(response.kvs.into_iter().next())
 }
 
 /// Prints a change as text or as one line of JSON.
-fn show(out: &Printer, change: &Event, text: impl FnOnce() -> String) -> Printed {
+fn show(out: &Printer, change: &Event, text: impl FnOnce() -> String) -> Outcome {
     match out.format() {
         Format::Simple => out.bytes(text().as_bytes()),
         Format::Json => out.json(&event(change)),
@@ -141,7 +141,7 @@ fn show(out: &Printer, change: &Event, text: impl FnOnce() -> String) -> Printed
 }
 
 /// Reads all changes to a range from the last compaction up to now.
-pub struct Past {
+pub struct HistoryReader {
     feed: Feed,
     /// The latest revision when the reader was opened; 0 once it has been reached.
     end: i64,
@@ -150,13 +150,13 @@ pub struct Past {
     changes: std::vec::IntoIter<Event>,
 }
 
-impl Past {
+impl HistoryReader {
     /// With `has_old`, each change includes the key's previous version.
     pub async fn open(
         client: &Rc<Client>,
         (key, range_end): (Bytes, Bytes),
         has_old: bool,
-    ) -> Result<Past, Failure> {
+    ) -> Result<HistoryReader, Failure> {
         let now = RangeRequest { key: key.clone(), count_only: true, ..<_>::default() };
         let end = client.call(&now).await?.header.unwrap_or_default().revision;
         let mut request = WatchCreateRequest {
@@ -179,12 +179,12 @@ impl Past {
                     return Err(Failure::new(Code::Error, response.cancel_reason));
                 }
                 response if response.events.is_empty() => {
-                    let end = if is_behind(&response, end) { 0 } else { end };
-                    return Ok(Past { feed, end, compacted, changes });
+                    let end = if has_reached(&response, end) { 0 } else { end };
+                    return Ok(HistoryReader { feed, end, compacted, changes });
                 }
                 response => {
                     let changes = response.events.into_iter();
-                    return Ok(Past { feed, end, compacted, changes });
+                    return Ok(HistoryReader { feed, end, compacted, changes });
                 }
             }
         }
@@ -203,7 +203,7 @@ impl Past {
             if response.canceled {
                 return Err(Failure::new(Code::Error, response.cancel_reason));
             }
-            if response.events.is_empty() && is_behind(&response, self.end) {
+            if response.events.is_empty() && has_reached(&response, self.end) {
                 self.end = 0;
             }
             self.changes = response.events.into_iter();
@@ -217,17 +217,17 @@ async fn first(feed: &mut Feed) -> Result<WatchResponse, Error> {
     loop {
         let next = async { feed.next().await.map(Some) };
         let pause = async {
-            sleep(PAUSE).await;
+            sleep(PROGRESS_INTERVAL).await;
             Ok(None)
         };
         match futures_lite::future::or(next, pause).await? {
             Some(response) => return Ok(response),
-            None => feed.ask_for_progress(),
+            None => feed.request_progress(),
         }
     }
 }
 
 /// Whether the watch has caught up to `end`.
-fn is_behind(response: &WatchResponse, end: i64) -> bool {
+fn has_reached(response: &WatchResponse, end: i64) -> bool {
     response.header.unwrap_or_default().revision >= end
 }

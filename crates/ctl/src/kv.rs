@@ -18,7 +18,7 @@ use crate::client::{Client, RANGE_STREAM};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
-use crate::print::{Format, Printed, Printer};
+use crate::print::{Format, Outcome, Printer};
 
 /// An open bound: the first key as a range start, or past the last key as a range end.
 pub const OPEN: &[u8] = b"\0";
@@ -77,7 +77,7 @@ pub struct Get {
 }
 
 impl Get {
-    pub async fn run(self, mut context: Context) -> Printed {
+    pub async fn run(self, mut context: Context) -> Outcome {
         let request = self.request()?;
         let client = context.client()?;
         // As in etcdctl, flags that conflict with the output format are rejected only after the
@@ -88,7 +88,7 @@ impl Get {
             }
             return stream(&client, &request, |part| context.out.range(&part)).await;
         }
-        let answer = if self.stream {
+        let response = if self.stream {
             let mut whole = RangeResponse::default();
             stream(&client, &request, |part| {
                 whole.header = part.header.or(whole.header);
@@ -109,7 +109,7 @@ impl Get {
         if self.print_value_only {
             context.out.only_values()?;
         }
-        context.out.range(&answer)
+        context.out.range(&response)
     }
 
     /// Builds the request. Fails on conflicting arguments.
@@ -176,8 +176,8 @@ impl Get {
 async fn stream(
     client: &Client,
     request: &RangeRequest,
-    mut each: impl FnMut(RangeResponse) -> Printed,
-) -> Printed {
+    mut each: impl FnMut(RangeResponse) -> Outcome,
+) -> Outcome {
     let mut stream = client.open(RANGE_STREAM).await?;
     stream.send(request, true);
     while let Some(RangeStreamResponse { range_response }) = stream.next().await? {
@@ -208,16 +208,17 @@ pub struct Put {
 }
 
 impl Put {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let request = self.request()?;
-        let answer = context.client()?.call(&request).await?;
-        put(&context.out, &answer)
+        let response = context.client()?.call(&request).await?;
+        put(&context.out, &response)
     }
 
     /// Builds the request. Fails on conflicting arguments or a missing value.
     pub fn request(&self) -> Result<PutRequest, Failure> {
-        const NEEDS: &str = "put command needs 1 argument and input from stdin or 2 arguments";
-        let key = self.words.first().ok_or_else(|| Failure::bad_args(NEEDS))?;
+        const MISSING_ARGUMENTS: &str =
+            "put command needs 1 argument and input from stdin or 2 arguments";
+        let key = self.words.first().ok_or_else(|| Failure::bad_args(MISSING_ARGUMENTS))?;
         let value = match self.words.get(1) {
             Some(_) if self.ignore_value => {
                 let text = "put command needs only 1 argument when 'ignore-value' is set";
@@ -229,7 +230,7 @@ impl Put {
                 let mut value = Vec::new();
                 let read = std::io::stdin().lock().read_to_end(&mut value);
                 if read.is_err() || value.is_empty() {
-                    return Err(Failure::bad_args(NEEDS));
+                    return Err(Failure::bad_args(MISSING_ARGUMENTS));
                 }
                 value.into()
             }
@@ -269,10 +270,10 @@ pub struct Del {
 }
 
 impl Del {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let request = self.request()?;
-        let answer = context.client()?.call(&request).await?;
-        deleted(&context.out, &answer)
+        let response = context.client()?.call(&request).await?;
+        deleted(&context.out, &response)
     }
 
     /// Builds the request. Warns and waits two seconds if a range is given without `--range`.
@@ -304,7 +305,7 @@ pub struct Compaction {
 }
 
 impl Compaction {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let [revision] = exactly(&self.words, "compaction command needs 1 argument")?;
         let revision = go::parse_number(revision, 10);
         let revision: i64 = revision.map_err(|why| Failure::new(Code::Error, why))?;
@@ -315,33 +316,33 @@ impl Compaction {
 }
 
 /// Prints a put response.
-pub fn put(out: &Printer, answer: &PutResponse) -> Printed {
+pub fn put(out: &Printer, response: &PutResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
             out.line(format_args!("OK"))?;
-            answer.prev_kv.iter().try_for_each(|kv| out.pair(kv))
+            response.prev_kv.iter().try_for_each(|kv| out.pair(kv))
         }
         Format::Fields => {
-            out.header(answer.header.as_ref())?;
-            answer.prev_kv.iter().try_for_each(|kv| out.fields("Prev", kv))
+            out.header(response.header.as_ref())?;
+            response.prev_kv.iter().try_for_each(|kv| out.fields("Prev", kv))
         }
-        _ => out.message(answer),
+        _ => out.message(response),
     }
 }
 
 /// Prints a delete response.
-pub fn deleted(out: &Printer, answer: &DeleteRangeResponse) -> Printed {
+pub fn deleted(out: &Printer, response: &DeleteRangeResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
-            out.line(format_args!("{}", answer.deleted))?;
-            answer.prev_kvs.iter().try_for_each(|kv| out.pair(kv))
+            out.line(format_args!("{}", response.deleted))?;
+            response.prev_kvs.iter().try_for_each(|kv| out.pair(kv))
         }
         Format::Fields => {
-            out.header(answer.header.as_ref())?;
-            out.line(format_args!("\"Deleted\" : {}", answer.deleted))?;
-            answer.prev_kvs.iter().try_for_each(|kv| out.fields("Prev", kv))
+            out.header(response.header.as_ref())?;
+            out.line(format_args!("\"Deleted\" : {}", response.deleted))?;
+            response.prev_kvs.iter().try_for_each(|kv| out.fields("Prev", kv))
         }
-        _ => out.message(answer),
+        _ => out.message(response),
     }
 }
 

@@ -17,7 +17,7 @@ use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
 use crate::kv::exactly;
-use crate::print::{Format, Printed, Printer, value};
+use crate::print::{Format, Outcome, Printer, value};
 
 /// Manages leases.
 #[derive(Subcommand, Debug)]
@@ -57,7 +57,7 @@ pub enum Lease {
 }
 
 impl Lease {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let out = &context.out;
         match self {
             Lease::Grant { words } => {
@@ -88,28 +88,28 @@ impl Lease {
                 let id =
                     id(exactly(&words, "lease timetolive command needs lease ID as argument")?)?;
                 let request = LeaseTimeToLiveRequest { id, keys };
-                let answer = context.client()?.call(&request).await.map_err(connection)?;
-                time_to_live(out, &answer, keys)
+                let response = context.client()?.call(&request).await.map_err(connection)?;
+                time_to_live(out, &response, keys)
             }
             Lease::List => {
-                let answer = context.client()?.call(&LeaseLeasesRequest {}).await;
-                let answer = answer.map_err(connection)?;
+                let response = context.client()?.call(&LeaseLeasesRequest {}).await;
+                let response = response.map_err(connection)?;
                 match out.format() {
                     Format::Simple => {
-                        out.line(format_args!("found {} leases", answer.leases.len()))?;
-                        let mut leases = answer.leases.iter();
+                        out.line(format_args!("found {} leases", response.leases.len()))?;
+                        let mut leases = response.leases.iter();
                         leases.try_for_each(|lease| out.line(format_args!("{:016x}", lease.id)))
                     }
                     Format::Fields => {
-                        out.header(answer.header.as_ref())?;
-                        answer.leases.iter().try_for_each(|lease| id_field(out, lease.id))
+                        out.header(response.header.as_ref())?;
+                        response.leases.iter().try_for_each(|lease| id_field(out, lease.id))
                     }
                     Format::Json => {
-                        let ids = answer.leases.iter().map(|lease| json!({"id": lease.id}));
+                        let ids = response.leases.iter().map(|lease| json!({"id": lease.id}));
                         let ids = json!({"leases": ids.collect::<Vec<_>>()});
-                        out.json(&flat(answer.header, ids))
+                        out.json(&flat(response.header, ids))
                     }
-                    _ => only_header(out, answer.header),
+                    _ => only_header(out, response.header),
                 }
             }
             Lease::KeepAlive { words, once } => {
@@ -122,12 +122,12 @@ impl Lease {
 }
 
 /// Renews a lease once, or until it expires or is revoked.
-async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> Printed {
+async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> Outcome {
     let mut renewal = Renewal::open(client, id).await.map_err(connection)?;
     loop {
-        let answer = renewal.renew().await.map_err(connection)?;
+        let response = renewal.renew().await.map_err(connection)?;
         let is_simple = out.format() == Format::Simple;
-        match answer.ttl {
+        match response.ttl {
             ..=0 if once => {
                 let text = "etcdserver: requested lease not found";
                 return Err(Failure::new(Code::BadConnection, text));
@@ -139,13 +139,13 @@ async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> 
             ttl if is_simple => {
                 out.line(format_args!("lease {id:016x} keepalived with TTL({ttl})"))?;
             }
-            ttl => show(out, answer.header, id, Some(ttl), json!({}))?,
+            ttl => show(out, response.header, id, Some(ttl), json!({}))?,
         }
         out.flush()?;
         if once {
             return Ok(());
         }
-        sleep(pause(answer.ttl)).await;
+        sleep(pause(response.ttl)).await;
     }
 }
 
@@ -164,8 +164,8 @@ fn pause(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }
 
-fn time_to_live(out: &Printer, answer: &LeaseTimeToLiveResponse, keys: bool) -> Printed {
-    let &LeaseTimeToLiveResponse { id, ttl, granted_ttl, header, .. } = answer;
+fn time_to_live(out: &Printer, response: &LeaseTimeToLiveResponse, keys: bool) -> Outcome {
+    let &LeaseTimeToLiveResponse { id, ttl, granted_ttl, header, .. } = response;
     match out.format() {
         Format::Simple if granted_ttl == 0 && ttl == -1 => {
             out.line(format_args!("lease {id:016x} already expired"))
@@ -176,7 +176,7 @@ fn time_to_live(out: &Printer, answer: &LeaseTimeToLiveResponse, keys: bool) -> 
             out.bytes(text.as_bytes())?;
             if keys {
                 out.bytes(b", attached keys([")?;
-                out.text(&answer.keys.join(&b' '))?;
+                out.text(&response.keys.join(&b' '))?;
                 out.bytes(b"])")?;
             }
             out.bytes(b"\n")
@@ -184,11 +184,11 @@ fn time_to_live(out: &Printer, answer: &LeaseTimeToLiveResponse, keys: bool) -> 
         Format::Fields => {
             show(out, header, id, Some(ttl), json!({}))?;
             out.line(format_args!("\"GrantedTTL\" : {granted_ttl}"))?;
-            let mut keys = answer.keys.iter();
+            let mut keys = response.keys.iter();
             keys.try_for_each(|key| out.line(format_args!("\"Key\" : {}", go::quoted(key))))
         }
         Format::Json => {
-            let keys = value(answer).get_mut("keys").map_or(Value::Null, Value::take);
+            let keys = value(response).get_mut("keys").map_or(Value::Null, Value::take);
             let fields = json!({"id": id, "ttl": ttl, "granted-ttl": granted_ttl, "keys": keys});
             out.json(&flat(header, fields))
         }
@@ -204,7 +204,7 @@ fn show(
     id: i64,
     ttl: Option<i64>,
     more: Value,
-) -> Printed {
+) -> Outcome {
     match out.format() {
         Format::Fields => {
             out.header(header.as_ref())?;
@@ -221,14 +221,14 @@ fn show(
     }
 }
 
-fn only_header(out: &Printer, header: Option<ResponseHeader>) -> Printed {
+fn only_header(out: &Printer, header: Option<ResponseHeader>) -> Outcome {
     match out.format() {
         Format::Protobuf => out.bytes(&header.unwrap_or_default().encode_to_vec()),
         _ => Err(out.unsupported()),
     }
 }
 
-fn id_field(out: &Printer, id: i64) -> Printed {
+fn id_field(out: &Printer, id: i64) -> Outcome {
     match out.is_hex() {
         true => out.line(format_args!("\"ID\" : {id:016x}")),
         false => out.line(format_args!("\"ID\" : {id}")),
@@ -237,8 +237,8 @@ fn id_field(out: &Printer, id: i64) -> Printed {
 
 /// Returns the header's fields followed by `fields`.
 fn flat(header: Option<ResponseHeader>, fields: Value) -> Value {
-    let answer = LeaseKeepAliveResponse { header, ..<_>::default() };
-    let mut all = value(&answer).get_mut("header").map_or(json!({}), Value::take);
+    let response = LeaseKeepAliveResponse { header, ..<_>::default() };
+    let mut all = value(&response).get_mut("header").map_or(json!({}), Value::take);
     let more = fields.as_object().expect("an object").clone();
     all.as_object_mut().expect("an object").extend(more);
     all
@@ -262,8 +262,8 @@ impl Renewal {
         loop {
             self.stream.send(&LeaseKeepAliveRequest { id: self.id }, false);
             match self.stream.next().await {
-                Ok(Some(answer)) => return Ok(answer),
-                Err(error) if !self.client.can_repeat(&error, true) => return Err(error),
+                Ok(Some(response)) => return Ok(response),
+                Err(error) if !self.client.prepare_retry(&error, true) => return Err(error),
                 _ => self.stream = self.client.open(LeaseKeepAliveRequest::PATH).await?,
             }
         }
@@ -292,7 +292,7 @@ impl Session {
             sleep(pause(self.ttl)).await;
             let timeout = Duration::from_secs(u64::try_from(self.ttl).unwrap_or_default());
             match tokio::time::timeout(timeout, self.renewal.renew()).await {
-                Ok(Ok(answer)) => self.ttl = answer.ttl,
+                Ok(Ok(response)) => self.ttl = response.ttl,
                 Ok(Err(_)) | Err(_) => return,
             }
         }

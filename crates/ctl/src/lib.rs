@@ -23,10 +23,10 @@ mod file;
 
 mod args;
 mod flags;
-mod human;
-mod pages;
+mod paging;
 mod print;
 mod process;
+mod readable;
 mod terminal;
 
 mod archive;
@@ -65,17 +65,17 @@ use clap::error::ErrorKind;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 use cored_config::{ETCD_VERSION, go};
-use cored_disk::backup::{self, bbolt, etcd, own};
+use cored_disk::backup::{self, bbolt, etcd, native};
 use cored_net::client;
 
 use failure::{Code, Failure};
 use flags::{Context, Flags};
-use print::Printed;
+use print::Outcome;
 
 /// Command-line client for cored and etcd. Also creates, verifies and restores backups.
 #[derive(Parser)]
 #[command(name = "coredctl", version, infer_subcommands = true, args_override_self = true)]
-struct Line {
+struct CommandLine {
     #[command(flatten)]
     flags: Flags,
     #[command(subcommand)]
@@ -185,7 +185,7 @@ pub fn main() -> ExitCode {
     };
     let text = failure.to_string();
     if !text.is_empty() {
-        eprintln!("Error: {}", human::plain(&text));
+        eprintln!("Error: {}", readable::plain(&text));
     }
     if let Some(advice) = failure.advice().filter(|_| name == Name::Coredctl) {
         eprintln!("{advice}");
@@ -196,8 +196,8 @@ pub fn main() -> ExitCode {
     })
 }
 
-async fn run(name: Name) -> Printed {
-    let Some(Line { flags, command }) = parse(name)? else { return Ok(()) };
+async fn run(name: Name) -> Outcome {
+    let Some(CommandLine { flags, command }) = parse(name)? else { return Ok(()) };
     let context = Context::new(flags, name != Name::Coredctl)?;
     let out = context.out.clone();
     let done = execute(command, context, name).await;
@@ -207,14 +207,14 @@ async fn run(name: Name) -> Printed {
 }
 
 /// Parses the command line. Returns `None` after printing help or the version.
-fn parse(name: Name) -> Result<Option<Line>, Failure> {
-    let mut command = Line::command().name(name.text()).bin_name(name.text());
+fn parse(name: Name) -> Result<Option<CommandLine>, Failure> {
+    let mut command = CommandLine::command().name(name.text()).bin_name(name.text());
     // Only when needed, because it adds the values to the help output.
     if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
         command = flags::with_values(command);
     }
     let parsed = command.try_get_matches_from(std::env::args_os());
-    match parsed.and_then(|matches| Line::from_arg_matches(&matches)) {
+    match parsed.and_then(|matches| CommandLine::from_arg_matches(&matches)) {
         Ok(line) => Ok(Some(line)),
         Err(error) => match error.kind() {
             ErrorKind::DisplayHelp
@@ -228,7 +228,7 @@ fn parse(name: Name) -> Result<Option<Line>, Failure> {
     }
 }
 
-async fn execute(command: Command, context: Context, name: Name) -> Printed {
+async fn execute(command: Command, context: Context, name: Name) -> Outcome {
     let out = &context.out;
     match command {
         Command::Get(get) => get.run(context).await,
@@ -272,7 +272,7 @@ async fn execute(command: Command, context: Context, name: Name) -> Printed {
                 Failure::new(Code::Error, text)
             })?;
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Line::command(), name.text(), &mut script);
+            clap_complete::generate(shell, &mut CommandLine::command(), name.text(), &mut script);
             out.bytes(&script)
         }
         Command::Options => {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::endpoint::endpoints;
 use crate::failure::Failure;
 use crate::flags::Context;
-use crate::print::{Format, Printed, size, table};
+use crate::print::{Format, Outcome, size, table};
 use crate::{go, kv};
 
 /// Shows the keys with the most reads and writes per second over roughly the last minute.
@@ -33,7 +33,7 @@ pub struct Hot {
 }
 
 impl Hot {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let prefix = kv::bytes(&self.prefix);
         let prefix: String = prefix.iter().map(|byte| format!("%{byte:02x}")).collect();
         let path = format!("/debug/hot?prefix={prefix}");
@@ -98,7 +98,7 @@ pub struct Slow {
 }
 
 impl Slow {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let path = format!("/debug/slow?since={}&limit={}", self.since.as_secs_f64(), self.limit);
         let pages = pages(&context, self.cluster, &path).await?;
         let mut requests = Vec::new();

@@ -19,7 +19,7 @@ use crate::flags::Context;
 use crate::go;
 use crate::kv::bytes;
 use crate::lease::Session;
-use crate::print::Printed;
+use crate::print::Outcome;
 use crate::process::{run, stopped};
 
 /// Seconds after the leader's process dies until another candidate can take over.
@@ -39,7 +39,7 @@ pub struct Lock {
 
 impl Lock {
     /// Acquires, holds and releases the lock. A failing command's exit code is propagated.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let [name, command @ ..] = &self.words[..] else {
             let text = "lock takes a lock name argument and an optional command to execute";
             return Err(Failure::bad_args(text));
@@ -87,7 +87,7 @@ pub struct Elect {
 }
 
 impl Elect {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         match (&self.words[..], self.listen) {
             ([name], true) => observe(name, &context).await,
             ([name, proposal], false) => campaign(name, proposal, &context).await,
@@ -102,7 +102,7 @@ impl Elect {
     }
 }
 
-async fn observe(name: &OsString, context: &Context) -> Printed {
+async fn observe(name: &OsString, context: &Context) -> Outcome {
     let client = context.client()?;
     let listen = async {
         let mut stream = client.open(LeaderRequest::PATH).await?;
@@ -117,7 +117,7 @@ async fn observe(name: &OsString, context: &Context) -> Printed {
     or(async { Ok(stopped().await?) }, listen).await
 }
 
-async fn campaign(name: &OsString, proposal: &OsString, context: &Context) -> Printed {
+async fn campaign(name: &OsString, proposal: &OsString, context: &Context) -> Outcome {
     let client = Rc::new(context.client()?);
     let mut session = Session::new(&client, ELECTION_TTL).await?;
     let led = async {
@@ -141,8 +141,8 @@ async fn wait<C: Call>(
     client: &Client,
     request: &C,
     session: &mut Session,
-) -> Result<C::Answer, Failure> {
-    let granted = async { Ok(client.call_patiently(request).await?) };
+) -> Result<C::Response, Failure> {
+    let granted = async { Ok(client.call_without_deadline(request).await?) };
     let aborted = async {
         let stop = async {
             stopped().await?;
@@ -158,11 +158,11 @@ async fn wait<C: Call>(
     or(granted, aborted).await
 }
 
-async fn print_key(client: &Client, context: &Context, key: bytes::Bytes, lost: &str) -> Printed {
-    let answer = client.call(&RangeRequest { key, ..<_>::default() }).await?;
-    if answer.kvs.is_empty() {
+async fn print_key(client: &Client, context: &Context, key: bytes::Bytes, lost: &str) -> Outcome {
+    let response = client.call(&RangeRequest { key, ..<_>::default() }).await?;
+    if response.kvs.is_empty() {
         return Err(Failure::new(Code::Error, lost));
     }
-    context.out.range(&answer)?;
+    context.out.range(&response)?;
     context.out.flush()
 }

@@ -7,12 +7,12 @@ use cored_proto::etcdserverpb::{
 };
 use serde_json::Value;
 
-use crate::client::Answer;
+use crate::client::Response;
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::go;
 use crate::kv::{exactly, is_serializable};
-use crate::print::{Format, Printed, Printer, value};
+use crate::print::{Format, Outcome, Printer, value};
 
 /// Manages cluster membership.
 #[derive(Subcommand, Debug)]
@@ -59,7 +59,7 @@ pub enum Members {
 }
 
 impl Members {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let out = &context.out;
         let cluster = |header: &Option<ResponseHeader>| header.unwrap_or_default().cluster_id;
         match self {
@@ -68,30 +68,30 @@ impl Members {
             }
             Members::Remove { words } => {
                 let id = id(&words)?;
-                let answer = context.client()?.call(&MemberRemoveRequest { id }).await?;
-                let cluster = cluster(&answer.header);
+                let response = context.client()?.call(&MemberRemoveRequest { id }).await?;
+                let cluster = cluster(&response.header);
                 let text = format!("Member {id:16x} removed from cluster {cluster:16x}");
-                changed(out, &text, &answer)
+                changed(out, &text, &response)
             }
             Members::Update { words, peer_urls } => {
                 let id = id(&words)?;
                 let request = MemberUpdateRequest { id, peer_ur_ls: urls(&peer_urls)? };
-                let answer = context.client()?.call(&request).await?;
-                let cluster = cluster(&answer.header);
+                let response = context.client()?.call(&request).await?;
+                let cluster = cluster(&response.header);
                 let text = format!("Member {id:16x} updated in cluster {cluster:16x}");
-                changed(out, &text, &answer)
+                changed(out, &text, &response)
             }
             Members::Promote { words } => {
                 let id = id(&words)?;
-                let answer = context.client()?.call(&MemberPromoteRequest { id }).await?;
-                let cluster = cluster(&answer.header);
+                let response = context.client()?.call(&MemberPromoteRequest { id }).await?;
+                let cluster = cluster(&response.header);
                 let text = format!("Member {id:16x} promoted in cluster {cluster:16x}");
-                changed(out, &text, &answer)
+                changed(out, &text, &response)
             }
             Members::List { consistency } => {
                 let linearizable = !is_serializable(&consistency)?;
-                let answer = context.client()?.call(&MemberListRequest { linearizable }).await?;
-                let rows: Vec<_> = answer.members.iter().map(row).collect();
+                let response = context.client()?.call(&MemberListRequest { linearizable }).await?;
+                let rows: Vec<_> = response.members.iter().map(row).collect();
                 match out.format() {
                     Format::Simple => {
                         rows.iter().try_for_each(|row| out.line(format_args!("{}", row.join(", "))))
@@ -102,17 +102,17 @@ impl Members {
                         out.table(&NAMES, &rows)
                     }
                     Format::Fields => {
-                        out.header(answer.header.as_ref())?;
-                        answer.members.iter().try_for_each(|member| fields(out, member))
+                        out.header(response.header.as_ref())?;
+                        response.members.iter().try_for_each(|member| fields(out, member))
                     }
-                    _ => message(out, &answer),
+                    _ => message(out, &response),
                 }
             }
         }
     }
 }
 
-async fn add(context: &Context, words: &[String], peer_urls: &str, is_learner: bool) -> Printed {
+async fn add(context: &Context, words: &[String], peer_urls: &str, is_learner: bool) -> Outcome {
     let name = match words {
         [name] => name,
         [] => return Err(Failure::bad_args("member name not provided")),
@@ -126,16 +126,16 @@ async fn add(context: &Context, words: &[String], peer_urls: &str, is_learner: b
     };
     let out = &context.out;
     let request = MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
-    let answer = context.client()?.call(&request).await?;
-    let member = answer.member.clone().unwrap_or_default();
-    let header = answer.header.unwrap_or_default();
+    let response = context.client()?.call(&request).await?;
+    let member = response.member.clone().unwrap_or_default();
+    let header = response.header.unwrap_or_default();
     let how = if member.is_learner { " as learner " } else { " " };
     let text = format!("Member {:16x} added{how}to cluster {:16x}", member.id, header.cluster_id);
-    changed(out, &text, &answer)?;
+    changed(out, &text, &response)?;
     if out.format() != Format::Simple {
         return Ok(());
     }
-    let all = answer.members.iter().flat_map(|one| {
+    let all = response.members.iter().flat_map(|one| {
         let name = if one.id == member.id { name } else { &one.name };
         one.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
     });
@@ -161,19 +161,19 @@ fn urls(given: &str) -> Result<Vec<String>, Failure> {
 }
 
 /// Prints the response to a membership change.
-fn changed<A: Answer>(out: &Printer, text: &str, answer: &A) -> Printed {
+fn changed<A: Response>(out: &Printer, text: &str, response: &A) -> Outcome {
     match out.format() {
         Format::Simple => out.line(format_args!("{text}")),
-        _ => message(out, answer),
+        _ => message(out, response),
     }
 }
 
 /// Prints a response that lists members. With `--hex`, JSON IDs are hexadecimal.
-fn message<A: Answer>(out: &Printer, answer: &A) -> Printed {
+fn message<A: Response>(out: &Printer, response: &A) -> Outcome {
     if !(out.is_hex() && out.format() == Format::Json) {
-        return out.message(answer);
+        return out.message(response);
     }
-    let mut fields = value(answer);
+    let mut fields = value(response);
     let hex = |object: &mut Value, names: &[&str]| {
         for name in names {
             if let Some(id) = object.get_mut(*name) {
@@ -205,7 +205,7 @@ fn row(member: &Member) -> Vec<String> {
     ]
 }
 
-fn fields(out: &Printer, member: &Member) -> Printed {
+fn fields(out: &Printer, member: &Member) -> Outcome {
     out.id("ID", member.id)?;
     out.line(format_args!("\"Name\" : {}", go::quoted(member.name.as_bytes())))?;
     for url in &member.peer_ur_ls {

@@ -19,12 +19,12 @@ use cored_proto::mvccpb::Event;
 
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
-use crate::flags::{Context, Secure, login};
-use crate::pages::Pages;
-use crate::print::Printed;
+use crate::flags::{Context, TlsFlags, credentials};
+use crate::paging::Pages;
+use crate::print::Outcome;
 use crate::watch::{Feed, is_delete};
 use crate::{go, kv};
-use exact::Exact;
+use exact::ExactMirror;
 
 /// Copies keys and all later changes to another cluster.
 ///
@@ -79,7 +79,7 @@ pub struct MakeMirror {
 
 impl MakeMirror {
     /// Mirrors until interrupted or until an error occurs.
-    pub async fn run(mut self, context: Context) -> Printed {
+    pub async fn run(mut self, context: Context) -> Outcome {
         let [endpoint] = kv::exactly(&self.words, "make-mirror takes one destination argument")?;
         if self.no_dest_prefix && !self.dest_prefix.is_empty() {
             let text =
@@ -87,11 +87,11 @@ impl MakeMirror {
             return Err(Failure::bad_args(text));
         }
         let source = Rc::new(context.client()?);
-        let secure = Secure {
+        let secure = TlsFlags {
             cacert: self.dest_cacert.take(),
             cert: self.dest_cert.take(),
             key: self.dest_key.take(),
-            skips: false,
+            skips_verification: false,
             transport: !self.dest_insecure_transport,
             server_name: None,
         };
@@ -99,10 +99,10 @@ impl MakeMirror {
         let prompt = "Destination Password: ";
         let destination = Client::new(Settings {
             tls: secure.files(&endpoints)?,
-            tls_by_default: secure.is_asked_for(),
+            tls_by_default: secure.is_requested(),
             server_name: None,
             endpoints,
-            login: login(self.dest_user.take(), self.dest_password.take(), prompt)?,
+            credentials: credentials(self.dest_user.take(), self.dest_password.take(), prompt)?,
             token: None,
             // The source accepted these values, so leave any size limit to the destination.
             send_bytes_max: cored_store::sizes::MESSAGE_BYTES_MAX,
@@ -111,7 +111,7 @@ impl MakeMirror {
         if self.exact {
             let (copy, max_txn_ops) = (Rc::new(destination), self.max_txn_ops);
             let (takes_over, out) = (self.take_over, context.out);
-            return Exact { source, copy, max_txn_ops, takes_over, out }.run().await;
+            return ExactMirror { source, copy, max_txn_ops, takes_over, out }.run().await;
         }
         if self.dest_prefix.is_empty() && !self.no_dest_prefix {
             self.dest_prefix.clone_from(&self.prefix);
@@ -128,7 +128,7 @@ impl MakeMirror {
         futures_lite::future::or(self.copy(source, &destination, &total), report).await
     }
 
-    async fn copy(&self, source: Rc<Client>, destination: &Client, total: &Cell<u64>) -> Printed {
+    async fn copy(&self, source: Rc<Client>, destination: &Client, total: &Cell<u64>) -> Outcome {
         let span = kv::prefix(self.prefix.clone().into());
         let mut start_revision = self.rev;
         if self.rev <= 1 {

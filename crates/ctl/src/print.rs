@@ -16,9 +16,9 @@ use serde_json::Value;
 pub use json::{event, value};
 pub use table::{size, table};
 
-use crate::client::Answer;
+use crate::client::Response;
 use crate::failure::{Code, Failure};
-use crate::{go, human};
+use crate::{go, readable};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
@@ -36,7 +36,7 @@ pub enum Format {
     Table,
 }
 
-pub type Printed = Result<(), Failure>;
+pub type Outcome = Result<(), Failure>;
 
 /// Prints to stdout. Clones share one buffer.
 #[derive(Clone, Debug)]
@@ -45,17 +45,17 @@ pub struct Printer {
     hex: bool,
     value_only: bool,
     /// Stdout is a terminal, so control characters in untrusted text must be escaped.
-    guards: bool,
+    escapes_controls: bool,
     out: Rc<RefCell<BufWriter<Stdout>>>,
 }
 
 impl Printer {
     /// With `hex`, bytes and IDs are printed in hexadecimal.
     pub fn new(format: Format, hex: bool) -> Printer {
-        let guards = io::stdout().is_terminal();
+        let escapes_controls = io::stdout().is_terminal();
         let out = BufWriter::with_capacity(1 << 16, io::stdout());
         let out = Rc::new(RefCell::new(out));
-        Printer { format, hex, value_only: false, guards, out }
+        Printer { format, hex, value_only: false, escapes_controls, out }
     }
 
     /// The output format, with `Terminal` reported as `Simple` because most commands treat them
@@ -70,7 +70,7 @@ impl Printer {
     }
 
     /// Omits keys from now on. Fails unless the format is `simple`.
-    pub fn only_values(&mut self) -> Printed {
+    pub fn only_values(&mut self) -> Outcome {
         if self.format() != Format::Simple {
             let text = "print-value-only is only for `--write-out=simple`";
             return Err(Failure::bad_args(text));
@@ -79,8 +79,8 @@ impl Printer {
         Ok(())
     }
 
-    pub fn line(&self, text: Arguments<'_>) -> Printed {
-        if self.guards {
+    pub fn line(&self, text: Arguments<'_>) -> Outcome {
+        if self.escapes_controls {
             return self.text(format!("{text}\n").as_bytes());
         }
         let mut out = self.out.borrow_mut();
@@ -90,51 +90,51 @@ impl Printer {
     }
 
     /// Prints text, escaping control characters on a terminal.
-    pub fn text(&self, text: &[u8]) -> Printed {
-        match self.guards {
-            true => self.bytes(human::plain(&String::from_utf8_lossy(text)).as_bytes()),
+    pub fn text(&self, text: &[u8]) -> Outcome {
+        match self.escapes_controls {
+            true => self.bytes(readable::plain(&String::from_utf8_lossy(text)).as_bytes()),
             false => self.bytes(text),
         }
     }
 
     /// Prints bytes unescaped.
-    pub fn bytes(&self, bytes: &[u8]) -> Printed {
+    pub fn bytes(&self, bytes: &[u8]) -> Outcome {
         Ok(self.out.borrow_mut().write_all(bytes)?)
     }
 
-    pub fn flush(&self) -> Printed {
+    pub fn flush(&self) -> Outcome {
         Ok(self.out.borrow_mut().flush()?)
     }
 
     /// Prints a response as JSON or protobuf. Fails for any other format.
-    pub fn message<A: Answer>(&self, answer: &A) -> Printed {
+    pub fn message<A: Response>(&self, response: &A) -> Outcome {
         match self.format {
-            Format::Json => self.json(&value(answer)),
-            Format::Protobuf => self.bytes(&answer.encode_to_vec()),
+            Format::Json => self.json(&value(response)),
+            Format::Protobuf => self.bytes(&response.encode_to_vec()),
             _ => Err(self.unsupported()),
         }
     }
 
     /// Prints a response that has only a header. The simple format prints `text` instead.
-    pub fn done<A: Answer>(
+    pub fn done<A: Response>(
         &self,
         text: Arguments<'_>,
         header: Option<&ResponseHeader>,
-        answer: &A,
-    ) -> Printed {
+        response: &A,
+    ) -> Outcome {
         match self.format() {
             Format::Simple => self.line(text),
             Format::Fields => self.header(header),
-            _ => self.message(answer),
+            _ => self.message(response),
         }
     }
 
     /// Prints single-line JSON.
-    pub fn json(&self, value: &Value) -> Printed {
+    pub fn json(&self, value: &Value) -> Outcome {
         self.line(format_args!("{}", json::text(value)))
     }
 
-    pub fn table(&self, names: &[&str], rows: &[Vec<String>]) -> Printed {
+    pub fn table(&self, names: &[&str], rows: &[Vec<String>]) -> Outcome {
         self.text(table(names, rows).as_bytes())
     }
 
@@ -151,23 +151,23 @@ impl Printer {
     }
 
     /// Prints a range response.
-    pub fn range(&self, answer: &RangeResponse) -> Printed {
+    pub fn range(&self, response: &RangeResponse) -> Outcome {
         match self.format() {
-            Format::Simple => answer.kvs.iter().try_for_each(|kv| self.pair(kv)),
+            Format::Simple => response.kvs.iter().try_for_each(|kv| self.pair(kv)),
             Format::Fields => {
-                self.header(answer.header.as_ref())?;
-                answer.kvs.iter().try_for_each(|kv| self.fields("", kv))?;
-                self.line(format_args!("\"More\" : {}", answer.more))?;
-                self.line(format_args!("\"Count\" : {}", answer.count))
+                self.header(response.header.as_ref())?;
+                response.kvs.iter().try_for_each(|kv| self.fields("", kv))?;
+                self.line(format_args!("\"More\" : {}", response.more))?;
+                self.line(format_args!("\"Count\" : {}", response.count))
             }
-            _ => self.message(answer),
+            _ => self.message(response),
         }
     }
 
     /// Prints a key and its value on separate lines.
-    pub fn pair(&self, kv: &KeyValue) -> Printed {
+    pub fn pair(&self, kv: &KeyValue) -> Outcome {
         if self.is_terminal() && !self.hex {
-            return self.bytes(human::pair(kv, self.value_only).as_bytes());
+            return self.bytes(readable::pair(kv, self.value_only).as_bytes());
         }
         let line = |bytes: &[u8]| {
             if self.hex {
@@ -184,7 +184,7 @@ impl Printer {
     }
 
     /// Prints a key in `fields` format, prefixing each field name with `prefix`.
-    pub fn fields(&self, prefix: &str, kv: &KeyValue) -> Printed {
+    pub fn fields(&self, prefix: &str, kv: &KeyValue) -> Outcome {
         let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
         self.line(format_args!("\"{prefix}Key\" : {}", go::quoted(key)))?;
         self.line(format_args!("\"{prefix}CreateRevision\" : {create_revision}"))?;
@@ -198,7 +198,7 @@ impl Printer {
     }
 
     /// Prints a response header in `fields` format.
-    pub fn header(&self, header: Option<&ResponseHeader>) -> Printed {
+    pub fn header(&self, header: Option<&ResponseHeader>) -> Outcome {
         let header = header.copied().unwrap_or_default();
         self.id("ClusterID", header.cluster_id)?;
         self.id("MemberID", header.member_id)?;
@@ -209,7 +209,7 @@ impl Printer {
     }
 
     /// Prints an ID in `fields` format.
-    pub fn id(&self, name: &str, id: u64) -> Printed {
+    pub fn id(&self, name: &str, id: u64) -> Outcome {
         match self.hex {
             true => self.line(format_args!("\"{name}\" : {id:x}")),
             false => self.line(format_args!("\"{name}\" : {id}")),

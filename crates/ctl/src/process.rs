@@ -7,7 +7,7 @@ use futures_lite::future::or;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::{Code, Failure};
-use crate::print::Printed;
+use crate::print::Outcome;
 
 /// Waits for SIGINT or SIGTERM.
 pub async fn stopped() -> std::io::Result<()> {
@@ -19,13 +19,13 @@ pub async fn stopped() -> std::io::Result<()> {
 
 /// Runs a command without blocking the runtime, so connections stay alive. A failure carries the
 /// command's exit code.
-pub async fn run(mut command: Command) -> Printed {
-    let program = command.get_program().to_owned();
+pub async fn run(mut command: Command) -> Outcome {
+    let executable = command.get_program().to_owned();
     let joined = tokio::task::spawn_blocking(move || command.status()).await;
     let status = match joined.expect("waiting for the child does not panic") {
         Ok(status) => status,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let text = format!("exec: {program:?}: executable file not found in $PATH");
+            let text = format!("exec: {executable:?}: executable file not found in $PATH");
             return Err(Failure::new(Code::Error, text));
         }
         Err(error) => return Err(Failure::new(Code::Error, error.to_string())),

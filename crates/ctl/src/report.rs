@@ -26,7 +26,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::load::slow_table;
-use crate::print::Printed;
+use crate::print::Outcome;
 use crate::top::{self, Sample};
 use archive::Archive;
 use verdict::{Facts, verdict};
@@ -54,17 +54,21 @@ pub struct Report {
 impl Report {
     /// Queries all members concurrently and writes the archive. An unreachable member is reported,
     /// not an error.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
         let members = client.call(&MemberListRequest::default()).await;
-        let members = members.map(|answer| answer.members).unwrap_or_default();
+        let members = members.map(|response| response.members).unwrap_or_default();
         let get = AlarmRequest { action: AlarmAction::Get.into(), ..<_>::default() };
         let alarms = client.call(&get).await.unwrap_or_default();
         let pending: Vec<_> = targets(&client, &members)
             .await
             .into_iter()
             .map(|(name, endpoint)| {
-                tokio::task::spawn_local(Found::ask(client.only(&endpoint), name, endpoint))
+                tokio::task::spawn_local(MemberReport::collect(
+                    client.only(&endpoint),
+                    name,
+                    endpoint,
+                ))
             })
             .collect();
         let mut found = Vec::new();
@@ -77,7 +81,7 @@ impl Report {
         let directory = format!("cored-report-{}", time.replace([' ', ':'], "-"));
         let mut archive = Archive::new(&directory);
         archive.add("report.txt", first.as_bytes());
-        for Found { facts, pages, .. } in &found {
+        for MemberReport { facts, pages, .. } in &found {
             for (name, page) in pages {
                 archive.add(&format!("{}/{name}", facts.name), page.as_bytes());
             }
@@ -120,7 +124,7 @@ async fn targets(client: &Client, members: &[Member]) -> Vec<(String, String)> {
 }
 
 /// Everything collected from one member.
-struct Found {
+struct MemberReport {
     facts: Facts,
     command_line: Vec<String>,
     slow: Vec<Value>,
@@ -128,11 +132,11 @@ struct Found {
     pages: Vec<(&'static str, String)>,
 }
 
-impl Found {
-    async fn ask(client: Client, name: String, endpoint: String) -> Found {
+impl MemberReport {
+    async fn collect(client: Client, name: String, endpoint: String) -> MemberReport {
         let facts = Facts { name, endpoint, ..Facts::default() };
         let mut found =
-            Found { facts, command_line: Vec::new(), slow: Vec::new(), pages: Vec::new() };
+            MemberReport { facts, command_line: Vec::new(), slow: Vec::new(), pages: Vec::new() };
         if found.facts.endpoint.is_empty() {
             found.facts.error = Some("it has not started yet".to_owned());
             return found;
@@ -191,7 +195,12 @@ async fn page(client: &Client, path: &str) -> Option<String> {
     (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
 }
 
-fn first_page(time: &str, members: &[Member], alarms: &AlarmResponse, found: &[Found]) -> String {
+fn first_page(
+    time: &str,
+    members: &[Member],
+    alarms: &AlarmResponse,
+    found: &[MemberReport],
+) -> String {
     let name = |id: u64| {
         let member = members.iter().find(|member| member.id == id);
         member.map_or_else(|| format!("{id:x}"), |member| member.name.clone())

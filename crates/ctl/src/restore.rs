@@ -7,17 +7,17 @@
 use std::path::{Path, PathBuf};
 
 use cored_config::Config;
-use cored_disk::restore::{Beginning, Blocks, Restored, restore as make};
+use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
 use cored_store::mvcc::VersionRef;
 use cored_store::mvcc::base::BlockRef;
 use cored_store::mvcc::build::{Builder, Sink as _};
 use cored_store::types::{KeyRange, Revision};
 
-use super::archive::Later;
+use super::archive::LaterChanges;
 use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
-use super::{etcd, own};
+use super::{etcd, native};
 
 /// Higher revisions are rejected. No real store reaches them, and one that started there could
 /// overflow.
@@ -41,10 +41,10 @@ pub struct Options {
 /// new directory on failure.
 pub fn restore(
     file: &BackupFile,
-    later: Later<'_>,
+    later: LaterChanges<'_>,
     config: &Config,
     options: &Options,
-) -> Result<Restored, Failure> {
+) -> Result<RestoredIds, Failure> {
     if (options.bump_revision > 0) != options.mark_compacted {
         // etcd's message.
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
@@ -52,13 +52,13 @@ pub fn restore(
     ensure_unoccupied(config, options)?;
     if !file.has_checksum() && !options.skip_hash_check {
         let text = "snapshot missing hash but --skip-hash-check=false";
-        return Err(Failure::Refused(text.into()));
+        return Err(Failure::Rejected(text.into()));
     }
     // Different restore points of one archive must yield different clusters.
-    let mark = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
+    let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
     let beginning = |backup: &Backup| {
         let (at, compacted) = (backup.revision, backup.control.compacted);
-        Beginning { at, compacted, control: backup.records(), mark: Some(mark) }
+        InitialState { at, compacted, control: backup.records(), fingerprint: Some(fingerprint) }
     };
     match file.kind() {
         Kind::Etcd => {
@@ -97,7 +97,11 @@ fn ensure_unoccupied(config: &Config, options: &Options) -> Result<(), Failure> 
 
 /// Applies the later changes and the options to the backup's state. Keyless leases that were
 /// revoked after the backup are restored, and expire again.
-fn changed(mut backup: Backup, later: &Later<'_>, options: &Options) -> Result<Backup, Failure> {
+fn changed(
+    mut backup: Backup,
+    later: &LaterChanges<'_>,
+    options: &Options,
+) -> Result<Backup, Failure> {
     backup.revision = backup.revision.max(later.revision);
     for (lease, logged) in later.leases.iter() {
         if !backup.control.leases.contains(lease) {
@@ -108,13 +112,13 @@ fn changed(mut backup: Backup, later: &Later<'_>, options: &Options) -> Result<B
         backup.control.auth = Default::default();
     }
     let bumped = backup.bumped(options.bump_revision).filter(|b| b.revision < REVISION_MAX);
-    bumped.ok_or_else(|| Failure::Refused("the resulting revision is too large".into()))
+    bumped.ok_or_else(|| Failure::Rejected("the resulting revision is too large".into()))
 }
 
 fn from_etcd(
     path: &Path,
     snapshot: &etcd::Snapshot<'_>,
-    later: Later<'_>,
+    later: LaterChanges<'_>,
     compacted: Revision,
     config: &Config,
     blocks: &mut Blocks,
@@ -128,8 +132,8 @@ fn from_etcd(
 
 fn merged(
     file: &BackupFile,
-    snapshot: &own::Snapshot,
-    later: Later<'_>,
+    snapshot: &native::Snapshot,
+    later: LaterChanges<'_>,
     compacted: Revision,
     config: &Config,
     blocks: &mut Blocks,
@@ -149,7 +153,7 @@ fn merged(
 /// Builds blocks by merging `later` with the backup's keys. `next` yields each key's versions in
 /// key order, and no versions at the end.
 fn build<'a>(
-    mut later: Later<'a>,
+    mut later: LaterChanges<'a>,
     compacted: Revision,
     config: &Config,
     blocks: &mut Blocks,
@@ -182,7 +186,7 @@ fn build<'a>(
 
 fn from_own(
     file: &BackupFile,
-    snapshot: &own::Snapshot,
+    snapshot: &native::Snapshot,
     config: &Config,
     blocks: &mut Blocks,
 ) -> Result<Vec<BlockRef>, Failure> {

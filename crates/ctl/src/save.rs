@@ -19,7 +19,7 @@ pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String
             Failure::Server { endpoint: client.settings().endpoints.join(","), source }
         }
         Error::File(error) => Failure::file(part.path())(error),
-        Error::Damaged(why) => Failure::Damaged { path: path.to_owned(), why },
+        Error::Corrupt(why) => Failure::Corrupt { path: path.to_owned(), why },
     })?;
     part.finish()?;
     Ok(version)

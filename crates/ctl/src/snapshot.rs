@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use cored_config::Stop;
+use cored_config::EarlyExit;
 use cored_net::client::snapshot::Format;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::archive::{Later, Moment, When};
+use crate::archive::{LaterChanges, RestorePoint, RestoreTarget};
 use crate::failure::{Code, Failure};
 use crate::file::BackupFile;
 use crate::flags::Context;
 use crate::kv::exactly;
-use crate::print::Printed;
+use crate::print::Outcome;
 use crate::{Name, restore, save, status, verify};
 
 /// Manages backups.
@@ -41,7 +41,7 @@ pub enum Snapshot {
 }
 
 impl Snapshot {
-    pub async fn run(self, context: Context, name: Name) -> Printed {
+    pub async fn run(self, context: Context, name: Name) -> Outcome {
         let out = &context.out;
         match self {
             Snapshot::Save { words, native } => {
@@ -167,23 +167,25 @@ impl Restore {
         let given: Vec<String> = flags.into_iter().filter_map(flag).collect();
         let (config, _) =
             cored_config::read(given, [], cored_os::cpus().len()).map_err(|stop| match stop {
-                Stop::Print(text) | Stop::Usage(text) => Failure::bad_args(text.trim_end()),
-                Stop::Invalid(error) => Failure::bad_args(error.to_string()),
+                EarlyExit::Print(text) | EarlyExit::Usage(text) => {
+                    Failure::bad_args(text.trim_end())
+                }
+                EarlyExit::Invalid(error) => Failure::bad_args(error.to_string()),
             })?;
         let moment = match &self.archive {
-            Some(path) => Some(Moment::find(
+            Some(path) => Some(RestorePoint::find(
                 path,
                 match (self.at, self.revision) {
-                    (Some(time_ms), _) => When::Time(time_ms),
-                    (_, Some(revision)) => When::Revision(revision),
-                    (None, None) => When::End,
+                    (Some(time_ms), _) => RestoreTarget::Time(time_ms),
+                    (_, Some(revision)) => RestoreTarget::Revision(revision),
+                    (None, None) => RestoreTarget::End,
                 },
             )?),
             None => None,
         };
         let snapshot = moment.as_ref().map(|moment| &moment.snapshot).or(self.file.as_ref());
         let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
-        let later = moment.as_ref().map_or(Ok(Later::default()), Moment::later)?;
+        let later = moment.as_ref().map_or(Ok(LaterChanges::default()), RestorePoint::later)?;
         let options = restore::Options {
             skip_hash_check: self.skip_hash_check,
             bump_revision: self.bump_revision,

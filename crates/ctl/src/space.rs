@@ -8,9 +8,9 @@ use clap::Args;
 use cored_proto::mvccpb::KeyValue;
 
 use crate::flags::Context;
-use crate::history::Past;
-use crate::pages::Pages;
-use crate::print::{Printed, size};
+use crate::history::HistoryReader;
+use crate::paging::Pages;
+use crate::print::{Outcome, size};
 use crate::watch::is_delete;
 use crate::{go, kv};
 
@@ -26,7 +26,7 @@ pub struct Space {
 }
 
 impl Space {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let (client, prefix) = (Rc::new(context.client()?), kv::bytes(&self.prefix));
         let group = |key: &[u8]| {
             let end = key[prefix.len()..].iter().position(|byte| *byte == b'/');
@@ -41,7 +41,7 @@ impl Space {
             sum.keys += 1;
             sum.live += bytes(&kv);
         }
-        let mut past = Past::open(&client, span, true).await?;
+        let mut past = HistoryReader::open(&client, span, true).await?;
         while let Some(event) = past.next().await? {
             let Some(kv) = &event.kv else { continue };
             // Each change turns the key's previous version into history. A deletion also stores a

@@ -53,7 +53,7 @@ fn of_etcd(file: &BackupFile) -> Result<Status, etcd::Error> {
     let (hash, keys) = snapshot.digest()?;
     Ok(Status {
         hash,
-        revision: snapshot.newest()?,
+        revision: snapshot.latest()?,
         keys,
         bytes: snapshot.database().size_bytes(),
         version: snapshot.version.unwrap_or_default(),

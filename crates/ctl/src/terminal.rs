@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use crate::failure::Failure;
 
 /// Prompts for a secret with echo disabled. Without a terminal, reads the next line of stdin.
-pub fn ask(prompt: &str) -> Result<String, Failure> {
+pub fn prompt_secret(prompt: &str) -> Result<String, Failure> {
     let mut out = io::stdout();
     write!(out, "{prompt}")?;
     out.flush()?;

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cored_config::Config;
-use cored_disk::restore::Restored;
+use cored_disk::restore::RestoredIds;
 use cored_engine::checkpoint_format::{Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::base::Base;
-use cored_store::mvcc::build::{Builder, Memory};
+use cored_store::mvcc::build::{Builder, MemorySink};
 use cored_store::redo::Auth;
 use cored_store::types::{KeyRange, Revision};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use super::archive::Later;
+use super::archive::LaterChanges;
 use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
@@ -35,8 +35,8 @@ fn of_etcd() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../disk/src/backup/fixtures/etcd-3.7.snap")
 }
 
-fn restore(file: &BackupFile, config: &Config, options: &Options) -> Result<Restored, Failure> {
-    restore_with(file, Later::default(), config, options)
+fn restore(file: &BackupFile, config: &Config, options: &Options) -> Result<RestoredIds, Failure> {
+    restore_with(file, LaterChanges::default(), config, options)
 }
 
 fn temporary() -> TempDir {
@@ -44,15 +44,15 @@ fn temporary() -> TempDir {
 }
 
 /// The etcd fixture, converted to a cored backup.
-fn of_cored() -> Vec<u8> {
+fn cored_backup() -> Vec<u8> {
     cored_backup_with(|_| ())
 }
 
-/// Like [`of_cored`], with `change` applied to everything but the keys.
+/// Like [`cored_backup`], with `change` applied to everything but the keys.
 fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     let snapshot = etcd::Snapshot::open(file.bytes()).expect("valid");
-    let (mut memory, mut versions) = (Memory::new(0), Vec::new());
+    let (mut memory, mut versions) = (MemorySink::new(0), Vec::new());
     let mut builder = Builder::new(&mut memory, COMPACTED);
     let mut by_key = snapshot.by_key().expect("valid");
     while let Some(key) = by_key.next_into(&mut versions) {
@@ -114,7 +114,7 @@ fn found(data_dir: &Path) -> (Manifest, Base) {
     let manifest = fs::read(directory.join("000000000001.manifest")).expect("a manifest");
     let manifest = Manifest::decode(&manifest).expect("valid");
     let blocks = fs::read(directory.join("000000000001.blocks")).expect("blocks");
-    let files = BTreeMap::from([(1, Arc::new(blocks) as cored_store::mvcc::base::Mapped)]);
+    let files = BTreeMap::from([(1, Arc::new(blocks) as cored_store::mvcc::base::MappedBlocks)]);
     let base = Base::open(manifest.at, manifest.blocks.clone(), files).expect("valid");
     base.touch(&KeyRange::all()).expect("valid");
     (manifest, base)
@@ -124,7 +124,7 @@ fn found(data_dir: &Path) -> (Manifest, Base) {
 fn a_cored_backup_is_summarized_converted_and_restored() {
     let directory = temporary();
     let path = directory.path().join("own.snap");
-    fs::write(&path, with_checksum(of_cored())).expect("written");
+    fs::write(&path, with_checksum(cored_backup())).expect("written");
     assert_eq!(BackupFile::open(&path).expect("a backup").kind(), Kind::Own);
     let summary = status(&path).expect("valid");
     assert_eq!((summary.hash, summary.revision, summary.keys), (HASH_KV, REVISION, 13));
@@ -236,7 +236,7 @@ fn a_bumped_revision_is_marked_compacted() {
     for bump_revision in [1 << 62, u64::MAX] {
         let options = Options { bump_revision, ..options.clone() };
         let error = restore(&file, &flags(&directory.path().join("e")), &options);
-        assert!(matches!(error, Err(Failure::Refused(_))), "{error:?}");
+        assert!(matches!(error, Err(Failure::Rejected(_))), "{error:?}");
     }
 }
 
@@ -264,20 +264,20 @@ fn restore_never_overwrites_existing_files() {
     fs::write(full.join("x"), "x").expect("written");
 
     let data_dir = directory.path().join("d");
-    let refused = |data_dir: &Path, options: &Options| {
+    let rejected = |data_dir: &Path, options: &Options| {
         let error = restore(&file, &flags(data_dir), options).expect_err("rejected");
         (error.code(), error.to_string())
     };
-    let (code, text) = refused(&full, &without_auth());
+    let (code, text) = rejected(&full, &without_auth());
     assert!(code == 15 && text.ends_with("not empty or could not be read"), "{text}");
-    let (code, text) = refused(&full.join("x"), &without_auth());
+    let (code, text) = rejected(&full.join("x"), &without_auth());
     assert!(code == 15 && text.ends_with("not empty or could not be read"), "{text}");
     let wal_dir = Options { wal_dir: Some(full.clone()), ..without_auth() };
-    let (code, text) = refused(&data_dir, &wal_dir);
+    let (code, text) = rejected(&data_dir, &wal_dir);
     assert!(code == 15 && text.starts_with("wal-dir") && text.ends_with("exists"), "{text}");
-    let (code, text) = refused(&data_dir, &Options { bump_revision: 1, ..without_auth() });
+    let (code, text) = rejected(&data_dir, &Options { bump_revision: 1, ..without_auth() });
     assert_eq!((code, text.as_str()), (128, "--mark-compacted required if --revision-bump > 0"));
-    let (code, text) = refused(&data_dir, &Options { mark_compacted: true, ..without_auth() });
+    let (code, text) = rejected(&data_dir, &Options { mark_compacted: true, ..without_auth() });
     assert_eq!((code, text.as_str()), (128, "--mark-compacted required if --revision-bump > 0"));
     restore(&file, &flags(&empty), &without_auth()).expect("an empty directory is allowed");
 }
@@ -288,7 +288,8 @@ fn restore_rejects_a_missing_or_wrong_checksum() {
     let data_dir = directory.path().join("d");
     let path = directory.path().join("b.snap");
     let whole = fs::read(of_etcd()).expect("read");
-    for (kind, intact) in [("etcd", whole[..whole.len() - 32].to_vec()), ("cored", of_cored())] {
+    for (kind, intact) in [("etcd", whole[..whole.len() - 32].to_vec()), ("cored", cored_backup())]
+    {
         fs::write(&path, &intact).expect("written");
         let file = BackupFile::open(&path).expect("a backup");
         let error = restore(&file, &flags(&data_dir), &without_auth()).expect_err("rejected");
@@ -316,16 +317,16 @@ fn restore_rejects_a_missing_or_wrong_checksum() {
 fn corruption_in_a_cored_backup_is_detected() {
     let directory = temporary();
     let (path, data_dir) = (directory.path().join("b"), directory.path().join("d"));
-    let intact = of_cored();
+    let intact = cored_backup();
     let zeros = |at: usize| {
         let rest = &intact[at..];
         rest[..rest.len().min(8)].iter().all(|byte| *byte == 0)
     };
     let mut accepted = 0;
     for at in (0..intact.len()).step_by(37) {
-        let mut damaged = intact.clone();
-        damaged[at] ^= 1 << (at % 8);
-        fs::write(&path, &damaged).expect("written");
+        let mut corrupt = intact.clone();
+        corrupt[at] ^= 1 << (at % 8);
+        fs::write(&path, &corrupt).expect("written");
         let Ok(file) = BackupFile::open(&path) else { continue };
         match file.own().map(|snapshot| snapshot.check()) {
             Ok(Ok(())) => {
@@ -372,9 +373,9 @@ fn backups_and_data_directories_are_verified() {
         // The zero padding after the last block is not checked.
         let end = intact.len() - intact.iter().rev().take_while(|byte| **byte == 0).count();
         for at in (0..end).step_by(step) {
-            let mut damaged = intact.clone();
-            damaged[at] ^= 1 << (at % 8);
-            fs::write(&path, &damaged).expect("written");
+            let mut corrupt = intact.clone();
+            corrupt[at] ^= 1 << (at % 8);
+            fs::write(&path, &corrupt).expect("written");
             let error = verify(&data_dir, None).expect_err("corrupt");
             // A corrupt version field can look like a newer release's.
             assert!(error.code() == code || error.code() == 16, "{name} {at}: {error}");

@@ -14,14 +14,14 @@ use crate::endpoint::endpoints;
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::load::time;
-use crate::print::{Printed, size, table};
+use crate::print::{Outcome, size, table};
 use sample::{Buckets, Calls, add};
 pub use sample::{Sample, quantile, since};
 
-const EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member that takes longer to respond is shown without numbers.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum rows in the method table.
 const METHODS_MAX: usize = 12;
@@ -43,23 +43,23 @@ pub struct Top {
 
 impl Top {
     /// Runs until interrupted, or prints a single sample.
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
         let endpoints = endpoints(&client, self.cluster).await?;
         let is_once = self.once || !context.out.is_terminal();
         let (mut before, mut due) = (samples(&client, &endpoints).await, Instant::now());
         loop {
-            due = (due + EVERY).max(Instant::now());
+            due = (due + SAMPLE_INTERVAL).max(Instant::now());
             sleep_until(due.into()).await;
             let now = samples(&client, &endpoints).await;
             let members = client.only(&endpoints[0]).call(&MemberListRequest::default()).await;
-            let members = members.map(|answer| answer.members).unwrap_or_default();
+            let members = members.map(|response| response.members).unwrap_or_default();
             let text = show(&endpoints, &members, &before, &now);
-            let has_answer = now.iter().any(Result::is_ok);
+            let has_response = now.iter().any(Result::is_ok);
             if is_once {
                 context.out.bytes(text.as_bytes())?;
                 return match now.into_iter().next() {
-                    Some(Err(why)) if !has_answer => Err(why),
+                    Some(Err(why)) if !has_response => Err(why),
                     _ => Ok(()),
                 };
             }
@@ -77,8 +77,8 @@ pub type Samples = Vec<Result<Sample, Failure>>;
 
 /// Samples all members concurrently.
 async fn samples(client: &Client, endpoints: &[String]) -> Samples {
-    let command_timeout = client.settings().command_timeout.min(PATIENCE);
-    let ask = |endpoint: &String| {
+    let command_timeout = client.settings().command_timeout.min(SAMPLE_TIMEOUT);
+    let fetch = |endpoint: &String| {
         let (settings, endpoints) = (client.settings().clone(), vec![endpoint.clone()]);
         let client = Client::new(Settings { endpoints, command_timeout, ..settings });
         tokio::task::spawn_local(async move {
@@ -91,7 +91,7 @@ async fn samples(client: &Client, endpoints: &[String]) -> Samples {
             }
         })
     };
-    let pending: Vec<_> = endpoints.iter().map(ask).collect();
+    let pending: Vec<_> = endpoints.iter().map(fetch).collect();
     let mut samples = Vec::new();
     for pending in pending {
         samples.push(pending.await.expect("the sampling task does not panic"));
@@ -101,13 +101,13 @@ async fn samples(client: &Client, endpoints: &[String]) -> Samples {
 
 /// Formats the activity between two samples as tables.
 pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Samples) -> String {
-    let newest = now.iter().flatten().filter_map(revision).fold(0.0, f64::max);
+    let latest = now.iter().flatten().filter_map(revision).fold(0.0, f64::max);
     let mut methods = BTreeMap::<&str, Calls>::new();
     let mut rows = Vec::new();
     for ((endpoint, before), now) in endpoints.iter().zip(before).zip(now) {
         let (Ok(before), Ok(now)) = (before, now) else {
             let mut row = vec![endpoint.clone(), "no response".to_owned()];
-            row.resize(MEMBER.len(), String::new());
+            row.resize(MEMBER_COLUMNS.len(), String::new());
             rows.push(row);
             continue;
         };
@@ -116,15 +116,15 @@ pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Sa
             let empty = Calls::default();
             let earlier = before.methods.get(name).unwrap_or(&empty);
             let took = since(&calls.took, &earlier.took);
-            let received = now.each_second(before, calls.received - earlier.received);
-            let failed = now.each_second(before, calls.failed - earlier.failed);
+            let received = now.per_second(before, calls.received - earlier.received);
+            let failed = now.per_second(before, calls.failed - earlier.failed);
             for sum in [&mut all, methods.entry(name).or_default()] {
                 sum.received += received;
                 sum.failed += failed;
                 add(&mut sum.took, &took);
             }
         }
-        rows.push(member_row(endpoint, members, before, now, &all, newest));
+        rows.push(member_row(endpoint, members, before, now, &all, latest));
     }
     let mut methods: Vec<_> =
         methods.into_iter().filter(|(_, calls)| calls.received > 0.0).collect();
@@ -134,10 +134,11 @@ pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Sa
         vec![(*name).to_owned(), rate(calls.received), rate(calls.failed), p50, p99]
     };
     let methods: Vec<_> = methods.iter().take(METHODS_MAX).map(row).collect();
-    table(&MEMBER, &rows) + &table(&["METHOD", "CALLS/S", "FAILED/S", "P50", "P99"], &methods)
+    table(&MEMBER_COLUMNS, &rows)
+        + &table(&["METHOD", "CALLS/S", "FAILED/S", "P50", "P99"], &methods)
 }
 
-const MEMBER: [&str; 14] = [
+const MEMBER_COLUMNS: [&str; 14] = [
     "MEMBER", "ROLE", "REVISION", "LAG", "CALLS/S", "P50", "P99", "DISK P50", "DISK P99", "CPU",
     "CORES", "MEMORY", "WATCHERS", "BEHIND",
 ];
@@ -148,7 +149,7 @@ fn member_row(
     before: &Sample,
     now: &Sample,
     all: &Calls,
-    newest: f64,
+    latest: f64,
 ) -> Vec<String> {
     let is = |name| now.get(name).is_some_and(|value| value > 0.0);
     let known = members.iter().find(|member| format!("{:x}", member.id) == now.id);
@@ -168,7 +169,7 @@ fn member_row(
         if name.is_empty() { endpoint.to_owned() } else { format!("{endpoint} {name}") },
         role.to_owned(),
         count(revision(now)),
-        count(revision(now).map(|revision| newest - revision)),
+        count(revision(now).map(|revision| latest - revision)),
         rate(all.received),
         p50,
         p99,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::print::{Format, Printed, Printer, value};
+use crate::print::{Format, Outcome, Printer, value};
 use crate::{go, kv};
 
 /// Executes requests as one transaction.
@@ -39,11 +39,11 @@ pub struct Txn {
 }
 
 impl Txn {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         if !self.words.is_empty() {
             return Err(Failure::bad_args("txn command does not accept argument"));
         }
-        let ask = |what: &str| {
+        let prompt = |what: &str| {
             if self.interactive {
                 context.out.line(format_args!("{what}:"))?;
                 context.out.flush()?;
@@ -51,18 +51,18 @@ impl Txn {
             Ok::<_, Failure>(())
         };
         let client = context.client()?;
-        ask("compares")?;
+        prompt("compares")?;
         let compare = list(comparison)?;
-        ask("success requests (get, put, del)")?;
+        prompt("success requests (get, put, del)")?;
         let success = list(request)?;
-        ask("failure requests (get, put, del)")?;
+        prompt("failure requests (get, put, del)")?;
         let failure = list(request)?;
         let request = TxnRequest { compare, success, failure };
-        let answer = client.call_patiently(&request).await?;
+        let response = client.call_without_deadline(&request).await?;
         match context.out.format() {
-            Format::Json => context.out.json(&wrapped(value(&answer))),
-            Format::Simple | Format::Fields => show(&context.out, &answer),
-            _ => context.out.message(&answer),
+            Format::Json => context.out.json(&wrapped(value(&response))),
+            Format::Simple | Format::Fields => show(&context.out, &response),
+            _ => context.out.message(&response),
         }
     }
 }
@@ -166,35 +166,35 @@ fn comparison(line: &str) -> Result<Compare, Failure> {
     })
 }
 
-fn show(out: &Printer, answer: &TxnResponse) -> Printed {
+fn show(out: &Printer, reply: &TxnResponse) -> Outcome {
     if out.format() == Format::Fields {
-        out.header(answer.header.as_ref())?;
-        out.line(format_args!("\"Succeeded\" : {}", answer.succeeded))?;
+        out.header(reply.header.as_ref())?;
+        out.line(format_args!("\"Succeeded\" : {}", reply.succeeded))?;
     } else {
-        out.line(format_args!("{}", if answer.succeeded { "SUCCESS" } else { "FAILURE" }))?;
+        out.line(format_args!("{}", if reply.succeeded { "SUCCESS" } else { "FAILURE" }))?;
     }
-    for response in answer.responses.iter().filter_map(|op| op.response.as_ref()) {
+    for response in reply.responses.iter().filter_map(|op| op.response.as_ref()) {
         if out.format() == Format::Simple {
             out.line(format_args!(""))?;
         }
         match response {
-            Response::ResponseRange(answer) => out.range(answer)?,
-            Response::ResponsePut(answer) => kv::put(out, answer)?,
-            Response::ResponseDeleteRange(answer) => kv::deleted(out, answer)?,
-            Response::ResponseTxn(answer) => show(out, answer)?,
+            Response::ResponseRange(reply) => out.range(reply)?,
+            Response::ResponsePut(reply) => kv::put(out, reply)?,
+            Response::ResponseDeleteRange(reply) => kv::deleted(out, reply)?,
+            Response::ResponseTxn(reply) => show(out, reply)?,
         }
     }
     Ok(())
 }
 
 /// etcdctl's JSON wraps each response in another object.
-fn wrapped(mut answer: Value) -> Value {
-    if let Some(Value::Array(responses)) = answer.get_mut("responses") {
+fn wrapped(mut reply: Value) -> Value {
+    if let Some(Value::Array(responses)) = reply.get_mut("responses") {
         for response in responses {
             *response = json!({"Response": response.take()});
         }
     }
-    answer
+    reply
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::client::{Client, Error};
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::kv::{OPEN, exactly};
-use crate::print::{Format, Printed, Printer};
+use crate::print::{Format, Outcome, Printer};
 use crate::{go, terminal};
 
 /// Manages authentication.
@@ -37,7 +37,7 @@ pub enum Auth {
 }
 
 impl Auth {
-    pub async fn run(self, context: Context) -> Printed {
+    pub async fn run(self, context: Context) -> Outcome {
         let (name, words) = match &self {
             Auth::Enable { words } => ("enable", words),
             Auth::Disable { words } => ("disable", words),
@@ -55,13 +55,13 @@ impl Auth {
                 out.line(format_args!("Authentication Disabled"))
             }
             Auth::Status { .. } => {
-                let answer = client.call(&AuthStatusRequest {}).await?;
+                let response = client.call(&AuthStatusRequest {}).await?;
                 match out.format() {
                     Format::Simple => {
-                        out.line(format_args!("Authentication Status: {}", answer.enabled))?;
-                        out.line(format_args!("AuthRevision: {}", answer.auth_revision))
+                        out.line(format_args!("Authentication Status: {}", response.enabled))?;
+                        out.line(format_args!("AuthRevision: {}", response.auth_revision))
                     }
-                    _ => out.message(&answer),
+                    _ => out.message(&response),
                 }
             }
         }
@@ -147,12 +147,12 @@ pub enum User {
 }
 
 impl User {
-    pub async fn run(self, context: Context) -> Printed {
-        const NEEDS: &str = "requires user name as its argument";
+    pub async fn run(self, context: Context) -> Outcome {
+        const MISSING_ARGUMENT: &str = "requires user name as its argument";
         let out = &context.out;
         match self {
             User::Add { words, interactive, new_user_password, no_password } => {
-                let [word] = exactly(&words, &format!("user add command {NEEDS}"))?;
+                let [word] = exactly(&words, &format!("user add command {MISSING_ARGUMENT}"))?;
                 let (name, password) = match word.split_once(':') {
                     _ if no_password => (word.clone(), String::new()),
                     _ if !new_user_password.is_empty() => (word.clone(), new_user_password),
@@ -166,71 +166,71 @@ impl User {
                 let text = format!("User {name} created");
                 let request =
                     AuthUserAddRequest { name, password, options, hashed_password: String::new() };
-                let answer = context.client()?.call(&request).await?;
-                out.done(format_args!("{text}"), answer.header.as_ref(), &answer)
+                let response = context.client()?.call(&request).await?;
+                out.done(format_args!("{text}"), response.header.as_ref(), &response)
             }
             User::Delete { words } => {
-                let [name] = exactly(&words, &format!("user delete command {NEEDS}"))?;
+                let [name] = exactly(&words, &format!("user delete command {MISSING_ARGUMENT}"))?;
                 let request = AuthUserDeleteRequest { name: name.clone() };
-                let answer = context.client()?.call(&request).await?;
-                out.done(format_args!("User {name} deleted"), answer.header.as_ref(), &answer)
+                let response = context.client()?.call(&request).await?;
+                out.done(format_args!("User {name} deleted"), response.header.as_ref(), &response)
             }
             User::Get { words, detail } => {
-                let [name] = exactly(&words, &format!("user get command {NEEDS}"))?;
+                let [name] = exactly(&words, &format!("user get command {MISSING_ARGUMENT}"))?;
                 let client = context.client()?;
-                let answer = client.call(&AuthUserGetRequest { name: name.clone() }).await?;
+                let response = client.call(&AuthUserGetRequest { name: name.clone() }).await?;
                 if detail {
                     out.line(format_args!("User: {name}"))?;
-                    for role in answer.roles {
+                    for role in response.roles {
                         out.line(format_args!(""))?;
-                        let answer =
+                        let response =
                             client.call(&AuthRoleGetRequest { role: role.clone() }).await?;
-                        show_role(out, &role, &answer)?;
+                        show_role(out, &role, &response)?;
                     }
                     return Ok(());
                 }
                 match out.format() {
                     Format::Simple => {
                         let roles: String =
-                            answer.roles.iter().map(|role| format!(" {role}")).collect();
+                            response.roles.iter().map(|role| format!(" {role}")).collect();
                         out.line(format_args!("User: {name}\nRoles:{roles}"))
                     }
-                    _ => out.message(&answer),
+                    _ => out.message(&response),
                 }
             }
             User::List { words } => {
                 let [] = exactly(&words, "user list command requires no arguments")?;
-                let answer = context.client()?.call(&AuthUserListRequest {}).await?;
+                let response = context.client()?.call(&AuthUserListRequest {}).await?;
                 match out.format() {
                     Format::Simple => {
-                        answer.users.iter().try_for_each(|user| out.line(format_args!("{user}")))
+                        response.users.iter().try_for_each(|user| out.line(format_args!("{user}")))
                     }
-                    _ => out.message(&answer),
+                    _ => out.message(&response),
                 }
             }
             User::Passwd { words, interactive } => {
-                let [name] = exactly(&words, &format!("user passwd command {NEEDS}"))?;
+                let [name] = exactly(&words, &format!("user passwd command {MISSING_ARGUMENT}"))?;
                 let password = new_password(name, interactive)?;
                 let (name, hashed_password) = (name.clone(), String::new());
                 let request = AuthUserChangePasswordRequest { name, password, hashed_password };
-                let answer = context.client()?.call(&request).await?;
-                out.done(format_args!("Password updated"), answer.header.as_ref(), &answer)
+                let response = context.client()?.call(&request).await?;
+                out.done(format_args!("Password updated"), response.header.as_ref(), &response)
             }
             User::GrantRole { words } => {
                 let text = "user grant command requires user name and role name as its argument";
                 let [user, role] = exactly(&words, text)?;
                 let request = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
-                let answer = context.client()?.call(&request).await?;
+                let response = context.client()?.call(&request).await?;
                 let text = format_args!("Role {role} is granted to user {user}");
-                out.done(text, answer.header.as_ref(), &answer)
+                out.done(text, response.header.as_ref(), &response)
             }
             User::RevokeRole { words } => {
                 let text = "user revoke-role requires user name and role name as its argument";
                 let [name, role] = exactly(&words, text)?;
                 let request = AuthUserRevokeRoleRequest { name: name.clone(), role: role.clone() };
-                let answer = context.client()?.call(&request).await?;
+                let response = context.client()?.call(&request).await?;
                 let text = format_args!("Role {role} is revoked from user {name}");
-                out.done(text, answer.header.as_ref(), &answer)
+                out.done(text, response.header.as_ref(), &response)
             }
         }
     }
@@ -243,11 +243,12 @@ fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
         std::io::stdin().lock().read_to_string(&mut text)?;
         return Ok(text.split_whitespace().next().unwrap_or_default().to_owned());
     }
-    let password = terminal::ask(&format!("Password of {name}: "))?;
+    let password = terminal::prompt_secret(&format!("Password of {name}: "))?;
     if password.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
-    let again = terminal::ask(&format!("Type password of {name} again for confirmation: "))?;
+    let again =
+        terminal::prompt_secret(&format!("Type password of {name} again for confirmation: "))?;
     if password != again {
         return Err(Failure::bad_args("given passwords are different"));
     }
@@ -307,41 +308,41 @@ pub enum Role {
 }
 
 impl Role {
-    pub async fn run(self, context: Context) -> Printed {
-        const NEEDS: &str = "command requires role name as its argument";
+    pub async fn run(self, context: Context) -> Outcome {
+        const MISSING_ARGUMENT: &str = "command requires role name as its argument";
         let out = &context.out;
         match self {
             Role::Add { words } => {
-                let [name] = exactly(&words, &format!("role add {NEEDS}"))?;
+                let [name] = exactly(&words, &format!("role add {MISSING_ARGUMENT}"))?;
                 let request = AuthRoleAddRequest { name: name.clone() };
-                let answer = context.client()?.call(&request).await?;
-                out.done(format_args!("Role {name} created"), answer.header.as_ref(), &answer)
+                let response = context.client()?.call(&request).await?;
+                out.done(format_args!("Role {name} created"), response.header.as_ref(), &response)
             }
             Role::Delete { words } => {
-                let [role] = exactly(&words, &format!("role delete {NEEDS}"))?;
+                let [role] = exactly(&words, &format!("role delete {MISSING_ARGUMENT}"))?;
                 let request = AuthRoleDeleteRequest { role: role.clone() };
-                let answer = context.client()?.call(&request).await?;
-                out.done(format_args!("Role {role} deleted"), answer.header.as_ref(), &answer)
+                let response = context.client()?.call(&request).await?;
+                out.done(format_args!("Role {role} deleted"), response.header.as_ref(), &response)
             }
             Role::Get { words } => {
-                let [role] = exactly(&words, &format!("role get {NEEDS}"))?;
+                let [role] = exactly(&words, &format!("role get {MISSING_ARGUMENT}"))?;
                 let request = AuthRoleGetRequest { role: role.clone() };
                 show_role(out, role, &context.client()?.call(&request).await?)
             }
             Role::List { words } => {
                 let [] = exactly(&words, "role list command requires no arguments")?;
-                let answer = context.client()?.call(&AuthRoleListRequest {}).await?;
+                let response = context.client()?.call(&AuthRoleListRequest {}).await?;
                 match out.format() {
                     Format::Simple => {
-                        answer.roles.iter().try_for_each(|role| out.line(format_args!("{role}")))
+                        response.roles.iter().try_for_each(|role| out.line(format_args!("{role}")))
                     }
                     Format::Fields => {
-                        out.header(answer.header.as_ref())?;
+                        out.header(response.header.as_ref())?;
                         let quoted = |role: &String| format!(" {}", go::quoted(role.as_bytes()));
-                        let roles: String = answer.roles.iter().map(quoted).collect();
+                        let roles: String = response.roles.iter().map(quoted).collect();
                         out.line(format_args!("\"Roles\" :{roles}"))
                     }
-                    _ => out.message(&answer),
+                    _ => out.message(&response),
                 }
             }
             Role::GrantPermission { words, keys } => {
@@ -356,8 +357,8 @@ impl Role {
                 let (key, range_end) = range(words, &keys)?;
                 let perm = Some(Permission { perm_type: kind.into(), key, range_end });
                 let request = AuthRoleGrantPermissionRequest { name: name.clone(), perm };
-                let answer = context.client()?.call(&request).await?;
-                out.done(format_args!("Role {name} updated"), answer.header.as_ref(), &answer)
+                let response = context.client()?.call(&request).await?;
+                out.done(format_args!("Role {name} updated"), response.header.as_ref(), &response)
             }
             Role::RevokePermission { words, keys } => {
                 let [role, words @ ..] = &words[..] else { return Err(too_few_to_revoke()) };
@@ -376,8 +377,8 @@ impl Role {
                 };
                 let role = role.clone();
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
-                let answer = context.client()?.call(&request).await?;
-                out.done(format_args!("{text}"), answer.header.as_ref(), &answer)
+                let response = context.client()?.call(&request).await?;
+                out.done(format_args!("{text}"), response.header.as_ref(), &response)
             }
         }
     }
@@ -418,34 +419,34 @@ fn range(words: &[String], keys: &Keys) -> Result<(Bytes, Bytes), Failure> {
     Ok((key, end))
 }
 
-fn show_role(out: &Printer, role: &str, answer: &AuthRoleGetResponse) -> Printed {
+fn show_role(out: &Printer, role: &str, response: &AuthRoleGetResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
             out.line(format_args!("Role {role}"))?;
             for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
                 out.line(format_args!("{title}"))?;
-                if role == "root" && answer.perm.is_empty() {
+                if role == "root" && response.perm.is_empty() {
                     out.line(format_args!("\t[, <open ended>"))?;
                 }
                 let is_shown = |permission: &&Permission| {
                     [kind, Type::Readwrite].contains(&permission.perm_type())
                 };
-                for permission in answer.perm.iter().filter(is_shown) {
+                for permission in response.perm.iter().filter(is_shown) {
                     out.text(&permission_line(permission))?;
                 }
             }
             Ok(())
         }
         Format::Fields => {
-            out.header(answer.header.as_ref())?;
-            answer.perm.iter().try_for_each(|permission| {
+            out.header(response.header.as_ref())?;
+            response.perm.iter().try_for_each(|permission| {
                 let kind = permission.perm_type().as_str_name();
                 out.line(format_args!("\"PermType\" :  {kind}"))?;
                 out.line(format_args!("\"Key\" : {}", go::quoted(&permission.key)))?;
                 out.line(format_args!("\"RangeEnd\" : {}", go::quoted(&permission.range_end)))
             })
         }
-        _ => out.message(answer),
+        _ => out.message(response),
     }
 }
 

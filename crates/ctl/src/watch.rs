@@ -22,11 +22,11 @@ use tokio::time::sleep;
 use crate::client::{Call as _, Client, Error, Stream};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::print::{Format, Printed, Printer, value};
-use crate::{go, human, kv, process};
+use crate::print::{Format, Outcome, Printer, value};
+use crate::{go, kv, process, readable};
 
 /// Delay before reopening a feed.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Prints changes as they happen.
 ///
@@ -63,8 +63,8 @@ pub struct Watch {
 
 impl Watch {
     /// Watches until the server cancels the watch, which is reported as an error.
-    pub async fn run(self, context: Context) -> Printed {
-        let from_env = Named::new()?;
+    pub async fn run(self, context: Context) -> Outcome {
+        let from_env = EnvironmentRange::new()?;
         if self.interactive {
             return interactive(context, &from_env).await;
         }
@@ -78,7 +78,7 @@ impl Watch {
 
     fn request(
         &self,
-        from_env: &Named,
+        from_env: &EnvironmentRange,
         has_separator: bool,
     ) -> Result<WatchCreateRequest, Failure> {
         const COUNT: &str = "bad number of arguments";
@@ -116,12 +116,12 @@ impl Watch {
 }
 
 /// The key and range end from the environment.
-struct Named {
+struct EnvironmentRange {
     words: Vec<OsString>,
 }
 
-impl Named {
-    fn new() -> Result<Named, Failure> {
+impl EnvironmentRange {
+    fn new() -> Result<EnvironmentRange, Failure> {
         let read = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         match (read("ETCDCTL_WATCH_KEY"), read("ETCDCTL_WATCH_RANGE_END")) {
             (None, Some(end)) => {
@@ -129,7 +129,7 @@ impl Named {
                 let text = "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END";
                 Err(Failure::bad_args(format!("{text}={end}")))
             }
-            (key, end) => Ok(Named { words: key.into_iter().chain(end).collect() }),
+            (key, end) => Ok(EnvironmentRange { words: key.into_iter().chain(end).collect() }),
         }
     }
 }
@@ -142,7 +142,7 @@ struct Line {
 }
 
 /// Runs a concurrent watch for each line of standard input.
-async fn interactive(context: Context, from_env: &Named) -> Printed {
+async fn interactive(context: Context, from_env: &EnvironmentRange) -> Outcome {
     let (client, out) = (Rc::new(context.client()?), context.out);
     let (sender, mut lines) = mpsc::unbounded();
     std::thread::spawn(move || {
@@ -203,9 +203,9 @@ async fn follow(
     mut feed: Feed,
     watch: &Watch,
     mut progress_requests: Option<mpsc::UnboundedReceiver<()>>,
-) -> Printed {
+) -> Outcome {
     loop {
-        let ask = async {
+        let request_progress = async {
             if let Some(progress_requests) = &mut progress_requests
                 && progress_requests.next().await.is_some()
             {
@@ -214,8 +214,8 @@ async fn follow(
             std::future::pending().await
         };
         let next = async { feed.next().await.map(Some) };
-        let Some(response) = futures_lite::future::or(next, ask).await? else {
-            feed.ask_for_progress();
+        let Some(response) = futures_lite::future::or(next, request_progress).await? else {
+            feed.request_progress();
             continue;
         };
         if response.canceled {
@@ -246,11 +246,11 @@ fn reason(response: &WatchResponse) -> String {
     }
 }
 
-fn show(out: &Printer, response: &WatchResponse, is_diff: bool) -> Printed {
+fn show(out: &Printer, response: &WatchResponse, is_diff: bool) -> Outcome {
     match out.format() {
         Format::Simple if is_diff => {
             let changes = response.events.iter();
-            changes.map(human::change).try_for_each(|text| out.bytes(text.as_bytes()))
+            changes.map(readable::change).try_for_each(|text| out.bytes(text.as_bytes()))
         }
         Format::Simple => response.events.iter().try_for_each(|event| {
             out.line(format_args!("{}", event.r#type().as_str_name()))?;
@@ -290,7 +290,7 @@ fn show(out: &Printer, response: &WatchResponse, is_diff: bool) -> Printed {
 }
 
 /// Runs the watch's command, if any, and waits for it to exit.
-async fn execute(command: &[OsString], revision: i64, event: &Event) -> Printed {
+async fn execute(command: &[OsString], revision: i64, event: &Event) -> Outcome {
     let [program, words @ ..] = command else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
     let mut child = Command::new(program);
@@ -344,16 +344,16 @@ impl Feed {
                 Ok(None) => None,
                 Err(error) => Some(error),
             };
-            if let Some(error) = error.filter(|error| !self.client.can_repeat(error, true)) {
+            if let Some(error) = error.filter(|error| !self.client.prepare_retry(error, true)) {
                 return Err(error);
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             self.stream = open(&self.client, &self.request).await?;
         }
     }
 
     /// Requests a progress notification, which arrives as a response without events.
-    pub fn ask_for_progress(&mut self) {
+    pub fn request_progress(&mut self) {
         let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
         self.stream.send(&WatchRequest { request_union: Some(request) }, false);
     }

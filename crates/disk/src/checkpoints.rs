@@ -22,9 +22,9 @@ use std::time::Instant;
 use cored_engine::CheckpointBuild;
 use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest, ManifestError};
 use cored_engine::replay::CheckpointState;
-use cored_store::mvcc::base::{Base, BlockRef, Corrupt, Image, Mapped};
+use cored_store::mvcc::base::{Base, BlockRef, CorruptBlock, Image, MappedBlocks};
 use cored_store::mvcc::build::{self, Sink};
-use cored_store::redo::Malformed;
+use cored_store::redo::DecodeError;
 use cored_wal::Buffer;
 use cored_wal::disk::is_full;
 
@@ -34,13 +34,13 @@ use super::mapped::MappedFile;
 use crate::Error;
 
 mod block_file;
-pub mod copy;
 pub mod latest;
+mod reclaim;
 mod repair;
-mod shed;
+pub mod transfer;
 
-pub use block_file::Hurry;
-use block_file::{BlockFile, Pace};
+pub use block_file::ThrottleOverride;
+use block_file::{BlockFile, Throttle};
 
 pub const DIRECTORY: &str = "checkpoint";
 
@@ -53,14 +53,14 @@ const WRITE_BYTES: usize = 128 << 10;
 
 /// Throttling factor: after each unit of work the thread sleeps this many times as long as the work
 /// took. When the cores are busy, both the work and the pauses get longer.
-const PAUSE: u32 = 2;
+const PAUSE_FACTOR: u32 = 2;
 
 /// Above this many block files, those with the fewest live bytes are merged into the new file.
 const FILES_MAX: usize = 32;
 
 /// A checkpoint whose blocks are mapped.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct MappedCheckpoint {
     pub manifest: Arc<Manifest>,
     pub base: Arc<Base>,
 }
@@ -72,7 +72,7 @@ pub enum BuildError {
     Io { path: PathBuf, source: io::Error },
     /// A block of the previous image that the new one needs is corrupt.
     #[error(transparent)]
-    Corrupt(#[from] Corrupt),
+    Corrupt(#[from] CorruptBlock),
     /// A block read back differently from how it was written.
     #[error("{path}: the block at {offset} reads back differently from what was written")]
     ReadBack { path: PathBuf, offset: u64 },
@@ -85,7 +85,7 @@ impl BuildError {
 }
 
 /// A published manifest, its mapped files, and the image.
-type Made = (Manifest, BTreeMap<u64, Mapped>, Base);
+type PublishedCheckpoint = (Manifest, BTreeMap<u64, MappedBlocks>, Base);
 
 /// The checkpoints of one data directory.
 pub struct Checkpoints {
@@ -94,15 +94,15 @@ pub struct Checkpoints {
     opened: File,
     path: PathBuf,
     identity: Identity,
-    newest: Option<Found>,
+    latest: Option<MappedCheckpoint>,
     next: u64,
     /// The latest image's block files.
-    files: BTreeMap<u64, Mapped>,
+    files: BTreeMap<u64, MappedBlocks>,
     /// Earlier images that may still be in use.
     older: Vec<Weak<Base>>,
     /// Block files used only by earlier images. They must not be truncated while mapped.
     retired: BTreeMap<u64, Weak<dyn Image>>,
-    hurry: Hurry,
+    hurry: ThrottleOverride,
 }
 
 impl Checkpoints {
@@ -141,16 +141,16 @@ impl Checkpoints {
                 .map_err(|source| Error::Directory { path: data_dir.to_owned(), source })?,
             path,
             identity: identity.clone(),
-            newest: None,
+            latest: None,
             next: names.iter().map(|(number, _)| number + 1).max().unwrap_or(1),
             files: BTreeMap::new(),
             older: Vec::new(),
             retired: BTreeMap::new(),
-            hurry: Hurry::default(),
+            hurry: ThrottleOverride::default(),
         };
-        let newest = names.iter().filter(|(_, kind)| kind == MANIFEST).map(|(number, _)| *number);
-        match newest.max() {
-            Some(number) => checkpoints.newest = Some(checkpoints.load(number)?),
+        let latest = names.iter().filter(|(_, kind)| kind == MANIFEST).map(|(number, _)| *number);
+        match latest.max() {
+            Some(number) => checkpoints.latest = Some(checkpoints.load(number)?),
             None if identity.checkpoint => {
                 let why =
                     "the manifest is missing, although this member has written one".to_owned();
@@ -163,27 +163,27 @@ impl Checkpoints {
 
     /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
     pub fn state(&self) -> Result<CheckpointState, Error> {
-        let Some(Found { manifest, .. }) = &self.newest else {
+        let Some(MappedCheckpoint { manifest, .. }) = &self.latest else {
             return Ok(CheckpointState::default());
         };
         CheckpointState::of(manifest).map_err(|error| {
             let path = self.name(manifest.number, MANIFEST);
             match error {
-                Malformed::Newer { .. } => {
+                DecodeError::Newer { .. } => {
                     Error::NewerRecord { what: format!("{}: {error}", path.display()) }
                 }
-                Malformed::At { .. } => Error::Checkpoint { path, why: error.to_string() },
+                DecodeError::At { .. } => Error::Checkpoint { path, why: error.to_string() },
             }
         })
     }
 
-    pub fn newest(&self) -> Option<&Found> {
-        self.newest.as_ref()
+    pub fn latest(&self) -> Option<&MappedCheckpoint> {
+        self.latest.as_ref()
     }
 
-    fn load(&mut self, number: u64) -> Result<Found, Error> {
+    fn load(&mut self, number: u64) -> Result<MappedCheckpoint, Error> {
         let path = self.name(number, MANIFEST);
-        let damaged = |why: String| Error::Checkpoint { path: path.clone(), why };
+        let corrupt = |why: String| Error::Checkpoint { path: path.clone(), why };
         let manifest = read_manifest(&path)?;
         if (manifest.cluster, manifest.member) != (self.identity.cluster, self.identity.member) {
             let why = format!(
@@ -195,18 +195,18 @@ impl Checkpoints {
             return Err(Error::NotOurs { path: self.path.clone(), why });
         }
         if manifest.cuts.len() != usize::from(self.identity.lanes) {
-            return Err(damaged(format!("it has {} lanes", manifest.cuts.len())));
+            return Err(corrupt(format!("it has {} lanes", manifest.cuts.len())));
         }
-        let files = self.map(&manifest.blocks).map_err(|error| damaged(error.to_string()))?;
+        let files = self.map(&manifest.blocks).map_err(|error| corrupt(error.to_string()))?;
         let base = Base::open(manifest.at, manifest.blocks.clone(), files.clone());
-        let base = Arc::new(base.map_err(|error| damaged(error.to_string()))?);
+        let base = Arc::new(base.map_err(|error| corrupt(error.to_string()))?);
         self.files = files;
-        Ok(Found { manifest: Arc::new(manifest), base })
+        Ok(MappedCheckpoint { manifest: Arc::new(manifest), base })
     }
 
     /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
     /// and any leftovers of a failed attempt, stay until [`Checkpoints::tidy_up`].
-    pub fn build(&mut self, build: &CheckpointBuild) -> Result<Found, BuildError> {
+    pub fn build(&mut self, build: &CheckpointBuild) -> Result<MappedCheckpoint, BuildError> {
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
         // Never reuse a number: a failed attempt may have left its manifest behind.
         let number = self.next;
@@ -218,14 +218,14 @@ impl Checkpoints {
             tracing::warn!(%error, number, "cannot remove what is left of a checkpoint");
         }
         let (manifest, files, base) = result?;
-        self.note()?;
+        self.record_in_identity()?;
         for (file, mapped) in std::mem::replace(&mut self.files, files) {
             if !self.files.contains_key(&file) {
                 self.retired.insert(file, Arc::downgrade(&mapped));
             }
         }
-        let found = Found { manifest: Arc::new(manifest), base: Arc::new(base) };
-        if let Some(before) = self.newest.replace(found.clone()) {
+        let found = MappedCheckpoint { manifest: Arc::new(manifest), base: Arc::new(base) };
+        if let Some(before) = self.latest.replace(found.clone()) {
             self.older.push(Arc::downgrade(&before.base));
         }
         Ok(found)
@@ -248,7 +248,7 @@ impl Checkpoints {
 
     /// Records in the identity file that a checkpoint exists. From then on, startup fails without
     /// one.
-    fn note(&mut self) -> Result<(), BuildError> {
+    fn record_in_identity(&mut self) -> Result<(), BuildError> {
         if !self.identity.checkpoint {
             let noted = Identity { checkpoint: true, ..self.identity.clone() };
             data_dir::write(&self.data_dir, &noted).map_err(failed_in(&self.data_dir))?;
@@ -258,7 +258,11 @@ impl Checkpoints {
     }
 
     /// Writes checkpoint `number`, publishes its manifest, and maps its blocks.
-    fn make(&self, number: u64, build: &CheckpointBuild) -> Result<Made, BuildError> {
+    fn make(
+        &self,
+        number: u64,
+        build: &CheckpointBuild,
+    ) -> Result<PublishedCheckpoint, BuildError> {
         let written = self.write(number, &self.name(number, BLOCKS), build)?;
         let Identity { cluster, member, .. } = self.identity;
         let manifest = build.manifest(number, cluster, member, written);
@@ -267,7 +271,7 @@ impl Checkpoints {
         let files = self.map(&manifest.blocks).map_err(failed_in(&self.path))?;
         let mut base = Base::open(manifest.at, manifest.blocks.clone(), files.clone())?;
         if let Some(before) = &build.base {
-            base.keep_checks(before);
+            base.inherit_checks(before);
         }
         self.read_back(number, &base)?;
         self.publish(&manifest)?;
@@ -278,7 +282,7 @@ impl Checkpoints {
     /// space. The manifest is removed first, atomically and durably: startup requires any manifest
     /// it finds to be complete, along with its blocks.
     fn discard(&self, number: u64) -> io::Result<()> {
-        let remove = |kind| match shed::remove(&self.name(number, kind), &mut self.pace()) {
+        let remove = |kind| match reclaim::remove(&self.name(number, kind), &mut self.pace()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         };
@@ -312,7 +316,7 @@ impl Checkpoints {
             build::Error::Corrupt(corrupt) => corrupt.into(),
         })?;
         if let Some(base) = &build.base {
-            self.gather(&mut rows, base, &mut file)?;
+            self.merge_small_files(&mut rows, base, &mut file)?;
         }
         let any = file.finish()?;
         files::step().map_err(failed_in(path))?;
@@ -335,8 +339,8 @@ impl Checkpoints {
         let path = self.name(number, BLOCKS);
         let file = File::open(&path).map_err(failed_in(&path))?;
         // In case the file system has ignored `O_DIRECT`.
-        files::forget_cached(&file);
-        files::without_readahead(&file);
+        files::evict_cached(&file);
+        files::disable_readahead(&file);
         let lacks_memory = base.file_bytes() > cored_os::memory_bytes();
         if lacks_memory {
             files::make_direct(&file);
@@ -344,7 +348,7 @@ impl Checkpoints {
         let mut pace = self.pace();
         for (block, row) in new {
             let bytes = read_block(&file, &path, row)?;
-            let entries_end = base.approve(block, &bytes[..row.len as usize])?;
+            let entries_end = base.verify_bytes(block, &bytes[..row.len as usize])?;
             if lacks_memory {
                 base.will_read(block, entries_end);
             }
@@ -358,17 +362,17 @@ impl Checkpoints {
     /// image, even if readers still have a good cached copy, because after a restart they would
     /// not.
     pub fn scrub(&self, number: usize) -> Result<bool, BuildError> {
-        let Some(Found { manifest, base }) = &self.newest else { return Ok(false) };
+        let Some(MappedCheckpoint { manifest, base }) = &self.latest else { return Ok(false) };
         let Some(row) = manifest.blocks.get(number) else { return Ok(false) };
         let path = self.name(row.file, BLOCKS);
         let file = File::open(&path).inspect(files::make_direct).map_err(failed_in(&path));
-        file.and_then(|file| compare(&file, &path, row)).inspect_err(|error| {
-            let is_damage = match error {
-                BuildError::Io { source, .. } => is_damage(source),
+        file.and_then(|file| verify_block(&file, &path, row)).inspect_err(|error| {
+            let is_corrupt = match error {
+                BuildError::Io { source, .. } => is_corruption(source),
                 BuildError::Corrupt(_) | BuildError::ReadBack { .. } => true,
             };
-            if is_damage {
-                base.condemn(number);
+            if is_corrupt {
+                base.report_corrupt(number);
             }
         })?;
         Ok(true)
@@ -376,7 +380,7 @@ impl Checkpoints {
 
     /// If there are more than [`FILES_MAX`] files, moves the blocks of those with the fewest live
     /// bytes to `into`.
-    fn gather(
+    fn merge_small_files(
         &self,
         rows: &mut [BlockRef],
         base: &Base,
@@ -416,7 +420,7 @@ impl Checkpoints {
     }
 
     /// Maps the files that hold these blocks, reusing existing mappings.
-    fn map(&self, rows: &[BlockRef]) -> io::Result<BTreeMap<u64, Mapped>> {
+    fn map(&self, rows: &[BlockRef]) -> io::Result<BTreeMap<u64, MappedBlocks>> {
         let mut files = BTreeMap::new();
         for row in rows {
             if files.contains_key(&row.file) {
@@ -436,25 +440,25 @@ impl Checkpoints {
     fn tidy(&mut self) -> io::Result<()> {
         self.check_in_place()?;
         let mut pace = self.pace();
-        let newest = self.newest.as_ref().map(|found| &found.manifest);
+        let latest = self.latest.as_ref().map(|found| &found.manifest);
         self.retired.retain(|_, mapped| mapped.strong_count() > 0);
         for (number, kind) in list(&self.path)? {
             let named = match kind.as_str() {
-                MANIFEST => newest.is_some_and(|newest| newest.number == number),
+                MANIFEST => latest.is_some_and(|latest| latest.number == number),
                 BLOCKS => self.files.contains_key(&number) || self.retired.contains_key(&number),
                 _ => false,
             };
             if !named {
                 files::step()?;
-                shed::remove(&self.name(number, &kind), &mut pace)?;
+                reclaim::remove(&self.name(number, &kind), &mut pace)?;
             }
         }
-        let Some(newest) = newest else { return Ok(()) };
+        let Some(latest) = latest else { return Ok(()) };
         self.older.retain(|base| base.strong_count() > 0);
         // The image that was just replaced is always in use: its successor was built from it.
         let older: Vec<Arc<Base>> = self.older.iter().filter_map(Weak::upgrade).collect();
         let mut used: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
-        for row in older.iter().flat_map(|base| base.blocks()).chain(&newest.blocks) {
+        for row in older.iter().flat_map(|base| base.blocks()).chain(&latest.blocks) {
             let end = (row.offset + u64::from(row.len)).next_multiple_of(ALIGN_BYTES);
             used.entry(row.file).or_default().push((row.offset, end));
         }
@@ -462,18 +466,18 @@ impl Checkpoints {
         used.retain(|number, _| self.files.contains_key(number));
         for (number, mut used) in used {
             used.sort_unstable();
-            shed::punch(&self.name(number, BLOCKS), &used, &mut pace)?;
+            reclaim::punch(&self.name(number, BLOCKS), &used, &mut pace)?;
         }
         Ok(())
     }
 
     /// Returns a handle for disabling throttling.
-    pub fn hurry(&self) -> Hurry {
+    pub fn hurry(&self) -> ThrottleOverride {
         self.hurry.clone()
     }
 
-    fn pace(&self) -> Pace {
-        Pace { began: Instant::now(), hurry: self.hurry.clone() }
+    fn pace(&self) -> Throttle {
+        Throttle { began: Instant::now(), hurry: self.hurry.clone() }
     }
 
     pub fn path(&self) -> &Path {
@@ -539,7 +543,7 @@ fn failed_in(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {
     move |source| BuildError::Io { path, source }
 }
 
-fn map(path: &Path) -> io::Result<Mapped> {
+fn map(path: &Path) -> io::Result<MappedBlocks> {
     // SAFETY: this process has locked the data directory. It changes only those parts of a
     // published block file that no image in use refers to.
     let map = unsafe { MappedFile::open(path) };
@@ -550,7 +554,7 @@ fn map(path: &Path) -> io::Result<Mapped> {
 
 /// Returns whether a read error indicates corruption. Other errors, such as too many open files,
 /// say nothing about the data.
-fn is_damage(error: &io::Error) -> bool {
+fn is_corruption(error: &io::Error) -> bool {
     use io::ErrorKind::{NotFound, UnexpectedEof};
     // With direct I/O a bad sector yields `ENODATA`. File systems use various codes for checksum
     // mismatches.
@@ -560,7 +564,7 @@ fn is_damage(error: &io::Error) -> bool {
         || error.raw_os_error().is_some_and(|code| of_disk.contains(&code))
 }
 
-fn compare(file: &File, path: &Path, row: &BlockRef) -> Result<(), BuildError> {
+fn verify_block(file: &File, path: &Path, row: &BlockRef) -> Result<(), BuildError> {
     read_block(file, path, row).map(drop)
 }
 

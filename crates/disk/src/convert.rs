@@ -24,7 +24,7 @@ use cored_config::{Config, MEMBER_DIR, Url, WAL_DIR};
 use cored_store::mvcc::build::Builder;
 
 use super::data_dir::{self, DB, IDENTITY, SNAP};
-use super::restore::{Beginning, restore_as};
+use super::restore::{InitialState, restore_as};
 use super::{checkpoints, files};
 use crate::Error;
 use crate::backup::etcd::Snapshot;
@@ -78,7 +78,7 @@ fn prepare(config: &Config, source: &Source) -> Result<(), Error> {
     let staged =
         Config { data_dir: staging.clone(), wal_dir: staging.join(WAL_DIR), ..config.clone() };
     let (at, compacted) = (backup.revision, backup.control.compacted);
-    let beginning = Beginning { at, compacted, control: backup.records(), mark: None };
+    let beginning = InitialState { at, compacted, control: backup.records(), fingerprint: None };
     restore_as(&staged, members, beginning, |blocks| {
         let mut builder = Builder::new(blocks, compacted);
         let mut versions = Vec::new();
@@ -116,7 +116,7 @@ fn finish(config: &Config) -> Result<(), Error> {
             unless_missing(move_into(&member, &staging.join(MEMBER_DIR).join(name)))?;
         }
         tracing::warn!(
-            go_back = way_back(config),
+            go_back = rollback_commands(config),
             "converted the data directory of etcd. Its files are kept in {} and {}; remove these when you no longer need \
              them. To go back to etcd with the data of this moment, stop cored and run the commands in go-back. To keep \
              later writes, restore a snapshot with etcdutl instead",
@@ -170,7 +170,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
 
 /// Shell commands that undo a conversion, even if cored has not created its logs yet. The database
 /// is moved last, so etcd cannot start on a partly restored directory.
-fn way_back(config: &Config) -> String {
+fn rollback_commands(config: &Config) -> String {
     let (member, wal) = (quoted(config.member_dir()), quoted(&config.wal_dir));
     let checkpoint = checkpoints::DIRECTORY;
     // An earlier rollback may have left its own directory.

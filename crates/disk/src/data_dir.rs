@@ -33,7 +33,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use cored_config::{Config, MEMBER_DIR, Url};
-use cored_engine::replay::Start;
+use cored_engine::replay::InitialState;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::{IDENTITIES, Release};
@@ -46,8 +46,8 @@ use super::{checkpoints, files, logs};
 use crate::Error;
 
 /// The format that this release writes, and the latest that it reads.
-const FORMAT: u8 = Release::OLDEST.newest(IDENTITIES);
-const FORMAT_MAX: u32 = Release::OWN.newest(IDENTITIES) as u32;
+const FORMAT: u8 = Release::OLDEST.latest(IDENTITIES);
+const FORMAT_MAX: u32 = Release::OWN.latest(IDENTITIES) as u32;
 
 /// The oldest format that this release reads.
 const FORMAT_MIN: u32 = 4;
@@ -59,7 +59,7 @@ const LANES_DEFAULT_MAX: u16 = 16;
 /// the core count; a member with fewer cores runs several lanes per core. Eight lanes let eight
 /// cores write. They cost little on a small machine, because a core's lanes share one disk write
 /// and one message per peer in each turn.
-const LANES_OF_CLUSTER: u16 = 8;
+const CLUSTER_LANES_DEFAULT: u16 = 8;
 
 pub(super) const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
@@ -86,7 +86,7 @@ pub struct Identity {
     pub member: u64,
     /// The directory ID, which distinguishes this directory from all others, even those of the same
     /// member.
-    pub mark: u64,
+    pub directory_id: u64,
     pub lanes: u16,
     /// Logs 0 to `logs - 1` exist.
     pub logs: u16,
@@ -125,8 +125,8 @@ impl DataDirectory {
     ) -> Result<DataDirectory, E> {
         let (path, lock) = make(config)?;
         if let Some(identity) = read_identity(&path)? {
-            if let Some(asked) = config.lanes.filter(|asked| *asked != identity.lanes) {
-                return Err(Error::Lanes { path, asked, found: identity.lanes }.into());
+            if let Some(requested) = config.lanes.filter(|requested| *requested != identity.lanes) {
+                return Err(Error::Lanes { path, requested, found: identity.lanes }.into());
             }
             if identity.configuration.members.is_empty() && config.initial_cluster.len() > 1 {
                 let path = path.display();
@@ -194,9 +194,9 @@ impl DataDirectory {
     /// Returns the current membership: the recovered one if it is newer than the identity file's.
     /// This member's name and client URLs come from its flags. Fails with [`Error::Removed`] if
     /// it is no longer a member.
-    pub fn members(&self, config: &Config, start: &Start) -> Result<Members, Error> {
+    pub fn members(&self, config: &Config, start: &InitialState) -> Result<Members, Error> {
         let strings = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
-        let Identity { cluster: cluster_id, member: own_id, mark, .. } = self.identity;
+        let Identity { cluster: cluster_id, member: own_id, directory_id, .. } = self.identity;
         let mut configuration = self.identity.configuration.clone();
         if configuration.members.is_empty() {
             let peer_ur_ls = strings(&config.advertise_peer_urls);
@@ -223,7 +223,7 @@ impl DataDirectory {
         }
         own.name.clone_from(&config.name);
         own.client_ur_ls = strings(&config.advertise_client_urls);
-        Ok(Members { cluster_id, own_id, mark, configuration })
+        Ok(Members { cluster_id, own_id, directory_id, configuration })
     }
 
     /// Returns whether this member is joining an existing cluster and has no data yet.
@@ -238,19 +238,22 @@ impl DataDirectory {
 
     /// Durably removes all other members from the membership. `version` must exceed every earlier
     /// membership version.
-    pub fn leave_others(&mut self, own: &pb::Member, version: u64) -> Result<(), Error> {
+    pub fn force_new_cluster(&mut self, own: &pb::Member, version: u64) -> Result<(), Error> {
         let own = pb::Member { is_learner: false, client_ur_ls: Vec::new(), ..own.clone() };
-        let marks = [(own.id, self.identity.mark)].into();
+        let marks = [(own.id, self.identity.directory_id)].into();
         let (members, joining) = (vec![own], Vec::new());
         // The old members ignore their removal, because this membership has a new incarnation ID.
         self.identity.configuration =
-            Configuration { version, members, joining, marks, birth: random() };
+            Configuration { version, members, joining, marks, incarnation: random() };
         self.write()
     }
 
-    /// Returns the membership from [`DataDirectory::leave_others`] if it is not in the logs yet.
+    /// Returns the membership from [`DataDirectory::force_new_cluster`] if it is not in the logs yet.
     /// `logged` is the latest membership in the logs.
-    pub fn left_others(&self, logged: Option<&Configuration>) -> Option<&Configuration> {
+    pub fn unlogged_forced_membership(
+        &self,
+        logged: Option<&Configuration>,
+    ) -> Option<&Configuration> {
         // A member created as a single member has an empty membership here, so it does not match.
         let own = Some(&self.identity.configuration).filter(|it| it.members.len() == 1);
         own.filter(|own| logged.is_none_or(|logged| logged.version < own.version))
@@ -368,7 +371,8 @@ pub fn lock(path: &Path) -> Result<FileLock, Error> {
 }
 
 fn encode(identity: &Identity) -> String {
-    let Identity { cluster, member, mark, lanes, logs, checkpoint, name, configuration } = identity;
+    let Identity { cluster, member, directory_id, lanes, logs, checkpoint, name, configuration } =
+        identity;
     let members = match configuration.members.as_slice() {
         [] => String::new(),
         _ => format!("members: {}\n", encode_members(configuration)),
@@ -377,14 +381,14 @@ fn encode(identity: &Identity) -> String {
         0 => String::new(),
         version => format!("configuration: {version}\n"),
     };
-    let birth = match configuration.birth {
+    let incarnation = match configuration.incarnation {
         0 => String::new(),
-        birth => format!("birth: {birth:016x}\n"),
+        incarnation => format!("birth: {incarnation:016x}\n"),
     };
     let checkpoint = if *checkpoint { "checkpoint: made\n" } else { "" };
     let text = format!(
         "cored: member\nformat: {FORMAT}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
-         mark: {mark:016x}\nlanes: {lanes}\nlogs: {logs}\n{checkpoint}name: {}\n{members}{joined}{birth}",
+         mark: {directory_id:016x}\nlanes: {lanes}\nlogs: {logs}\n{checkpoint}name: {}\n{members}{joined}{incarnation}",
         name.escape_default()
     );
     let check = crc32c::crc32c(text.as_bytes());
@@ -430,18 +434,18 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
     let members = line("members").map_or(Some(Default::default()), |text| decode_members(&text))?;
     let (members, joining) = members;
     let version = line("configuration").map_or(Some(0), |version| version.parse().ok())?;
-    let (member, mark) = (hex("member").filter(|member| *member != 0)?, hex("mark")?);
-    let birth = if line("birth").is_some() { hex("birth")? } else { 0 };
-    let marks = if birth == 0 { BTreeMap::new() } else { [(member, mark)].into() };
+    let (member, directory_id) = (hex("member").filter(|member| *member != 0)?, hex("mark")?);
+    let incarnation = if line("birth").is_some() { hex("birth")? } else { 0 };
+    let marks = if incarnation == 0 { BTreeMap::new() } else { [(member, directory_id)].into() };
     Some(Identity {
         cluster: hex("cluster")?,
         member,
-        mark,
+        directory_id,
         lanes: line("lanes")?.parse().ok().filter(|lanes| *lanes > 0)?,
         logs: line("logs")?.parse().ok()?,
         checkpoint: line("checkpoint").is_some(),
         name: line("name")?,
-        configuration: Configuration { version, members, joining, marks, birth },
+        configuration: Configuration { version, members, joining, marks, incarnation },
     })
 }
 
@@ -451,13 +455,15 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
     let Members { cluster_id, own_id, mut configuration, .. } = members;
     // This member has no cluster data yet. The directory IDs arrive with the next membership in its
     // log.
-    (configuration.marks, configuration.birth) = (BTreeMap::new(), 0);
-    if let Some((asked, found)) = config.lanes.zip(joined).filter(|(asked, found)| asked != found) {
-        return Err(Error::Lanes { path: config.data_dir.clone(), asked, found });
+    (configuration.marks, configuration.incarnation) = (BTreeMap::new(), 0);
+    if let Some((requested, found)) =
+        config.lanes.zip(joined).filter(|(requested, found)| requested != found)
+    {
+        return Err(Error::Lanes { path: config.data_dir.clone(), requested, found });
     }
     let default = match configuration.members.len() {
         1 => config.cores.min(LANES_DEFAULT_MAX),
-        _ => LANES_OF_CLUSTER,
+        _ => CLUSTER_LANES_DEFAULT,
     };
     if configuration.members.len() == 1 {
         configuration.members.clear();
@@ -465,7 +471,7 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
     Ok(Identity {
         cluster: cluster_id,
         member: own_id,
-        mark: random(),
+        directory_id: random(),
         lanes: joined.or(config.lanes).unwrap_or(default),
         logs: 0,
         checkpoint: false,

@@ -59,7 +59,7 @@ const RESERVE_BYTES_MIN: u64 = 16 << 20;
 const STEP_BYTES: u64 = 1 << 20;
 
 /// Interval for polling free space after the reserve was released.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A log fails if it cannot write for this long. Until then, a new checkpoint or an operator may
 /// free space.
@@ -84,7 +84,7 @@ struct State {
     /// The disk filled up and does not have enough free space yet.
     is_full: AtomicBool,
     /// Incremented whenever space may have become available.
-    again: AtomicU64,
+    space_generation: AtomicU64,
     /// A reserve is missing or too small.
     short: AtomicBool,
     /// The logs or the store have grown, so the reserves may have to grow.
@@ -99,7 +99,7 @@ struct State {
 
 /// Disk usage, in bytes.
 #[derive(Clone, Copy, Debug)]
-struct Used {
+struct DiskUsage {
     /// Total size of each log's latest segment, excluding first segments.
     segments: u64,
     store: u64,
@@ -149,7 +149,7 @@ impl DiskReserve {
             free(existing(&reserve.directory)).is_ok_and(|free| free < segment_bytes())
         };
         if reserve.state.reserves().iter().any(is_full) {
-            reserve.state.give_back();
+            reserve.state.release();
         }
         (reserve, reserve_thread)
     }
@@ -160,7 +160,7 @@ impl DiskReserve {
             reserves: Mutex::new(reserves),
             wanted: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
-            again: AtomicU64::new(0),
+            space_generation: AtomicU64::new(0),
             short: AtomicBool::new(false),
             grown: AtomicBool::new(false),
             wal_dir: wal_dir.to_owned(),
@@ -184,8 +184,8 @@ impl DiskReserve {
     }
 
     /// Releases the reserves synchronously. Returns whether there were any.
-    pub fn give_back(&self) -> bool {
-        let released = self.state.give_back();
+    pub fn release(&self) -> bool {
+        let released = self.state.release();
         // The thread must start polling for free space.
         self.wake();
         released
@@ -206,17 +206,17 @@ impl ReserveThread {
             let mut poll_at = None;
             loop {
                 let next = if state.short.load(SeqCst) {
-                    let poll_at = poll_at.get_or_insert_with(|| Instant::now() + LOOK);
+                    let poll_at = poll_at.get_or_insert_with(|| Instant::now() + POLL_INTERVAL);
                     full.recv_timeout(poll_at.saturating_duration_since(Instant::now()))
                 } else {
                     full.recv().map_err(|_| RecvTimeoutError::Disconnected)
                 };
                 match next {
-                    Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.give_back()),
+                    Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.release()),
                     Ok(()) if state.grown.swap(false, SeqCst) => state.resize(),
                     Ok(()) => {}
                     Err(RecvTimeoutError::Timeout) => {
-                        state.look();
+                        state.poll();
                         poll_at = None;
                     }
                     Err(RecvTimeoutError::Disconnected) => return,
@@ -234,11 +234,11 @@ impl State {
     }
 
     /// Releases all reserves because the disk is full. Returns whether there were any.
-    fn give_back(&self) -> bool {
+    fn release(&self) -> bool {
         let mut released = false;
         let reserves = self.reserves();
         for reserve in reserves.iter() {
-            match reserve.give_back() {
+            match reserve.release() {
                 Ok(0) => {}
                 Ok(bytes) => {
                     released = true;
@@ -254,16 +254,16 @@ impl State {
         self.short.store(true, SeqCst);
         drop(reserves);
         self.is_full.store(true, SeqCst);
-        self.again.fetch_add(u64::from(released), SeqCst);
+        self.space_generation.fetch_add(u64::from(released), SeqCst);
         released
     }
 
-    /// Runs every [`LOOK`] while a reserve is missing: tries to recreate it, and checks whether the
+    /// Runs every [`POLL_INTERVAL`] while a reserve is missing: tries to recreate it, and checks whether the
     /// disk is still full.
-    fn look(&self) {
+    fn poll(&self) {
         // Allocation can fail although space is reported as free, for example because of user
         // quotas.
-        let is_refused = self.make();
+        let is_rejected = self.make();
         let used = self.used();
         let spaces: Vec<_> = {
             let reserves = self.reserves();
@@ -275,14 +275,14 @@ impl State {
         };
         // Hysteresis: between the two thresholds nothing changes, so that writes do not flap
         // between rejected and accepted.
-        if is_refused || spaces.iter().any(|space| space.free < segment_bytes()) {
+        if is_rejected || spaces.iter().any(|space| space.free < segment_bytes()) {
             self.is_full.store(true, SeqCst);
         } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR)
             && self.is_full.swap(false, SeqCst)
         {
             tracing::info!("the disk has space again");
         }
-        self.again.fetch_add(1, SeqCst);
+        self.space_generation.fetch_add(1, SeqCst);
     }
 
     /// Creates any missing reserves for which there is room. Returns whether an allocation failed
@@ -309,19 +309,19 @@ impl State {
     }
 
     fn allocate_all(&self, reserves: &[Reserve]) -> bool {
-        let (mut missing, mut is_refused) = (false, false);
+        let (mut missing, mut is_rejected) = (false, false);
         let used = self.used();
         for reserve in reserves {
             let path = reserve.path();
             match reserve.make(used) {
-                Ok(Made::Whole) => {}
-                Ok(Made::Now(bytes)) => {
+                Ok(Allocation::Unchanged) => {}
+                Ok(Allocation::Grown(bytes)) => {
                     tracing::info!(path = %path.display(), bytes, "allocated the disk reserve");
                 }
-                Ok(Made::NoRoom) => missing = true,
+                Ok(Allocation::NoRoom) => missing = true,
                 Err(error) => {
                     missing = true;
-                    is_refused |= is_full(&error);
+                    is_rejected |= is_full(&error);
                     if !is_full(&error) {
                         tracing::warn!(path = %path.display(), %error, "cannot allocate the disk reserve");
                     }
@@ -332,10 +332,10 @@ impl State {
             tracing::warn!("no room for a reserve; it will be allocated when space is available");
         }
         self.short.store(missing, SeqCst);
-        is_refused
+        is_rejected
     }
 
-    fn used(&self) -> Used {
+    fn used(&self) -> DiskUsage {
         let entries = fs::read_dir(&self.wal_dir).into_iter().flatten().flatten();
         let segments = entries.filter_map(|entry| {
             let name = entry.file_name();
@@ -346,16 +346,16 @@ impl State {
         let latest: BTreeMap<_, _> =
             sorted.into_iter().map(|((log, _), path)| (log, path)).collect();
         let segments = latest.values().map(|path| files::disk_bytes(path)).sum();
-        Used { segments, store: self.store_bytes.load(SeqCst) }
+        DiskUsage { segments, store: self.store_bytes.load(SeqCst) }
     }
 }
 
 /// The outcome of [`Reserve::make`].
-enum Made {
+enum Allocation {
     /// The reserve was already large enough.
-    Whole,
+    Unchanged,
     /// The reserve was grown to this many bytes.
-    Now(u64),
+    Grown(u64),
     /// There is not enough free space. Nothing has changed.
     NoRoom,
 }
@@ -366,7 +366,7 @@ impl Reserve {
     }
 
     /// The target size on a file system of `size` bytes.
-    fn wanted(&self, used: Used, size: u64) -> u64 {
+    fn wanted(&self, used: DiskUsage, size: u64) -> u64 {
         let segments = (used.segments + 2 * used.store).min(self.logs_bytes);
         let wanted = segments + used.store.min(self.checkpoint_bytes);
         let most = (self.logs_bytes + self.checkpoint_bytes)
@@ -381,30 +381,30 @@ impl Reserve {
     }
 
     /// Creates or grows the reserve, if that leaves room for the next segments.
-    fn make(&self, used: Used) -> io::Result<Made> {
+    fn make(&self, used: DiskUsage) -> io::Result<Allocation> {
         let space = space(&self.directory)?;
         let (has, bytes) = (self.bytes(), self.wanted(used, space.size));
         if has >= bytes {
-            return Ok(Made::Whole);
+            return Ok(Allocation::Unchanged);
         }
         if has == 0 {
-            self.give_back()?;
+            self.release()?;
         }
         if space.free.saturating_add(has) < bytes + self.logs_bytes.max(segment_bytes()) {
-            return Ok(Made::NoRoom);
+            return Ok(Allocation::NoRoom);
         }
         let mut options = OpenOptions::new();
         let options = options.write(true).create(true).truncate(false).mode(FILE_MODE);
         let made = allocate(&options.open(self.path())?, bytes);
         if made.is_err() {
             // A partial reserve would only use space that others need.
-            self.give_back()?;
+            self.release()?;
         }
-        made.map(|()| Made::Now(bytes))
+        made.map(|()| Allocation::Grown(bytes))
     }
 
     /// Truncates the reserve if it is more than twice its target size.
-    fn shrink(&self, used: Used) -> io::Result<()> {
+    fn shrink(&self, used: DiskUsage) -> io::Result<()> {
         let (mut bytes, wanted) = (self.bytes(), self.wanted(used, space(&self.directory)?.size));
         if bytes > 2 * wanted {
             let file = OpenOptions::new().write(true).open(self.path())?;
@@ -418,7 +418,7 @@ impl Reserve {
     }
 
     /// Deletes the file and returns the number of bytes freed.
-    fn give_back(&self) -> io::Result<u64> {
+    fn release(&self) -> io::Result<u64> {
         let bytes = fs::metadata(self.path()).map_or(0, |found| found.blocks() * 512);
         match fs::remove_file(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
@@ -434,8 +434,8 @@ pub struct LogReserve {
     yield_descriptors: Box<dyn Fn()>,
     /// The last value reported by [`LogReserve::take_change`].
     is_full: bool,
-    again: u64,
-    refused: u64,
+    space_generation: u64,
+    rejected: u64,
     /// Number of segments that the log has started.
     segments: u64,
     /// This core's share of [`State::store_bytes`].
@@ -444,24 +444,24 @@ pub struct LogReserve {
     has_checkpointed: bool,
     keeps_spares: bool,
     stuck_since_ms: Option<u64>,
-    open_again_ms: u64,
+    open_retry_at_ms: u64,
 }
 
 impl LogReserve {
     pub fn new(reserve: DiskReserve, yield_descriptors: Box<dyn Fn()>) -> LogReserve {
-        let (again, refused, segments) = (0, 0, 0);
+        let (space_generation, rejected, segments) = (0, 0, 0);
         LogReserve {
             reserve,
             yield_descriptors,
             is_full: false,
-            again,
-            refused,
+            space_generation,
+            rejected,
             segments,
             store_bytes: 0,
             has_checkpointed: false,
             keeps_spares: true,
             stuck_since_ms: None,
-            open_again_ms: 0,
+            open_retry_at_ms: 0,
         }
     }
 
@@ -471,8 +471,8 @@ impl LogReserve {
     pub fn turn<D: Disk>(&mut self, log: &mut Log<D>, now_ms: u64) -> Result<(), cored_wal::Error> {
         let state = &self.reserve.state;
         let stats = log.stats();
-        if stats.segments_refused > self.refused {
-            self.refused = stats.segments_refused;
+        if stats.segments_failed > self.rejected {
+            self.rejected = stats.segments_failed;
             self.reserve.found_full();
         }
         if stats.segments > self.segments {
@@ -482,22 +482,22 @@ impl LogReserve {
         }
         // Read before `short`: if the reserves are released in between, the next turn sees the new
         // value.
-        let again = state.again.load(SeqCst);
+        let space_generation = state.space_generation.load(SeqCst);
         if self.keeps_spares == state.short.load(SeqCst) {
             self.keeps_spares = !self.keeps_spares;
             log.keep_spares(self.keeps_spares)?;
         }
-        if again > self.again {
-            self.again = again;
-            log.try_again()?;
-        } else if log.lacks_descriptor() && now_ms >= self.open_again_ms {
-            self.open_again_ms = now_ms + OPEN_RETRY_MS;
+        if space_generation > self.space_generation {
+            self.space_generation = space_generation;
+            log.retry_prepare_next()?;
+        } else if log.is_out_of_descriptors() && now_ms >= self.open_retry_at_ms {
+            self.open_retry_at_ms = now_ms + OPEN_RETRY_MS;
             (self.yield_descriptors)();
-            log.try_again()?;
+            log.retry_prepare_next()?;
         }
         // While the next segment is being retried, the log is not stuck but its records are still
         // waiting.
-        if !log.is_refused() || !log.pending() || log.in_flight() > 0 {
+        if !log.is_prepare_blocked() || !log.pending() || log.in_flight() > 0 {
             self.stuck_since_ms = None;
             return Ok(());
         }

@@ -15,7 +15,7 @@ use cored_engine::checkpoint_format::Manifest;
 use cored_engine::lane::describe;
 use cored_store::redo::Reader;
 use cored_store::types::{LaneId, Revision};
-use cored_wal::disk::direct::Way;
+use cored_wal::disk::direct::IoBackend;
 use cored_wal::{Error as LogError, Owner};
 
 use super::checkpoints::{DIRECTORY, block_file, manifest_file, published, read_manifest};
@@ -205,7 +205,7 @@ impl<W: Write> Dump<W> {
             self.line(format_args!("no logs"));
             return Ok(());
         }
-        let (disks, found) = Disks::open(path, Way::Threads)?;
+        let (disks, found) = Disks::open(path, IoBackend::Threads)?;
         for log in (0..expected).filter(|log| !found.contains(log)) {
             self.fail(&format!("log {log}"), Error::LogMissing { path: path.to_owned(), log });
         }

@@ -64,10 +64,10 @@ pub enum Error {
         what: String,
     },
     #[error(
-        "--lanes {asked} differs from the {found} lanes of {path}: the number is fixed when the \
+        "--lanes {requested} differs from the {found} lanes of {path}: the number is fixed when the \
          data directory is created; omit the flag"
     )]
-    Lanes { path: PathBuf, asked: u16, found: u16 },
+    Lanes { path: PathBuf, requested: u16, found: u16 },
     #[error("{path} lacks log {log}, which this member has written: is it the right --wal-dir?")]
     LogMissing {
         /// The WAL directory.

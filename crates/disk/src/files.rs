@@ -76,7 +76,7 @@ pub fn disk_bytes(path: &Path) -> u64 {
 
 /// Disables kernel readahead for a file. On some machines readahead issues 8 MiB reads, which would
 /// delay WAL writes.
-pub fn without_readahead(file: &impl AsRawFd) {
+pub fn disable_readahead(file: &impl AsRawFd) {
     // SAFETY: the call takes no pointers. If it fails, reads are only slower.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) };
 }
@@ -88,13 +88,13 @@ pub fn make_direct(file: &File) {
 }
 
 /// Evicts the file's clean pages from the page cache, so that the next read goes to the disk.
-pub fn forget_cached(file: &File) {
+pub fn evict_cached(file: &File) {
     // SAFETY: the call takes no pointers. If it fails, the next read may miss a disk error.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
 /// Starts writeback of a file range, so that the final sync has less to do.
-pub fn begin_writing(file: &File, offset: u64, len: usize) {
+pub fn start_writeback(file: &File, offset: u64, len: usize) {
     let (offset, len) = (offset as libc::off64_t, len as libc::off64_t);
     // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
     unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
@@ -107,7 +107,7 @@ pub mod steps {
 
     /// A fault to inject.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Happens {
+    pub enum Fault {
         Full,
         /// The process exits abruptly, as with `kill -9`.
         Killed,
@@ -115,11 +115,11 @@ pub mod steps {
 
     thread_local! {
         static TAKEN: Cell<u64> = const { Cell::new(0) };
-        static PLANNED: Cell<Option<(u64, Happens)>> = const { Cell::new(None) };
+        static PLANNED: Cell<Option<(u64, Fault)>> = const { Cell::new(None) };
     }
 
     /// Resets this thread's step counter to 0, and schedules a fault at the given step.
-    pub fn plan(planned: Option<(u64, Happens)>) {
+    pub fn plan(planned: Option<(u64, Fault)>) {
         TAKEN.set(0);
         PLANNED.set(planned);
     }
@@ -132,10 +132,10 @@ pub mod steps {
     pub fn next() -> io::Result<()> {
         let step = TAKEN.replace(TAKEN.get() + 1);
         match PLANNED.get() {
-            Some((at, Happens::Full)) if at == step => {
+            Some((at, Fault::Full)) if at == step => {
                 Err(io::Error::from_raw_os_error(libc::ENOSPC))
             }
-            Some((at, Happens::Killed)) if at == step => {
+            Some((at, Fault::Killed)) if at == step => {
                 // SAFETY: `_exit` takes no pointers. This process is a test's child.
                 unsafe { libc::_exit(9) }
             }

@@ -113,21 +113,21 @@ mod tests {
     #[test]
     fn inconsistent_flags_are_rejected_with_etcds_messages() {
         let urls = "--initial-advertise-peer-urls=http://127.0.0.1:1";
-        let refused = |more: &[&str]| {
+        let rejected = |more: &[&str]| {
             let flags = [&["--name=a", urls][..], more].concat();
             of(&flags).expect_err("no cluster")
         };
         assert_eq!(
-            refused(&["--initial-cluster=b=http://127.0.0.1:1"]),
+            rejected(&["--initial-cluster=b=http://127.0.0.1:1"]),
             "couldn't find local name \"a\" in the initial cluster configuration"
         );
         assert_eq!(
-            refused(&["--initial-cluster=a=http://127.0.0.1:2"]),
+            rejected(&["--initial-cluster=a=http://127.0.0.1:2"]),
             "--initial-cluster has a=http://127.0.0.1:2 but missing from \
              --initial-advertise-peer-urls=http://127.0.0.1:1"
         );
         assert_eq!(
-            refused(&["--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:1"]),
+            rejected(&["--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:1"]),
             "initial cluster a=http://127.0.0.1:1,b=http://127.0.0.1:1 has duplicate url"
         );
         let more = [

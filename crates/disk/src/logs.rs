@@ -10,15 +10,15 @@ use std::thread::ScopedJoinHandle;
 
 use bytes::Bytes;
 use cored_config::Config;
-use cored_engine::lane::{Retained, Stored, entry_index};
+use cored_engine::lane::{LogRecord, SegmentRetention, entry_index};
 use cored_engine::replay::{
     CheckpointState, Draft, LaneRead, LaneReader, Recovery, join, join_drafts,
 };
 use cored_store::mvcc::Batch;
 use cored_store::mvcc::base::Base;
 use cored_store::types::LaneId;
-use cored_wal::disk::direct::{DirectDisk, Directory, Medium, Way};
-use cored_wal::{Log, Options, Owner, Record, Recovered};
+use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Medium};
+use cored_wal::{Log, Options, Owner, Record, RecoverySummary};
 
 use super::data_dir::DataDirectory;
 use crate::Error;
@@ -45,7 +45,7 @@ pub struct Logs {
     /// Log n belongs to core n.
     pub open: Vec<Log<DirectDisk>>,
     /// For each open log, which entries its segments hold.
-    pub retained: Vec<Retained>,
+    pub retained: Vec<SegmentRetention>,
     /// The recovered lanes.
     pub recovery: Recovery,
     /// Number of records read.
@@ -58,7 +58,7 @@ pub struct Logs {
 
 impl Logs {
     /// Appends lane records, making each durable before writing the next, and closes the logs.
-    pub fn append(mut self, records: &[(LaneId, Stored)]) -> Result<(), Error> {
+    pub fn append(mut self, records: &[(LaneId, LogRecord)]) -> Result<(), Error> {
         let cores = self.open.len();
         for (lane, record) in records {
             let log = usize::from(lane.0) % cores;
@@ -76,7 +76,7 @@ fn write_durably<D: cored_wal::disk::Disk>(
     log: &mut Log<D>,
     number: u16,
     lane: LaneId,
-    record: &Stored,
+    record: &LogRecord,
 ) -> Result<(), Error> {
     log.append(lane.0, record.kind as u8, &[&record.head, &record.body]);
     log.flush().map(drop).map_err(|source| Error::Log { log: number, source })
@@ -85,7 +85,7 @@ fn write_durably<D: cored_wal::disk::Disk>(
 /// The locked WAL directory, from which each log's disk is opened.
 pub struct Disks {
     directory: Arc<Directory>,
-    way: Way,
+    way: IoBackend,
     /// Maximum size of new segments.
     segment_bytes: u64,
     /// Size of a log's first segment, in groups.
@@ -94,7 +94,7 @@ pub struct Disks {
 
 impl Disks {
     /// Opens and locks the directory. Also returns the numbers of the logs in it.
-    pub fn open(path: &Path, way: Way) -> Result<(Disks, Vec<u16>), Error> {
+    pub fn open(path: &Path, way: IoBackend) -> Result<(Disks, Vec<u16>), Error> {
         let failed = |source| match source {
             cored_wal::Error::Locked { .. } => Error::Locked { path: path.to_owned(), pid: None },
             cored_wal::Error::Io { source, .. } => Error::Directory {
@@ -120,16 +120,16 @@ impl Disks {
         log: u16,
         owner: Owner,
         visit: impl FnMut(Record<'_>),
-    ) -> Result<Recovered, cored_wal::Error> {
+    ) -> Result<RecoverySummary, cored_wal::Error> {
         Log::verify(self.disk(log)?, options(owner, log), visit)
     }
 }
 
 /// A log, what was read from it, and which entries its segments hold.
-type Opened = (Log<DirectDisk>, Recovered, Retained);
+type OpenLog = (Log<DirectDisk>, RecoverySummary, SegmentRetention);
 
 /// The records read from a lane, and the draft to which its versions were applied.
-type Drafted = (LaneRead, Draft);
+type DraftedLane = (LaneRead, Draft);
 
 /// The maximum segment size, chosen so that `wal/` is never much larger than the records it needs.
 /// Each log wastes up to three segments: its oldest, its latest, and the preallocated next one.
@@ -150,7 +150,7 @@ pub fn segment_bytes(cores: u16, checkpoint_wal_bytes: u64) -> u64 {
 pub fn open(
     data_dir: &mut DataDirectory,
     config: &Config,
-    way: Way,
+    way: IoBackend,
     checkpoint: &CheckpointState,
     base: Option<&Arc<Base>>,
 ) -> Result<Logs, Error> {
@@ -160,9 +160,9 @@ pub fn open(
     disks.first_segment_groups = (FIRST_SEGMENT_GROUPS / u64::from(cores)).clamp(2, 16);
     // The first startup records its logs in the identity file before it writes any records.
     if data_dir.identity().logs == 0 {
-        refuse_records(&disks, &found, data_dir.identity().owner())?;
+        reject_records(&disks, &found, data_dir.identity().owner())?;
     }
-    let count = found.last().map_or(0, |newest| newest + 1).max(cores);
+    let count = found.last().map_or(0, |latest| latest + 1).max(cores);
     let others = checkpoint.members.as_ref().map_or(0, |known| known.members.len() - 1);
     let is_alone = data_dir.was_created_single() && others == 0;
     // Drafts apply everything in the logs, which is only known to be committed on a single member.
@@ -182,7 +182,10 @@ pub fn open(
             // would, so they can be reopened.
             let (opened, read) = read_keeping(&disks, data_dir, count, checkpoint)?;
             let recovery = join(read, checkpoint)?;
-            (opened, if data_dir.was_created_single() { recovery.whole()? } else { recovery })
+            (
+                opened,
+                if data_dir.was_created_single() { recovery.check_complete()? } else { recovery },
+            )
         }
     };
 
@@ -215,7 +218,7 @@ pub fn open(
 }
 
 /// Like [`Disks::open`], but also checks that none of the member's logs is missing.
-fn all(data_dir: &DataDirectory, path: &Path, way: Way) -> Result<(Disks, Vec<u16>), Error> {
+fn all(data_dir: &DataDirectory, path: &Path, way: IoBackend) -> Result<(Disks, Vec<u16>), Error> {
     let (disks, found) = Disks::open(path, way)?;
     match (0..data_dir.identity().logs).find(|log| !found.contains(log)) {
         Some(log) => Err(Error::LogMissing { path: path.to_owned(), log }),
@@ -225,7 +228,7 @@ fn all(data_dir: &DataDirectory, path: &Path, way: Way) -> Result<(Disks, Vec<u1
 
 /// Rejects non-empty logs for a new member. They belong to an earlier member that had the same IDs
 /// because it was created with the same flags or from the same backup.
-fn refuse_records(disks: &Disks, logs: &[u16], owner: Owner) -> Result<(), Error> {
+fn reject_records(disks: &Disks, logs: &[u16], owner: Owner) -> Result<(), Error> {
     for &log in logs {
         let read = disks.verify(log, owner, |_| ());
         let read = read.map_err(|source| Error::Log { log, source })?;
@@ -242,7 +245,7 @@ pub fn verify(data_dir: &DataDirectory, path: &Path) -> Result<(u64, u64), Error
     if data_dir.identity().logs == 0 && !path.exists() {
         return Ok((records, bytes));
     }
-    let (disks, found) = all(data_dir, path, Way::Threads)?;
+    let (disks, found) = all(data_dir, path, IoBackend::Threads)?;
     for number in found {
         let read = disks.verify(number, data_dir.identity().owner(), |_| ());
         let read = read.map_err(|source| Error::Log { log: number, source })?;
@@ -260,7 +263,7 @@ fn read_drafting(
     count: u16,
     checkpoint: &CheckpointState,
     base: Option<&Arc<Base>>,
-) -> Result<(Vec<Opened>, Vec<Drafted>), Error> {
+) -> Result<(Vec<OpenLog>, Vec<DraftedLane>), Error> {
     let memory = VersionsMemory { limit: cored_os::memory_bytes(), versions: AtomicU64::new(0) };
     let (opened, drafted) = std::thread::scope(|scope| {
         let (mut readers, mut drafts, mut batches) = (Vec::new(), Vec::new(), Vec::new());
@@ -275,7 +278,7 @@ fn read_drafting(
                 for batch in received {
                     waiting.fetch_sub(1, Ordering::Relaxed);
                     if memory.add(batch.memory_bytes()) {
-                        draft.install(batch);
+                        draft.apply(batch);
                     }
                 }
                 Ok(draft)
@@ -327,7 +330,7 @@ fn read_keeping(
     data_dir: &DataDirectory,
     count: u16,
     checkpoint: &CheckpointState,
-) -> Result<(Vec<Opened>, Vec<LaneRead>), Error> {
+) -> Result<(Vec<OpenLog>, Vec<LaneRead>), Error> {
     let lanes = (0..data_dir.identity().lanes).map(LaneId);
     let readers: Vec<_> = lanes.map(|lane| Mutex::new(LaneReader::new(lane, checkpoint))).collect();
     let opened =
@@ -340,7 +343,7 @@ fn read_all(
     data_dir: &DataDirectory,
     count: u16,
     lanes: &LaneReaders<'_, '_>,
-) -> Result<Vec<Opened>, Error> {
+) -> Result<Vec<OpenLog>, Error> {
     std::thread::scope(|scope| {
         let spawn = |number| scope.spawn(move || read(disks, data_dir, number, lanes));
         join_all((0..count).map(spawn).collect())
@@ -389,15 +392,15 @@ impl DraftSender {
 impl LaneReaders<'_, '_> {
     /// Passes a record to the lane's reader.
     fn record(&self, lane: usize, kind: u8, bytes: Bytes) {
-        self.install(lane, |reader| reader.record(kind, bytes));
+        self.apply(lane, |reader| reader.record(kind, bytes));
     }
 
     /// Called after the last record of a lane.
     fn end(&self, lane: usize) {
-        self.install(lane, |reader| reader.rest());
+        self.apply(lane, |reader| reader.rest());
     }
 
-    fn install(&self, lane: usize, read: impl FnOnce(&mut LaneReader<'_>) -> Option<Batch>) {
+    fn apply(&self, lane: usize, read: impl FnOnce(&mut LaneReader<'_>) -> Option<Batch>) {
         // Send while the lock is held, so that batches arrive in order.
         let mut reader = self.readers[lane].lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(batch) = read(&mut reader) {
@@ -411,9 +414,9 @@ fn read(
     data_dir: &DataDirectory,
     number: u16,
     lanes: &LaneReaders<'_, '_>,
-) -> Result<Opened, Error> {
+) -> Result<OpenLog, Error> {
     let failed = |source| Error::Log { log: number, source };
-    let mut retained = Retained::default();
+    let mut retained = SegmentRetention::default();
     let mut unknown_lane = None;
     let disk = disks.disk(number).map_err(failed)?;
     if number == 0 {

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicPtr, AtomicUsize};
 use std::sync::{Once, OnceLock};
 
 use cored_store::mvcc::base::Image;
-use cored_wal::disk::last_words;
+use cored_wal::disk::write_fatal_message;
 use memmap2::{Advice, UncheckedAdvice};
 
 /// The exit code for a disk failure.
@@ -31,7 +31,7 @@ const UNMAP_BYTES: usize = 4 << 20;
 
 /// The registry of mappings and their paths. The signal handler reads it, so it is lock-free and
 /// never allocates.
-static MAPPINGS: [Named; MAPPINGS_MAX] = [const { Named::new() }; MAPPINGS_MAX];
+static MAPPINGS: [MappingSlot; MAPPINGS_MAX] = [const { MappingSlot::new() }; MAPPINGS_MAX];
 
 static INSTALL_HANDLER: Once = Once::new();
 
@@ -49,7 +49,7 @@ pub fn note_failures_in(path: &Path) {
 /// A registry slot, free if `len` is 0. A thread claims it by changing `len` from 0 to
 /// [`BEING_FILLED`], fills in the other fields, and publishes it by setting `len` to the mapping's
 /// length.
-struct Named {
+struct MappingSlot {
     len: AtomicUsize,
     start: AtomicUsize,
     /// Points to a [`CString`] that lives as long as the mapping.
@@ -86,7 +86,7 @@ impl Drop for MappedFile {
 
 /// A claimed slot in [`MAPPINGS`], and the path that it points to.
 struct Entry {
-    at: &'static Named,
+    at: &'static MappingSlot,
     _path: CString,
 }
 
@@ -136,7 +136,7 @@ impl Image for MappedFile {
 impl Entry {
     fn new(start: usize, len: usize, path: CString) -> Option<Entry> {
         let is_free =
-            |at: &&Named| at.len.compare_exchange(0, BEING_FILLED, SeqCst, SeqCst).is_ok();
+            |at: &&MappingSlot| at.len.compare_exchange(0, BEING_FILLED, SeqCst, SeqCst).is_ok();
         let at = MAPPINGS.iter().find(is_free)?;
         at.start.store(start, SeqCst);
         at.path.store(path.as_ptr().cast_mut(), SeqCst);
@@ -151,10 +151,10 @@ impl Drop for Entry {
     }
 }
 
-impl Named {
-    const fn new() -> Named {
+impl MappingSlot {
+    const fn new() -> MappingSlot {
         let path = AtomicPtr::new(std::ptr::null_mut());
-        Named { len: AtomicUsize::new(0), start: AtomicUsize::new(0), path }
+        MappingSlot { len: AtomicUsize::new(0), start: AtomicUsize::new(0), path }
     }
 
     /// The file offset of an address; `None` if it is not in this mapping.
@@ -196,7 +196,7 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
     let mut digits = [0; 20];
     let offset = decimal(offset, &mut digits);
     note(offset, path.to_bytes());
-    last_words(&[
+    write_fatal_message(&[
         b"cored: ",
         path.to_bytes(),
         b": the disk cannot read the page at byte ",

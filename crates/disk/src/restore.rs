@@ -26,7 +26,7 @@ use super::files::{DIRECTORY_MODE, FILE_MODE, make_directory, sync_directory};
 use crate::Error;
 
 /// The number of the first checkpoint and its block file.
-const NUMBER: u64 = 1;
+const CHECKPOINT_NUMBER: u64 = 1;
 
 /// The restored state counts as each lane's first entry. A member with empty logs is therefore
 /// missing entries and must fetch a checkpoint (R14), instead of applying the logs to an empty
@@ -35,7 +35,7 @@ const CUT: Cut = Cut { index: 1, term: 1 };
 
 /// The new member's initial state, except for its keys.
 #[derive(Debug)]
-pub struct Beginning {
+pub struct InitialState {
     pub at: Revision,
     pub compacted: Revision,
     /// Redo records of the control state.
@@ -44,14 +44,15 @@ pub struct Beginning {
     /// derived from it and the other fields, so it differs from the original's, and members
     /// restored from different states reject each other. If `None`, the ID depends only on the
     /// flags.
-    pub mark: Option<u64>,
+    pub fingerprint: Option<u64>,
 }
 
-impl Beginning {
+impl InitialState {
     /// A hash of the whole state, or `None` without a fingerprint.
     fn hash(&self) -> Option<u64> {
-        let Beginning { at, compacted, control, mark } = self;
-        let numbers = [(*mark)?.to_le_bytes(), at.0.to_le_bytes(), compacted.0.to_le_bytes()];
+        let InitialState { at, compacted, control, fingerprint } = self;
+        let numbers =
+            [(*fingerprint)?.to_le_bytes(), at.0.to_le_bytes(), compacted.0.to_le_bytes()];
         let hash = Sha256::new().chain_update(numbers.concat()).chain_update(control).finalize();
         Some(u64::from_be_bytes(*hash.first_chunk().expect("32 bytes")))
     }
@@ -59,7 +60,7 @@ impl Beginning {
 
 /// The restored member's IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoredIds {
     pub cluster: u64,
     pub member: u64,
 }
@@ -68,9 +69,9 @@ pub struct Restored {
 /// writes all blocks and returns their references. On failure, the new files are removed.
 pub fn restore<E: From<Error>>(
     config: &Config,
-    initial: Beginning,
+    initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
-) -> Result<Restored, E> {
+) -> Result<RestoredIds, E> {
     let mut of_backup = config.clone();
     if let Some(hash) = initial.hash() {
         of_backup.cluster_token += &format!("\0{hash:016x}");
@@ -88,9 +89,9 @@ pub fn restore<E: From<Error>>(
 pub(super) fn restore_as<E: From<Error>>(
     config: &Config,
     members: Members,
-    initial: Beginning,
+    initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
-) -> Result<Restored, E> {
+) -> Result<RestoredIds, E> {
     let existed = config.data_dir.is_dir();
     let mut data_dir = DataDirectory::create(config, members)?;
     let directory = data_dir.path().join(DIRECTORY);
@@ -118,15 +119,15 @@ pub(super) fn restore_as<E: From<Error>>(
 fn write<E: From<Error>>(
     data_dir: &mut DataDirectory,
     directory: &Path,
-    initial: Beginning,
+    initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
-) -> Result<Restored, E> {
+) -> Result<RestoredIds, E> {
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |source| Error::Directory { path, source }
     };
     DirBuilder::new().mode(DIRECTORY_MODE).create(directory).map_err(failed(directory))?;
-    let path = block_file(directory, NUMBER);
+    let path = block_file(directory, CHECKPOINT_NUMBER);
     let mut blocks = Blocks::create(&path).map_err(failed(&path))?;
     let rows = fill(&mut blocks)?;
     let bytes = blocks.finish().map_err(failed(&path))?;
@@ -134,15 +135,15 @@ fn write<E: From<Error>>(
         fs::remove_file(&path).map_err(failed(&path))?;
     }
     let identity = data_dir.identity().clone();
-    let Beginning { at, compacted, mut control, .. } = initial;
+    let InitialState { at, compacted, mut control, .. } = initial;
     let lanes = usize::from(identity.lanes);
     // A cluster that started empty can have the same first entries, but its epochs contradict this
     // one (R5).
     let barriers = vec![(CUT.index, CUT.term); lanes];
-    let epoch = Record::Epoch { epoch: CUT.term, cut: at, barriers };
+    let epoch = Record::Epoch { epoch: CUT.term, resume_revision: at, barriers };
     redo::encode(&mut control, &epoch, Release::OLDEST);
     let manifest = Manifest {
-        number: NUMBER,
+        number: CHECKPOINT_NUMBER,
         cluster: identity.cluster,
         member: identity.member,
         at,
@@ -151,7 +152,7 @@ fn write<E: From<Error>>(
         control,
         blocks: rows,
     };
-    let path = manifest_file(directory, NUMBER);
+    let path = manifest_file(directory, CHECKPOINT_NUMBER);
     let publish = || -> io::Result<()> {
         let mut file = create(&path)?;
         file.write_all(&manifest.encode())?;
@@ -161,7 +162,7 @@ fn write<E: From<Error>>(
     publish().map_err(failed(&path))?;
     data_dir.note_checkpoint();
     data_dir.write()?;
-    Ok(Restored { cluster: identity.cluster, member: identity.member })
+    Ok(RestoredIds { cluster: identity.cluster, member: identity.member })
 }
 
 fn create(path: &Path) -> io::Result<File> {
@@ -198,6 +199,6 @@ impl Sink for Blocks {
         self.at = end.next_multiple_of(ALIGN_BYTES);
         let zeros = [0; ALIGN_BYTES as usize];
         self.file.write_all(&zeros[..(self.at - end) as usize])?;
-        Ok((NUMBER, offset))
+        Ok((CHECKPOINT_NUMBER, offset))
     }
 }

@@ -16,7 +16,7 @@ use crate::Error;
 
 /// A summary of an intact data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verified {
+pub struct DirectorySummary {
     pub cluster: u64,
     pub member: u64,
     /// Revision of the checkpoint, if there is one.
@@ -31,9 +31,9 @@ pub struct Verified {
     pub bytes: u64,
 }
 
-impl fmt::Display for Verified {
+impl fmt::Display for DirectorySummary {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Verified { cluster, member, checkpoint, blocks, keys, records, bytes } = self;
+        let DirectorySummary { cluster, member, checkpoint, blocks, keys, records, bytes } = self;
         writeln!(out, "member {member:x} of cluster {cluster:x}")?;
         match checkpoint {
             Some(at) => {
@@ -51,10 +51,10 @@ impl fmt::Display for Verified {
 /// Verifies `data_dir`, whose logs are in `wal_dir` (by default `data_dir/member/wal`). Returns the
 /// first error found, with the same message as startup would, or [`Error::Locked`] if a member is
 /// using the directory.
-pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Verified, Error> {
+pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummary, Error> {
     let opened = DataDirectory::existing(data_dir)?;
     let identity = opened.identity();
-    let mut verified = Verified {
+    let mut verified = DirectorySummary {
         cluster: identity.cluster,
         member: identity.member,
         checkpoint: None,
@@ -65,7 +65,7 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Verified, Error
     };
     let checkpoints = Checkpoints::read(opened.path(), identity)?;
     checkpoints.state()?;
-    if let Some(found) = checkpoints.newest() {
+    if let Some(found) = checkpoints.latest() {
         let (base, directory) = (&found.base, opened.path().join(DIRECTORY));
         for number in 0..base.blocks().len() {
             base.check_block(number).map_err(|corrupt| Error::Checkpoint {

@@ -6,7 +6,7 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 
 use super::body::Body;
-use super::{pages, site};
+use super::{cross_site, endpoints};
 
 /// The allow lists. An empty list allows everything.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +22,7 @@ pub struct Access {
 impl Access {
     /// Rejects a plaintext request for an unlisted host. It may come from another server's page
     /// whose host name now resolves to this member (DNS rebinding, CVE-2018-5702).
-    pub(super) fn refusal<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
+    pub(super) fn rejection<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         if self.hosts.is_empty() {
             return None;
         }
@@ -43,13 +43,13 @@ impl Access {
              - e.g. cored --host-whitelist {host:?}\n\n\
              This requirement has been added to help prevent \"DNS Rebinding\" attacks (CVE-2018-5702).\n\n"
         );
-        Some(pages::text(StatusCode::MISDIRECTED_REQUEST, text))
+        Some(endpoints::text(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
     /// Whether this is a cross-site request from an origin that `--cors` does not list.
-    pub(super) fn is_foreign(&self, request: &Parts) -> bool {
+    pub(super) fn is_cross_site(&self, request: &Parts) -> bool {
         let is_named = !self.origins.is_empty() && self.origin(&request.headers).is_some();
-        !is_named && site::is_foreign(&request.headers, &request.uri)
+        !is_named && cross_site::is_cross_site(&request.headers, &request.uri)
     }
 
     /// The origin allowed to read the response to a request with these headers, if any.
@@ -84,7 +84,7 @@ mod tests {
             let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
             let access = Access { hosts, ..Access::default() };
             let request = Request::get("/health").header(HOST, host).body(()).expect("a request");
-            access.refusal(&request).map_or(200, |refusal| refusal.status().as_u16())
+            access.rejection(&request).map_or(200, |rejection| rejection.status().as_u16())
         };
         assert_eq!(status(&[], "anything"), 200);
         for host in ["a.example", "a.example:2379", "[::1]:2379"] {
@@ -99,8 +99,8 @@ mod tests {
     fn a_rejection_truncates_the_echoed_host() {
         let access = Access { hosts: vec!["a.example".to_owned()], ..Access::default() };
         let request = Request::get("/").header(HOST, "x".repeat(5000)).body(()).expect("a request");
-        let refusal = access.refusal(&request).expect("an unknown host");
-        assert!(http_body::Body::size_hint(refusal.body()).exact().expect("a text") < 1000);
+        let rejection = access.rejection(&request).expect("an unknown host");
+        assert!(http_body::Body::size_hint(rejection.body()).exact().expect("a text") < 1000);
     }
 
     #[test]
@@ -123,7 +123,7 @@ mod tests {
             let origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
             let request = Request::put("http://member:2379/").header(ORIGIN, "http://a.example");
             let (parts, ()) = request.body(()).expect("a request").into_parts();
-            Access { origins, ..Access::default() }.is_foreign(&parts)
+            Access { origins, ..Access::default() }.is_cross_site(&parts)
         };
         assert!(is_foreign(&[]), "`*` only allows reading responses");
         assert!(is_foreign(&["http://b.example"]));

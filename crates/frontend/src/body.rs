@@ -8,13 +8,13 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
-use cored_api::memory::{Account, Held};
+use cored_api::memory::{Account, Reservation};
 use cored_api::status::Status;
 use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
+use super::chunked::{Aborted, ChunkedBody};
 use super::json;
-use super::long::{BrokenOff, Long};
 use super::relay::Relay;
 
 /// Size of a gRPC frame header: one byte of flags and four bytes of message length.
@@ -28,17 +28,17 @@ pub struct Chunk {
     at: u8,
     rest: Bytes,
     /// Response memory that stays reserved until the chunk has been sent.
-    held: Held,
+    held: Reservation,
     /// Notifies the body, on drop, that the chunk has been sent.
-    _unsent: Option<Unsent>,
+    _unsent: Option<UnsentChunks>,
 }
 
 /// Counts a body's unsent chunks. hyper polls for the next chunk before it has sent the previous
 /// one, so a body that releases memory when it finishes must first wait for them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Unsent(Rc<RefCell<Option<Waker>>>);
+pub(super) struct UnsentChunks(Rc<RefCell<Option<Waker>>>);
 
-impl Unsent {
+impl UnsentChunks {
     /// Tracks `chunk` until it is dropped.
     pub(super) fn add(&self, chunk: Chunk) -> Chunk {
         Chunk { _unsent: Some(self.clone()), ..chunk }
@@ -54,7 +54,7 @@ impl Unsent {
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentChunks {
     fn drop(&mut self) {
         let waiting = self.0.take();
         waiting.into_iter().for_each(Waker::wake);
@@ -64,31 +64,31 @@ impl Drop for Unsent {
 impl Chunk {
     /// Prefixes a message with its frame header.
     pub fn framed(message: Bytes) -> Chunk {
-        Chunk::begun(message.len() as u32, message)
+        Chunk::first_part(message.len() as u32, message)
     }
 
     /// Frames a unary response. `held` is released once it has been sent.
-    pub(super) fn message(message: Bytes, held: Held) -> Chunk {
+    pub(super) fn message(message: Bytes, held: Reservation) -> Chunk {
         Chunk { held, ..Chunk::framed(message) }
     }
 
     /// Like [`Chunk::message`], with the compressed flag set.
-    pub(super) fn compressed(message: Bytes, held: Held) -> Chunk {
+    pub(super) fn compressed(message: Bytes, held: Reservation) -> Chunk {
         let mut chunk = Chunk::message(message, held);
         chunk.head[0] = 1;
         chunk
     }
 
     /// The frame header for a message of `len_bytes`, followed by the message's first part.
-    pub(super) fn begun(len_bytes: u32, part: Bytes) -> Chunk {
+    pub(super) fn first_part(len_bytes: u32, part: Bytes) -> Chunk {
         let head = frame_head(len_bytes);
-        Chunk { head, at: 0, rest: part, held: Held::default(), _unsent: None }
+        Chunk { head, at: 0, rest: part, held: Reservation::default(), _unsent: None }
     }
 
     /// Bytes without a header.
     pub(super) fn plain(bytes: Bytes) -> Chunk {
         let (head, at) = ([0; FRAME_HEAD_BYTES], FRAME_HEAD_BYTES as u8);
-        Chunk { head, at, rest: bytes, held: Held::default(), _unsent: None }
+        Chunk { head, at, rest: bytes, held: Reservation::default(), _unsent: None }
     }
 }
 
@@ -122,9 +122,9 @@ pub(super) enum Body {
     /// An empty or exhausted body.
     Nothing,
     /// The whole body in one buffer.
-    Whole(Bytes, Held),
+    Whole(Bytes, Reservation),
     /// A response that is produced as the client receives it.
-    Long(Box<Long>),
+    Chunked(Box<ChunkedBody>),
     /// The messages of a streaming call.
     Stream(Box<Relay>),
 }
@@ -133,13 +133,16 @@ pub(super) enum Body {
 /// responses reserve theirs before they are built.
 ///
 /// If the wait queue is full, substitutes an error that leaves the request's outcome unknown.
-pub(super) async fn reserved(mut response: Response<Body>, memory: &Account) -> Response<Body> {
+pub(super) async fn with_reservation(
+    mut response: Response<Body>,
+    memory: &Account,
+) -> Response<Body> {
     if let Body::Whole(bytes, held) = response.body_mut()
         && held.is_none()
     {
         let len_bytes = bytes.len();
-        match memory.hold(len_bytes, len_bytes).await {
-            Ok(reserved) => *held = reserved.sends(len_bytes),
+        match memory.reserve(len_bytes, len_bytes).await {
+            Ok(reserved) => *held = reserved.start_sending(len_bytes),
             Err(_) => return json::failed(&Status::TIMEOUT),
         }
     }
@@ -148,15 +151,15 @@ pub(super) async fn reserved(mut response: Response<Body>, memory: &Account) -> 
 
 impl HttpBody for Body {
     type Data = Chunk;
-    type Error = BrokenOff;
+    type Error = Aborted;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Chunk>, BrokenOff>>> {
+    ) -> Poll<Option<Result<Frame<Chunk>, Aborted>>> {
         match &mut *self {
             Body::Stream(relay) => return relay.poll_frame(cx).map(|frame| frame.map(Ok)),
-            Body::Long(long) => return long.poll_frame(cx),
+            Body::Chunked(long) => return long.poll_frame(cx),
             _ => {}
         }
         match std::mem::replace(&mut *self, Body::Nothing) {
@@ -191,17 +194,17 @@ mod tests {
     use http::StatusCode;
 
     use super::*;
-    use crate::pages;
+    use crate::endpoints;
 
     #[test]
     fn a_response_becomes_an_error_if_the_wait_queue_is_full() {
         let memory = Memory::new(1, 256 << 20, Duration::MAX);
         let (one, other) = (memory.account(), memory.account());
         block_on(async {
-            let _all = one.hold(1, 0).await.expect("nothing waits");
-            let mut waits = pin!(one.hold(1, 256 << 20));
+            let _all = one.reserve(1, 0).await.expect("nothing waits");
+            let mut waits = pin!(one.reserve(1, 256 << 20));
             assert!(poll_once(&mut waits).await.is_none());
-            let response = poll_once(reserved(pages::missing(), &other)).await;
+            let response = poll_once(with_reservation(endpoints::not_found(), &other)).await;
             let response = response.expect("it does not wait");
             assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         });

@@ -174,7 +174,7 @@ impl RequestShare {
 
     /// Waits for the body's next non-empty chunk, ignoring trailers. Fails like
     /// [`RequestShare::wait`], or with `broken` if reading the body fails.
-    pub(super) async fn next_piece<B: Body<Data = Bytes> + Unpin>(
+    pub(super) async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
         &self,
         body: &mut B,
         broken: Status,
@@ -183,7 +183,7 @@ impl RequestShare {
             let frame = self.wait(poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx))).await?;
             match frame.map(|frame| frame.map(Frame::into_data)) {
                 None => return Ok(None),
-                Some(Ok(Ok(piece))) if !piece.is_empty() => return Ok(Some(piece)),
+                Some(Ok(Ok(chunk))) if !chunk.is_empty() => return Ok(Some(chunk)),
                 Some(Ok(_)) => {}
                 Some(Err(_)) => return Err(broken),
             }

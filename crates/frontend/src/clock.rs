@@ -51,10 +51,10 @@ impl Clock {
             let first = self.lock().waiting.keys().next().map(|key| key.0);
             self.lock().armed = first;
             match first {
-                None => self.earlier().await,
+                None => self.wait_for_earlier_deadline().await,
                 Some(deadline) => {
                     let wait = deadline.saturating_duration_since(Instant::now()) + TICK;
-                    or(runtime::sleep(wait), self.earlier()).await;
+                    or(runtime::sleep(wait), self.wait_for_earlier_deadline()).await;
                 }
             }
             self.fire(Instant::now());
@@ -62,7 +62,7 @@ impl Clock {
     }
 
     /// Waits until a deadline earlier than `armed` is added.
-    async fn earlier(&self) {
+    async fn wait_for_earlier_deadline(&self) {
         poll_fn(|cx| {
             let mut deadlines = self.lock();
             let first = deadlines.waiting.keys().next().map(|key| key.0);

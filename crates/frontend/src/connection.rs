@@ -20,10 +20,10 @@ use hyper::service::{HttpService, service_fn};
 use super::body::Body;
 use super::clock::Sleep;
 use super::listen::Connection;
-use super::listener::Offer;
+use super::listener::Protocols;
+use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Owner, Socket};
-use super::stop::{Stage, Ticket};
-use super::{Calls, Front, FrontEvent, Origin, http2, route, websocket};
+use super::{ConnectionInfo, Front, FrontEvent, Service, http2, route, websocket};
 
 /// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
 /// more by default, but no client needs it.
@@ -48,12 +48,12 @@ impl<C> Owner for Front<C> {
 }
 
 /// Serves a connection until it is closed.
-pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection) {
+pub(super) async fn serve<C: Service>(front: Rc<Front<C>>, connection: Connection) {
     let Connection { stream, session, offer, admission } = connection;
     let mut ticket = front.stop.join();
     let common_name = session.as_ref().and_then(|session| session.common_name().cloned());
-    let memory = front.answers.account();
-    let origin = Rc::new(Origin {
+    let memory = front.responses.account();
+    let origin = Rc::new(ConnectionInfo {
         offer,
         is_secure: session.is_some(),
         common_name,
@@ -74,15 +74,15 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
     let stalls = detect_stall(&front, &memory);
     let served = if is_http2 {
         or(http2::serve(&front, &origin, &socket, &mut ticket), stalls).await
-    } else if offer == Offer::Grpc {
-        Err(Ended::NoGrpc)
+    } else if offer == Protocols::Grpc {
+        Err(CloseReason::NoGrpc)
     } else {
         let (of_calls, of_service) = (Rc::clone(&front), Rc::clone(&origin));
         let service = service_fn(move |request| {
             let (front, origin) = (Rc::clone(&of_calls), Rc::clone(&of_service));
             // Boxed, because hyper moves the future several times.
             Box::pin(
-                async move { Ok::<_, Infallible>(route::answer(&front, &origin, request).await) },
+                async move { Ok::<_, Infallible>(route::serve(&front, &origin, request).await) },
             )
         });
         let mut connection = http1_settings(&front).serve_connection(socket.clone(), service);
@@ -93,7 +93,7 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
                 let early = connection.into_parts().read_buf;
                 let websocket =
                     websocket::serve(&front, &origin, *upgrade, socket.clone(), early, &mut ticket);
-                let websocket = async { websocket.await.map_err(Ended::Socket) };
+                let websocket = async { websocket.await.map_err(CloseReason::Socket) };
                 or(websocket, detect_stall(&front, &memory)).await
             }
             _ => served,
@@ -101,14 +101,14 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
     };
     // Keep discarding input while closing. Otherwise a late frame such as a ping would make the OS
     // reset the connection, and the client could lose the last bytes.
-    let must_discard =
-        is_http2 && served.is_ok() || matches!(served, Err(Ended::Http2(_) | Ended::NoGrpc));
+    let must_discard = is_http2 && served.is_ok()
+        || matches!(served, Err(CloseReason::Http2(_) | CloseReason::NoGrpc));
     if let Err(error) = served {
         tracing::debug!(%error, "connection closed abnormally");
     }
     let mut timeout = front.clock.sleep(FLUSH_TIMEOUT);
     poll_fn(|cx| match (socket.poll_close(must_discard, cx), ticket.stage(cx)) {
-        (Poll::Ready(()), _) | (_, Stage::Cut) => Poll::Ready(()),
+        (Poll::Ready(()), _) | (_, Stage::Closing) => Poll::Ready(()),
         _ => Pin::new(&mut timeout).poll(cx),
     })
     .await;
@@ -117,12 +117,12 @@ pub(super) async fn serve<C: Calls>(front: Rc<Front<C>>, connection: Connection)
 
 /// Completes if the client receives a response too slowly; see [`Account::begin_round`]. Must be
 /// polled whenever the connection is, because nothing wakes it when a response starts sending.
-async fn detect_stall<C>(front: &Front<C>, memory: &Account) -> Result<(), Ended> {
+async fn detect_stall<C>(front: &Front<C>, memory: &Account) -> Result<(), CloseReason> {
     loop {
         poll_fn(|_| if memory.is_sending() { Poll::Ready(()) } else { Poll::Pending }).await;
-        front.clock.sleep(front.answers.round()).await;
+        front.clock.sleep(front.responses.round()).await;
         if memory.begin_round() {
-            return Err(Ended::Unread);
+            return Err(CloseReason::Stalled);
         }
     }
 }
@@ -149,7 +149,7 @@ async fn speaks_http2<O: Owner>(
         if ticket.stage(cx) != Stage::Serving || Pin::new(&mut timeout).poll(cx).is_ready() {
             return Poll::Ready(None);
         }
-        socket.begin_turn();
+        socket.reset_read_budget();
         socket.poll_begins_with(cx, PREFACE).map(Result::ok)
     })
     .await
@@ -161,7 +161,7 @@ async fn drive<S, C>(
     mut connection: Pin<&mut http1::Connection<Socket<Front<C>>, S>>,
     socket: &Socket<Front<C>>,
     ticket: &mut Ticket,
-) -> Result<(), Ended>
+) -> Result<(), CloseReason>
 where
     S: HttpService<Incoming, ResBody = Body>,
     S::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -175,20 +175,20 @@ where
                 is_draining = true;
                 connection.as_mut().graceful_shutdown();
             }
-            Stage::Cut => return Poll::Ready(Err(Ended::Cut)),
+            Stage::Closing => return Poll::Ready(Err(CloseReason::Shutdown)),
         }
-        socket.begin_turn();
+        socket.reset_read_budget();
         loop {
-            let polled = connection.as_mut().poll(cx).map_err(Ended::Http1);
-            let answers = socket.output_bytes() > 0;
+            let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
+            let has_output = socket.output_bytes() > 0;
             let sent = match socket.poll_send(cx) {
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(Ended::Socket(error))),
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(CloseReason::Socket(error))),
                 sent => sent.is_ready(),
             };
             // A lone client often sends its next request within microseconds, so a short blocking
             // wait is cheaper than parking the executor.
             let should_linger =
-                polled.is_pending() && answers && sent && front.incoming.is_single();
+                polled.is_pending() && has_output && sent && front.incoming.is_single();
             if !should_linger || !socket.linger(&front.config.linger) {
                 return polled;
             }
@@ -199,19 +199,19 @@ where
 
 /// Why a connection was closed or lost.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Ended {
+pub(super) enum CloseReason {
     #[error("the member is shutting down")]
-    Cut,
+    Shutdown,
     #[error("the client receives responses too slowly")]
-    Unread,
+    Stalled,
     #[error("keepalive ping timed out")]
-    Silent,
+    PingTimeout,
     #[error("HTTP/1.1 protocol error or client disconnect")]
     Http1(#[source] hyper::Error),
     #[error("this address only accepts gRPC")]
     NoGrpc,
     #[error("HTTP/2 protocol error")]
-    Http2(#[source] cored_http2::Ended),
+    Http2(#[source] cored_http2::ConnectionError),
     #[error("the socket failed")]
     Socket(#[source] io::Error),
 }

@@ -20,12 +20,12 @@ use cored_net::runtime;
 
 use super::body::{Body, FRAME_HEAD_BYTES};
 use super::budget::{Budget, RequestShare};
+use super::chunked::ChunkedBody;
 use super::clock::Sleep;
 use super::deadline;
 use super::http2::{Exchange, fields};
-use super::long::Long;
 use super::relay::{Frames, Relay};
-use super::{Call, Calls, Front, Origin, gzip};
+use super::{Call, ConnectionInfo, Front, Service, gzip};
 
 const GRPC: &str = "application/grpc";
 
@@ -63,7 +63,7 @@ impl Default for Heads {
 
 /// The parsed request headers of a call.
 #[derive(Clone)]
-pub(super) struct Asked {
+pub(super) struct CallHeaders {
     /// An index into [`METHODS`].
     method: usize,
     caller: Caller,
@@ -74,11 +74,15 @@ pub(super) struct Asked {
 }
 
 /// Parses a call's request headers. On failure, returns the complete error response.
-pub(super) fn asked<C>(front: &Front<C>, origin: &Origin, head: &Head) -> Result<Asked, Head> {
+pub(super) fn parse_headers<C>(
+    front: &Front<C>,
+    origin: &ConnectionInfo,
+    head: &Head,
+) -> Result<CallHeaders, Head> {
     let (verb, path) = (text(head, ":method"), text(head, ":path"));
     if verb != "POST" {
         let text = format!("Received a HEADERS frame with :method {verb:?} which should be POST");
-        return Err(refused("405", &Status { code: Code::Internal, message: text.into() }));
+        return Err(rejected("405", &Status { code: Code::Internal, message: text.into() }));
     }
     let content_type = head.get("content-type").unwrap_or_default();
     // The response must echo the request's subtype, such as `application/grpc+proto`.
@@ -99,8 +103,8 @@ pub(super) fn asked<C>(front: &Front<C>, origin: &Origin, head: &Head) -> Result
         return Err(failed(&opening, &status));
     }
     let timeout =
-        deadline::of(head.get(deadline::NAME)).map_err(|status| refused("400", &status))?;
-    Ok(Asked { method, caller, is_gzip, timeout, opening })
+        deadline::of(head.get(deadline::NAME)).map_err(|status| rejected("400", &status))?;
+    Ok(CallHeaders { method, caller, is_gzip, timeout, opening })
 }
 
 /// Returns a truncated header value. Errors echo it, and HPACK lets a few bytes refer to a large
@@ -111,28 +115,28 @@ fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
 }
 
 /// Starts a call.
-pub(super) fn call<C: Calls>(front: &Rc<Front<C>>, asked: Asked, exchange: Exchange) {
-    let call = Call::begin(&front.config, asked.method);
-    let timer = asked.timeout.map(|timeout| front.clock.sleep(timeout));
+pub(super) fn call<C: Service>(front: &Rc<Front<C>>, requested: CallHeaders, exchange: Exchange) {
+    let call = Call::begin(&front.config, requested.method);
+    let timer = requested.timeout.map(|timeout| front.clock.sleep(timeout));
     let front = Rc::clone(front);
     let early = exchange.take_whole();
-    let is_unary = METHODS[asked.method].kind == Kind::Unary;
+    let is_unary = METHODS[requested.method].kind == Kind::Unary;
     if is_unary
         && let Some(message) = early.as_ref().and_then(only_message)
         && message.len() <= front.config.limits.message_bytes_max
     {
         // Boxed, because the executors move a future several times before they poll it.
-        return runtime::spawn(Box::pin(unary(front, call, asked, message, timer, exchange)));
+        return runtime::spawn(Box::pin(unary(front, call, requested, message, timer, exchange)));
     }
     let body = exchange.body(early.unwrap_or_default());
     let bytes_max = front.config.limits.message_bytes_max;
-    let partial = front.partial.of(asked.caller.memory.number());
+    let partial = front.partial.of(requested.caller.memory.number());
     let mut messages = Messages::new(body, bytes_max, &partial);
-    messages.is_gzip = asked.is_gzip;
+    messages.is_gzip = requested.is_gzip;
     if is_unary {
-        runtime::spawn(buffered_unary(front, call, asked, messages, timer, exchange));
+        runtime::spawn(buffered_unary(front, call, requested, messages, timer, exchange));
     } else {
-        runtime::spawn(streaming(front, call, asked, messages, timer, exchange));
+        runtime::spawn(streaming(front, call, requested, messages, timer, exchange));
     }
 }
 
@@ -147,12 +151,12 @@ fn only_message(body: &Bytes) -> Option<Bytes> {
 async fn buffered_unary<C, B>(
     front: Rc<Front<C>>,
     mut call: Call,
-    asked: Asked,
+    requested: CallHeaders,
     mut messages: Messages<B>,
     mut timer: Option<Sleep>,
     exchange: Exchange,
 ) where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let message = async {
@@ -163,47 +167,49 @@ async fn buffered_unary<C, B>(
     };
     match exchange.wait(&mut timer, pin!(message)).await {
         None => {}
-        Some(Ok(message)) => Box::pin(unary(front, call, asked, message, timer, exchange)).await,
+        Some(Ok(message)) => {
+            Box::pin(unary(front, call, requested, message, timer, exchange)).await
+        }
         Some(Err(status)) => {
-            call.ends(status.code);
-            exchange.answer(&failed(&asked.opening, &status).into(), None, End::Last);
+            call.finish(status.code);
+            exchange.reply(&failed(&requested.opening, &status).into(), None, End::Last);
         }
     }
 }
 
-async fn unary<C: Calls>(
+async fn unary<C: Service>(
     front: Rc<Front<C>>,
     mut call: Call,
-    asked: Asked,
+    requested: CallHeaders,
     message: Bytes,
     mut timer: Option<Sleep>,
     exchange: Exchange,
 ) {
     call.message_received();
-    let Asked { mut caller, is_gzip, opening, .. } = asked;
+    let CallHeaders { mut caller, is_gzip, opening, .. } = requested;
     caller.arrived = Some(front.received.get());
-    let answer = pin!(Rc::clone(&front.calls).unary(&METHODS[call.method], caller, message));
-    let Some(answer) = exchange.wait(&mut timer, answer).await else { return };
-    match answer {
+    let response = pin!(Rc::clone(&front.calls).unary(&METHODS[call.method], caller, message));
+    let Some(response) = exchange.wait(&mut timer, response).await else { return };
+    match response {
         Ok(Message::Whole(message, held)) => {
-            call.ends(Code::Ok);
+            call.finish(Code::Ok);
             call.message_sent();
             let success = End::Trailers(Rc::clone(&front.heads.success));
             if !is_gzip || message.is_empty() {
-                return exchange.answer(&opening, Some(Chunk::message(message, held)), success);
+                return exchange.reply(&opening, Some(Chunk::message(message, held)), success);
             }
             let message = Box::pin(gzip::deflate(message)).await;
-            let held = held.sends(message.len());
+            let held = held.start_sending(message.len());
             let opening = opening.extended().with("grpc-encoding", gzip::NAME);
-            exchange.answer(&opening.into(), Some(Chunk::compressed(message, held)), success);
+            exchange.reply(&opening.into(), Some(Chunk::compressed(message, held)), success);
         }
-        Ok(Message::Long(long)) => {
-            let body = Body::Long(Box::new(Long::grpc(long, call)));
+        Ok(Message::Large(large)) => {
+            let body = Body::Chunked(Box::new(ChunkedBody::grpc(large, call)));
             Box::pin(exchange.send(&opening, body)).await;
         }
         Err(status) => {
-            call.ends(status.code);
-            exchange.answer(&failed(&opening, &status).into(), None, End::Last);
+            call.finish(status.code);
+            exchange.reply(&failed(&opening, &status).into(), None, End::Last);
         }
     }
 }
@@ -212,22 +218,22 @@ async fn unary<C: Calls>(
 async fn streaming<C, B>(
     front: Rc<Front<C>>,
     call: Call,
-    asked: Asked,
+    requested: CallHeaders,
     messages: Messages<B>,
     timer: Option<Sleep>,
     exchange: Exchange,
 ) where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let method = &METHODS[call.method];
     let (responses, output) = stream::pair();
     let (input, requests) = stream::pair();
-    let handler = Rc::clone(&front.calls).stream(method, asked.caller, requests, responses);
+    let handler = Rc::clone(&front.calls).stream(method, requested.caller, requests, responses);
     let pump = pump(messages, method.kind, input);
     let (handler, pump, writing) = (Box::pin(handler), Box::pin(pump), Box::new(Frames));
     let relay = Relay::new(call, handler, pump, output, writing, &front.stop, timer);
-    exchange.send(&asked.opening, Body::Stream(Box::new(relay))).await;
+    exchange.send(&requested.opening, Body::Stream(Box::new(relay))).await;
 }
 
 /// Forwards the client's messages to the handler, with backpressure. A server-streaming handler
@@ -252,7 +258,7 @@ where
 }
 
 /// Extracts the caller from a non-gRPC request.
-pub(super) fn caller(headers: &HeaderMap, origin: &Origin) -> Caller {
+pub(super) fn caller(headers: &HeaderMap, origin: &ConnectionInfo) -> Caller {
     let headers = headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
     metadata(headers, origin, true).0
 }
@@ -264,7 +270,7 @@ pub(super) fn caller(headers: &HeaderMap, origin: &Origin) -> Caller {
 /// in grpc-gateway.
 fn metadata<'a>(
     headers: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     json: bool,
 ) -> (Caller, Option<String>) {
     let (common_name, memory) = (origin.common_name.clone(), origin.memory.clone());
@@ -329,7 +335,7 @@ fn failed(opening: &Head, status: &Status) -> Head {
 }
 
 /// The response to a call that is rejected before it starts, with HTTP status `http`.
-pub(super) fn refused(http: &str, status: &Status) -> Head {
+pub(super) fn rejected(http: &str, status: &Status) -> Head {
     let opening = Head::default().with(":status", http).with("content-type", GRPC);
     failed(&opening, status)
 }
@@ -338,7 +344,7 @@ pub(super) fn refused(http: &str, status: &Status) -> Head {
 pub(super) fn wrong_content_type(head: &Head) -> Head {
     let text = format!("invalid gRPC request content-type {:?}", text(head, "content-type"));
     let status = Status { code: Code::InvalidArgument, message: text.into() };
-    refused("415", &status)
+    rejected("415", &status)
 }
 
 /// Adds a status to headers or trailers. `None` means success.
@@ -380,7 +386,7 @@ pub struct Messages<B> {
     /// Whether messages may be compressed. Each one has its own flag.
     is_gzip: bool,
     /// The unconsumed part of the last chunk.
-    piece: Bytes,
+    chunk: Bytes,
     /// The start of a message that spans chunks, including its frame header.
     partial: BytesMut,
     /// The budget share that covers `partial`.
@@ -393,8 +399,8 @@ where
 {
     /// Reads messages of at most `len_max` bytes each from `body`.
     pub fn new(body: B, len_max: usize, budget: &Budget) -> Messages<B> {
-        let (piece, partial) = (Bytes::new(), BytesMut::new());
-        Messages { body, len_max, is_gzip: false, piece, partial, held: budget.share() }
+        let (chunk, partial) = (Bytes::new(), BytesMut::new());
+        Messages { body, len_max, is_gzip: false, chunk, partial, held: budget.share() }
     }
 
     /// Returns the next message, or `None` at the end. A malformed, oversized or truncated frame
@@ -409,8 +415,8 @@ where
                 return Box::pin(inflated).await.map(Some);
             }
             self.keep_rest()?;
-            match self.piece().await? {
-                Some(piece) => self.piece = piece,
+            match self.chunk().await? {
+                Some(chunk) => self.chunk = chunk,
                 None if self.partial.is_empty() => return Ok(None),
                 None => return Err(Status::fixed(Code::Unknown, "unexpected EOF")),
             }
@@ -420,15 +426,15 @@ where
     /// Returns `(is_compressed, message)` if the next message has fully arrived.
     fn take(&mut self) -> Result<Option<(bool, Bytes)>, Status> {
         if self.partial.is_empty() {
-            let Some(&head) = self.piece.first_chunk::<FRAME_HEAD_BYTES>() else {
+            let Some(&head) = self.chunk.first_chunk::<FRAME_HEAD_BYTES>() else {
                 return Ok(None);
             };
             let len = self.check(head)?;
-            if self.piece.len() < FRAME_HEAD_BYTES + len {
+            if self.chunk.len() < FRAME_HEAD_BYTES + len {
                 return Ok(None);
             }
-            self.piece.advance(FRAME_HEAD_BYTES);
-            return Ok(Some((head[0] == 1, self.piece.split_to(len))));
+            self.chunk.advance(FRAME_HEAD_BYTES);
+            return Ok(Some((head[0] == 1, self.chunk.split_to(len))));
         }
         self.fill(FRAME_HEAD_BYTES)?;
         let Some(head) = self.partial.first_chunk::<FRAME_HEAD_BYTES>() else {
@@ -468,20 +474,20 @@ where
         }
     }
 
-    /// Moves bytes from `piece` to `partial` until `partial` has `len` bytes or `piece` is empty.
+    /// Moves bytes from `chunk` to `partial` until `partial` has `len` bytes or `chunk` is empty.
     fn fill(&mut self, len: usize) -> Result<(), Status> {
-        let count = len.saturating_sub(self.partial.len()).min(self.piece.len());
+        let count = len.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.held.add(count)?;
-        self.partial.extend_from_slice(&self.piece.split_to(count));
+        self.partial.extend_from_slice(&self.chunk.split_to(count));
         Ok(())
     }
 
     fn keep_rest(&mut self) -> Result<(), Status> {
-        self.fill(self.partial.len() + self.piece.len())
+        self.fill(self.partial.len() + self.chunk.len())
     }
 
-    async fn piece(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn chunk(&mut self) -> Result<Option<Bytes>, Status> {
         let broken = Status::fixed(Code::Canceled, "context canceled");
-        self.held.next_piece(&mut self.body, broken).await
+        self.held.next_chunk(&mut self.body, broken).await
     }
 }

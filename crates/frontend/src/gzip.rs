@@ -19,7 +19,7 @@ pub(super) const NAME: &str = "gzip";
 const STEP_BYTES: usize = 512;
 
 /// How long to run before yielding to other tasks.
-const TURN: Duration = Duration::from_micros(500);
+const TIME_SLICE: Duration = Duration::from_micros(500);
 
 pub(super) async fn deflate(message: Bytes) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
@@ -44,7 +44,7 @@ pub(super) async fn inflate(
     let (mut slice_start, mut len) = (Instant::now(), 0);
     for step in message.chunks(STEP_BYTES) {
         if decoder.write_all(step).is_err() {
-            return Err(damaged(decoder.header().is_some()));
+            return Err(corrupt(decoder.header().is_some()));
         }
         let before = std::mem::replace(&mut len, decoder.get_ref().len());
         held.add(len - before)?;
@@ -54,7 +54,7 @@ pub(super) async fn inflate(
         pause(&mut slice_start).await;
     }
     let has_header = decoder.header().is_some();
-    let message = decoder.finish().map_err(|_| damaged(has_header))?;
+    let message = decoder.finish().map_err(|_| corrupt(has_header))?;
     if message.len() > len_max {
         return Err(too_large(len_max));
     }
@@ -63,13 +63,13 @@ pub(super) async fn inflate(
 }
 
 async fn pause(slice_start: &mut Instant) {
-    if slice_start.elapsed() > TURN {
+    if slice_start.elapsed() > TIME_SLICE {
         runtime::pause().await;
         *slice_start = Instant::now();
     }
 }
 
-fn damaged(has_header: bool) -> Status {
+fn corrupt(has_header: bool) -> Status {
     Status::fixed(
         Code::Internal,
         match has_header {

@@ -1,6 +1,6 @@
 //! The network side of the client API. Accepts connections, serves HTTP/2 and HTTP/1.1 on one port,
 //! handles gRPC framing and JSON translation, and serves the HTTP endpoints. It passes encoded
-//! protobuf messages to an implementation of [`Calls`] and, except for `raw`, knows nothing about
+//! protobuf messages to an implementation of [`Service`] and, except for `raw`, knows nothing about
 //! services, keys or revisions.
 //!
 //! **Invariants.** Everything that a client controls (sizes, counts, rates, silence) has a bound, and
@@ -27,24 +27,24 @@
 mod access;
 mod body;
 pub mod budget;
+mod chunked;
 mod clock;
 mod connection;
+mod connection_limit;
+mod cross_site;
 mod deadline;
+mod endpoints;
 pub mod grpc;
 mod gzip;
 mod http2;
 mod json;
 mod listen;
 mod listener;
-mod long;
-mod open;
-mod pages;
 mod raw;
 mod relay;
 mod route;
-mod site;
+mod shutdown;
 mod socket;
-mod stop;
 mod websocket;
 
 #[cfg(test)]
@@ -60,8 +60,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+pub use cored_api::endpoints::Page;
 use cored_api::memory::{Account, Memory};
-pub use cored_api::pages::Page;
 use cored_api::status::{Code, Status};
 use cored_api::stream::{Requests, Responses};
 use cored_api::{Api, Caller, Response};
@@ -70,7 +70,7 @@ use cored_proto::{METHODS, Method};
 
 pub use access::Access;
 pub use listen::{Acceptor, Connection, Incoming};
-pub use listener::{Listener, Offer, Security};
+pub use listener::{Listener, Protocols, Security};
 
 /// Limits on connections, requests and responses.
 #[derive(Clone, Debug)]
@@ -91,11 +91,11 @@ pub struct Limits {
     /// At that limit, a request that has stalled for this long may be evicted.
     pub partial_pause_max: Duration,
     /// Bytes of responses being built or sent, per core.
-    pub answer_bytes_max: usize,
+    pub response_bytes_max: usize,
     /// While others wait for memory, a client has this long to receive each quarter of a response,
     /// or a sixth of it if the others hold less memory. Otherwise, and always for a backup, it has
     /// ten times as long. A slower client is disconnected.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
     /// `--grpc-keepalive-interval`: idle time before an HTTP/2 ping is sent. Zero disables pings.
     pub keepalive_interval: Duration,
     /// `--grpc-keepalive-timeout`: how long the client has to acknowledge a ping.
@@ -122,8 +122,8 @@ impl Default for Limits {
             message_bytes_max: (1_536 << 10) + (512 << 10),
             partial_bytes_max: 256 << 20,
             partial_pause_max: Duration::from_secs(5),
-            answer_bytes_max: 64 << 20,
-            answer_timeout: Duration::from_secs(30),
+            response_bytes_max: 64 << 20,
+            response_timeout: Duration::from_secs(30),
             keepalive_interval: Duration::from_secs(2 * 3600),
             keepalive_timeout: Duration::from_secs(20),
             ping_interval_min: Duration::from_secs(5),
@@ -146,7 +146,7 @@ pub enum FrontEvent {
         method: usize,
         code: Code,
     },
-    /// A call's duration. Only reported with [`Config::times`].
+    /// A call's duration. Only reported with [`Config::measures_durations`].
     Took {
         method: usize,
         took: Duration,
@@ -176,7 +176,7 @@ pub struct Config {
     pub vars: Box<dyn Fn() -> String>,
     pub on_event: Rc<dyn Fn(FrontEvent)>,
     /// Whether to measure call durations.
-    pub times: bool,
+    pub measures_durations: bool,
     /// Briefly blocks the core until the socket is readable, and returns whether it is. Called
     /// after sending a response if the core has only one connection. May return `false`
     /// immediately.
@@ -184,7 +184,7 @@ pub struct Config {
 }
 
 /// The service behind the frontend: a core's [`Api`], or a stub in tests.
-pub trait Calls: 'static {
+pub trait Service: 'static {
     /// Serves a unary call. The request and the response are encoded protobuf messages.
     fn unary(
         self: Rc<Self>,
@@ -211,7 +211,7 @@ pub trait Calls: 'static {
     ) -> impl Future<Output = Option<Page>> + 'static;
 }
 
-impl Calls for Api {
+impl Service for Api {
     fn unary(
         self: Rc<Self>,
         method: &'static Method,
@@ -249,11 +249,11 @@ struct Front<C> {
     methods: HashMap<String, usize>,
     clock: clock::Clock,
     buffers: Rc<socket::Buffers>,
-    stop: stop::Stop,
+    stop: shutdown::Shutdown,
     /// Maps a JSON path below `/v3/` to its index in [`METHODS`].
     routes: HashMap<&'static str, usize>,
     partial: budget::Budget,
-    answers: Memory,
+    responses: Memory,
     streams: http2::Streams,
     incoming: Incoming,
     heads: grpc::Heads,
@@ -263,9 +263,9 @@ struct Front<C> {
 }
 
 /// Per-connection properties that apply to all its requests.
-struct Origin {
+struct ConnectionInfo {
     /// The protocols that its listener serves.
-    offer: Offer,
+    offer: Protocols,
     /// Whether it uses TLS.
     is_secure: bool,
     /// The client certificate's common name.
@@ -289,14 +289,14 @@ impl<C> Front<C> {
 /// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all
 /// clients, waits up to [`Limits::grace`] for in-flight calls, and closes the remaining
 /// connections.
-pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
+pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
     let Limits { partial_bytes_max, partial_pause_max, .. } = config.limits;
     let partial = budget::Budget::new(partial_bytes_max, partial_pause_max);
-    let answers = Memory::new(
-        config.limits.answer_bytes_max,
+    let responses = Memory::new(
+        config.limits.response_bytes_max,
         partial_bytes_max,
-        config.limits.answer_timeout,
+        config.limits.response_timeout,
     );
     let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
     let methods = METHODS.iter().enumerate();
@@ -306,10 +306,10 @@ pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
         methods: methods.map(|(at, m)| (format!("/{}/{}", m.service, m.name), at)).collect(),
         clock: clock::Clock::new(),
         buffers: Rc::default(),
-        stop: stop::Stop::default(),
+        stop: shutdown::Shutdown::default(),
         routes: json::table(),
         partial,
-        answers,
+        responses,
         streams,
         incoming,
         heads: grpc::Heads::default(),
@@ -328,7 +328,7 @@ pub async fn serve<C: Calls>(config: Config, incoming: Incoming, calls: Rc<C>) {
         done => done,
     })
     .await;
-    front.stop.cut();
+    front.stop.close_all();
     poll_fn(|cx| front.stop.poll_empty(cx)).await;
 }
 
@@ -345,13 +345,13 @@ struct Call {
 impl Call {
     fn begin(config: &Config, method: usize) -> Call {
         (config.on_event)(FrontEvent::Started { method });
-        let began = config.times.then(Instant::now);
+        let began = config.measures_durations.then(Instant::now);
         Call { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }
     }
 
     /// Sets the final status code. This must be a method: a closure or `async move` block that
     /// assigned the field would capture only a copy of it, and the call would be dropped too early.
-    fn ends(&mut self, code: Code) {
+    fn finish(&mut self, code: Code) {
         self.code = code;
     }
 

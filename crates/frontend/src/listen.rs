@@ -18,16 +18,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use atomic_waker::AtomicWaker;
-use cored_net::fair_queue::{Source, Visits};
+use cored_net::fair_queue::{ConnectionRate, Source};
 use cored_net::tls::{self, Handshakes, Priority, Session};
 
 use super::Limits;
-use super::listener::{Listener, Offer, Security};
-use super::open::{Admission, Open};
+use super::connection_limit::{Admission, ConnectionTracker};
+use super::listener::{Listener, Protocols, Security};
 
 /// When the process runs out of descriptors or memory, `accept` is retried after this delay, or as
 /// soon as a connection closes.
-const EXHAUSTED_WAIT: Duration = Duration::from_millis(250);
+const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Owns the accepting threads, and stops them on drop.
 #[derive(Debug)]
@@ -41,13 +41,13 @@ pub struct Acceptor {
 #[derive(Debug)]
 struct Shared {
     /// True until accepting may start.
-    waits: Mutex<bool>,
+    is_deferred: Mutex<bool>,
     opened: Condvar,
     stopping: AtomicBool,
     cores: Vec<Arc<Handoff>>,
-    open: Arc<Open>,
+    open: Arc<ConnectionTracker>,
     /// Connection rates by address, used to prioritize TLS handshakes.
-    visits: Mutex<Visits>,
+    visits: Mutex<ConnectionRate>,
 }
 
 /// Passes connections from the accepting threads to one core. `connections_max` bounds the queue.
@@ -66,12 +66,12 @@ pub struct Connection {
     pub(super) stream: TcpStream,
     /// `None` without TLS.
     pub(super) session: Option<Box<Session>>,
-    pub(super) offer: Offer,
+    pub(super) offer: Protocols,
     pub(super) admission: Admission,
 }
 
 impl Acceptor {
-    /// Starts accepting from `listeners`, and returns an [`Incoming`] per core. With `waits`,
+    /// Starts accepting from `listeners`, and returns an [`Incoming`] per core. With `is_deferred`,
     /// connections stay in the listen backlog until [`Acceptor::begin`].
     ///
     /// If a listener uses TLS but `tls` is `None`, its thread panics on the first connection.
@@ -80,14 +80,14 @@ impl Acceptor {
         tls: Option<tls::Server>,
         cores: usize,
         limits: &Limits,
-        waits: bool,
+        is_deferred: bool,
     ) -> io::Result<(Acceptor, Vec<Incoming>)> {
         let shared = Arc::new(Shared {
-            waits: Mutex::new(waits),
+            is_deferred: Mutex::new(is_deferred),
             opened: Condvar::new(),
             stopping: AtomicBool::new(false),
             cores: (0..cores).map(|_| Arc::default()).collect(),
-            open: Open::new(limits.connections_max),
+            open: ConnectionTracker::new(limits.connections_max),
             visits: Mutex::default(),
         });
         let streams = Arc::default();
@@ -122,7 +122,7 @@ impl Acceptor {
 
     /// Starts accepting, if that was deferred.
     pub fn begin(&self) {
-        *self.shared.waits.lock().expect("never poisoned") = false;
+        *self.shared.is_deferred.lock().expect("never poisoned") = false;
         self.shared.opened.notify_all();
     }
 
@@ -150,15 +150,19 @@ impl Drop for Acceptor {
 
 impl Shared {
     fn accept(&self, listener: &Listener, handshakes: Option<&Handshakes>) {
-        let waits = self.waits.lock().expect("never poisoned");
-        drop(self.opened.wait_while(waits, |waits| *waits).expect("never poisoned"));
+        let is_deferred = self.is_deferred.lock().expect("never poisoned");
+        drop(
+            self.opened
+                .wait_while(is_deferred, |is_deferred| *is_deferred)
+                .expect("never poisoned"),
+        );
         while !self.stopping.load(Ordering::SeqCst) {
             match listener.accept() {
                 Ok(stream) => self.admit(stream, listener, handshakes),
                 Err(error) if self.stopping.load(Ordering::SeqCst) => {
                     tracing::debug!(%error, "the listener is closed");
                 }
-                Err(error) => self.survive(&error),
+                Err(error) => self.handle_accept_error(&error),
             }
         }
     }
@@ -170,17 +174,17 @@ impl Shared {
         let source = Source::from(stream.peer_addr().ok());
         let Some(admission) = self.open.admit(source, &core.open) else { return };
         let offer = listener.offer;
-        let hand_on = move |stream, session| {
+        let hand_off = move |stream, session| {
             let connection = Connection { stream, session, offer, admission };
             core.queue.lock().expect("never poisoned").push_back(connection);
             core.waker.wake();
         };
         if listener.security == Security::Plain {
-            return hand_on(stream, None);
+            return hand_off(stream, None);
         }
         let or_plain = listener.security == Security::Either;
         let done = move |stream, outcome| match outcome {
-            Ok(session) => hand_on(stream, session),
+            Ok(session) => hand_off(stream, session),
             Err(error) => reject(&stream, &error),
         };
         let mut visits = self.visits.lock().expect("never poisoned");
@@ -190,7 +194,7 @@ impl Shared {
         handshakes.expect("there is TLS").accept(stream, priority, or_plain, Box::new(done));
     }
 
-    fn survive(&self, error: &io::Error) {
+    fn handle_accept_error(&self, error: &io::Error) {
         let exhausted = [libc::EMFILE, libc::ENFILE, libc::ENOBUFS, libc::ENOMEM];
         if error.raw_os_error().is_some_and(|code| exhausted.contains(&code)) {
             tracing::warn!(%error, "cannot accept a connection");
@@ -199,7 +203,7 @@ impl Shared {
             }
             // `accept` would fail again immediately, because the connection is still in the
             // backlog.
-            self.open.wait_for_close(EXHAUSTED_WAIT);
+            self.open.wait_for_close(EXHAUSTED_RETRY_DELAY);
         }
         // Any other error concerns a single connection, which is already closed.
     }
@@ -228,7 +232,7 @@ fn reject(stream: &TcpStream, error: &io::Error) {
 #[derive(Debug)]
 pub struct Incoming {
     core: Arc<Handoff>,
-    open: Arc<Open>,
+    open: Arc<ConnectionTracker>,
     /// Open streams across all cores.
     pub(super) streams: Arc<AtomicUsize>,
 }

@@ -21,13 +21,13 @@ pub struct Listener {
     socket: OwnedFd,
     /// Set for a Unix socket.
     path: Option<PathBuf>,
-    pub offer: Offer,
+    pub offer: Protocols,
     pub security: Security,
 }
 
 /// What a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Offer {
+pub enum Protocols {
     /// gRPC, JSON and the HTTP endpoints.
     All,
     Grpc,
@@ -48,13 +48,13 @@ pub enum Security {
 
 impl Listener {
     /// Wraps a socket that is already listening, and enlarges its backlog.
-    pub fn tcp(socket: TcpListener, offer: Offer, security: Security) -> io::Result<Listener> {
+    pub fn tcp(socket: TcpListener, offer: Protocols, security: Security) -> io::Result<Listener> {
         Listener::new(socket.into(), None, offer, security)
     }
 
     /// Binds a Unix socket at `path`, replacing a stale socket file. Fails if another process is
     /// listening there.
-    pub fn local(path: &Path, offer: Offer, security: Security) -> io::Result<Listener> {
+    pub fn unix(path: &Path, offer: Protocols, security: Security) -> io::Result<Listener> {
         if UnixStream::connect(path).is_ok() {
             return Err(io::Error::from_raw_os_error(libc::EADDRINUSE));
         }
@@ -68,7 +68,7 @@ impl Listener {
     fn new(
         socket: OwnedFd,
         path: Option<PathBuf>,
-        offer: Offer,
+        offer: Protocols,
         security: Security,
     ) -> io::Result<Listener> {
         // SAFETY: the call takes no pointers. On a listening socket it only sets the backlog.
@@ -136,13 +136,13 @@ mod tests {
     fn a_unix_socket_is_replaced_only_if_nobody_listens() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("socket");
-        let listen = || Listener::local(&path, Offer::All, Security::Plain);
+        let listen = || Listener::unix(&path, Protocols::All, Security::Plain);
         // Leave a stale file, as after `kill -9`. Don't use a listener: another test's child
         // process could briefly inherit it.
         drop(std::os::unix::net::UnixDatagram::bind(&path).expect("a new file"));
         let first = listen().expect("nobody listens");
-        let refused = listen().expect_err("the first one listens");
-        assert_eq!(refused.kind(), io::ErrorKind::AddrInUse);
+        let rejected = listen().expect_err("the first one listens");
+        assert_eq!(rejected.kind(), io::ErrorKind::AddrInUse);
         UnixStream::connect(&path).expect("it still listens");
         drop(first);
         listen().expect("the first one is closed");

@@ -22,7 +22,7 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use cored_api::status::{Code, Status};
-use cored_api::{LongResponse, Response as Message, pages};
+use cored_api::{LargeResponse, Response as Message, endpoints};
 use cored_proto::METHODS;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -40,39 +40,41 @@ use http_body::{Body as HttpBody, Frame};
 use prost::Message as _;
 
 use super::body::Body;
-use super::long::Long;
-use super::{Call, Calls, Front, Origin, grpc, json, site};
+use super::chunked::ChunkedBody;
+use super::{Call, ConnectionInfo, Front, Service, cross_site, grpc, json};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
 pub(super) const PATH: &str = "/v3/kv/raw/";
 
-const FOREIGN: Status =
+const CROSS_SITE: Status =
     Status::fixed(Code::PermissionDenied, "cross-site requests must not change keys");
 const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found");
-const CHANGED: Status =
+const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
 
 /// Serves a request for `key`.
-pub(super) async fn answer<C, B>(
+pub(super) async fn respond<C, B>(
     front: &Front<C>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     key: Bytes,
     parts: Parts,
     body: B,
 ) -> Response<Body>
 where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin,
 {
     let result = match parts.method {
         Verb::GET | Verb::HEAD => read(front, origin, key, &parts).await,
-        Verb::PUT | Verb::DELETE if site::is_foreign(&parts.headers, &parts.uri) => Err(FOREIGN),
+        Verb::PUT | Verb::DELETE if cross_site::is_cross_site(&parts.headers, &parts.uri) => {
+            Err(CROSS_SITE)
+        }
         Verb::PUT | Verb::DELETE => write(front, origin, key, &parts, body).await,
         _ => Ok(not_allowed()),
     };
     let mut response = result.unwrap_or_else(|status| {
         let mut response = json::failed(&status);
-        if status == CHANGED {
+        if status == PRECONDITION_FAILED {
             *response.status_mut() = StatusCode::PRECONDITION_FAILED;
         }
         response
@@ -101,50 +103,50 @@ fn not_allowed() -> Response<Body> {
     response
 }
 
-async fn read<C: Calls>(
+async fn read<C: Service>(
     front: &Front<C>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
 ) -> Result<Response<Body>, Status> {
     let range =
         pb::RangeRequest { key, revision: number(parts, "revision")?, ..Default::default() };
-    let (mut call, answer) = ask(front, origin, parts, "kv/range", &range).await?;
-    let (mut range, long) = match answer {
+    let (mut call, response) = invoke(front, origin, parts, "kv/range", &range).await?;
+    let (mut range, large) = match response {
         Message::Whole(message, held) => (decode(message)?, Ok(held)),
-        Message::Long(mut long) => (first_row(&mut long).await?, Err(long)),
+        Message::Large(mut large) => (first_row(&mut large).await?, Err(large)),
     };
     let Some(kv) = range.kvs.pop() else {
-        call.ends(Code::Ok);
+        call.finish(Code::Ok);
         return Err(MISSING);
     };
     let mut response = Response::new(Body::Nothing);
     let revision = range.header.map_or(0, |header| header.revision);
     describe(&kv, revision, response.headers_mut());
     if is_known(&parts.headers, kv.mod_revision) {
-        call.ends(Code::Ok);
+        call.finish(Code::Ok);
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return Ok(response);
     }
     response.headers_mut().insert(CONTENT_LENGTH, kv.value.len().into());
-    *response.body_mut() = match long {
+    *response.body_mut() = match large {
         Ok(held) => {
-            call.ends(Code::Ok);
+            call.finish(Code::Ok);
             call.message_sent();
             Body::Whole(kv.value, held)
         }
-        Err(long) => Body::Long(Box::new(Long::value(long, kv.value, call))),
+        Err(large) => Body::Chunked(Box::new(ChunkedBody::value(large, kv.value, call))),
     };
     Ok(response)
 }
 
 /// Reads a chunked response up to its first row, which is the only one for a single key.
-async fn first_row(long: &mut LongResponse) -> Result<pb::RangeResponse, Status> {
+async fn first_row(large: &mut LargeResponse) -> Result<pb::RangeResponse, Status> {
     let mut range = pb::RangeResponse::default();
     while range.kvs.is_empty()
-        && let Some(piece) = long.pieces.next().await
+        && let Some(chunk) = large.chunks.next().await
     {
-        range.merge(piece?).map_err(|_| json::MALFORMED)?;
+        range.merge(chunk?).map_err(|_| json::MALFORMED)?;
     }
     Ok(range)
 }
@@ -178,13 +180,13 @@ fn is_known(headers: &HeaderMap, mod_revision: i64) -> bool {
 
 async fn write<C, B>(
     front: &Front<C>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
     body: B,
 ) -> Result<Response<Body>, Status>
 where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin,
 {
     let compare = conditions(&parts.headers, &key)?;
@@ -197,13 +199,13 @@ where
     };
     let success = vec![pb::RequestOp { request: Some(operation) }];
     let txn = pb::TxnRequest { compare, success, failure: Vec::new() };
-    let (mut call, answer) = ask(front, origin, parts, "kv/txn", &txn).await?;
-    call.ends(Code::Ok);
+    let (mut call, response) = invoke(front, origin, parts, "kv/txn", &txn).await?;
+    call.finish(Code::Ok);
     call.message_sent();
-    let Message::Whole(answer, _held) = answer else { return Err(json::MALFORMED) };
-    let txn: pb::TxnResponse = decode(answer)?;
+    let Message::Whole(response, _held) = response else { return Err(json::MALFORMED) };
+    let txn: pb::TxnResponse = decode(response)?;
     if !txn.succeeded {
-        return Err(CHANGED);
+        return Err(PRECONDITION_FAILED);
     }
     let outcome = txn.responses.into_iter().next().and_then(|outcome| outcome.response);
     if matches!(outcome, Some(Outcome::ResponseDeleteRange(deleted)) if deleted.deleted == 0) {
@@ -256,7 +258,11 @@ fn revision(tag: &str) -> Option<i64> {
 }
 
 /// Buffers a request body.
-async fn whole<C, B>(front: &Front<C>, origin: &Origin, mut body: B) -> Result<Bytes, Status>
+async fn whole<C, B>(
+    front: &Front<C>,
+    origin: &ConnectionInfo,
+    mut body: B,
+) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
@@ -267,9 +273,9 @@ where
         let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
         match held.wait(frame).await?.map(|frame| frame.map(Frame::into_data)) {
             None => return Ok(buffer.freeze()),
-            Some(Ok(Ok(piece))) => {
-                held.add(piece.len())?;
-                buffer.extend_from_slice(&piece);
+            Some(Ok(Ok(chunk))) => {
+                held.add(chunk.len())?;
+                buffer.extend_from_slice(&chunk);
             }
             // Trailers.
             Some(Ok(Err(_))) => {}
@@ -282,9 +288,9 @@ where
 }
 
 /// Calls the method behind a JSON route.
-async fn ask<C: Calls>(
+async fn invoke<C: Service>(
     front: &Front<C>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     parts: &Parts,
     route: &str,
     request: &impl prost::Message,
@@ -295,9 +301,9 @@ async fn ask<C: Calls>(
     let caller = grpc::caller(&parts.headers, origin);
     let request = request.encode_to_vec().into();
     match Rc::clone(&front.calls).unary(&METHODS[index], caller, request).await {
-        Ok(answer) => Ok((call, answer)),
+        Ok(response) => Ok((call, response)),
         Err(status) => {
-            call.ends(status.code);
+            call.finish(status.code);
             Err(status)
         }
     }
@@ -309,7 +315,7 @@ fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
 
 /// Parses a numeric query parameter, defaulting to 0.
 fn number(parts: &Parts, name: &str) -> Result<i64, Status> {
-    match pages::values(parts.uri.query().unwrap_or_default(), name).next() {
+    match endpoints::values(parts.uri.query().unwrap_or_default(), name).next() {
         None => Ok(0),
         Some(text) => text.parse().map_err(|_| invalid(&format!("invalid {name}: {text:?}"))),
     }

@@ -1,6 +1,6 @@
 //! The body of a streaming call. Polling the body also runs the handler and reads the client's
 //! messages, so all three stop together when the client resets the stream or the call times out.
-//! [`Writing`] encodes the messages as gRPC frames or JSON lines.
+//! [`StreamEncoder`] encodes the messages as gRPC frames or JSON lines.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,9 +12,9 @@ use cored_proto::{Kind, METHODS};
 use http::HeaderMap;
 use http_body::Frame;
 
-use super::body::{Chunk, Unsent, frame_head};
+use super::body::{Chunk, UnsentChunks, frame_head};
 use super::clock::Sleep;
-use super::stop::{Stage, Stop, Ticket};
+use super::shutdown::{Shutdown, Stage, Ticket};
 use super::{Call, deadline, grpc};
 
 /// Queued messages are batched up to about this size, the largest HTTP/2 frame that every client
@@ -22,7 +22,7 @@ use super::{Call, deadline, grpc};
 const BATCH_BYTES: usize = 16 << 10;
 
 /// Encodes a stream's messages and final status.
-pub(super) trait Writing {
+pub(super) trait StreamEncoder {
     /// Appends one message.
     fn message(&self, message: Bytes, out: &mut BytesMut);
 
@@ -38,7 +38,7 @@ pub(super) trait Writing {
 /// gRPC frames, with the status in the trailers.
 pub(super) struct Frames;
 
-impl Writing for Frames {
+impl StreamEncoder for Frames {
     fn message(&self, message: Bytes, out: &mut BytesMut) {
         out.put_slice(&frame_head(message.len() as u32));
         out.put(message);
@@ -56,39 +56,39 @@ impl Writing for Frames {
 }
 
 /// A future that the relay polls, and drops once it completes.
-pub(super) type Side = Pin<Box<dyn Future<Output = ()>>>;
+pub(super) type SubTask = Pin<Box<dyn Future<Output = ()>>>;
 
 /// The body of a streaming response.
 pub(super) struct Relay {
     /// The service's handler, which reads requests and writes responses.
-    handler: Option<Side>,
+    handler: Option<SubTask>,
     /// Moves the client's messages into the handler's queue.
-    pump: Option<Side>,
+    pump: Option<SubTask>,
     /// The message taken by [`Relay::poll_first`].
     first: Option<Bytes>,
     output: Requests,
-    unsent: Unsent,
+    unsent: UnsentChunks,
     /// Whether `unsent` may include a large chunk.
     is_long_unsent: bool,
-    writing: Box<dyn Writing>,
+    writing: Box<dyn StreamEncoder>,
     trailers: Option<HeaderMap>,
     ended: bool,
     /// Set for bidirectional streams, which would not finish on their own during shutdown.
     stop: Option<Ticket>,
     /// Completes when the call's deadline expires.
-    due: Option<Sleep>,
+    timer: Option<Sleep>,
     call: Call,
 }
 
 impl Relay {
     pub(super) fn new(
         call: Call,
-        handler: Side,
-        pump: Side,
+        handler: SubTask,
+        pump: SubTask,
         output: Requests,
-        writing: Box<dyn Writing>,
-        stop: &Stop,
-        due: Option<Sleep>,
+        writing: Box<dyn StreamEncoder>,
+        stop: &Shutdown,
+        timer: Option<Sleep>,
     ) -> Relay {
         let (handler, pump) = (Some(handler), Some(pump));
         // A bidirectional stream stays open as long as its client wants. All others finish on their
@@ -100,33 +100,33 @@ impl Relay {
             pump,
             first: None,
             output,
-            unsent: Unsent::default(),
+            unsent: UnsentChunks::default(),
             is_long_unsent: false,
             writing,
             trailers: None,
             ended: false,
             stop,
-            due,
+            timer,
             call,
         }
     }
 
     /// Waits for the first message or the end of the stream. The gateway needs this to choose the
     /// HTTP status. The message is kept for [`Relay::poll_frame`].
-    pub(super) fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<First> {
+    pub(super) fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<FirstEvent> {
         match self.poll_output(cx) {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Some(Ok(message))) => {
                 self.first = Some(message);
-                Poll::Ready(First::Message)
+                Poll::Ready(FirstEvent::Message)
             }
             Poll::Ready(Some(Err(status))) => {
-                self.call.ends(status.code);
-                Poll::Ready(First::Failed(status))
+                self.call.finish(status.code);
+                Poll::Ready(FirstEvent::Failed(status))
             }
             Poll::Ready(None) => {
-                self.call.ends(Code::Ok);
-                Poll::Ready(First::Nothing)
+                self.call.finish(Code::Ok);
+                Poll::Ready(FirstEvent::Nothing)
             }
         }
     }
@@ -162,8 +162,8 @@ impl Relay {
     }
 
     fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        if let Some(due) = &mut self.due
-            && Pin::new(due).poll(cx).is_ready()
+        if let Some(timer) = &mut self.timer
+            && Pin::new(timer).poll(cx).is_ready()
         {
             return Poll::Ready(Some(Err(deadline::EXCEEDED)));
         }
@@ -242,7 +242,7 @@ impl Relay {
     }
 
     fn end(&mut self, status: Option<&Status>, out: &mut BytesMut) {
-        self.call.ends(status.map_or(Code::Ok, |status| status.code));
+        self.call.finish(status.map_or(Code::Ok, |status| status.code));
         self.trailers = self.writing.end(status, out);
         self.ended = true;
         self.handler = None;
@@ -251,7 +251,7 @@ impl Relay {
 }
 
 /// A stream's first event.
-pub(super) enum First {
+pub(super) enum FirstEvent {
     /// A message, which starts the body.
     Message,
     /// The stream failed before its first message.

@@ -11,95 +11,95 @@ use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::{Method as Verb, Request, Response, StatusCode};
 use http_body::Body as HttpBody;
 
-use super::body::{Body, reserved};
-use super::grpc::Asked;
+use super::body::{Body, with_reservation};
+use super::grpc::CallHeaders;
 use super::http2::Exchange;
-use super::listener::Offer;
-use super::{Calls, Front, Origin, grpc, json, pages, raw, websocket};
+use super::listener::Protocols;
+use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, websocket};
 
 /// Longer paths get a 404 instead of a redirect, because HPACK lets a few request bytes refer to a
 /// long path.
-const MOVED_BYTES_MAX: usize = 256;
+const REDIRECT_BYTES_MAX: usize = 256;
 
 /// Starts serving an HTTP/2 request. If it is a valid gRPC call, returns its parsed headers.
-pub(super) fn of_http2<C: Calls>(
+pub(super) fn of_http2<C: Service>(
     front: &Rc<Front<C>>,
-    origin: &Rc<Origin>,
+    origin: &Rc<ConnectionInfo>,
     head: &Rc<Head>,
     exchange: Exchange,
-) -> Option<Asked> {
+) -> Option<CallHeaders> {
     let path = head.get(":path").and_then(|path| std::str::from_utf8(path).ok());
     let is_method = || path.is_some_and(|path| front.methods.contains_key(path));
-    let refusal = match origin.offer {
-        Offer::All | Offer::Grpc if head.get("content-type").is_some_and(grpc::is_grpc) => {
-            match grpc::asked(front, origin, head) {
-                Ok(asked) => {
-                    grpc::call(front, asked.clone(), exchange);
-                    return Some(asked);
+    let rejection = match origin.offer {
+        Protocols::All | Protocols::Grpc if head.get("content-type").is_some_and(grpc::is_grpc) => {
+            match grpc::parse_headers(front, origin, head) {
+                Ok(requested) => {
+                    grpc::call(front, requested.clone(), exchange);
+                    return Some(requested);
                 }
-                Err(refusal) => refusal,
+                Err(rejection) => rejection,
             }
         }
-        Offer::Grpc => grpc::wrong_content_type(head),
-        Offer::All if is_method() => grpc::wrong_content_type(head),
+        Protocols::Grpc => grpc::wrong_content_type(head),
+        Protocols::All if is_method() => grpc::wrong_content_type(head),
         _ => {
             let (front, origin) = (Rc::clone(front), Rc::clone(origin));
-            let answer = async move |request| answer(&front, &origin, request).await;
-            runtime::spawn(exchange.respond(Rc::clone(head), answer));
+            let response = async move |request| serve(&front, &origin, request).await;
+            runtime::spawn(exchange.respond(Rc::clone(head), response));
             return None;
         }
     };
-    exchange.answer(&refusal.into(), None, End::Last);
+    exchange.reply(&rejection.into(), None, End::Last);
     None
 }
 
 /// Serves any non-gRPC request, over HTTP/1.1 or HTTP/2.
-pub(super) async fn answer<C, B>(
+pub(super) async fn serve<C, B>(
     front: &Rc<Front<C>>,
-    origin: &Rc<Origin>,
+    origin: &Rc<ConnectionInfo>,
     request: Request<B>,
 ) -> Response<Body>
 where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let response = respond(front, origin, request).await;
-    reserved(response, &origin.memory).await
+    with_reservation(response, &origin.memory).await
 }
 
 async fn respond<C, B>(
     front: &Rc<Front<C>>,
-    origin: &Rc<Origin>,
+    origin: &Rc<ConnectionInfo>,
     request: Request<B>,
 ) -> Response<Body>
 where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let path = decoded(request.uri().path()).into_owned();
-    if origin.offer == Offer::Monitoring {
-        return match pages::is_monitoring(&path) {
-            true => pages::answer(front, origin, &path, &request).await,
-            false => pages::missing(),
+    if origin.offer == Protocols::Monitoring {
+        return match endpoints::is_monitoring(&path) {
+            true => endpoints::respond(front, origin, &path, &request).await,
+            false => endpoints::not_found(),
         };
     }
     let access = &front.config.access;
     if !origin.is_secure
-        && let Some(refusal) = access.refusal(&request)
+        && let Some(rejection) = access.rejection(&request)
     {
-        return refusal;
+        return rejection;
     }
     let allowed = access.origin(request.headers());
     let has_gateway = !access.no_gateway;
     if has_gateway && let Some(key) = request.uri().path().strip_prefix(raw::PATH) {
         let key = Bytes::from(unescaped(key));
         let (parts, body) = request.into_parts();
-        return raw::answer(front, origin, key, parts, body).await;
+        return raw::respond(front, origin, key, parts, body).await;
     }
     let mut response = if request.method() == Verb::OPTIONS {
         Response::new(Body::Nothing)
-    } else if let Some(clean) = cleaned(&path).filter(|clean| clean.len() <= MOVED_BYTES_MAX) {
-        moved(&clean, request.uri().query())
+    } else if let Some(clean) = cleaned(&path).filter(|clean| clean.len() <= REDIRECT_BYTES_MAX) {
+        redirect(&clean, request.uri().query())
     } else if has_gateway
         && let Some(below) =
             // Old clients use v3beta.
@@ -108,10 +108,10 @@ where
         let (parts, body) = request.into_parts();
         match websocket::is_wanted(&parts) {
             true => websocket::accept(front, origin, below, parts),
-            false => json::answer(front, origin, below, parts, body).await,
+            false => json::respond(front, origin, below, parts, body).await,
         }
     } else {
-        pages::answer(front, origin, &path, &request).await
+        endpoints::respond(front, origin, &path, &request).await
     };
     if let Some(allowed) = allowed {
         cors(response.headers_mut(), allowed);
@@ -186,7 +186,7 @@ fn cleaned(path: &str) -> Option<String> {
 
 /// Redirects to a decoded path. It is re-escaped as in Go, because browsers treat `/\evil.example`
 /// as another site's address.
-fn moved(path: &str, query: Option<&str>) -> Response<Body> {
+fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte);
     let mut location = grpc::percent_encoded(path, stays);
     if let Some(query) = query {
@@ -202,7 +202,7 @@ fn moved(path: &str, query: Option<&str>) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
-    use super::{LOCATION, cleaned, decoded, moved};
+    use super::{LOCATION, cleaned, decoded, redirect};
 
     #[test]
     fn non_canonical_paths_are_redirected() {
@@ -230,7 +230,7 @@ mod tests {
             ("/a b?c%/\u{e9}", Some("d=%20"), "/a%20b%3Fc%25/%C3%A9?d=%20"),
             ("/v3/", None, "/v3/"),
         ] {
-            assert_eq!(moved(path, query).headers()[LOCATION], location);
+            assert_eq!(redirect(path, query).headers()[LOCATION], location);
         }
     }
 

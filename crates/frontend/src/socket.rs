@@ -85,7 +85,7 @@ struct State {
     /// Bytes received in the current poll.
     read: usize,
     /// The last read would have blocked.
-    starved: bool,
+    would_block: bool,
     /// [`Socket::linger`] found the socket readable, which the executor does not know yet.
     readable: bool,
     closed: bool,
@@ -118,7 +118,7 @@ impl<O: Owner> Socket<O> {
             out: Vec::new(),
             sent: 0,
             read: 0,
-            starved: false,
+            would_block: false,
             readable: false,
             closed: false,
         };
@@ -153,7 +153,7 @@ impl<O: Owner> Socket<O> {
     }
 
     /// Resets the [`READ_MAX`] budget. Call at the start of each poll of the connection.
-    pub(super) fn begin_turn(&self) {
+    pub(super) fn reset_read_budget(&self) {
         self.state.borrow_mut().read = 0;
     }
 
@@ -198,7 +198,7 @@ impl<O: Owner> Socket<O> {
     /// Moves `output` into the output buffer.
     pub(super) fn add_output(&self, output: &mut Vec<u8>) {
         let mut state = self.state.borrow_mut();
-        let gathering = state.gathering(self.owner.buffers());
+        let gathering = state.output_buffer(self.owner.buffers());
         if gathering.is_empty() {
             std::mem::swap(gathering, output);
         } else {
@@ -212,7 +212,7 @@ impl<O: Owner> Socket<O> {
         if ready!(Pin::new(&mut self.clone()).poll_shutdown(cx)).is_err() || !discards {
             return Poll::Ready(());
         }
-        self.begin_turn();
+        self.reset_read_budget();
         let mut state = self.state.borrow_mut();
         let mut buffer = self.owner.buffers().read.borrow_mut();
         while ready!(state.poll_socket(cx, &*self.owner, &mut buffer)).is_ok_and(|count| count > 0)
@@ -224,18 +224,18 @@ impl<O: Owner> Socket<O> {
     /// Buffers whatever `write` appends, without limit. The caller must await [`Socket::poll_send`]
     /// between calls.
     pub(super) fn push(&self, write: impl FnOnce(&mut Vec<u8>)) {
-        write(self.state.borrow_mut().gathering(self.owner.buffers()));
+        write(self.state.borrow_mut().output_buffer(self.owner.buffers()));
     }
 
     pub(super) fn output_bytes(&self) -> usize {
-        self.state.borrow().gathered()
+        self.state.borrow().buffered_bytes()
     }
 
     /// If all input has been read, calls `wait` to block until the socket is readable, and returns
     /// whether it is. If so, the next read calls `recv` directly, bypassing the executor.
     pub(super) fn linger(&self, wait: impl FnOnce(RawFd) -> bool) -> bool {
         let mut state = self.state.borrow_mut();
-        state.readable = state.starved && wait(state.stream.as_raw_fd());
+        state.readable = state.would_block && wait(state.stream.as_raw_fd());
         state.readable
     }
 }
@@ -298,7 +298,7 @@ impl State {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         if self.read >= READ_MAX {
-            self.starved = false;
+            self.would_block = false;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -307,7 +307,7 @@ impl State {
             Some(read) => Poll::Ready(read),
             None => self.stream.poll_read(cx, &mut buffer[..limit]),
         };
-        self.starved = read.is_pending();
+        self.would_block = read.is_pending();
         let count = ready!(read)?;
         owner.received(count);
         self.read += count;
@@ -330,7 +330,7 @@ impl State {
     }
 
     /// The buffer to append output to.
-    fn gathering(&mut self, buffers: &Buffers) -> &mut Vec<u8> {
+    fn output_buffer(&mut self, buffers: &Buffers) -> &mut Vec<u8> {
         let gathering = match self.session {
             Some(_) => &mut self.unsealed,
             None => &mut self.out,
@@ -341,7 +341,7 @@ impl State {
         gathering
     }
 
-    fn gathered(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         self.unsealed.len() + self.out.len() - self.sent
     }
 }
@@ -382,7 +382,7 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
-        if state.gathered() >= BUFFERED_MAX {
+        if state.buffered_bytes() >= BUFFERED_MAX {
             ready!(state.poll_send(cx, &*self.owner))?;
         }
         if state.out.is_empty() && bytes.len() >= DIRECT_MIN && state.session.is_none() {
@@ -391,7 +391,7 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
             return Poll::Ready(Ok(count));
         }
         let count = bytes.len().min(BUFFERED_MAX);
-        state.gathering(self.owner.buffers()).extend_from_slice(&bytes[..count]);
+        state.output_buffer(self.owner.buffers()).extend_from_slice(&bytes[..count]);
         if state.sent >= BUFFERED_MAX {
             // With a slow reader the buffer may never drain, so discard what has been sent.
             state.out.drain(..state.sent);

@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{Connection, End, Gone, Head, Inbox, Limits, Reason};
+use crate::{Connection, End, Head, Inbox, Limits, Reason, StreamReset};
 
 /// Size of the socket read buffer.
 const READ_BYTES: usize = 64 << 10;
 
 /// Reading pauses while more than this many bytes are waiting to be sent.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+const UNSENT_BYTES_MAX: usize = 4 << 20;
 
 /// Length of a gRPC message prefix: the compression flag and the message length.
 pub const PREFIX_BYTES: usize = 5;
@@ -40,7 +40,7 @@ pub enum Error {
     #[error("not a gRPC response: {0}")]
     NotGrpc(String),
     #[error("the server sent a message of {len} bytes; at most {max} are accepted")]
-    TooLong { len: usize, max: usize },
+    TooLarge { len: usize, max: usize },
 }
 
 /// A handle to an open connection. The connection closes once all clones and calls are dropped.
@@ -73,7 +73,7 @@ struct Shared {
     /// Why the connection was lost.
     lost: RefCell<Option<String>>,
     /// When data was last received.
-    heard: Cell<Instant>,
+    last_received: Cell<Instant>,
     bytes_max: usize,
 }
 
@@ -106,7 +106,7 @@ impl Client {
             connection: RefCell::new(connection),
             sender: Cell::default(),
             lost: RefCell::default(),
-            heard: Cell::new(Instant::now()),
+            last_received: Cell::new(Instant::now()),
             bytes_max,
         });
         let task_shared = Rc::clone(&shared);
@@ -140,7 +140,7 @@ impl Client {
         Ok(Call { client: self.clone(), stream, unsent, incoming, received })
     }
 
-    /// Sends a ping. Any incoming data counts as the reply; see [`Client::heard`].
+    /// Sends a ping. Any incoming data counts as the reply; see [`Client::last_received`].
     pub fn ping(&self) {
         self.with(Connection::ping);
     }
@@ -150,8 +150,8 @@ impl Client {
     }
 
     /// When data was last received.
-    pub fn heard(&self) -> Instant {
-        self.shared().heard.get()
+    pub fn last_received(&self) -> Instant {
+        self.shared().last_received.get()
     }
 
     /// Closes the connection and fails all its calls.
@@ -177,7 +177,7 @@ impl Client {
         done
     }
 
-    fn error(&self, Gone(reason): Gone) -> Error {
+    fn error(&self, StreamReset(reason): StreamReset) -> Error {
         match &*self.shared().lost.borrow() {
             Some(why) => Error::Lost(why.clone()),
             None => Error::Reset(reason),
@@ -221,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             match self.poll_send(cx) {
                 Poll::Ready(Err(error)) => return Poll::Ready(text(error)),
                 // Backpressure: stop reading from a server that does not read our output.
-                Poll::Pending if self.waiting_bytes() > WAITING_BYTES_MAX => return Poll::Pending,
+                Poll::Pending if self.unsent_bytes() > UNSENT_BYTES_MAX => return Poll::Pending,
                 _ => {}
             }
             let mut read = ReadBuf::new(buffer);
@@ -233,7 +233,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 Ok(()) => {}
             }
             let now = Instant::now();
-            self.shared.heard.set(now);
+            self.shared.last_received.set(now);
             let received = self.shared.connection.borrow_mut().receive(now, read.filled(), inbox);
             if let Err(error) = received {
                 return Poll::Ready(error.to_string());
@@ -241,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    fn waiting_bytes(&self) -> usize {
+    fn unsent_bytes(&self) -> usize {
         self.out.len() - self.sent + self.shared.connection.borrow_mut().output().len()
     }
 
@@ -302,7 +302,7 @@ impl Call {
     }
 
     /// Whether this call runs on `client`'s connection.
-    pub fn is_of(&self, client: &Client) -> bool {
+    pub fn belongs_to(&self, client: &Client) -> bool {
         Rc::ptr_eq(&self.client.0, &client.0)
     }
 
@@ -339,7 +339,7 @@ impl Call {
             }
             match self.incoming {
                 Incoming::Head => {
-                    let head = ready!(self.client.with(|it| it.poll_answer(self.stream, cx)));
+                    let head = ready!(self.client.with(|it| it.poll_response(self.stream, cx)));
                     let head = head.map_err(|gone| self.client.error(gone))?;
                     self.incoming = Incoming::Body;
                     check_head(&head)?;
@@ -450,15 +450,15 @@ impl Messages {
         Messages { pending: Bytes::new(), more: BytesMut::new(), bytes_max }
     }
 
-    pub fn push(&mut self, piece: Bytes) {
+    pub fn push(&mut self, chunk: Bytes) {
         if self.pending.is_empty() && self.more.is_empty() {
-            self.pending = piece;
+            self.pending = chunk;
             return;
         }
         if self.more.is_empty() {
             self.more = BytesMut::from(&*std::mem::take(&mut self.pending));
         }
-        self.more.extend_from_slice(&piece);
+        self.more.extend_from_slice(&chunk);
     }
 
     /// Returns the next complete message, if any. Fails if it is compressed or too large.
@@ -470,7 +470,7 @@ impl Messages {
             return Err(Error::NotGrpc("unexpected compressed message".to_owned()));
         }
         if len > self.bytes_max {
-            return Err(Error::TooLong { len, max: self.bytes_max });
+            return Err(Error::TooLarge { len, max: self.bytes_max });
         }
         if rest.len() < len {
             return Ok(None);

@@ -18,7 +18,7 @@ pub struct Head {
 
 /// The role of a received header list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum HeadRole {
     Request,
     Response,
     Trailers,
@@ -26,7 +26,7 @@ pub(crate) enum Place {
 
 /// The header list violates RFC 9113.
 #[derive(Debug)]
-pub(crate) struct Malformed;
+pub(crate) struct MalformedHead;
 
 impl Head {
     /// Creates a header list that will be sent often enough to be worth indexing in the peer's
@@ -83,20 +83,21 @@ impl Head {
     }
 
     /// Validates a received header list (RFC 9113, 8.2 and 8.3) and parses its `content-length`.
-    pub(crate) fn check(&mut self, place: Place) -> Result<(), Malformed> {
+    pub(crate) fn check(&mut self, place: HeadRole) -> Result<(), MalformedHead> {
         let mut pseudo = [0_u8; PSEUDO.len()];
         let (mut is_regular, mut length) = (false, None);
         for (name, value) in self.iter() {
             if value.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n')) {
-                return Err(Malformed);
+                return Err(MalformedHead);
             }
             if name.first() == Some(&b':') {
-                let at = PSEUDO.iter().position(|own| own.as_bytes() == name).ok_or(Malformed)?;
+                let at =
+                    PSEUDO.iter().position(|own| own.as_bytes() == name).ok_or(MalformedHead)?;
                 pseudo[at] += 1;
                 // Only the authority may be empty: clients on Unix sockets send it that way.
                 let is_empty = value.is_empty() && at != AUTHORITY;
                 if is_regular || is_empty {
-                    return Err(Malformed);
+                    return Err(MalformedHead);
                 }
                 continue;
             }
@@ -104,27 +105,27 @@ impl Head {
             check_regular(name, value)?;
             if name == b"content-length" {
                 let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-                let number: u64 = number.ok_or(Malformed)?;
+                let number: u64 = number.ok_or(MalformedHead)?;
                 if length.replace(number).is_some_and(|other| other != number) {
-                    return Err(Malformed);
+                    return Err(MalformedHead);
                 }
             }
         }
         self.content_length = length;
         let [method, scheme, path, authority, status] = pseudo;
         let is_valid = match place {
-            Place::Request => [method, scheme, path, status] == [1, 1, 1, 0] && authority <= 1,
-            Place::Response => pseudo == [0, 0, 0, 0, 1],
-            Place::Trailers => pseudo == [0; PSEUDO.len()],
+            HeadRole::Request => [method, scheme, path, status] == [1, 1, 1, 0] && authority <= 1,
+            HeadRole::Response => pseudo == [0, 0, 0, 0, 1],
+            HeadRole::Trailers => pseudo == [0; PSEUDO.len()],
         };
-        if is_valid { Ok(()) } else { Err(Malformed) }
+        if is_valid { Ok(()) } else { Err(MalformedHead) }
     }
 }
 
 const PSEUDO: [&str; 5] = [":method", ":scheme", ":path", ":authority", ":status"];
 const AUTHORITY: usize = 3;
 
-fn check_regular(name: &[u8], value: &[u8]) -> Result<(), Malformed> {
+fn check_regular(name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
     let is_token = |byte: &u8| {
         matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.')
             || b"!#$%&'*+^`|~".contains(byte)
@@ -137,7 +138,7 @@ fn check_regular(name: &[u8], value: &[u8]) -> Result<(), Malformed> {
     let is_bad_te = name == b"te" && value != b"trailers";
     match !name.is_empty() && name.iter().all(is_token) && !is_hop_by_hop && !is_bad_te {
         true => Ok(()),
-        false => Err(Malformed),
+        false => Err(MalformedHead),
     }
 }
 

@@ -8,22 +8,22 @@
 //! - `stream`: per-stream state and flow control
 //! - `frame`: frame layout
 //! - `head`, `hpack`: header lists and their compression
-//! - `patience`: rate limits against frame floods
+//! - `flood_limit`: rate limits against frame floods
 //! - `client`: a gRPC client over a tokio socket, for tools and tests
 
 pub mod client;
 
 mod connection;
+mod flood_limit;
 mod frame;
 mod head;
 mod hpack;
-mod patience;
 mod stream;
 
-pub use connection::{Connection, Ended, Inbox, Limits, Opened};
+pub use connection::{Connection, ConnectionError, Inbox, Limits, NewRequest};
 pub use frame::Reason;
 pub use head::Head;
-pub use stream::{End, Gone};
+pub use stream::{End, StreamReset};
 
 /// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

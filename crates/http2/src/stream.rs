@@ -24,7 +24,7 @@ pub enum End {
 /// The stream was reset or its connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the stream was reset: {0}")]
-pub struct Gone(pub Reason);
+pub struct StreamReset(pub Reason);
 
 /// A receive window.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub(crate) struct Stream<D> {
     /// What follows `chunk`.
     pub(crate) end: End,
     /// The response headers have been sent (server) or received (client).
-    pub(crate) is_answered: bool,
+    pub(crate) is_responded: bool,
     /// We have ended our side of the stream.
     pub(crate) is_sent: bool,
     /// Whether the stream is in the connection's send queue.
@@ -112,7 +112,7 @@ impl<D> Stream<D> {
             window_offset: 0,
             chunk: None,
             end: End::Open,
-            is_answered: false,
+            is_responded: false,
             is_sent: false,
             is_queued: false,
             writer: None,

@@ -75,7 +75,7 @@ impl Histogram {
     }
 
     /// Sums histograms that have the same bounds. `None` if there are none.
-    pub(super) fn sum<'a>(parts: impl IntoIterator<Item = &'a Histogram>) -> Option<Summed> {
+    pub(super) fn sum<'a>(parts: impl IntoIterator<Item = &'a Histogram>) -> Option<HistogramSum> {
         let mut parts = parts.into_iter().peekable();
         let bounds = parts.peek()?.bounds;
         let mut counts = vec![0; bounds.len() + 1];
@@ -91,13 +91,13 @@ impl Histogram {
             below += *count;
             *count = below;
         }
-        Some(Summed { bounds, counts, sum_s: sum_ns as f64 / 1e9 })
+        Some(HistogramSum { bounds, counts, sum_s: sum_ns as f64 / 1e9 })
     }
 }
 
 /// The sum of several histograms. `counts` is cumulative, so its last element is the total.
 #[derive(Debug, PartialEq)]
-pub(super) struct Summed {
+pub(super) struct HistogramSum {
     pub bounds: &'static Buckets,
     pub counts: Vec<u64>,
     pub sum_s: f64,

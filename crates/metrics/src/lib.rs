@@ -9,12 +9,12 @@
 
 mod clients;
 mod histogram;
-pub mod hot;
+pub mod hot_keys;
 pub mod page;
 mod peer;
 mod process;
 pub mod progress;
-pub mod slow;
+pub mod slow_requests;
 mod text;
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -26,12 +26,12 @@ use cored_proto::{CODE_NAMES, METHODS};
 
 pub use clients::Clients;
 pub use histogram::{Buckets, Histogram};
-pub use hot::Hot;
+pub use hot_keys::HotKeys;
 pub use page::{Facts, page};
 pub use peer::Peer;
 pub use process::{Process, count_descriptors};
 pub use progress::Progress;
-pub use slow::Slow;
+pub use slow_requests::SlowLog;
 
 /// A counter or gauge that one core writes and any thread may read.
 ///
@@ -82,7 +82,7 @@ pub const CHECKS: [(&str, &str); 6] = [
 
 /// Result counts for a health check.
 #[derive(Debug, Default)]
-pub struct Checked {
+pub struct CheckResults {
     pub success: Number,
     pub error: Number,
 }
@@ -103,7 +103,7 @@ pub struct Calls {
     /// Durations; only with `--metrics extensive`.
     pub took: Histogram,
     /// Latency from a unary request's arrival to its response, in buckets starting at 1 µs.
-    pub answered: Histogram,
+    pub latency: Histogram,
 }
 
 impl Default for Calls {
@@ -114,7 +114,7 @@ impl Default for Calls {
             received: Number::default(),
             sent: Number::default(),
             took: Histogram::new(&histogram::GRPC),
-            answered: Histogram::new(&histogram::FINE),
+            latency: Histogram::new(&histogram::FINE),
         }
     }
 }
@@ -177,9 +177,9 @@ pub struct Core {
     /// Requests by client version.
     pub clients: Clients,
     /// Results of `/health`.
-    pub health: Checked,
+    pub health: CheckResults,
     /// Results of the checks of `/livez` and `/readyz`, in the order of [`CHECKS`].
-    pub checks: [Checked; CHECKS.len()],
+    pub checks: [CheckResults; CHECKS.len()],
     /// Live keys.
     pub keys: Number,
     /// The revision of the last compaction applied on this core; 0 before the first.
@@ -235,8 +235,8 @@ pub struct Core {
     pub turn_longest: Number,
     /// How often the watchdog had to wake this core.
     pub kicks: Number,
-    pub hot: Mutex<Hot>,
-    pub slow: Mutex<Slow>,
+    pub hot: Mutex<HotKeys>,
+    pub slow: Mutex<SlowLog>,
     pub progress: Mutex<Progress>,
 }
 

@@ -10,7 +10,7 @@ use cored_proto::{CODE_NAMES, Kind, METHODS, Method};
 use super::histogram::Histogram;
 use super::process::Process;
 use super::text::{Text, Type};
-use super::{CHECKS, CODES, Calls, Checked, Core, Number, unfinished_write_ms};
+use super::{CHECKS, CODES, Calls, CheckResults, Core, Number, unfinished_write_ms};
 
 /// Values read at scrape time rather than counted by the cores.
 #[derive(Clone, Debug, Default)]
@@ -52,14 +52,14 @@ impl Page<'_> {
         self.text.family(name, Type::Gauge, "The release of cored, as a label.");
         self.text.sample(name, &[("version", cored_config::VERSION)], 1.0);
         let longest = self.cores.iter().map(|core| core.turn_longest.get()).max().unwrap_or(0);
-        self.counted("cored_core_kicks_total", "Times a core had to be woken.", |c| &c.kicks);
-        self.counted("cored_core_slow_turns_total", "Turns longer than 1 ms.", |c| &c.slow_turns);
+        self.total("cored_core_kicks_total", "Times a core had to be woken.", |c| &c.kicks);
+        self.total("cored_core_slow_turns_total", "Turns longer than 1 ms.", |c| &c.slow_turns);
         self.gauge(
             "cored_core_turn_longest_seconds",
             "The longest turn of any core since startup.",
             longest as f64 / 1e9,
         );
-        self.counted("cored_core_turns_total", "Turns of the cores.", |c| &c.turns);
+        self.total("cored_core_turns_total", "Turns of the cores.", |c| &c.turns);
         self.gauge("cored_cores", "Cores in use.", self.cores.len() as f64);
         self.summed_gauge("cored_disk_full", "1 while the disk of this member is full.", |core| {
             &core.is_disk_full
@@ -67,7 +67,7 @@ impl Page<'_> {
         let (name, (sockets, logs)) = ("cored_io_info", facts.io);
         self.text.family(name, Type::Gauge, "The I/O backends, as labels.");
         self.text.sample(name, &[("logs", logs), ("sockets", sockets)], 1.0);
-        self.answered();
+        self.responses();
         let name = "cored_requests_in_flight";
         self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);
         let name = "cored_store_allocated_bytes";
@@ -77,8 +77,8 @@ impl Page<'_> {
             "Durable group writes, fine buckets.",
             |core| &core.durations.wal_fsync_fine,
         );
-        self.counted("cored_wal_groups_total", "Groups written to the logs.", |c| &c.wal_groups);
-        self.counted(
+        self.total("cored_wal_groups_total", "Groups written to the logs.", |c| &c.wal_groups);
+        self.total(
             "cored_wal_segment_waits_total",
             "Groups that waited for a new segment.",
             |core| &core.wal_segment_waits,
@@ -91,12 +91,12 @@ impl Page<'_> {
     }
 
     /// Omits methods that were never called, because each has many buckets.
-    fn answered(&mut self) {
+    fn responses(&mut self) {
         let name = "cored_request_duration_seconds";
         let help = "Latency of unary requests from arrival to response, fine buckets.";
         self.text.family(name, Type::Histogram, help);
         for (at, method) in METHODS.iter().enumerate() {
-            let parts = self.cores.iter().map(|core| &core.durations.calls[at].answered);
+            let parts = self.cores.iter().map(|core| &core.durations.calls[at].latency);
             if let Some(summed) = Histogram::sum(parts)
                 && summed.counts.last().is_some_and(|count| *count > 0)
             {
@@ -112,15 +112,13 @@ impl Page<'_> {
         self.text.sample(name, &[("cluster_version", "3.7")], 1.0);
         let name = "etcd_debugging_auth_revision";
         self.gauge(name, "The revision of users and roles.", facts.auth_revision as f64);
-        self.counted("etcd_debugging_lease_granted_total", "Leases granted.", |c| {
-            &c.leases_granted
-        });
-        self.counted("etcd_debugging_lease_renewed_total", "Leases kept alive.", |c| {
+        self.total("etcd_debugging_lease_granted_total", "Leases granted.", |c| &c.leases_granted);
+        self.total("etcd_debugging_lease_renewed_total", "Leases kept alive.", |c| {
             &c.leases_renewed
         });
         // As in etcd, expired leases also count as revoked.
-        let of_core = |core: &Core| core.leases_revoked.get() + core.leases_expired.get();
-        let revoked: u64 = self.cores.iter().map(|core| of_core(core)).sum();
+        let per_core = |core: &Core| core.leases_revoked.get() + core.leases_expired.get();
+        let revoked: u64 = self.cores.iter().map(|core| per_core(core)).sum();
         self.counter("etcd_debugging_lease_revoked_total", "Leases revoked.", revoked as f64);
         let compacted = self.cores.iter().map(|core| core.compacted.get()).max().unwrap_or(0);
         self.gauge(
@@ -134,14 +132,14 @@ impl Page<'_> {
             facts.revision as f64,
         );
         let name = "etcd_debugging_mvcc_db_compaction_keys_total";
-        self.counted(name, "Versions removed by compaction.", |c| &c.collected);
+        self.total(name, "Versions removed by compaction.", |c| &c.collected);
         let compacted_s = self.cores.iter().map(|core| core.compacted_s.get()).max().unwrap_or(0);
         self.gauge(
             "etcd_debugging_mvcc_db_compaction_last",
             "The time of the last compaction, 0 if there was none since startup.",
             compacted_s as f64,
         );
-        self.counted("etcd_debugging_mvcc_events_total", "Events sent.", |c| &c.events);
+        self.total("etcd_debugging_mvcc_events_total", "Events sent.", |c| &c.events);
         self.summed_gauge("etcd_debugging_mvcc_keys_total", "Keys.", |c| &c.keys);
         let name = "etcd_debugging_mvcc_pending_events_total";
         self.summed_gauge(name, "Events waiting to be sent.", |c| &c.pending_events);
@@ -163,7 +161,7 @@ impl Page<'_> {
             }
         }
         let name = "etcd_debugging_server_lease_expired_total";
-        self.counted(name, "Leases expired.", |c| &c.leases_expired);
+        self.total(name, "Leases expired.", |c| &c.leases_expired);
         self.disk();
         self.network(facts.member_id);
         self.server(facts);
@@ -187,16 +185,16 @@ impl Page<'_> {
         self.summed_gauge(name, "Bytes of keys and values, including garbage.", |c| &c.db_bytes);
         let name = "etcd_mvcc_db_total_size_in_use_in_bytes";
         self.summed_gauge(name, "Bytes of the store in use.", |c| &c.db_in_use_bytes);
-        self.counted("etcd_mvcc_delete_total", "Deletes seen.", |core| &core.deletes);
+        self.total("etcd_mvcc_delete_total", "Deletes seen.", |core| &core.deletes);
         self.histogram("etcd_mvcc_hash_duration_seconds", "Latency of Hash.", |c| {
             &c.durations.hash
         });
         self.histogram("etcd_mvcc_hash_rev_duration_seconds", "Latency of HashKV.", |c| {
             &c.durations.hash_kv
         });
-        self.counted("etcd_mvcc_put_total", "Puts seen.", |core| &core.puts);
-        self.counted("etcd_mvcc_range_total", "Ranges seen.", |core| &core.ranges);
-        self.counted("etcd_mvcc_txn_total", "Transactions seen.", |core| &core.txns);
+        self.total("etcd_mvcc_put_total", "Puts seen.", |core| &core.puts);
+        self.total("etcd_mvcc_range_total", "Ranges seen.", |core| &core.ranges);
+        self.total("etcd_mvcc_txn_total", "Transactions seen.", |core| &core.txns);
     }
 
     fn server(&mut self, facts: &Facts) {
@@ -222,11 +220,11 @@ impl Page<'_> {
             "Whether there is a leader.",
             flag(facts.leader.is_some()),
         );
-        self.counted("etcd_server_health_failures", "Failures of /health.", |c| &c.health.error);
-        self.counted("etcd_server_health_success", "Successes of /health.", |c| &c.health.success);
+        self.total("etcd_server_health_failures", "Failures of /health.", |c| &c.health.error);
+        self.total("etcd_server_health_success", "Successes of /health.", |c| &c.health.success);
         self.checks();
         let name = "etcd_server_heartbeat_send_failures_total";
-        self.counted(name, "Leader heartbeats that were sent late.", |c| &c.late_heartbeats);
+        self.total(name, "Leader heartbeats that were sent late.", |c| &c.late_heartbeats);
         let name = "etcd_server_id";
         self.text.family(name, Type::Gauge, "The member ID, as a label.");
         self.text.sample(name, &[("server_id", &format!("{:x}", facts.member_id))], 1.0);
@@ -240,7 +238,7 @@ impl Page<'_> {
         self.summed_gauge(name, "Entries applied, all lanes together.", |c| &c.raft_applied);
         let name = "etcd_server_proposals_committed_total";
         self.summed_gauge(name, "Entries committed, all lanes together.", |c| &c.raft_committed);
-        self.counted("etcd_server_proposals_failed_total", "Proposals that failed.", |c| {
+        self.total("etcd_server_proposals_failed_total", "Proposals that failed.", |c| {
             &c.proposals_failed
         });
         let name = "etcd_server_proposals_pending";
@@ -248,12 +246,12 @@ impl Page<'_> {
         let quota = facts.quota_bytes as f64;
         self.gauge("etcd_server_quota_backend_bytes", "The quota of the store.", quota);
         let name = "etcd_server_read_indexes_failed_total";
-        self.counted(name, "Read index requests that failed.", |c| &c.read_indexes_failed);
-        self.counted("etcd_server_slow_apply_total", "Turns longer than 100 ms.", |c| {
+        self.total(name, "Read index requests that failed.", |c| &c.read_indexes_failed);
+        self.total("etcd_server_slow_apply_total", "Turns longer than 100 ms.", |c| {
             &c.slow_applies
         });
         let name = "etcd_server_slow_read_indexes_total";
-        self.counted(name, "Read index requests that had to be resent.", |c| &c.read_indexes_slow);
+        self.total(name, "Read index requests that had to be resent.", |c| &c.read_indexes_slow);
         let name = "etcd_server_version";
         self.text.family(name, Type::Gauge, "The compatible version of etcd, as a label.");
         self.text.sample(name, &[("server_version", cored_config::ETCD_VERSION)], 1.0);
@@ -264,7 +262,7 @@ impl Page<'_> {
         let name = "etcd_server_healthchecks_total";
         self.text.family(name, Type::Counter, "Checks of /livez and /readyz, by result.");
         for (at, (kind, check)) in CHECKS.into_iter().enumerate() {
-            type Result = (&'static str, fn(&Checked) -> &Number);
+            type Result = (&'static str, fn(&CheckResults) -> &Number);
             let results: [Result; 2] =
                 [("error", |checked| &checked.error), ("success", |checked| &checked.success)];
             for (status, number) in results {
@@ -342,7 +340,7 @@ impl Page<'_> {
         self.cores.iter().map(|core| number(&core.durations.calls[at]).get()).sum::<u64>() as f64
     }
 
-    pub(super) fn counted(&mut self, name: &str, help: &str, number: impl Fn(&Core) -> &Number) {
+    pub(super) fn total(&mut self, name: &str, help: &str, number: impl Fn(&Core) -> &Number) {
         let sum: u64 = self.cores.iter().map(|core| number(core).get()).sum();
         self.counter(name, help, sum as f64);
     }

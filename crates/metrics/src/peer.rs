@@ -73,10 +73,10 @@ impl Page<'_> {
         let name = "etcd_network_active_peers";
         self.text.family(name, Type::Gauge, "Whether this member is connected to another one.");
         self.pairs(name, &local, first(|peer| &peer.is_connected));
-        self.counted("etcd_network_client_grpc_received_bytes_total", "Bytes from clients.", |c| {
+        self.total("etcd_network_client_grpc_received_bytes_total", "Bytes from clients.", |c| {
             &c.client_received_bytes
         });
-        self.counted("etcd_network_client_grpc_sent_bytes_total", "Bytes to clients.", |c| {
+        self.total("etcd_network_client_grpc_sent_bytes_total", "Bytes to clients.", |c| {
             &c.client_sent_bytes
         });
         let name = "etcd_network_disconnected_peers_total";

@@ -21,7 +21,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A core's state at the end of a turn.
 #[derive(Clone, Copy, Debug)]
-pub struct Mark {
+pub struct ProgressSample {
     pub at: Instant,
     /// The sequence number of the last request dequeued.
     pub taken: u64,
@@ -38,36 +38,40 @@ pub struct Mark {
 /// One core's recent samples.
 #[derive(Debug, Default)]
 pub struct Progress {
-    marks: VecDeque<Mark>,
+    samples: VecDeque<ProgressSample>,
     /// When the last sample's interval started.
-    began: Option<Instant>,
+    started: Option<Instant>,
 }
 
 impl Progress {
     /// Records the state after a turn.
-    pub fn note(&mut self, sample: Mark) {
-        if let (Some(began), Some(last)) = (self.began, self.marks.back_mut())
-            && sample.at - began < SAMPLE_INTERVAL
+    pub fn record(&mut self, sample: ProgressSample) {
+        if let (Some(started), Some(last)) = (self.started, self.samples.back_mut())
+            && sample.at - started < SAMPLE_INTERVAL
         {
             *last = sample;
             return;
         }
-        if self.marks.len() == SAMPLES_MAX {
-            self.marks.pop_front();
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
         }
-        self.began = Some(sample.at);
-        self.marks.push_back(sample);
+        self.started = Some(sample.at);
+        self.samples.push_back(sample);
     }
 
     /// Whether the samples go back as far as `at`.
     pub fn reaches(&self, at: Instant) -> bool {
-        self.marks.front().is_some_and(|sample| sample.at <= at)
+        self.samples.front().is_some_and(|sample| sample.at <= at)
     }
 
     /// The first sample at or after `from` that satisfies `holds`.
-    pub fn first(&self, from: Instant, holds: impl Fn(&Mark) -> bool) -> Option<Mark> {
-        let start = self.marks.partition_point(|sample| sample.at < from);
-        self.marks.range(start..).find(|sample| holds(sample)).copied()
+    pub fn first(
+        &self,
+        from: Instant,
+        holds: impl Fn(&ProgressSample) -> bool,
+    ) -> Option<ProgressSample> {
+        let start = self.samples.partition_point(|sample| sample.at < from);
+        self.samples.range(start..).find(|sample| holds(sample)).copied()
     }
 
     /// When everything the core had logged at `from` became durable.
@@ -83,8 +87,8 @@ mod tests {
 
     #[test]
     fn finds_when_each_stage_completed() {
-        let began = Instant::now();
-        let at = |us| began + Duration::from_micros(us);
+        let started = Instant::now();
+        let at = |us| started + Duration::from_micros(us);
         let mut progress = Progress::default();
         let rows = [
             (10_000, 70, 99, 4, 4, 99),
@@ -95,9 +99,17 @@ mod tests {
             (16_100, 75, 103, 5, 5, 103),
         ];
         for (us, taken, counter, logged, durable, watermark) in rows {
-            progress.note(Mark { at: at(us), taken, counter, logged, durable, watermark });
+            progress.record(ProgressSample {
+                at: at(us),
+                taken,
+                counter,
+                logged,
+                durable,
+                watermark,
+            });
         }
-        let when = |holds: fn(&Mark) -> bool| progress.first(at(10_500), holds).map(|it| it.at);
+        let when =
+            |holds: fn(&ProgressSample) -> bool| progress.first(at(10_500), holds).map(|it| it.at);
         assert_eq!(when(|sample| sample.taken >= 73), Some(at(11_200)));
         assert_eq!(when(|sample| sample.taken >= 70), Some(at(11_200)));
         assert_eq!(when(|sample| sample.watermark >= 102), Some(at(16_100)));
@@ -109,13 +121,13 @@ mod tests {
 
     #[test]
     fn the_timeline_is_bounded() {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut progress = Progress::default();
         for ms in 0..20_000 {
-            let at = began + Duration::from_millis(ms);
+            let at = started + Duration::from_millis(ms);
             let (taken, counter, logged, durable, watermark) = (ms, 0, 0, 0, 0);
-            progress.note(Mark { at, taken, counter, logged, durable, watermark });
+            progress.record(ProgressSample { at, taken, counter, logged, durable, watermark });
         }
-        assert_eq!(progress.marks.len(), SAMPLES_MAX);
+        assert_eq!(progress.samples.len(), SAMPLES_MAX);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::histogram::Summed;
+use super::histogram::HistogramSum;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Type {
@@ -33,7 +33,7 @@ impl Text {
     }
 
     /// Writes a histogram's bucket, sum and count samples.
-    pub(super) fn histogram(&mut self, name: &str, labels: &[(&str, &str)], summed: &Summed) {
+    pub(super) fn histogram(&mut self, name: &str, labels: &[(&str, &str)], summed: &HistogramSum) {
         let bounds = summed.bounds.iter().map(|ns| number(*ns as f64 / 1e9));
         let bucket = format!("{name}_bucket");
         for (bound, count) in bounds.chain(["+Inf".to_owned()]).zip(&summed.counts) {

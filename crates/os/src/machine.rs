@@ -25,13 +25,13 @@ pub fn memory_bytes() -> u64 {
         unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
     let machine = u64::try_from(pages).and_then(|pages| Ok(pages * u64::try_from(size)?));
     let read = |path: &Path| std::fs::read_to_string(path).ok();
-    machine.unwrap_or(u64::MAX).min(group_bytes(read))
+    machine.unwrap_or(u64::MAX).min(cgroup_limit_bytes(read))
 }
 
 /// The lowest memory limit among the process's cgroups (v1 or v2), or `u64::MAX` if there is none.
 /// All ancestors are tried, because inside a container the path may be the host's, with only the
 /// root visible.
-fn group_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
+fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let mut least = u64::MAX;
     for line in groups.lines() {
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn the_lowest_cgroup_limit_applies() {
         let limit = |files: &[(&str, &str)]| {
-            group_bytes(|path| {
+            cgroup_limit_bytes(|path| {
                 let found = files.iter().find(|(name, _)| Path::new(name) == path);
                 found.map(|(_, text)| (*text).to_owned())
             })

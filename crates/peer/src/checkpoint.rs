@@ -34,7 +34,7 @@ use super::socket::Connection;
 pub(super) const CHECKPOINT: u16 = u16::MAX;
 
 /// Timeout for each read and write.
-const SILENCE: Duration = Duration::from_secs(20);
+const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Serves this member's latest checkpoint.
 pub trait CheckpointSource: Debug + Send + Sync {
@@ -61,24 +61,24 @@ impl CheckpointSource for () {
 
 /// Requests checkpoints from other members.
 #[derive(Debug)]
-pub struct Checkpoints {
+pub struct CheckpointClient {
     own: Hello,
     /// The membership at startup.
     list: Configuration,
     tls: Arc<Tls>,
 }
 
-impl Checkpoints {
-    pub fn new(members: &Members, lanes: u16, tls: Arc<Tls>) -> Checkpoints {
+impl CheckpointClient {
+    pub fn new(members: &Members, lanes: u16, tls: Arc<Tls>) -> CheckpointClient {
         // These connections do not need the session.
         let own = Hello { core: CHECKPOINT, ..Hello::of(members, lanes, 0) };
-        Checkpoints { own, list: members.configuration.clone(), tls }
+        CheckpointClient { own, list: members.configuration.clone(), tls }
     }
 
     /// Requests the latest checkpoint of `member` at `urls`, and returns a reader for it. Returns
     /// `None` if no checkpoint satisfies `needs` yet, or if `must_lead` is set and `member` is not
     /// the leader. Fails if it is unreachable or not a member of this cluster.
-    pub fn ask(
+    pub fn request(
         &self,
         member: u64,
         urls: &[String],
@@ -89,30 +89,30 @@ impl Checkpoints {
         let (mut connection, theirs) =
             connect(urls, &own, &self.tls, &|_| ()).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
-        theirs.check_marks(&self.list).map_err(io::Error::other)?;
-        connection.allow_silence(SILENCE)?;
+        theirs.check_data_identity(&self.list).map_err(io::Error::other)?;
+        connection.set_io_timeout(IO_TIMEOUT)?;
         // A member without a checkpoint lists only some lanes, but the other side expects all.
         let mut needs = needs.clone();
         needs.cuts.resize(usize::from(own.lanes), 0);
         connection.write_all(&encode(&needs, must_lead))?;
-        let mut answer = [0];
-        connection.read_exact(&mut answer)?;
-        Ok((answer == [1]).then_some(connection))
+        let mut response = [0];
+        connection.read_exact(&mut response)?;
+        Ok((response == [1]).then_some(connection))
     }
 }
 
 /// Serves a checkpoint request from the member whose hello is `theirs`.
-pub(super) fn answer(
+pub(super) fn respond(
     mut connection: Connection,
     theirs: &Hello,
     source: &dyn CheckpointSource,
 ) -> io::Result<()> {
-    connection.allow_silence(SILENCE)?;
+    connection.set_io_timeout(IO_TIMEOUT)?;
     let mut bytes = vec![0; 15 + 8 * usize::from(theirs.lanes)];
     connection.read_exact(&mut bytes)?;
     let (needs, must_lead) =
         decode(&bytes).ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
-    if !source.send(&needs, Release::from_number(theirs.newest), must_lead, &mut connection)? {
+    if !source.send(&needs, Release::from_number(theirs.latest), must_lead, &mut connection)? {
         connection.write_all(&[0])?;
     }
     Ok(())
@@ -157,9 +157,9 @@ mod tests {
         let bytes = encode(&needs, true);
         assert_eq!(decode(&bytes), Some((needs, true)));
         for at in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 4;
-            assert_eq!(decode(&damaged), None, "byte {at}");
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 4;
+            assert_eq!(decode(&corrupt), None, "byte {at}");
             assert_eq!(decode(&bytes[..at]), None, "{at} bytes");
         }
     }

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_proto::etcdserverpb as pb;
-use cored_store::cluster::Named;
+use cored_store::cluster::MemberLabel;
 
 use super::events::{Event, EventQueues};
-use super::hello::{Error, Hello, Refusal};
+use super::hello::{Error, Hello, Rejection};
 use super::member_list::MemberList;
 use super::socket::Connection;
 
@@ -30,17 +30,17 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: u64,
-    pub(super) noticed: Sender<Noticed>,
+    pub(super) noticed: Sender<ConnectorEvent>,
     addresses: Arc<Addresses>,
 }
 
 /// A notification from a core to a connector thread.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Noticed {
+pub(super) enum ConnectorEvent {
     /// This core's connection has closed.
     Ended(u16),
     /// The peer has connected to us, so it is reachable.
-    IsThere,
+    Reachable,
 }
 
 /// A peer's name and URLs, shared with its connector thread.
@@ -106,7 +106,7 @@ impl Addresses {
 
     /// The peer's name for log lines.
     fn name(&self) -> String {
-        Named::of(&self.member()).to_string()
+        MemberLabel::of(&self.member()).to_string()
     }
 }
 
@@ -118,7 +118,7 @@ pub(super) struct Connector {
     addresses: Arc<Addresses>,
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
-    noticed: Receiver<Noticed>,
+    noticed: Receiver<ConnectorEvent>,
     /// The last error logged for this peer, to suppress duplicates.
     last_error: Option<String>,
 }
@@ -140,10 +140,10 @@ impl Connector {
                 false => self.noticed.recv_timeout(left),
             };
             match noticed {
-                Ok(Noticed::Ended(core)) => missing.extend([core]),
+                Ok(ConnectorEvent::Ended(core)) => missing.extend([core]),
                 // The peer has just started, so skip the backoff of up to a second.
-                Ok(Noticed::IsThere) if !missing.is_empty() => next = Instant::now(),
-                Ok(Noticed::IsThere) => continue,
+                Ok(ConnectorEvent::Reachable) if !missing.is_empty() => next = Instant::now(),
+                Ok(ConnectorEvent::Reachable) => continue,
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -151,8 +151,8 @@ impl Connector {
                 continue;
             }
             missing.extend(self.noticed.try_iter().filter_map(|noticed| match noticed {
-                Noticed::Ended(core) => Some(core),
-                Noticed::IsThere => None,
+                ConnectorEvent::Ended(core) => Some(core),
+                ConnectorEvent::Reachable => None,
             }));
             match self.connect_all(&mut missing) {
                 Ok(()) => {
@@ -164,9 +164,9 @@ impl Connector {
                     if self.addresses.is_removed.load(SeqCst) {
                         return;
                     }
-                    self.tell(&error);
-                    if let Error::Refused(Refusal::Replaced) = error {
-                        self.events.give(0, Event::Replaced(self.own.to));
+                    self.log_error(&error);
+                    if let Error::Rejected(Rejection::Replaced) = error {
+                        self.events.push(0, Event::Replaced(self.own.to));
                     }
                     wait = WAIT_MAX.min(2 * wait);
                 }
@@ -175,7 +175,7 @@ impl Connector {
         }
     }
 
-    fn tell(&mut self, error: &Error) {
+    fn log_error(&mut self, error: &Error) {
         let text = error.to_string();
         if self.last_error.as_ref() != Some(&text) {
             let (member, urls) = (self.addresses.name(), self.addresses.urls().join(","));
@@ -190,14 +190,14 @@ impl Connector {
             let own = Hello { core, ..self.own.with(&self.list.get(), self.list.version()) };
             let resolved = |found: &[_]| self.list.add_addresses(self.own.to, found);
             let (mut connection, theirs) = connect(&urls, &own, &self.tls, &resolved)?;
-            let checked = theirs.check_marks(&self.list.get());
-            self.list.tell(&theirs, checked, &self.events);
+            let checked = theirs.check_data_identity(&self.list.get());
+            self.list.report_hello(&theirs, checked, &self.events);
             let exchanged = self.list.exchange(&mut connection, &own, &theirs);
             theirs.verdict()?;
-            checked.map_err(Error::Refuses)?;
+            checked.map_err(Error::Rejects)?;
             exchanged?;
             connection.prepare_for_core()?;
-            self.events.give(core, Event::Connected(self.own.to, connection));
+            self.events.push(core, Event::Connected(self.own.to, connection));
             missing.remove(&core);
         }
         Ok(())
@@ -208,7 +208,7 @@ impl Connector {
 /// URL's addresses.
 ///
 /// The caller must still check the peer's directory ID and its verdict, which may be
-/// [`Refusal::UnknownMember`].
+/// [`Rejection::UnknownMember`].
 pub(super) fn connect(
     urls: &[String],
     own: &Hello,
@@ -237,7 +237,7 @@ pub(super) fn connect(
         let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
         for address in addresses {
             let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-            match socket.map_err(Error::from).and_then(|socket| greet(socket, host, tls, own)) {
+            match socket.map_err(Error::from).and_then(|socket| handshake(socket, host, tls, own)) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => last = error,
             }
@@ -246,7 +246,7 @@ pub(super) fn connect(
     Err(last)
 }
 
-fn greet(
+fn handshake(
     socket: TcpStream,
     host: &str,
     tls: Option<&Tls>,
@@ -263,12 +263,12 @@ fn greet(
     };
     match exchange() {
         Ok(theirs) => Ok((connection, theirs)),
-        Err(Error::Io(error)) if is_end(&error) => Err(Error::Closed),
+        Err(Error::Io(error)) if is_disconnect(&error) => Err(Error::Closed),
         Err(error) => Err(error),
     }
 }
 
-fn is_end(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }

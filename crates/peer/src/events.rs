@@ -25,7 +25,7 @@ pub(super) enum Event {
     /// The membership, as reported by the member.
     Members(u64, Arc<Configuration>),
     /// The member's directory ID.
-    Mark(u64, u64),
+    DirectoryId(u64, u64),
     /// The member's release.
     Release(u64, Release),
     /// The member rejected us because it knows us with a different data directory.
@@ -43,7 +43,7 @@ impl Event {
             }
             Event::Joined(_)
             | Event::Members(..)
-            | Event::Mark(..)
+            | Event::DirectoryId(..)
             | Event::Release(..)
             | Event::Replaced(_) => false,
         }
@@ -69,23 +69,23 @@ impl EventQueues {
         self.0.len() as u16
     }
 
-    pub(super) fn give(&self, core: u16, event: Event) {
+    pub(super) fn push(&self, core: u16, event: Event) {
         let queue = &self.0[usize::from(core)];
         let mut events = queue.events.lock().unwrap_or_else(PoisonError::into_inner);
         match &event {
             Event::Members(member, _) => {
                 events.retain(|it| !matches!(it, Event::Members(of, _) if of == member));
             }
-            Event::Mark(member, _) => {
-                events.retain(|it| !matches!(it, Event::Mark(of, _) if of == member));
+            Event::DirectoryId(member, _) => {
+                events.retain(|it| !matches!(it, Event::DirectoryId(of, _) if of == member));
             }
             Event::Release(member, _) => {
                 events.retain(|it| !matches!(it, Event::Release(of, _) if of == member));
             }
             Event::Replaced(_) => events.retain(|it| !matches!(it, Event::Replaced(_))),
             Event::Disconnected(member) => {
-                let newest = events.iter().rev().find(|it| it.is_connection_of(*member));
-                if let Some(Event::Disconnected(_)) = newest {
+                let latest = events.iter().rev().find(|it| it.is_connection_of(*member));
+                if let Some(Event::Disconnected(_)) = latest {
                     return;
                 }
             }
@@ -107,7 +107,7 @@ impl EventQueues {
             .retain(|it| !matches!(it, Event::Accepted(of, at, _) if (*of, *at) == (member, from)));
         let has_lost = events.len() < count;
         drop(events);
-        self.give(core, Event::Accepted(member, from, connection));
+        self.push(core, Event::Accepted(member, from, connection));
         if has_lost {
             // The replaced connection was never read, so its messages are lost.
             self.disconnected(member);
@@ -116,12 +116,12 @@ impl EventQueues {
 
     /// Notifies every core that a connection with `member` closed or could not be opened.
     pub(super) fn disconnected(&self, member: u64) {
-        (0..self.cores()).for_each(|core| self.give(core, Event::Disconnected(member)));
+        (0..self.cores()).for_each(|core| self.push(core, Event::Disconnected(member)));
     }
 
     /// Notifies every core that a member was added.
     pub(super) fn joined(&self, peer: &Peer) {
-        (0..self.cores()).for_each(|core| self.give(core, Event::Joined(peer.clone())));
+        (0..self.cores()).for_each(|core| self.push(core, Event::Joined(peer.clone())));
     }
 
     pub(super) fn take(&self, core: u16) -> Vec<Event> {
@@ -158,7 +158,7 @@ mod tests {
         let queues = EventQueues::new(2);
         for _ in 0..100 {
             queues.disconnected(2);
-            queues.give(0, Event::Members(2, Arc::default()));
+            queues.push(0, Event::Members(2, Arc::default()));
         }
         let shown = |core| format!("{:?}", queues.take(core));
         assert_eq!(shown(1), "[Disconnected(2)]");

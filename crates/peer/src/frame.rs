@@ -24,7 +24,7 @@ const GROWTH_BYTES_MAX: usize = 1 << 20;
 /// The bytes were corrupted in transit, or the sender uses a different format.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("a frame is corrupt")]
-pub struct Damaged;
+pub struct CorruptFrame;
 
 /// Starts a frame at the end of `out`, and returns its offset.
 pub(super) fn begin(out: &mut Vec<u8>) -> usize {
@@ -50,15 +50,15 @@ pub(super) fn end(out: &mut Vec<u8>, at: usize) {
 
 /// Assembles frames from received bytes.
 #[derive(Debug)]
-pub(super) struct Frames {
+pub(super) struct FrameBuffer {
     buffer: Vec<u8>,
     /// The received bytes not yet consumed.
     filled: Range<usize>,
 }
 
-impl Frames {
-    pub(super) fn new() -> Frames {
-        Frames { buffer: vec![0; BUFFER_BYTES], filled: 0..0 }
+impl FrameBuffer {
+    pub(super) fn new() -> FrameBuffer {
+        FrameBuffer { buffer: vec![0; BUFFER_BYTES], filled: 0..0 }
     }
 
     /// Returns the non-empty space to receive into. The buffer grows with the bytes actually
@@ -82,7 +82,7 @@ impl Frames {
         &mut self.buffer[self.filled.end..]
     }
 
-    /// Records that `count` bytes were written to [`Frames::space`].
+    /// Records that `count` bytes were written to [`FrameBuffer::space`].
     pub(super) fn arrived(&mut self, count: usize) {
         self.filled.end += count;
     }
@@ -95,7 +95,7 @@ impl Frames {
 
     /// Returns the next frame's payload if it is complete. After an error, the rest of the stream
     /// is unusable.
-    pub(super) fn next(&mut self) -> Result<Option<&[u8]>, Damaged> {
+    pub(super) fn next(&mut self) -> Result<Option<&[u8]>, CorruptFrame> {
         let Some((len, crc)) = self.head()? else { return Ok(None) };
         if self.filled.len() < HEAD_BYTES + len {
             return Ok(None);
@@ -103,21 +103,21 @@ impl Frames {
         let from = self.filled.start + HEAD_BYTES;
         let payload = &self.buffer[from..from + len];
         if crc32c::crc32c(payload) != crc {
-            return Err(Damaged);
+            return Err(CorruptFrame);
         }
         self.filled.start = from + len;
         Ok(Some(payload))
     }
 
     /// Length and checksum of the next payload, if they have arrived.
-    fn head(&self) -> Result<Option<(usize, u32)>, Damaged> {
+    fn head(&self) -> Result<Option<(usize, u32)>, CorruptFrame> {
         let arrived = &self.buffer[self.filled.clone()];
         let Some(head) = arrived.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
         let number =
             |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes"));
         let len = number(0) as usize;
         if crc32c::crc32c(&head[0..8]) != number(8) || len > PAYLOAD_BYTES_MAX {
-            return Err(Damaged);
+            return Err(CorruptFrame);
         }
         Ok(Some((len, number(4))))
     }
@@ -137,8 +137,8 @@ mod tests {
 
     /// Feeds `bytes` in chunks of at most `chunk_bytes` bytes, and collects each frame as soon as it is
     /// complete.
-    fn received(mut bytes: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<u8>>, Damaged> {
-        let (mut frames, mut payloads) = (Frames::new(), Vec::new());
+    fn received(mut bytes: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<u8>>, CorruptFrame> {
+        let (mut frames, mut payloads) = (FrameBuffer::new(), Vec::new());
         while !bytes.is_empty() {
             let space = frames.space();
             let count = chunk_bytes.min(space.len()).min(bytes.len());
@@ -167,14 +167,14 @@ mod tests {
         head[..4].copy_from_slice(&(PAYLOAD_BYTES_MAX as u32).to_le_bytes());
         let crc = crc32c::crc32c(&head[..8]);
         head[8..].copy_from_slice(&crc.to_le_bytes());
-        let mut frames = Frames::new();
+        let mut frames = FrameBuffer::new();
         frames.space()[..HEAD_BYTES].copy_from_slice(&head);
         frames.arrived(HEAD_BYTES);
         assert!(!frames.has_next() && frames.space().len() < BUFFER_BYTES);
         head[..4].copy_from_slice(&(PAYLOAD_BYTES_MAX as u32 + 1).to_le_bytes());
         let crc = crc32c::crc32c(&head[..8]);
         head[8..].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(received(&head, HEAD_BYTES), Err(Damaged), "too long");
+        assert_eq!(received(&head, HEAD_BYTES), Err(CorruptFrame), "too long");
     }
 
     #[test]
@@ -188,7 +188,7 @@ mod tests {
         for bit in 0..8 * bytes.len() {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(received(&flipped, 5), Err(Damaged), "bit {bit}");
+            assert_eq!(received(&flipped, 5), Err(CorruptFrame), "bit {bit}");
         }
     }
 }

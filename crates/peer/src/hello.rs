@@ -13,7 +13,7 @@
 //!     24     8  from       sender's member ID
 //!     32     8  to         member ID that the sender expects to reach
 //!     40     8  session    changes whenever the sender restarts
-//!     48     1  verdict    from the accepting member: 0, or the code of a `Refusal`;
+//!     48     1  verdict    from the accepting member: 0, or the code of a `Rejection`;
 //!                          the connecting member sends 0
 //!     49     3  list       sender's membership version, at most 2^24 - 1
 //!     52     4  crc32c     over bytes 0..52 and 56..72
@@ -29,14 +29,14 @@ use std::io;
 use std::time::Duration;
 
 use cored_net::tls;
-use cored_store::cluster::{self, Marks, Members, Unfit};
+use cored_store::cluster::{self, DataIdentity, IdentityError, Members};
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
 pub(super) const HELLO_BYTES: usize = 72;
 
 /// Timeout for exchanging hellos.
-pub(super) const HELLO_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LIST_MAX: u64 = (1 << 24) - 1;
 
@@ -45,7 +45,7 @@ const MAGIC: &[u8; 8] = b"coredp2p";
 /// See the module documentation for the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {
-    pub newest: u16,
+    pub latest: u16,
     pub oldest: u16,
     pub lanes: u16,
     pub core: u16,
@@ -55,12 +55,12 @@ pub(super) struct Hello {
     pub session: u64,
     pub verdict: u8,
     pub list: u64,
-    pub marks: Marks,
+    pub data_identity: DataIdentity,
 }
 
 /// Why a connection is rejected. Both members log the same text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     #[error(
         "one of the two members runs a release older than the cluster version. Upgrade it, or downgrade the cluster first: `etcdctl downgrade enable`. A member of 0.2 can never be in a cluster with a later release: restore a backup of its cluster, or follow it with --follow"
     )]
@@ -93,35 +93,35 @@ pub enum Refusal {
     Unlisted = 8,
 }
 
-impl From<Unfit> for Refusal {
-    fn from(unfit: Unfit) -> Refusal {
+impl From<IdentityError> for Rejection {
+    fn from(unfit: IdentityError) -> Rejection {
         match unfit {
-            Unfit::OtherBirth => Refusal::OtherBirth,
-            Unfit::Replaced => Refusal::Replaced,
-            Unfit::Unlisted => Refusal::Unlisted,
+            IdentityError::OtherIncarnation => Rejection::OtherBirth,
+            IdentityError::Replaced => Rejection::Replaced,
+            IdentityError::Unlisted => Rejection::Unlisted,
         }
     }
 }
 
-const REFUSALS: [Refusal; 8] = [
-    Refusal::Version,
-    Refusal::Cluster,
-    Refusal::WrongMember,
-    Refusal::UnknownMember,
-    Refusal::Lanes,
-    Refusal::OtherBirth,
-    Refusal::Replaced,
-    Refusal::Unlisted,
+const REJECTIONS: [Rejection; 8] = [
+    Rejection::Version,
+    Rejection::Cluster,
+    Rejection::WrongMember,
+    Rejection::UnknownMember,
+    Rejection::Lanes,
+    Rejection::OtherBirth,
+    Rejection::Replaced,
+    Rejection::Unlisted,
 ];
 
 /// Why connecting to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] Rejection),
     /// The peer accepted us, but we rejected it.
     #[error("rejected the member at this address as if it had connected: {0}")]
-    Refuses(Refusal),
+    Rejects(Rejection),
     #[error("the other side is not a member of a cored cluster")]
     NotAHello,
     #[error(
@@ -138,7 +138,7 @@ impl Hello {
     /// The hello of a process that is not a member yet.
     pub(super) fn without_id(core: u16) -> Hello {
         Hello {
-            newest: Release::OWN.number(),
+            latest: Release::OWN.number(),
             oldest: Release::OLDEST.number(),
             lanes: 0,
             core,
@@ -148,28 +148,28 @@ impl Hello {
             session: 0,
             verdict: 0,
             list: 0,
-            marks: Marks::default(),
+            data_identity: DataIdentity::default(),
         }
     }
 
     /// This member's hello. The caller sets `to` and `core`.
     pub(super) fn of(members: &Members, lanes: u16, session: u64) -> Hello {
-        let Members { cluster_id: cluster, own_id: from, mark: own, .. } = *members;
-        let marks = Marks { own, birth: members.configuration.birth };
+        let Members { cluster_id: cluster, own_id: from, directory_id: own, .. } = *members;
+        let data_identity = DataIdentity { own, incarnation: members.configuration.incarnation };
         let list = members.configuration.version.min(LIST_MAX);
-        Hello { lanes, cluster, from, session, list, marks, ..Hello::without_id(0) }
+        Hello { lanes, cluster, from, session, list, data_identity, ..Hello::without_id(0) }
     }
 
     /// A copy updated with the current membership and cluster version.
     pub(super) fn with(&self, list: &Configuration, version: Release) -> Hello {
-        let marks = Marks { birth: list.birth, ..self.marks };
-        Hello { marks, list: list.version.min(LIST_MAX), oldest: version.number(), ..*self }
+        let data_identity = DataIdentity { incarnation: list.incarnation, ..self.data_identity };
+        Hello { data_identity, list: list.version.min(LIST_MAX), oldest: version.number(), ..*self }
     }
 
     pub(super) fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut out = [0; HELLO_BYTES];
         out[0..8].copy_from_slice(MAGIC);
-        for (at, number) in [(8, self.newest), (10, self.oldest), (12, self.lanes), (14, self.core)]
+        for (at, number) in [(8, self.latest), (10, self.oldest), (12, self.lanes), (14, self.core)]
         {
             out[at..at + 2].copy_from_slice(&number.to_le_bytes());
         }
@@ -179,8 +179,8 @@ impl Hello {
         }
         out[48] = self.verdict;
         out[49..52].copy_from_slice(&self.list.to_le_bytes()[..3]);
-        out[56..64].copy_from_slice(&self.marks.own.to_le_bytes());
-        out[64..72].copy_from_slice(&self.marks.birth.to_le_bytes());
+        out[56..64].copy_from_slice(&self.data_identity.own.to_le_bytes());
+        out[64..72].copy_from_slice(&self.data_identity.incarnation.to_le_bytes());
         let crc = checksum(&out);
         out[52..56].copy_from_slice(&crc.to_le_bytes());
         out
@@ -195,7 +195,7 @@ impl Hello {
             return Err(Error::NotAHello);
         }
         Ok(Hello {
-            newest: short(8),
+            latest: short(8),
             oldest: short(10),
             lanes: short(12),
             core: short(14),
@@ -205,43 +205,43 @@ impl Hello {
             session: long(40),
             verdict: bytes[48],
             list: long(49) & LIST_MAX,
-            marks: Marks { own: long(56), birth: long(64) },
+            data_identity: DataIdentity { own: long(56), incarnation: long(64) },
         })
     }
 
     /// Decides whether to accept a connection from the sender of `theirs`, given the membership
     /// `list`.
-    pub(super) fn check(&self, theirs: &Hello, list: &Configuration) -> Result<(), Refusal> {
+    pub(super) fn check(&self, theirs: &Hello, list: &Configuration) -> Result<(), Rejection> {
         self.check_version(theirs)?;
         if theirs.cluster != self.cluster {
-            Err(Refusal::Cluster)
+            Err(Rejection::Cluster)
         } else if theirs.to != self.from {
-            Err(Refusal::WrongMember)
+            Err(Rejection::WrongMember)
         } else if theirs.lanes != self.lanes {
-            Err(Refusal::Lanes)
+            Err(Rejection::Lanes)
         } else {
-            theirs.check_marks(list)?;
+            theirs.check_data_identity(list)?;
             let is_member = list.members.iter().any(|member| member.id == theirs.from);
             let is_other = theirs.from != self.from;
-            if is_member && is_other { Ok(()) } else { Err(Refusal::UnknownMember) }
+            if is_member && is_other { Ok(()) } else { Err(Rejection::UnknownMember) }
         }
     }
 
     /// Checks the sender's directory ID and incarnation ID against the membership.
-    pub(super) fn check_marks(&self, list: &Configuration) -> Result<(), Refusal> {
-        Ok(cluster::check_marks(list, self.from, self.marks)?)
+    pub(super) fn check_data_identity(&self, list: &Configuration) -> Result<(), Rejection> {
+        Ok(cluster::check_data_identity(list, self.from, self.data_identity)?)
     }
 
     /// Checks that each member supports the other's cluster version.
-    pub(super) fn check_version(&self, theirs: &Hello) -> Result<(), Refusal> {
-        let have_one = theirs.newest >= self.oldest && self.newest >= theirs.oldest;
-        if have_one { Ok(()) } else { Err(Refusal::Version) }
+    pub(super) fn check_version(&self, theirs: &Hello) -> Result<(), Rejection> {
+        let have_one = theirs.latest >= self.oldest && self.latest >= theirs.oldest;
+        if have_one { Ok(()) } else { Err(Rejection::Version) }
     }
 
     /// Whether the only reason for rejection is that the connecting member is not in the acceptor's
     /// membership.
     pub(super) fn is_unknown_member(&self) -> bool {
-        self.verdict == Refusal::UnknownMember as u8
+        self.verdict == Rejection::UnknownMember as u8
     }
 
     /// The accepting member's decision, with a rejection as an error.
@@ -249,9 +249,10 @@ impl Hello {
         match self.verdict {
             0 => Ok(()),
             number => {
-                let refusal = REFUSALS.iter().find(|refusal| **refusal as u8 == number);
+                let rejection = REJECTIONS.iter().find(|rejection| **rejection as u8 == number);
                 // A newer peer may send a code that this release does not know.
-                Err(refusal.map_or(Error::Refused(Refusal::Version), |refusal| (*refusal).into()))
+                Err(rejection
+                    .map_or(Error::Rejected(Rejection::Version), |rejection| (*rejection).into()))
             }
         }
     }
@@ -268,7 +269,7 @@ mod tests {
     use super::*;
 
     const OWN: Hello = Hello {
-        newest: 3,
+        latest: 3,
         oldest: 2,
         lanes: 4,
         core: 1,
@@ -278,7 +279,7 @@ mod tests {
         session: 99,
         verdict: 0,
         list: 0x01_0203,
-        marks: Marks { own: 70, birth: 60 },
+        data_identity: DataIdentity { own: 70, incarnation: 60 },
     };
 
     #[test]
@@ -286,9 +287,9 @@ mod tests {
         let bytes = OWN.encode();
         assert_eq!(Hello::decode(&bytes).expect("valid"), OWN);
         for at in 0..HELLO_BYTES {
-            let mut damaged = bytes;
-            damaged[at] ^= 0x10;
-            assert!(matches!(Hello::decode(&damaged), Err(Error::NotAHello)), "byte {at}");
+            let mut corrupt = bytes;
+            corrupt[at] ^= 0x10;
+            assert!(matches!(Hello::decode(&corrupt), Err(Error::NotAHello)), "byte {at}");
         }
     }
 
@@ -296,31 +297,33 @@ mod tests {
     fn mismatched_members_are_rejected() {
         let other = Hello { from: 8, to: 7, ..OWN };
         let members = [7, 8].map(|id| pb::Member { id, ..Default::default() });
-        let (members, marks) = (members.into(), [(8, 70)].into());
-        let list = Configuration { members, marks, birth: 60, ..Default::default() };
+        let (members, data_identity) = (members.into(), [(8, 70)].into());
+        let list =
+            Configuration { members, marks: data_identity, incarnation: 60, ..Default::default() };
         let checked = |theirs: Hello| OWN.check(&theirs, &list);
-        let marked = |own, birth| Hello { marks: Marks { own, birth }, ..other };
+        let marked =
+            |own, incarnation| Hello { data_identity: DataIdentity { own, incarnation }, ..other };
         assert_eq!(checked(other), Ok(()));
-        for (theirs, refusal) in [
-            (Hello { newest: 1, oldest: 1, ..other }, Refusal::Version),
-            (Hello { newest: 5, oldest: 4, ..other }, Refusal::Version),
-            (Hello { cluster: 1, ..other }, Refusal::Cluster),
-            (Hello { to: 8, ..other }, Refusal::WrongMember),
-            (Hello { from: 7, ..other }, Refusal::UnknownMember),
-            (Hello { from: 9, ..other }, Refusal::UnknownMember),
-            (Hello { lanes: 3, ..other }, Refusal::Lanes),
-            (marked(70, 61), Refusal::OtherBirth),
-            (marked(71, 0), Refusal::Replaced),
+        for (theirs, rejection) in [
+            (Hello { latest: 1, oldest: 1, ..other }, Rejection::Version),
+            (Hello { latest: 5, oldest: 4, ..other }, Rejection::Version),
+            (Hello { cluster: 1, ..other }, Rejection::Cluster),
+            (Hello { to: 8, ..other }, Rejection::WrongMember),
+            (Hello { from: 7, ..other }, Rejection::UnknownMember),
+            (Hello { from: 9, ..other }, Rejection::UnknownMember),
+            (Hello { lanes: 3, ..other }, Rejection::Lanes),
+            (marked(70, 61), Rejection::OtherBirth),
+            (marked(71, 0), Rejection::Replaced),
         ] {
-            assert_eq!(checked(theirs), Err(refusal));
-            let answer = Hello { verdict: refusal as u8, ..OWN };
-            let heard = answer.verdict().expect_err("rejected");
-            assert_eq!(heard.to_string(), refusal.to_string(), "both sides report the same");
+            assert_eq!(checked(theirs), Err(rejection));
+            let response = Hello { verdict: rejection as u8, ..OWN };
+            let heard = response.verdict().expect_err("rejected");
+            assert_eq!(heard.to_string(), rejection.to_string(), "both sides report the same");
         }
-        let preview = Hello { newest: 2, oldest: 2, ..other };
-        assert_eq!(Hello::without_id(0).check_version(&preview), Err(Refusal::Version), "0.2");
+        let preview = Hello { latest: 2, oldest: 2, ..other };
+        assert_eq!(Hello::without_id(0).check_version(&preview), Err(Rejection::Version), "0.2");
         assert_eq!(
-            checked(Hello { newest: 9, oldest: 1, ..other }),
+            checked(Hello { latest: 9, oldest: 1, ..other }),
             Ok(()),
             "one common version is enough"
         );

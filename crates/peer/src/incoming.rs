@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use cored_engine::codec;
-use cored_engine::{Impossible, PeerMessage};
+use cored_engine::{InvalidMessage, PeerMessage};
 use cored_net::tls::Reader;
-use cored_store::redo::Malformed;
+use cored_store::redo::DecodeError;
 
-use super::frame::{Damaged, Frames};
+use super::frame::{CorruptFrame, FrameBuffer};
 use super::hello::Hello;
 use super::socket::Connection;
 
@@ -19,7 +19,7 @@ pub(super) struct Incoming {
     pub(super) core: u16,
     counts: Arc<cored_metrics::Peer>,
     reader: Reader,
-    frames: Frames,
+    frames: FrameBuffer,
     /// Why the connection closed.
     end: Option<io::Error>,
 }
@@ -31,7 +31,7 @@ impl Incoming {
         counts: Arc<cored_metrics::Peer>,
     ) -> io::Result<Incoming> {
         let Connection { tcp, session, .. } = connection;
-        let (reader, frames) = (Reader::new(tcp, session)?, Frames::new());
+        let (reader, frames) = (Reader::new(tcp, session)?, FrameBuffer::new());
         Ok(Incoming { member: counts.member, core, counts, reader, frames, end: None })
     }
 
@@ -68,12 +68,12 @@ impl Incoming {
         &mut self,
         own: &Hello,
         mut visit: impl FnMut(PeerMessage),
-    ) -> Result<(), Invalid> {
+    ) -> Result<(), InvalidInput> {
         while let Some(payload) = self.frames.next()? {
             codec::decode(payload, self.member, own.from, |message| {
                 message.check(own.lanes)?;
                 visit(message);
-                Ok::<_, Invalid>(())
+                Ok::<_, InvalidInput>(())
             })?;
         }
         Ok(())
@@ -81,11 +81,11 @@ impl Incoming {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Invalid {
+enum InvalidInput {
     #[error(transparent)]
-    Frame(#[from] Damaged),
+    Frame(#[from] CorruptFrame),
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] DecodeError),
     #[error(transparent)]
-    Impossible(#[from] Impossible),
+    Impossible(#[from] InvalidMessage),
 }

@@ -30,6 +30,7 @@
 
 mod checkpoint;
 mod connect;
+mod connection_limit;
 mod events;
 mod frame;
 mod hello;
@@ -39,7 +40,6 @@ mod links;
 mod listen;
 mod member_list;
 mod outgoing;
-mod served;
 mod socket;
 
 use std::io;
@@ -53,11 +53,11 @@ use cored_store::format_version::Release;
 use connect::Peer;
 use events::{Event, EventQueues};
 use hello::Hello;
-use listen::Listening;
+use listen::Acceptor;
 use member_list::MemberList;
 
-pub use checkpoint::{CheckpointSource, Checkpoints};
-pub use join::{Found, ask};
+pub use checkpoint::{CheckpointClient, CheckpointSource};
+pub use join::{ClusterInfo, fetch_cluster_info};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 
@@ -81,10 +81,10 @@ pub fn start(
 ) -> io::Result<Vec<LinksSetup>> {
     let own = Hello::of(members, lanes, session);
     let events = Arc::new(EventQueues::new(cores));
-    events.give(0, Event::Mark(members.own_id, members.mark));
-    events.give(0, Event::Release(members.own_id, Release::OWN));
+    events.push(0, Event::DirectoryId(members.own_id, members.directory_id));
+    events.push(0, Event::Release(members.own_id, Release::OWN));
     let list = MemberList::new(&members.configuration);
-    let listening = Listening::start(own, &list, &events, listeners, checkpoints)?;
+    let listening = Acceptor::start(own, &list, &events, listeners, checkpoints)?;
     let connect = |member: &pb::Member| {
         let (peer, connector) = Peer::new(member, own, tls, &list, &events);
         connector.start().map(|()| peer)

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::{Input, PeerMessage};
-use cored_store::auth::Login;
+use cored_store::auth::IssuedToken;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
@@ -15,9 +15,9 @@ use super::connect::Peer;
 use super::events::{Event, EventQueues};
 use super::hello::Hello;
 use super::incoming::Incoming;
-use super::listen::Listening;
+use super::listen::Acceptor;
 use super::member_list::MemberList;
-use super::outgoing::{Outgoing, Unsent};
+use super::outgoing::{Outgoing, UnsentRequest};
 
 /// Interval between pings, which measure the round-trip time to each peer.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub struct LinksSetup {
     pub(super) own: Hello,
     pub(super) tls: Arc<Tls>,
     pub(super) events: Arc<EventQueues>,
-    pub(super) listening: Arc<Listening>,
+    pub(super) listening: Arc<Acceptor>,
     pub(super) list: Arc<MemberList>,
     pub(super) peers: Vec<Peer>,
 }
@@ -41,12 +41,12 @@ pub struct Links {
     pub(super) to: Vec<Outgoing>,
     from: Vec<Incoming>,
     /// Requests that could not be sent, with their destination.
-    unsent: Vec<(u64, Unsent)>,
+    unsent: Vec<(u64, UnsentRequest)>,
     /// See [`Links::set_version`].
     version: Release,
     pinged: Option<Instant>,
-    /// See [`Links::refused_by`].
-    refused_by: Option<u64>,
+    /// See [`Links::rejected_by`].
+    rejected_by: Option<u64>,
 }
 
 impl Links {
@@ -60,8 +60,8 @@ impl Links {
 
     /// The peer, if any, that rejected this member for having used a different data directory. Only
     /// set on core 0.
-    pub fn refused_by(&self) -> Option<u64> {
-        self.refused_by
+    pub fn rejected_by(&self) -> Option<u64> {
+        self.rejected_by
     }
 
     /// Whether this member has had no peers since startup.
@@ -145,11 +145,11 @@ impl Links {
     }
 
     /// Broadcasts newly issued auth tokens along with this turn's messages.
-    pub fn send_logins(&mut self, logins: &[Login]) {
-        for login in logins {
+    pub fn send_tokens(&mut self, tokens: &[IssuedToken]) {
+        for credentials in tokens {
             for to in &mut self.to {
                 // Only requests are returned if they cannot be sent.
-                let _ = to.push(PeerMessage::Login(login.clone()));
+                let _ = to.push(PeerMessage::Token(credentials.clone()));
             }
         }
     }
@@ -189,7 +189,7 @@ impl Links {
                 }
                 PeerMessage::Pong(number) => {
                     let to = to.iter_mut().find(|to| to.member == member);
-                    to.into_iter().for_each(|to| to.ponged(number));
+                    to.into_iter().for_each(|to| to.on_pong(number));
                 }
                 message => visit(Input::Peer(member, message)),
             });
@@ -225,7 +225,7 @@ impl Links {
                     });
                     // A member that has just joined can connect before `Event::Joined`.
                     let to = self.to.iter().find(|to| to.member == member);
-                    to.into_iter().for_each(Outgoing::is_there);
+                    to.into_iter().for_each(Outgoing::notify_reachable);
                     let counts = to.map(|to| Arc::clone(&to.counts));
                     let counts =
                         counts.unwrap_or_else(|| Arc::new(cored_metrics::Peer::new(member)));
@@ -237,9 +237,9 @@ impl Links {
                 Event::Members(member, configuration) => {
                     visit(Input::Peer(member, PeerMessage::Members(configuration)));
                 }
-                Event::Mark(member, mark) => visit(Input::Mark { member, mark }),
+                Event::DirectoryId(member, mark) => visit(Input::DirectoryId { member, mark }),
                 Event::Release(member, release) => visit(Input::Release { member, release }),
-                Event::Replaced(by) => self.refused_by = Some(by),
+                Event::Replaced(by) => self.rejected_by = Some(by),
                 Event::Disconnected(member) => {
                     let to = self.to.iter_mut().filter(|to| to.member == member);
                     let unsent =
@@ -247,18 +247,18 @@ impl Links {
                     // These requests were definitely not executed. They must precede `PeerGone`,
                     // after which the engine assumes that any outstanding request may have been
                     // executed.
-                    unsent.for_each(|unsent| visit(refused(unsent)));
+                    unsent.for_each(|unsent| visit(rejected(unsent)));
                     visit(Input::PeerGone(member));
                 }
             }
         }
-        self.unsent.drain(..).for_each(|unsent| visit(refused(unsent)));
+        self.unsent.drain(..).for_each(|unsent| visit(rejected(unsent)));
     }
 }
 
 /// The error response for an unsent request.
-fn refused((member, (asker, error)): (u64, Unsent)) -> Input {
-    Input::Peer(member, PeerMessage::Answered { asker, answer: Err(error) })
+fn rejected((member, (requester, error)): (u64, UnsentRequest)) -> Input {
+    Input::Peer(member, PeerMessage::Reply { requester, reply: Err(error) })
 }
 
 impl LinksSetup {

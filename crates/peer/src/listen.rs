@@ -26,12 +26,12 @@ use cored_net::fair_queue::Source;
 use cored_net::tls::{self, Handshakes, Priority, Session};
 
 use super::checkpoint::{self, CheckpointSource};
+use super::connection_limit::{ConnectionLimit, ConnectionSlot};
 use super::events::EventQueues;
 use super::hello::{Error, Hello};
 use super::join;
 use super::member_list::MemberList;
-use super::served::{Place, Served};
-use super::socket::{Connection, HANDSHAKE_WITHIN};
+use super::socket::{Connection, HANDSHAKE_TIMEOUT};
 
 /// Maximum number of concurrent hello exchanges.
 const GREETING_MAX: usize = 64;
@@ -46,12 +46,12 @@ const CORES_MAX: u16 = 1024;
 const HANDSHAKES_MAX: usize = 512;
 
 /// Delay before accepting again after running out of file descriptors, memory or threads.
-const EXHAUSTED_WAIT: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Placeholder member ID until the hello has arrived.
 const UNKNOWN: u64 = 0;
 
-/// [`Listening::last_errors`] is cleared when it reaches this size.
+/// [`Acceptor::last_errors`] is cleared when it reaches this size.
 const LAST_ERRORS_MAX: usize = 1000;
 
 /// Upper bound on the file descriptors used by connections not yet handed to a core. A connection
@@ -75,23 +75,23 @@ pub struct Listener {
 
 /// State shared by the accept threads.
 #[derive(Debug)]
-pub(super) struct Listening {
+pub(super) struct Acceptor {
     own: Hello,
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
     sockets: Vec<TcpListener>,
     checkpoints: Arc<dyn CheckpointSource>,
     is_closed: AtomicBool,
-    greeting: Arc<Served<Source>>,
+    greeting: Arc<ConnectionLimit<Source>>,
     /// Checkpoint transfers, by requesting member ID.
-    copies: Arc<Served<u64>>,
+    copies: Arc<ConnectionLimit<u64>>,
     /// The latest session of each peer.
     sessions: Mutex<HashMap<u64, u64>>,
     /// The last error logged per address and member, to suppress duplicates.
     last_errors: Mutex<HashMap<(IpAddr, u64), String>>,
 }
 
-impl Listening {
+impl Acceptor {
     /// Spawns the accept threads.
     pub(super) fn start(
         own: Hello,
@@ -99,23 +99,23 @@ impl Listening {
         events: &Arc<EventQueues>,
         listeners: Vec<Listener>,
         checkpoints: Arc<dyn CheckpointSource>,
-    ) -> io::Result<Arc<Listening>> {
+    ) -> io::Result<Arc<Acceptor>> {
         let (sockets, servers): (Vec<_>, Vec<_>) =
             listeners.into_iter().map(|Listener { socket, tls }| (socket, tls)).unzip();
-        let listening = Arc::new(Listening {
+        let listening = Arc::new(Acceptor {
             own,
             list: Arc::clone(list),
             events: Arc::clone(events),
             sockets,
             checkpoints,
             is_closed: AtomicBool::new(false),
-            greeting: Served::new(GREETING_MAX),
-            copies: Served::new(COPIES_MAX),
+            greeting: ConnectionLimit::new(GREETING_MAX),
+            copies: ConnectionLimit::new(COPIES_MAX),
             sessions: Mutex::default(),
             last_errors: Mutex::default(),
         });
         for (number, server) in servers.into_iter().enumerate() {
-            let start = |server| Handshakes::start(server, HANDSHAKE_WITHIN, HANDSHAKES_MAX);
+            let start = |server| Handshakes::start(server, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX);
             let handshakes = server.map(start).transpose()?;
             let listening = Arc::clone(&listening);
             let accept = move || listening.accept(number, handshakes.as_ref());
@@ -136,7 +136,7 @@ impl Listening {
     }
 
     /// Accepts connections until the socket is closed, which also aborts pending handshakes.
-    fn accept(self: &Arc<Listening>, number: usize, handshakes: Option<&Handshakes>) {
+    fn accept(self: &Arc<Acceptor>, number: usize, handshakes: Option<&Handshakes>) {
         loop {
             let accepted = self.sockets[number].accept();
             if self.is_closed.load(SeqCst) {
@@ -160,14 +160,14 @@ impl Listening {
             };
             if let Err(error) = started {
                 warn_of_exhaustion(&error);
-                thread::sleep(EXHAUSTED_WAIT);
+                thread::sleep(ACCEPT_RETRY_DELAY);
             }
         }
     }
 
     /// Continues after the TLS handshake.
     fn secured(
-        self: &Arc<Listening>,
+        self: &Arc<Acceptor>,
         socket: TcpStream,
         outcome: io::Result<Option<Box<Session>>>,
         from: SocketAddr,
@@ -175,12 +175,12 @@ impl Listening {
         match outcome.map(|session| self.start_greeting(socket, session, from)) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => warn_of_exhaustion(&error),
-            Err(error) => self.tell(from.ip(), UNKNOWN, Some(error.into())),
+            Err(error) => self.log_outcome(from.ip(), UNKNOWN, Some(error.into())),
         }
     }
 
     fn start_greeting(
-        self: &Arc<Listening>,
+        self: &Arc<Acceptor>,
         socket: TcpStream,
         session: Option<Box<Session>>,
         from: SocketAddr,
@@ -190,7 +190,7 @@ impl Listening {
         let greet = move || {
             let mut member = UNKNOWN;
             let greeted = listening.greet(socket, session, place, &mut member);
-            listening.tell(from.ip(), member, greeted.err());
+            listening.log_outcome(from.ip(), member, greeted.err());
         };
         thread::Builder::new().name("greet-peer".into()).spawn(greet).map(drop)
     }
@@ -200,7 +200,7 @@ impl Listening {
         &self,
         socket: TcpStream,
         session: Option<Box<Session>>,
-        place: Place<Source>,
+        place: ConnectionSlot<Source>,
         member: &mut u64,
     ) -> Result<(), Error> {
         let mut connection = Connection::new(socket, session)?;
@@ -208,7 +208,7 @@ impl Listening {
         if theirs.core == join::JOIN {
             let known = self.list.get().clone();
             let own = self.own.with(&known, self.list.version());
-            return join::answer(connection, &own, &theirs, &known);
+            return join::respond(connection, &own, &theirs, &known);
         }
         *member = theirs.from;
         let (own, checked) = {
@@ -216,10 +216,10 @@ impl Listening {
             let own = self.own.with(&list, self.list.version());
             (own, own.check(&theirs, &list))
         };
-        let verdict = checked.err().map_or(0, |refusal| refusal as u8);
+        let verdict = checked.err().map_or(0, |rejection| rejection as u8);
         let own = Hello { to: theirs.from, verdict, ..own };
         connection.send_hello(&own)?;
-        self.list.tell(&theirs, checked, &self.events);
+        self.list.report_hello(&theirs, checked, &self.events);
         let has_list = theirs.core < CORES_MAX && (checked.is_ok() || own.is_unknown_member());
         let exchanged = has_list.then(|| self.list.exchange(&mut connection, &own, &theirs));
         checked?;
@@ -227,7 +227,7 @@ impl Listening {
         if theirs.core == checkpoint::CHECKPOINT {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);
-            return Ok(checkpoint::answer(connection, &theirs, &*self.checkpoints)?);
+            return Ok(checkpoint::respond(connection, &theirs, &*self.checkpoints)?);
         }
         if theirs.core >= CORES_MAX {
             return Err(Error::NotAHello);
@@ -245,7 +245,7 @@ impl Listening {
         Ok(())
     }
 
-    fn tell(&self, address: IpAddr, member: u64, error: Option<Error>) {
+    fn log_outcome(&self, address: IpAddr, member: u64, error: Option<Error>) {
         let mut last_errors = self.last_errors.lock().unwrap_or_else(PoisonError::into_inner);
         let from = (address, member);
         let Some(error) = error else {
@@ -254,7 +254,7 @@ impl Listening {
             return;
         };
         if let Error::Io(error) = &error
-            && !is_refusal(error)
+            && !is_rejection(error)
         {
             // Not a warning, because port scans and health checks look like this.
             tracing::debug!(%address, %error, "a connection closed before its hello");
@@ -277,6 +277,6 @@ fn warn_of_exhaustion(error: &io::Error) {
 }
 
 /// Whether TLS rejected the peer, for example for its certificate, as opposed to a socket error.
-fn is_refusal(error: &io::Error) -> bool {
+fn is_rejection(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::Other)
 }

@@ -25,7 +25,7 @@ use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
 use super::events::{Event, EventQueues};
-use super::hello::{Hello, Refusal};
+use super::hello::{Hello, Rejection};
 use super::join;
 use super::socket::Connection;
 
@@ -95,10 +95,10 @@ impl MemberList {
         };
         if sends(own, theirs) {
             let list = self.get().clone();
-            let may_share = cluster::may_share(&list, theirs.from, theirs.marks);
+            let may_share = cluster::may_share(&list, theirs.from, theirs.data_identity);
             let bytes = if may_share { join::encode(own, &list) } else { Vec::new() };
             // An oversized membership must not break the connection.
-            let fits = bytes.len() <= join::ANSWER_BYTES_MAX as usize;
+            let fits = bytes.len() <= join::RESPONSE_BYTES_MAX as usize;
             return join::write_framed(connection, if fits { &bytes } else { &[] });
         }
         if !sends(theirs, own) {
@@ -112,7 +112,8 @@ impl MemberList {
         let checked = PeerMessage::Members(Arc::clone(&list)).check(own.lanes);
         checked.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_older = |held: &Configuration| held.birth == list.birth && held.replaces(&list);
+        let is_older =
+            |held: &Configuration| held.incarnation == list.incarnation && held.replaces(&list);
         if !received.as_ref().is_some_and(|(_, held)| is_older(held)) {
             *received = Some((theirs.from, list));
         }
@@ -127,18 +128,23 @@ impl MemberList {
         if list.replaces(&self.get()) {
             *received = Some((from, Arc::clone(&list)));
         }
-        events.give(0, Event::Members(from, list));
+        events.push(0, Event::Members(from, list));
     }
 
     /// Reports the peer's release to the engine, and its directory ID if the membership lacks it. A
     /// leader then logs a membership with that ID. `checked` is our verdict on the connection.
-    pub(super) fn tell(&self, theirs: &Hello, checked: Result<(), Refusal>, events: &EventQueues) {
+    pub(super) fn report_hello(
+        &self,
+        theirs: &Hello,
+        checked: Result<(), Rejection>,
+        events: &EventQueues,
+    ) {
         if checked.is_ok() {
-            events.give(0, Event::Release(theirs.from, Release::from_number(theirs.newest)));
+            events.push(0, Event::Release(theirs.from, Release::from_number(theirs.latest)));
         }
         let is_new = !self.get().marks.contains_key(&theirs.from);
-        if is_new && matches!(checked, Ok(()) | Err(Refusal::Unlisted)) {
-            events.give(0, Event::Mark(theirs.from, theirs.marks.own));
+        if is_new && matches!(checked, Ok(()) | Err(Rejection::Unlisted)) {
+            events.push(0, Event::DirectoryId(theirs.from, theirs.data_identity.own));
         }
     }
 }

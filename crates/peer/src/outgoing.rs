@@ -29,15 +29,15 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 use cored_engine::codec;
-use cored_engine::lane::{Committed, Cut};
+use cored_engine::lane::{CommittedEntry, Cut};
 use cored_engine::request::Error;
-use cored_engine::{Asker, PeerMessage};
+use cored_engine::{PeerMessage, RemoteOrigin};
 use cored_net::runtime::Stream;
 use cored_net::tls::Session;
 use cored_store::format_version::Release;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 
-use super::connect::{Noticed, Peer};
+use super::connect::{ConnectorEvent, Peer};
 use super::frame;
 use super::socket::Connection;
 
@@ -50,7 +50,7 @@ const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
 
 /// A larger response is replaced by an error. Only lists of leases or of a lease's keys can exceed
 /// this.
-pub(super) const ANSWER_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
+pub(super) const RESPONSE_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
 
 /// With this much unsent, the peer is considered slow and is sent no more log entries.
 const UNSENT_BYTES_MAX: usize = 8 << 20;
@@ -76,10 +76,10 @@ pub(super) struct Outgoing {
     pub(super) version: Release,
     pub(super) counts: Arc<cored_metrics::Peer>,
     /// Channel to the connector thread.
-    noticed: Sender<Noticed>,
+    noticed: Sender<ConnectorEvent>,
     socket: Option<Socket>,
     /// Requests and responses queued until there is a connection.
-    waiting: Vec<Waiting>,
+    waiting: Vec<QueuedMessage>,
     waiting_bytes: usize,
     /// Encoded frames. Those before `sealed` are ready for the socket, and encrypted if TLS is in
     /// use.
@@ -96,9 +96,9 @@ pub(super) struct Outgoing {
 }
 
 /// An encoded request or response.
-struct Waiting {
+struct QueuedMessage {
     /// Set for requests.
-    asker: Option<Asker>,
+    requester: Option<RemoteOrigin>,
     message: Vec<u8>,
 }
 
@@ -111,7 +111,7 @@ struct Socket {
 }
 
 /// A request that was not sent, and the error for its client.
-pub(super) type Unsent = (Asker, Error);
+pub(super) type UnsentRequest = (RemoteOrigin, Error);
 
 impl Outgoing {
     pub(super) fn new(peer: &Peer, version: Release) -> Outgoing {
@@ -144,10 +144,10 @@ impl Outgoing {
     pub(super) fn connect(&mut self, connection: Connection) -> io::Result<()> {
         let Connection { tcp, session, .. } = connection;
         let direct = tcp.try_clone()?;
-        self.forget();
+        self.clear_buffer();
         self.socket = Some(Socket { stream: Stream::new(tcp)?, direct, session });
         self.counts.is_connected.set(1);
-        for Waiting { message, .. } in std::mem::take(&mut self.waiting) {
+        for QueuedMessage { message, .. } in std::mem::take(&mut self.waiting) {
             self.append(|out| {
                 out.extend_from_slice(&message);
                 true
@@ -164,53 +164,53 @@ impl Outgoing {
             self.counts.disconnected.add(1);
         }
         self.counts.is_connected.set(0);
-        self.forget();
+        self.clear_buffer();
         // This fails only if the connector thread has stopped, because the peer was removed or the
         // process is exiting.
-        let _ = self.noticed.send(Noticed::Ended(core));
+        let _ = self.noticed.send(ConnectorEvent::Ended(core));
     }
 
     /// Called when the peer has connected to us. If we are disconnected, dials it immediately.
-    pub(super) fn is_there(&self) {
+    pub(super) fn notify_reachable(&self) {
         if !self.is_connected() {
             // See `disconnect`.
-            let _ = self.noticed.send(Noticed::IsThere);
+            let _ = self.noticed.send(ConnectorEvent::Reachable);
         }
     }
 
-    fn forget(&mut self) {
+    fn clear_buffer(&mut self) {
         (self.out, self.sealed, self.sent, self.open) = (Vec::new(), 0, 0, None);
         self.largest_bytes = 0;
         self.ping.1 = None;
     }
 
     /// Removes and returns the queued requests, after a connection closed or could not be opened.
-    pub(super) fn take_waiting_requests(&mut self) -> Vec<Unsent> {
+    pub(super) fn take_waiting_requests(&mut self) -> Vec<UnsentRequest> {
         let mut unsent = Vec::new();
         let bytes = &mut self.waiting_bytes;
-        self.waiting.retain(|Waiting { asker, message }| {
-            if let Some(asker) = asker {
+        self.waiting.retain(|QueuedMessage { requester, message }| {
+            if let Some(requester) = requester {
                 // The request was not executed, so the engine can send it to the next leader.
-                unsent.push((*asker, Error::NoLeader));
+                unsent.push((*requester, Error::NoLeader));
                 *bytes -= message.len() + QUEUED_OVERHEAD_BYTES;
             }
-            asker.is_none()
+            requester.is_none()
         });
         unsent
     }
 
     /// Buffers a message until the end of the turn. Returns the message if it is a request that
     /// cannot be sent.
-    pub(super) fn push(&mut self, message: PeerMessage) -> Option<Unsent> {
-        let asker = match &message {
-            PeerMessage::Forward { asker, .. } => Some(*asker),
+    pub(super) fn push(&mut self, message: PeerMessage) -> Option<UnsentRequest> {
+        let requester = match &message {
+            PeerMessage::Forward { requester, .. } => Some(*requester),
             _ => None,
         };
         if self.try_push(message) {
             return None;
         }
         self.counts.sent_failures.add(1);
-        asker.map(|asker| (asker, Error::TooManyRequests))
+        requester.map(|requester| (requester, Error::TooManyRequests))
     }
 
     /// Returns whether the message will be sent. See the table in the module documentation.
@@ -224,7 +224,7 @@ impl Outgoing {
             let _ = self.flush();
         }
         let unsent_bytes_max = match &message {
-            PeerMessage::Answered { .. } => usize::MAX,
+            PeerMessage::Reply { .. } => usize::MAX,
             PeerMessage::SendEntries { .. } => UNSENT_BYTES_MAX,
             PeerMessage::Raft(_, message) if !message.entries.is_empty() => UNSENT_BYTES_MAX,
             _ => REQUEST_BACKLOG_BYTES_MAX + self.largest_bytes,
@@ -241,7 +241,7 @@ impl Outgoing {
                 };
                 while let Some(count) = first_part(&entries) {
                     let rest = entries.split_off(count);
-                    let Committed { index, term: of, .. } = entries[count - 1];
+                    let CommittedEntry { index, term: of, .. } = entries[count - 1];
                     send(previous, entries);
                     (previous, entries) = (Cut { index, term: of }, rest);
                 }
@@ -256,9 +256,9 @@ impl Outgoing {
 
     /// Queues a request or response until there is a connection. Returns whether it was queued.
     fn wait(&mut self, message: &PeerMessage) -> bool {
-        let asker = match message {
-            PeerMessage::Forward { asker, .. } => Some(*asker),
-            PeerMessage::Answered { .. } => None,
+        let requester = match message {
+            PeerMessage::Forward { requester, .. } => Some(*requester),
+            PeerMessage::Reply { .. } => None,
             _ => return false,
         };
         if self.waiting_bytes >= REQUEST_BACKLOG_BYTES_MAX {
@@ -268,7 +268,7 @@ impl Outgoing {
         let can_be_sent = encode(&mut encoded, message, self.version);
         if can_be_sent {
             self.waiting_bytes += encoded.len() + QUEUED_OVERHEAD_BYTES;
-            self.waiting.push(Waiting { asker, message: encoded });
+            self.waiting.push(QueuedMessage { requester, message: encoded });
         }
         can_be_sent
     }
@@ -283,7 +283,7 @@ impl Outgoing {
     }
 
     /// Handles a pong.
-    pub(super) fn ponged(&mut self, number: u64) {
+    pub(super) fn on_pong(&mut self, number: u64) {
         if number == self.ping.0
             && let Some(sent) = self.ping.1.take()
         {
@@ -336,14 +336,14 @@ impl Outgoing {
                 Err(error) => return Err(error),
             }
         }
-        self.tidy();
+        self.compact_buffer();
         if self.unsent_bytes() > STUCK_BYTES_MAX + self.largest_bytes {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the member does not read"));
         }
         Ok(())
     }
 
-    fn tidy(&mut self) {
+    fn compact_buffer(&mut self) {
         if self.sent == self.out.len() {
             self.out.clear();
             (self.sealed, self.sent, self.largest_bytes) = (0, 0, 0);
@@ -374,7 +374,7 @@ impl Outgoing {
         if let Poll::Ready(end) = socket.poll_end(cx) {
             return Err(end);
         }
-        self.tidy();
+        self.compact_buffer();
         Ok(())
     }
 }
@@ -408,12 +408,12 @@ fn encode(out: &mut Vec<u8>, message: &PeerMessage, version: Release) -> bool {
     let from = out.len();
     codec::encode(out, message, version);
     let bytes = out.len() - from;
-    if let PeerMessage::Answered { asker, .. } = message
-        && bytes > ANSWER_BYTES_MAX
+    if let PeerMessage::Reply { requester, .. } = message
+        && bytes > RESPONSE_BYTES_MAX
     {
         out.truncate(from);
-        let answer = Err(Refusal::TooLong.into());
-        codec::encode(out, &PeerMessage::Answered { asker: *asker, answer }, version);
+        let reply = Err(TxnError::ResponseTooLarge.into());
+        codec::encode(out, &PeerMessage::Reply { requester: *requester, reply }, version);
     } else if bytes > MESSAGE_BYTES_MAX {
         out.truncate(from);
         return false;
@@ -422,9 +422,9 @@ fn encode(out: &mut Vec<u8>, message: &PeerMessage, version: Release) -> bool {
 }
 
 /// How many entries fill about one frame, or `None` if they all fit.
-fn first_part(entries: &[Committed]) -> Option<usize> {
+fn first_part(entries: &[CommittedEntry]) -> Option<usize> {
     let mut bytes = 0;
-    let ends = |entry: &Committed| {
+    let ends = |entry: &CommittedEntry| {
         bytes += entry.data.len();
         bytes > FRAME_BYTES
     };

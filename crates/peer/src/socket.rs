@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use cored_config::tls::Tls;
 use cored_net::tls::{self, Session};
 
-use super::hello::{Error, HELLO_BYTES, HELLO_WITHIN, Hello};
+use super::hello::{Error, HELLO_BYTES, HELLO_TIMEOUT, Hello};
 
 /// Timeout for a TLS handshake.
-pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kernel closes a connection if data or keepalive probes go unacknowledged for this long.
 const USER_TIMEOUT_MS: libc::c_int = 5_000;
@@ -37,16 +37,17 @@ impl Connection {
         set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, KEEPALIVE_S)?;
         // This option overrides the limit for the number of probes.
         set(&tcp, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS)?;
-        Ok(Connection { tcp, session, deadline: Some(Instant::now() + HELLO_WITHIN) })
+        Ok(Connection { tcp, session, deadline: Some(Instant::now() + HELLO_TIMEOUT) })
     }
 
     /// Performs the client side of the TLS handshake with `host`. The files of `tls` are reloaded
     /// for every connection.
     pub(super) fn secure(&mut self, tls: &Tls, host: &str) -> Result<(), Error> {
         let config = tls::member(tls)?;
-        let deadline = Some(Instant::now() + HANDSHAKE_WITHIN);
-        self.session = Some(tls::connect(config, host, &mut Timed { tcp: &self.tcp, deadline })?);
-        self.deadline = Some(Instant::now() + HELLO_WITHIN);
+        let deadline = Some(Instant::now() + HANDSHAKE_TIMEOUT);
+        self.session =
+            Some(tls::connect(config, host, &mut DeadlineSocket { tcp: &self.tcp, deadline })?);
+        self.deadline = Some(Instant::now() + HELLO_TIMEOUT);
         Ok(())
     }
 
@@ -61,7 +62,7 @@ impl Connection {
     }
 
     /// Replaces the deadline with a timeout of `silence` for each read and write.
-    pub(super) fn allow_silence(&mut self, silence: Duration) -> io::Result<()> {
+    pub(super) fn set_io_timeout(&mut self, silence: Duration) -> io::Result<()> {
         self.deadline = None;
         self.tcp.set_read_timeout(Some(silence))?;
         self.tcp.set_write_timeout(Some(silence))
@@ -77,7 +78,7 @@ impl Connection {
 
 impl Read for Connection {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut socket = Timed { tcp: &self.tcp, deadline: self.deadline };
+        let mut socket = DeadlineSocket { tcp: &self.tcp, deadline: self.deadline };
         match &mut self.session {
             Some(session) => session.read(&mut socket, buffer),
             None => socket.read(buffer),
@@ -88,7 +89,7 @@ impl Read for Connection {
 impl Write for Connection {
     /// With TLS, all of `bytes` is written.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut socket = Timed { tcp: &self.tcp, deadline: self.deadline };
+        let mut socket = DeadlineSocket { tcp: &self.tcp, deadline: self.deadline };
         let Some(session) = &mut self.session else { return socket.write(bytes) };
         let mut sealed = Vec::new();
         session.seal(bytes, &mut sealed)?;
@@ -102,12 +103,12 @@ impl Write for Connection {
 }
 
 /// A blocking socket whose reads and writes fail at the deadline.
-struct Timed<'a> {
+struct DeadlineSocket<'a> {
     tcp: &'a TcpStream,
     deadline: Option<Instant>,
 }
 
-impl Timed<'_> {
+impl DeadlineSocket<'_> {
     fn limit(&self, set: fn(&TcpStream, Option<Duration>) -> io::Result<()>) -> io::Result<()> {
         let Some(deadline) = self.deadline else { return Ok(()) };
         match deadline.saturating_duration_since(Instant::now()) {
@@ -117,14 +118,14 @@ impl Timed<'_> {
     }
 }
 
-impl Read for Timed<'_> {
+impl Read for DeadlineSocket<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.limit(TcpStream::set_read_timeout)?;
         self.tcp.read(buffer).map_err(timed_out)
     }
 }
 
-impl Write for Timed<'_> {
+impl Write for DeadlineSocket<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.limit(TcpStream::set_write_timeout)?;
         self.tcp.write(bytes).map_err(timed_out)

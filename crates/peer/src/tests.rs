@@ -1,6 +1,6 @@
 //! Tests of members talking over loopback sockets, including peers that violate the protocol.
 
-mod secure;
+mod tls;
 
 use std::future::poll_fn;
 use std::io::{Read as _, Write as _};
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::codec;
-use cored_engine::lane::{Committed, Cut};
-use cored_engine::request::{Answer, Error, Reply, Request, RequestId};
-use cored_engine::{Asker, Frontier, Input, PeerMessage};
+use cored_engine::lane::{CommittedEntry, Cut};
+use cored_engine::request::{Error, Reply, ReplyBody, Request, RequestId};
+use cored_engine::{Frontier, Input, PeerMessage, RemoteOrigin};
 use cored_net::runtime::{self, Timer};
 use cored_net::testing::driver;
 use cored_proto::etcdserverpb as pb;
@@ -20,22 +20,22 @@ use cored_store::redo::Configuration;
 use cored_store::txn;
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use super::hello::{HELLO_BYTES, Refusal};
-use super::outgoing::{ANSWER_BYTES_MAX, Outgoing};
+use super::hello::{HELLO_BYTES, Rejection};
+use super::outgoing::{Outgoing, RESPONSE_BYTES_MAX};
 use super::*;
 
 const LANES: u16 = 4;
 
 /// A member whose cores all run in this task, with the inputs that each core has received.
-struct Side {
+struct TestMember {
     links: Vec<Links>,
     heard: Vec<Vec<Input>>,
 }
 
-impl Side {
-    fn start(members: &Members, cores: u16, session: u64, socket: TcpListener) -> Side {
+impl TestMember {
+    fn start(members: &Members, cores: u16, session: u64, socket: TcpListener) -> TestMember {
         let listener = Listener { socket, tls: None };
-        Side::start_with(members, cores, session, listener, Tls::default())
+        TestMember::start_with(members, cores, session, listener, Tls::default())
     }
 
     fn start_with(
@@ -44,13 +44,13 @@ impl Side {
         session: u64,
         listener: Listener,
         tls: Tls,
-    ) -> Side {
+    ) -> TestMember {
         let (numbers, tls) = ((cores, LANES), Arc::new(tls));
         let links_setups = start(members, numbers, session, vec![listener], &tls, Arc::new(()));
         let links_setups = links_setups.expect("threads");
         let links: Vec<_> = links_setups.into_iter().map(Links::new).collect();
         let heard = links.iter().map(|_| Vec::new()).collect();
-        Side { links, heard }
+        TestMember { links, heard }
     }
 
     /// Whether all its cores can send to all other members.
@@ -83,7 +83,10 @@ impl Side {
 }
 
 /// Polls the members until `done` returns true.
-async fn until<const N: usize>(mut sides: [&mut Side; N], done: impl Fn(&[&mut Side; N]) -> bool) {
+async fn until<const N: usize>(
+    mut sides: [&mut TestMember; N],
+    done: impl Fn(&[&mut TestMember; N]) -> bool,
+) {
     let mut timer = Timer::new();
     let began = std::time::Instant::now();
     poll_fn(|cx| {
@@ -126,61 +129,61 @@ fn members(own_id: u64, urls: &[&String]) -> Members {
     };
     let members = (1..).zip(urls).map(member).collect();
     let configuration = Configuration { version: 3, members, ..Configuration::default() };
-    Members { cluster_id: 77, own_id, mark: own_id, configuration }
+    Members { cluster_id: 77, own_id, directory_id: own_id, configuration }
 }
 
 fn run(test: impl Future<Output = ()>) {
     runtime::run(driver(), None, Duration::ZERO, test).expect("an executor");
 }
 
-fn lacks(term: u64) -> PeerMessage {
+fn ask_entries(term: u64) -> PeerMessage {
     let last = Cut { index: 3, term: 1 };
-    PeerMessage::AskEntries { lane: LaneId(1), term, commit: 2, last }
+    PeerMessage::FetchEntries { lane: LaneId(1), term, commit: 2, last }
 }
 
 fn forward(id: u64) -> PeerMessage {
-    let asker = Asker { session: 5, core: CoreId(0), id: RequestId::of_member(id) };
-    PeerMessage::Forward { asker, request: Request::ReadIndex }
+    let requester = RemoteOrigin { session: 5, core: CoreId(0), id: RequestId::of_member(id) };
+    PeerMessage::Forward { requester, request: Request::ReadIndex }
 }
 
-fn shown(from: u64, messages: impl IntoIterator<Item = PeerMessage>) -> Vec<String> {
+fn formatted(from: u64, messages: impl IntoIterator<Item = PeerMessage>) -> Vec<String> {
     messages.into_iter().map(|message| format!("{from}: {message:?}")).collect()
 }
 
 /// A response with a payload of `bytes` bytes.
-fn answered(id: u64, bytes: usize) -> PeerMessage {
-    let PeerMessage::Forward { asker, .. } = forward(id) else { unreachable!() };
-    let reply = Reply::TimeToLive { ttl_s: 1, granted_s: 1, keys: vec![vec![7; bytes].into()] };
-    PeerMessage::Answered { asker, answer: Ok(Answer { revision: Revision(2), reply }) }
+fn responded(id: u64, bytes: usize) -> PeerMessage {
+    let PeerMessage::Forward { requester, .. } = forward(id) else { unreachable!() };
+    let body = ReplyBody::TimeToLive { ttl_s: 1, granted_s: 1, keys: vec![vec![7; bytes].into()] };
+    PeerMessage::Reply { requester, reply: Ok(Reply { revision: Revision(2), body }) }
 }
 
 /// Waits until both members can send to each other from every core.
-async fn connected(one: &mut Side, two: &mut Side) {
+async fn connected(one: &mut TestMember, two: &mut TestMember) {
     until([one, two], |[one, two]| one.is_connected() && two.is_connected()).await;
 }
 
 /// Two connected members: the first with `cores` cores, the second with one.
-async fn pair(cores: u16) -> (Side, Side) {
+async fn pair(cores: u16) -> (TestMember, TestMember) {
     let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
     let urls = [&url_1, &url_2];
-    let mut one = Side::start(&members(1, &urls), cores, 11, listener_1);
-    let mut two = Side::start(&members(2, &urls), 1, 12, listener_2);
+    let mut one = TestMember::start(&members(1, &urls), cores, 11, listener_1);
+    let mut two = TestMember::start(&members(2, &urls), 1, 12, listener_2);
     connected(&mut one, &mut two).await;
     (one, two)
 }
 
 /// Sends many messages one way and one back, and checks that each arrives once and in order.
-async fn talk(one: &mut Side, two: &mut Side) {
+async fn talk(one: &mut TestMember, two: &mut TestMember) {
     for term in 0..300 {
-        one.send(0, 2, [lacks(term), forward(term)]);
+        one.send(0, 2, [ask_entries(term), forward(term)]);
     }
     two.send(0, 1, [forward(9)]);
     until([&mut *one, &mut *two], |[one, two]| {
         two.messages(0).len() == 600 && one.messages(0).len() == 1
     })
     .await;
-    assert_eq!(two.messages(0), shown(1, (0..300).flat_map(|n| [lacks(n), forward(n)])));
-    assert_eq!(one.messages(0), shown(2, [forward(9)]));
+    assert_eq!(two.messages(0), formatted(1, (0..300).flat_map(|n| [ask_entries(n), forward(n)])));
+    assert_eq!(one.messages(0), formatted(2, [forward(9)]));
 }
 
 #[test]
@@ -188,17 +191,17 @@ fn messages_arrive_once_whole_and_in_order() {
     run(async {
         let (mut one, mut two) = pair(2).await;
         talk(&mut one, &mut two).await;
-        assert_eq!(one.messages(1), shown(2, []), "core 0 sends to core 0");
-        one.send(1, 2, [lacks(1)]);
+        assert_eq!(one.messages(1), formatted(2, []), "core 0 sends to core 0");
+        one.send(1, 2, [ask_entries(1)]);
         until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 601).await;
         one.links[0].tick();
         one.send(0, 2, []);
         let counts = one.links[0].counts().remove(0);
-        let has_answered = || counts.round_trip.count() == 1;
+        let has_responded = || counts.round_trip.count() == 1;
         // The pong goes out with the turn's other messages.
         until([&mut one, &mut two], |[_, two]| two.unsent_bytes() > 0).await;
         two.send(0, 1, []);
-        until([&mut one, &mut two], |_| has_answered()).await;
+        until([&mut one, &mut two], |_| has_responded()).await;
         assert!(counts.sent_bytes.get() > 600 && counts.sent_failures.get() == 0);
         assert!(!one.has_lost(2) && !two.has_lost(1));
     });
@@ -208,7 +211,7 @@ fn messages_arrive_once_whole_and_in_order() {
 fn a_large_batch_of_entries_is_sent_in_consecutive_parts() {
     run(async {
         let (mut one, mut two) = pair(1).await;
-        let entry = |index| Committed { index, term: 4, data: Bytes::from(vec![7; 700_000]) };
+        let entry = |index| CommittedEntry { index, term: 4, data: Bytes::from(vec![7; 700_000]) };
         let last = Cut { index: 20, term: 4 };
         let has = |entries| PeerMessage::SendEntries {
             lane: LaneId(2),
@@ -229,11 +232,11 @@ fn a_large_batch_of_entries_is_sent_in_consecutive_parts() {
         for input in &two.heard[0] {
             if let Input::Peer(_, PeerMessage::SendEntries { previous, entries, last: of, .. }) =
                 input
-                && let Some(newest) = entries.last()
+                && let Some(latest) = entries.last()
             {
                 assert_eq!((*previous, *of), (end, last));
-                assert!(entries.iter().map(|entry| entry.index).eq(end.index + 1..=newest.index));
-                end = Cut { index: newest.index, term: newest.term };
+                assert!(entries.iter().map(|entry| entry.index).eq(end.index + 1..=latest.index));
+                end = Cut { index: latest.index, term: latest.term };
                 parts += 1;
             }
         }
@@ -247,23 +250,23 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
         let address = listener_2.local_addr().expect("bound");
-        let mut one = Side::start(&members(1, &urls), 2, 11, listener_1);
-        let mut two = Side::start(&members(2, &urls), 2, 12, listener_2);
+        let mut one = TestMember::start(&members(1, &urls), 2, 11, listener_1);
+        let mut two = TestMember::start(&members(2, &urls), 2, 12, listener_2);
         connected(&mut one, &mut two).await;
         drop(two);
         until([&mut one], |[one]| one.has_lost(2) && !one.is_connected()).await;
         // Without a connection, the request fails and the other message is dropped.
-        one.send(0, 2, [lacks(1), forward(1)]);
+        one.send(0, 2, [ask_entries(1), forward(1)]);
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
-        let PeerMessage::Forward { asker, .. } = forward(1) else { unreachable!() };
-        let answer = Err(Error::NoLeader);
-        assert_eq!(one.messages(0), shown(2, [PeerMessage::Answered { asker, answer }]));
+        let PeerMessage::Forward { requester, .. } = forward(1) else { unreachable!() };
+        let reply = Err(Error::NoLeader);
+        assert_eq!(one.messages(0), formatted(2, [PeerMessage::Reply { requester, reply }]));
         let listener_2 = TcpListener::bind(address).expect("the port is free again");
-        let mut two = Side::start(&members(2, &urls), 1, 13, listener_2);
+        let mut two = TestMember::start(&members(2, &urls), 1, 13, listener_2);
         connected(&mut one, &mut two).await;
         one.send(0, 2, [forward(2)]);
         until([&mut one, &mut two], |[_, two]| !two.messages(0).is_empty()).await;
-        assert_eq!(two.messages(0), shown(1, [forward(2)]));
+        assert_eq!(two.messages(0), formatted(1, [forward(2)]));
     });
 }
 
@@ -271,10 +274,10 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
 fn an_added_member_is_accepted_and_a_removed_one_is_not_redialed() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
-        let mut one = Side::start(&members(1, &[&url_1]), 2, 11, listener_1);
+        let mut one = TestMember::start(&members(1, &[&url_1]), 2, 11, listener_1);
         assert!(one.links[0].is_alone());
         let both = [&url_1, &url_2];
-        let mut two = Side::start(&members(2, &both), 1, 12, listener_2);
+        let mut two = TestMember::start(&members(2, &both), 1, 12, listener_2);
         until([&mut one, &mut two], |[_, two]| two.has_lost(1)).await;
         let mut all = members(1, &both).configuration;
         one.links[0].configure(&all);
@@ -285,7 +288,7 @@ fn an_added_member_is_accepted_and_a_removed_one_is_not_redialed() {
         .await;
         all.members.truncate(1);
         one.links[0].configure(&all);
-        one.send(1, 2, [lacks(1)]);
+        one.send(1, 2, [ask_entries(1)]);
         until([&mut one, &mut two], |[_, two]| !two.messages(0).is_empty()).await;
         drop(two);
         until([&mut one], |[one]| one.has_lost(2) && !one.is_connected()).await;
@@ -303,9 +306,9 @@ fn a_returning_member_gets_the_membership_from_a_connecting_peer() {
             let old = members(1, &[&url_1, &old_url][..=usize::from(has_moved)]);
             let mut new = members(2, &[&url_1, &url_2]);
             new.configuration.version += 1;
-            let mut one = Side::start(&old, 1, 11, listener_1);
-            let mut two = Side::start(&new, 1, 12, listener_2);
-            let list = shown(2, [PeerMessage::Members(Arc::new(new.configuration.clone()))]);
+            let mut one = TestMember::start(&old, 1, 11, listener_1);
+            let mut two = TestMember::start(&new, 1, 12, listener_2);
+            let list = formatted(2, [PeerMessage::Members(Arc::new(new.configuration.clone()))]);
             // It is offered repeatedly, because a member that believes it is the leader ignores it.
             for _ in 0..2 {
                 one.heard[0].clear();
@@ -338,15 +341,15 @@ fn a_mismatched_connection_is_rejected_with_a_reason() {
     run(async {
         let ((listener_1, url_1), (_two, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
-        let _one = Side::start(&members(1, &urls), 1, 11, listener_1);
+        let _one = TestMember::start(&members(1, &urls), 1, 11, listener_1);
         let two = Hello { to: 1, ..Hello::of(&members(2, &urls), LANES, 12) };
         for (hello, verdict) in [
             (two, 0),
-            (Hello { cluster: 78, ..two }, Refusal::Cluster as u8),
-            (Hello { to: 2, ..two }, Refusal::WrongMember as u8),
-            (Hello { from: 3, ..two }, Refusal::UnknownMember as u8),
-            (Hello { lanes: 5, ..two }, Refusal::Lanes as u8),
-            (Hello { newest: 900, oldest: 900, ..two }, Refusal::Version as u8),
+            (Hello { cluster: 78, ..two }, Rejection::Cluster as u8),
+            (Hello { to: 2, ..two }, Rejection::WrongMember as u8),
+            (Hello { from: 3, ..two }, Rejection::UnknownMember as u8),
+            (Hello { lanes: 5, ..two }, Rejection::Lanes as u8),
+            (Hello { latest: 900, oldest: 900, ..two }, Rejection::Version as u8),
         ] {
             assert_eq!(greet(&url_1, &hello).1, verdict);
         }
@@ -361,9 +364,9 @@ fn members_of_different_clusters_do_not_connect() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
-        let mut one = Side::start(&members(1, &urls), 1, 11, listener_1);
+        let mut one = TestMember::start(&members(1, &urls), 1, 11, listener_1);
         let other = Members { cluster_id: 78, ..members(2, &urls) };
-        let mut two = Side::start(&other, 1, 12, listener_2);
+        let mut two = TestMember::start(&other, 1, 12, listener_2);
         one.send(0, 2, [forward(1)]);
         until([&mut one, &mut two], |[one, two]| {
             one.has_lost(2) && two.has_lost(1) && !one.messages(0).is_empty()
@@ -377,7 +380,7 @@ fn members_of_different_clusters_do_not_connect() {
 fn framed() -> Vec<u8> {
     let mut out = Vec::new();
     let at = frame::begin(&mut out);
-    codec::encode(&mut out, &lacks(1), Release::OWN);
+    codec::encode(&mut out, &ask_entries(1), Release::OWN);
     frame::end(&mut out, at);
     out
 }
@@ -387,27 +390,27 @@ fn corrupt_and_truncated_frames_close_the_connection_without_a_message() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
-        let mut one = Side::start(&members(1, &urls), 1, 11, listener_1);
-        let mut two = Side::start(&members(2, &urls), 1, 12, listener_2);
+        let mut one = TestMember::start(&members(1, &urls), 1, 11, listener_1);
+        let mut two = TestMember::start(&members(2, &urls), 1, 12, listener_2);
         connected(&mut one, &mut two).await;
         // A connection from another core of member 2.
         let hello = Hello { to: 1, core: 7, ..Hello::of(&members(2, &urls), LANES, 12) };
         let (mut whole, _) = greet(&url_1, &hello);
         whole.write_all(&framed()).expect("sent");
         until([&mut one], |[one]| one.messages(0).len() == 1).await;
-        for damage in 0..3 {
+        for corruption in 0..3 {
             let mut bytes = framed();
-            match damage {
+            match corruption {
                 0 => *bytes.last_mut().expect("not empty") ^= 1,
                 1 => bytes[1] ^= 1,
                 _ => bytes.truncate(frame::HEAD_BYTES + 2),
             }
-            let (mut socket, _) = greet(&url_1, &Hello { core: 8 + damage, ..hello });
+            let (mut socket, _) = greet(&url_1, &Hello { core: 8 + corruption, ..hello });
             one.heard[0].clear();
             socket.write_all(&bytes).expect("sent");
             socket.shutdown(std::net::Shutdown::Write).expect("connected");
             until([&mut one], |[one]| one.has_lost(2)).await;
-            assert!(one.messages(0).is_empty(), "corruption {damage}");
+            assert!(one.messages(0).is_empty(), "corruption {corruption}");
         }
     });
 }
@@ -423,19 +426,21 @@ fn an_invalid_message_closes_only_the_connection() {
             replicated: Arc::new([1]),
         };
         let put = Request::Put(pb::PutRequest::default());
-        let PeerMessage::Forward { asker, .. } = forward(1) else { unreachable!() };
-        for wrong in [PeerMessage::Frontier(short), PeerMessage::Forward { asker, request: put }] {
+        let PeerMessage::Forward { requester, .. } = forward(1) else { unreachable!() };
+        for wrong in
+            [PeerMessage::Frontier(short), PeerMessage::Forward { requester, request: put }]
+        {
             connected(&mut one, &mut two).await;
-            one.send(0, 2, [lacks(1), wrong, lacks(2)]);
+            one.send(0, 2, [ask_entries(1), wrong, ask_entries(2)]);
             until([&mut one, &mut two], |[_, two]| two.has_lost(1)).await;
-            assert_eq!(two.messages(0), shown(1, [lacks(1)]));
+            assert_eq!(two.messages(0), formatted(1, [ask_entries(1)]));
             two.heard[0].clear();
             // It reconnects.
             until([&mut one, &mut two], |[one, _]| one.has_lost(2)).await;
             one.heard[0].clear();
         }
         connected(&mut one, &mut two).await;
-        one.send(0, 2, [lacks(3)]);
+        one.send(0, 2, [ask_entries(3)]);
         until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 1).await;
     });
 }
@@ -445,7 +450,7 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
-        let mut one = Side::start(&members(1, &urls), 1, 11, listener_1);
+        let mut one = TestMember::start(&members(1, &urls), 1, 11, listener_1);
         let (mut socket, _) = listener_2.accept().expect("it connects");
         let mut bytes = [0; HELLO_BYTES];
         socket.read_exact(&mut bytes).expect("a hello");
@@ -453,7 +458,7 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
         assert_eq!((theirs.from, theirs.to, theirs.session), (1, 2, 11));
         socket.write_all(&Hello::of(&members(2, &urls), LANES, 12).encode()).expect("sent");
         until([&mut one], |[one]| one.is_connected()).await;
-        let entries = || vec![Committed { index: 1, term: 1, data: vec![0; 100_000].into() }];
+        let entries = || vec![CommittedEntry { index: 1, term: 1, data: vec![0; 100_000].into() }];
         let has = || PeerMessage::SendEntries {
             lane: LaneId(0),
             term: 1,
@@ -467,9 +472,9 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
         assert!(one.unsent_bytes() < 9 << 20);
         one.send(0, 2, [forward(1)]);
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
-        let PeerMessage::Forward { asker, .. } = forward(1) else { unreachable!() };
-        let answer = Err(Error::TooManyRequests);
-        assert_eq!(one.messages(0), shown(2, [PeerMessage::Answered { asker, answer }]));
+        let PeerMessage::Forward { requester, .. } = forward(1) else { unreachable!() };
+        let reply = Err(Error::TooManyRequests);
+        assert_eq!(one.messages(0), formatted(2, [PeerMessage::Reply { requester, reply }]));
         // The peer resumes reading.
         let mut reader = socket.try_clone().expect("a descriptor");
         let reading = std::thread::spawn(move || reader.read_exact(&mut vec![0; 8 << 20]));
@@ -477,8 +482,8 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
         reading.join().expect("no panic").expect("it has read");
         // A slow peer still gets responses, but its connection is closed if it reads none.
         for id in 0..10 {
-            one.send(0, 2, [answered(id, ANSWER_BYTES_MAX - 100)]);
-            assert!(one.unsent_bytes() <= 4 * ANSWER_BYTES_MAX);
+            one.send(0, 2, [responded(id, RESPONSE_BYTES_MAX - 100)]);
+            assert!(one.unsent_bytes() <= 4 * RESPONSE_BYTES_MAX);
         }
         assert!(!one.is_connected() && one.unsent_bytes() == 0);
         drop(socket);
@@ -489,21 +494,21 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
 fn memory_is_bounded_for_an_unreachable_peer() {
     run(async {
         let ((listener_1, url_1), (_silent, url_2)) = (listener(), listener());
-        let mut one = Side::start(&members(1, &[&url_1, &url_2]), 1, 11, listener_1);
+        let mut one = TestMember::start(&members(1, &[&url_1, &url_2]), 1, 11, listener_1);
         let large = |id| {
-            let PeerMessage::Forward { asker, .. } = forward(id) else { unreachable!() };
+            let PeerMessage::Forward { requester, .. } = forward(id) else { unreachable!() };
             let put = pb::PutRequest { value: vec![7; 1 << 20].into(), ..Default::default() };
-            PeerMessage::Forward { asker, request: Request::Put(put) }
+            PeerMessage::Forward { requester, request: Request::Put(put) }
         };
-        one.send(0, 2, (0..20).map(large).chain([answered(1, 10), lacks(1)]));
-        let refused = |one: &Side, error| {
+        one.send(0, 2, (0..20).map(large).chain([responded(1, 10), ask_entries(1)]));
+        let rejected = |one: &TestMember, error| {
             let text = format!("answer: Err({error:?})");
             one.messages(0).iter().filter(|message| message.contains(&text)).count()
         };
         // The rest are returned when the connection attempt fails.
         until([&mut one], |[one]| one.messages(0).len() == 20).await;
-        assert_eq!(refused(&one, Error::TooManyRequests), 12);
-        assert_eq!(refused(&one, Error::NoLeader), 8);
+        assert_eq!(rejected(&one, Error::TooManyRequests), 12);
+        assert_eq!(rejected(&one, Error::NoLeader), 8);
     });
 }
 
@@ -511,11 +516,14 @@ fn memory_is_bounded_for_an_unreachable_peer() {
 fn an_oversized_response_becomes_an_error() {
     run(async {
         let (mut one, mut two) = pair(1).await;
-        one.send(0, 2, [answered(1, ANSWER_BYTES_MAX), lacks(1)]);
+        one.send(0, 2, [responded(1, RESPONSE_BYTES_MAX), ask_entries(1)]);
         until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 2).await;
-        let PeerMessage::Answered { asker, .. } = answered(1, 0) else { unreachable!() };
-        let answer = Err(txn::Refusal::TooLong.into());
-        assert_eq!(two.messages(0), shown(1, [PeerMessage::Answered { asker, answer }, lacks(1)]));
+        let PeerMessage::Reply { requester, .. } = responded(1, 0) else { unreachable!() };
+        let reply = Err(txn::TxnError::ResponseTooLarge.into());
+        assert_eq!(
+            two.messages(0),
+            formatted(1, [PeerMessage::Reply { requester, reply }, ask_entries(1)])
+        );
     });
 }
 
@@ -524,13 +532,13 @@ fn idle_connections_do_not_lock_out_a_member() {
     run(async {
         let ((listener_1, url_1), (_two, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
-        let _one = Side::start(&members(1, &urls), 1, 11, listener_1);
+        let _one = TestMember::start(&members(1, &urls), 1, 11, listener_1);
         let address = &url_1["http://".len()..];
         let silent: Vec<_> = (0..200).map(|_| TcpStream::connect(address)).collect();
         let two = Hello { to: 1, ..Hello::of(&members(2, &urls), LANES, 12) };
         let began = std::time::Instant::now();
         assert_eq!(greet(&url_1, &two).1, 0);
-        assert!(began.elapsed() < hello::HELLO_WITHIN, "it has waited for the others");
+        assert!(began.elapsed() < hello::HELLO_TIMEOUT, "it has waited for the others");
         assert!(silent.iter().all(Result::is_ok));
     });
 }

@@ -9,8 +9,8 @@ use cored_engine::NeedsCheckpoint;
 use cored_engine::checkpoint_format::{Manifest, Needs};
 use cored_engine::replay::CheckpointState;
 use cored_store::format_version::Release;
-use cored_store::mvcc::base::{Base, Image, Mapped};
-use cored_store::mvcc::build::Memory;
+use cored_store::mvcc::base::{Base, Image, MappedBlocks};
+use cored_store::mvcc::build::MemorySink;
 use cored_store::types::Revision;
 
 use super::Random;
@@ -23,7 +23,7 @@ pub(super) struct Checkpoints {
     files: BTreeMap<u64, Arc<Vec<u8>>>,
     next: u64,
     /// Whether a block has been corrupted.
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
 impl Checkpoints {
@@ -47,7 +47,7 @@ impl Checkpoints {
     }
 
     /// Flips a bit in a block of the latest checkpoint. Returns false if there is no block.
-    pub(super) fn damage(&mut self, random: &mut Random) -> bool {
+    pub(super) fn corrupt(&mut self, random: &mut Random) -> bool {
         let blocks = self.manifest().map_or(Vec::new(), |manifest| manifest.blocks);
         if blocks.is_empty() {
             return false;
@@ -55,7 +55,7 @@ impl Checkpoints {
         let block = &blocks[random.index(blocks.len())];
         let file = self.files.get_mut(&block.file).expect("all files are there");
         Arc::make_mut(file)[block.offset as usize + random.index(block.len as usize)] ^= 1;
-        self.is_damaged = true;
+        self.is_corrupt = true;
         true
     }
 
@@ -64,10 +64,10 @@ impl Checkpoints {
     pub(super) fn finish(&mut self) -> Option<Arc<Base>> {
         let build = self.building.take().expect("something is being built");
         self.next += 1;
-        let mut file = Memory::new(self.next);
+        let mut file = MemorySink::new(self.next);
         let rows = match build.image(&mut file) {
             Ok(rows) => rows,
-            Err(_) if self.is_damaged => return None,
+            Err(_) if self.is_corrupt => return None,
             Err(error) => panic!("no errors in memory: {error:?}"),
         };
         self.files.insert(file.file, Arc::new(file.bytes));
@@ -90,7 +90,7 @@ impl Checkpoints {
     }
 
     /// Whether `release` can read the latest checkpoint.
-    pub(super) fn is_for(&self, release: Release) -> bool {
+    pub(super) fn is_readable_by(&self, release: Release) -> bool {
         self.manifest().is_none_or(|manifest| manifest.release() <= release)
     }
 
@@ -129,7 +129,7 @@ impl Checkpoints {
         let Some(manifest) = self.manifest() else { return (CheckpointState::default(), None) };
         let checkpoint = CheckpointState::of(&manifest).expect("records of this release");
         let mapped = |(number, bytes): (&u64, &Arc<Vec<u8>>)| {
-            let mapped: Mapped = Arc::new(File(Arc::clone(bytes)));
+            let mapped: MappedBlocks = Arc::new(File(Arc::clone(bytes)));
             (*number, mapped)
         };
         let files = self.files.iter().map(mapped).collect();

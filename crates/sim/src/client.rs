@@ -69,10 +69,10 @@ fn put(random: &mut Random, value: u64, plain: bool) -> pb::PutRequest {
     put
 }
 
-fn range_request(random: &mut Random, newest: i64) -> pb::RangeRequest {
+fn range_request(random: &mut Random, latest: i64) -> pb::RangeRequest {
     let (key, range_end) = any_range(random);
     let revision = match random.below(4) {
-        0 if newest > 0 => 1 + random.below(newest as u64 + 1) as i64,
+        0 if latest > 0 => 1 + random.below(latest as u64 + 1) as i64,
         _ => 0,
     };
     let mut request = pb::RangeRequest { key, range_end, revision, ..Default::default() };
@@ -86,7 +86,7 @@ fn range_request(random: &mut Random, newest: i64) -> pb::RangeRequest {
         request.sort_target = random.below(SortTarget::Value as u64 + 1) as i32;
     }
     if random.one_in(8) {
-        let bound = 1 + random.below(newest.max(1) as u64) as i64;
+        let bound = 1 + random.below(latest.max(1) as u64) as i64;
         match random.below(4) {
             0 => request.min_mod_revision = bound,
             1 => request.max_mod_revision = bound,
@@ -124,12 +124,12 @@ fn delete(random: &mut Random) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key, range_end, prev_kv: random.one_in(2) }
 }
 
-fn branch(random: &mut Random, value: u64, newest: i64, depth: u32) -> Vec<pb::RequestOp> {
+fn branch(random: &mut Random, value: u64, latest: i64, depth: u32) -> Vec<pb::RequestOp> {
     (0..random.below(4))
         .map(|_| {
             let request = match random.below(9) {
-                0 if depth < 2 => Op::RequestTxn(any_txn(random, value, newest, depth + 1)),
-                0..=2 => Op::RequestRange(range_request(random, newest)),
+                0 if depth < 2 => Op::RequestTxn(any_txn(random, value, latest, depth + 1)),
+                0..=2 => Op::RequestRange(range_request(random, latest)),
                 3 | 4 => Op::RequestDeleteRange(delete(random)),
                 _ => {
                     let plain = !random.one_in(3);
@@ -141,17 +141,17 @@ fn branch(random: &mut Random, value: u64, newest: i64, depth: u32) -> Vec<pb::R
         .collect()
 }
 
-fn any_txn(random: &mut Random, value: u64, newest: i64, depth: u32) -> pb::TxnRequest {
+fn any_txn(random: &mut Random, value: u64, latest: i64, depth: u32) -> pb::TxnRequest {
     pb::TxnRequest {
         compare: (0..random.below(3)).map(|_| compare(random)).collect(),
-        success: branch(random, value, newest, depth),
-        failure: branch(random, value, newest, depth),
+        success: branch(random, value, latest, depth),
+        failure: branch(random, value, latest, depth),
     }
 }
 
-fn txn(random: &mut Random, value: u64, newest: i64) -> pb::TxnRequest {
+fn txn(random: &mut Random, value: u64, latest: i64) -> pb::TxnRequest {
     loop {
-        let txn = any_txn(random, value, newest, 0);
+        let txn = any_txn(random, value, latest, 0);
         if !cored_store::txn::has_duplicates(&txn) {
             return txn;
         }
@@ -184,30 +184,30 @@ impl Workload {
     }
 }
 
-/// Generates a request that passes API validation. `value` must be unique, and `newest` is a
+/// Generates a request that passes API validation. `value` must be unique, and `latest` is a
 /// revision known to exist.
-pub(super) fn request(random: &mut Random, workload: Workload, value: u64, newest: i64) -> Request {
+pub(super) fn request(random: &mut Random, workload: Workload, value: u64, latest: i64) -> Request {
     if workload == Workload::Leases && random.one_in(2) {
         return about_leases(random, value);
     }
     if workload == Workload::SingleKeys && !random.one_in(20) {
-        return about_one_key(random, value, newest);
+        return about_one_key(random, value, latest);
     }
     if workload == Workload::OldRevisions && random.one_in(2) {
-        return about_the_past(random, newest);
+        return about_the_past(random, latest);
     }
     match random.below(20) {
         0..=6 => Request::Put(put(random, value, false)),
         7 | 8 => Request::DeleteRange(delete(random)),
-        9..=11 => Request::Txn(txn(random, value, newest)),
-        12..=15 => Request::Range(range_request(random, newest)),
+        9..=11 => Request::Txn(txn(random, value, latest)),
+        12..=15 => Request::Range(range_request(random, latest)),
         16 => Request::LeaseGrant { id: lease(random), ttl_s: 2 + random.below(5) as i64 },
         17 if random.one_in(3) => {
             Request::LeaseRevoke { id: lease(random), forbidden: Arc::default() }
         }
         17 => keep_alive(random),
-        18 if newest > 1 && random.one_in(3) => Request::Compact {
-            revision: 1 + random.below(newest as u64) as i64,
+        18 if latest > 1 && random.one_in(3) => Request::Compact {
+            revision: 1 + random.below(latest as u64) as i64,
             physical: random.one_in(2),
         },
         18 => Request::HashKv { revision: 0 },
@@ -220,8 +220,8 @@ fn keep_alive(random: &mut Random) -> Request {
     Request::LeaseKeepAlive { ids: (0..1 + random.below(3)).map(|_| lease(random)).collect() }
 }
 
-fn about_the_past(random: &mut Random, newest: i64) -> Request {
-    let revision = (newest - random.below(4) as i64).max(1);
+fn about_the_past(random: &mut Random, latest: i64) -> Request {
+    let revision = (latest - random.below(4) as i64).max(1);
     match random.below(8) {
         0 | 1 => Request::Compact { revision, physical: random.one_in(2) },
         2 | 3 => Request::HashKv { revision: 0 },
@@ -233,7 +233,7 @@ fn about_the_past(random: &mut Random, newest: i64) -> Request {
     }
 }
 
-fn about_one_key(random: &mut Random, value: u64, newest: i64) -> Request {
+fn about_one_key(random: &mut Random, value: u64, latest: i64) -> Request {
     match random.below(20) {
         0 | 1 => Request::DeleteRange(pb::DeleteRangeRequest {
             key: key(random),
@@ -242,7 +242,7 @@ fn about_one_key(random: &mut Random, value: u64, newest: i64) -> Request {
         }),
         2 => Request::LeaseGrant { id: lease(random), ttl_s: 2 + random.below(50) as i64 },
         3..=5 => Request::LeaseTimeToLive { id: lease(random), keys: true },
-        6 | 7 => Request::Range(range_request(random, newest)),
+        6 | 7 => Request::Range(range_request(random, latest)),
         8..=13 => Request::Put(leased(random, value)),
         _ => Request::Put(put(random, value, false)),
     }
@@ -270,11 +270,11 @@ fn leased(random: &mut Random, value: u64) -> pb::PutRequest {
     pb::PutRequest { lease: lease(random).0, ..put(random, value, true) }
 }
 
-pub(super) fn watch(random: &mut Random, newest: i64) -> pb::WatchCreateRequest {
+pub(super) fn watch(random: &mut Random, latest: i64) -> pb::WatchCreateRequest {
     let (key, range_end) = range(random);
     let start_revision = match random.below(3) {
         0 => 0,
-        _ => 1 + random.below(newest as u64 + 3) as i64,
+        _ => 1 + random.below(latest as u64 + 3) as i64,
     };
     let filters = match random.below(8) {
         0 => vec![FilterType::Noput as i32],

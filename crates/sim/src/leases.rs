@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use cored_store::types::LeaseId;
 
-use super::check::Violation;
+use super::checker::Violation;
 
 /// A point in time, with its position among all requests and responses.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ struct LeaseGuarantee {
 pub(super) struct Leases(BTreeMap<LeaseId, LeaseGuarantee>);
 
 impl Leases {
-    pub(super) fn revoke_asked(&mut self, id: LeaseId, now: Moment) {
+    pub(super) fn revoke_started(&mut self, id: LeaseId, now: Moment) {
         let expected = self.0.entry(id).or_default();
         expected.until_ms = None;
         expected.revoking += 1;
@@ -38,17 +38,17 @@ impl Leases {
     }
 
     /// Records that a revocation was executed, rejected, or lost in a crash.
-    pub(super) fn revoke_ended(&mut self, id: LeaseId, now: Moment) {
+    pub(super) fn revoke_finished(&mut self, id: LeaseId, now: Moment) {
         let expected = self.0.entry(id).or_default();
         expected.revoking -= 1;
         expected.last_revocation = now.order;
     }
 
-    /// Records the acknowledgement of a grant or renewal that was requested at `asked`.
-    pub(super) fn lives(&mut self, id: LeaseId, ttl_s: i64, asked: Moment) {
+    /// Records the acknowledgement of a grant or renewal that was requested at `requested`.
+    pub(super) fn lives(&mut self, id: LeaseId, ttl_s: i64, requested: Moment) {
         let expected = self.0.entry(id).or_default();
-        if expected.revoking == 0 && expected.last_revocation < asked.order {
-            let until_ms = asked.now_ms + 1000 * ttl_s as u64;
+        if expected.revoking == 0 && expected.last_revocation < requested.order {
+            let until_ms = requested.now_ms + 1000 * ttl_s as u64;
             expected.until_ms = expected.until_ms.max(Some(until_ms));
         }
     }
@@ -59,13 +59,13 @@ impl Leases {
     }
 
     /// Checks a response saying that the lease has `left_s` seconds left, or does not exist
-    /// (`None`). When the request was sent at `asked`, the lease had to live until `until_ms`.
-    pub(super) fn told(
+    /// (`None`). When the request was sent at `requested`, the lease had to live until `until_ms`.
+    pub(super) fn on_reply(
         &self,
         id: LeaseId,
         left_s: Option<i64>,
         until_ms: Option<u64>,
-        asked: Moment,
+        requested: Moment,
         now: Moment,
     ) -> Result<(), Violation> {
         let Some(until_ms) = until_ms else { return Ok(()) };
@@ -74,7 +74,7 @@ impl Leases {
             None => left_ms == 0,
             Some(left_s) => left_s >= (left_ms / 1000) as i64,
         };
-        if is_enough || self.0[&id].last_revocation > asked.order {
+        if is_enough || self.0[&id].last_revocation > requested.order {
             return Ok(());
         }
         Err(Violation::new(format!("{id:?} has {left_s:?} s left, but should have {left_ms} ms")))

@@ -5,7 +5,7 @@
 //! executors, sockets or real files; it runs the server's engine with `Limits::SMALL`.
 //!
 //! A seed determines every choice (which core runs next, which write completes, when the power
-//! fails), so any failure can be reproduced from its seed. Afterwards, `check` compares everything
+//! fails), so any failure can be reproduced from its seed. Afterwards, `checker` compares everything
 //! that clients observed with a model. The simulation treats the engine as a black box. Some runs
 //! upgrade and downgrade members between this release and the next (`Release::own`).
 //!
@@ -14,27 +14,27 @@
 //! effects. This finds bugs that depend on how cores interleave.
 #![forbid(unsafe_code)]
 
-mod check;
+mod checker;
 mod checkpoints;
 mod client;
 mod leases;
 mod limits;
+mod malformed;
 mod member;
 mod network;
-mod nonsense;
 mod plan;
 mod restarts;
 mod seeds;
 mod source;
 mod trace;
 mod users;
-mod watched;
+mod watch_checker;
 mod world;
 
-pub use check::Violation;
+pub use checker::Violation;
 use cored_random::Random;
 pub use plan::Plan;
-pub use seeds::{Broken, run_all};
+pub use seeds::{FailedSeed, run_all};
 pub use world::World;
 
 /// The result of a run.
@@ -43,7 +43,7 @@ pub struct Outcome {
     /// A hash of all steps, which is the same for the same seed.
     pub fingerprint: u64,
     /// Number of responses.
-    pub answered: usize,
+    pub replied: usize,
     pub crashes: usize,
 }
 

@@ -8,14 +8,14 @@ use cored_store::types::Revision;
 use pb::request_op::Request as Op;
 
 use super::Random;
-use super::check::Violation;
+use super::checker::Violation;
 use super::member::Member;
 
 /// Memory overhead of a version, beyond its key and value.
 const VERSION_BYTES: u64 = 110;
 
 /// `wal/` may grow to twice the checkpoint threshold, plus this.
-const LOG_MORE_BYTES: u64 = 128 << 20;
+const LOG_HEADROOM_BYTES: u64 = 128 << 20;
 
 /// A member's checkpoint thresholds and log sizes.
 #[derive(Clone, Copy)]
@@ -42,28 +42,28 @@ impl Sizes {
 
     /// Sizes for load runs. With large values the log threshold is hit first, and with small ones
     /// the memory threshold.
-    pub(super) fn large(has_long_values: bool) -> Sizes {
+    pub(super) fn large(has_large_values: bool) -> Sizes {
         let (log_bytes, memory_bytes) =
-            if has_long_values { (8 << 20, 256 << 20) } else { (256 << 20, 4 << 20) };
+            if has_large_values { (8 << 20, 256 << 20) } else { (256 << 20, 4 << 20) };
         Sizes { log_bytes, memory_bytes, segment_bytes: 1 << 20, group_bytes: 64 << 10 }
     }
 
-    pub(super) fn suit_long_values(self) -> bool {
+    pub(super) fn suit_large_values(self) -> bool {
         self.memory_bytes > self.log_bytes
     }
 }
 
 /// The memory needed by the clients' writes.
 #[derive(Default)]
-pub(super) struct Written {
+pub(super) struct WriteVolume {
     /// The memory that each in-flight request's versions need.
-    asked: BTreeMap<u64, u64>,
+    pending: BTreeMap<u64, u64>,
     versions: BTreeMap<Revision, u64>,
 }
 
-impl Written {
+impl WriteVolume {
     /// Records a request, and returns the memory that its versions need.
-    pub(super) fn asked(&mut self, id: u64, request: &Request) -> u64 {
+    pub(super) fn pending(&mut self, id: u64, request: &Request) -> u64 {
         let put = |put: &pb::PutRequest| VERSION_BYTES + (put.key.len() + put.value.len()) as u64;
         let bytes = match request {
             Request::Put(it) => put(it),
@@ -76,18 +76,18 @@ impl Written {
             }
             _ => 0,
         };
-        self.asked.insert(id, bytes);
+        self.pending.insert(id, bytes);
         bytes
     }
 
     /// The latest acknowledged revision.
-    pub(super) fn newest(&self) -> Revision {
+    pub(super) fn latest(&self) -> Revision {
         self.versions.last_key_value().map_or(Revision::FIRST, |(at, _)| *at)
     }
 
     /// Records a response.
-    pub(super) fn told(&mut self, id: u64, at: Option<Revision>) {
-        let bytes = self.asked.remove(&id).filter(|bytes| *bytes > 0);
+    pub(super) fn on_reply(&mut self, id: u64, at: Option<Revision>) {
+        let bytes = self.pending.remove(&id).filter(|bytes| *bytes > 0);
         self.versions.extend(at.zip(bytes));
     }
 
@@ -107,7 +107,7 @@ impl Written {
                 member.id
             )));
         }
-        if log > 2 * due_log + LOG_MORE_BYTES {
+        if log > 2 * due_log + LOG_HEADROOM_BYTES {
             return Err(Violation::new(format!("member {} has {log} bytes of logs", member.id)));
         }
         if entries > 2 * due_memory {

@@ -4,7 +4,7 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use cored_sim::{Broken, Outcome, Plan, run_all};
+use cored_sim::{FailedSeed, Outcome, Plan, run_all};
 
 /// Same allocator as the server. Runs take 20% longer with glibc's.
 #[global_allocator]
@@ -35,12 +35,12 @@ fn main() -> ExitCode {
         return 2.into();
     };
     match run_all(first..first.saturating_add(seeds), plan) {
-        Ok(Outcome { fingerprint, answered, crashes }) => {
+        Ok(Outcome { fingerprint, replied, crashes }) => {
             println!("fingerprint {fingerprint:016x}");
-            println!("{seeds} seeds, {answered} responses, {crashes} crashes: no violation");
+            println!("{seeds} seeds, {replied} responses, {crashes} crashes: no violation");
             0.into()
         }
-        Err(Broken { seed, promise }) => {
+        Err(FailedSeed { seed, promise }) => {
             println!("seed {seed}: {promise}");
             1.into()
         }

@@ -4,30 +4,30 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_engine::lane::{Retained, entry_index};
+use cored_engine::lane::{SegmentRetention, entry_index};
 use cored_engine::order::Order;
 use cored_engine::replay::{Item, recover, recover_drafted};
 use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint, Setup};
-use cored_store::cluster::{Marks, Unfit, check_marks};
+use cored_store::cluster::{DataIdentity, IdentityError, check_data_identity};
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Revision};
 use cored_store::watch::HubConfig;
-use cored_wal::disk::memory::{Crash, MemoryDisk, Odds, Pace};
+use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 use cored_wal::{Log, Options};
 
-use super::check::HistoryEntry;
+use super::checker::HistoryEntry;
 use super::checkpoints::Checkpoints;
 use super::limits::Sizes;
-use super::trace::{Trace, Who};
+use super::trace::{Actor, Trace};
 use super::{Plan, Random};
 
 /// Number of logs. The core count can change on every restart.
 pub(super) const DISKS: usize = 3;
 
 /// Chunk size for range moves. A key with several versions spans several chunks.
-const PIECE_BYTES: usize = 200;
+const CHUNK_BYTES: usize = 200;
 
 /// A core's progress through its turn.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
@@ -40,10 +40,10 @@ pub(super) enum Phase {
 }
 
 pub(super) struct Core {
-    pub(super) who: Who,
+    pub(super) who: Actor,
     pub(super) engine: Engine,
     pub(super) log: Log<MemoryDisk>,
-    pub(super) retained: Retained,
+    pub(super) retained: SegmentRetention,
     pub(super) phase: Phase,
     pub(super) inputs: VecDeque<Input>,
     pub(super) inbox: VecDeque<(CoreId, CoreMessage)>,
@@ -63,7 +63,7 @@ impl Core {
         self.woken || self.engine.wants_turn() || !self.inputs.is_empty() || !self.inbox.is_empty()
     }
 
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.phase == Phase::Resting
             && !self.wants_turn()
             && !self.log.pending()
@@ -155,14 +155,14 @@ pub(super) struct Member {
     pub(super) checkpoints: Checkpoints,
     pub(super) sizes: Sizes,
     /// The history up to the latest checkpoint, which the logs may no longer hold.
-    remembered: Vec<HistoryEntry>,
+    checkpointed_history: Vec<HistoryEntry>,
     /// Index of a disk that is much slower than the others, or `DISKS` for none.
     pub(super) slow_disk: usize,
     pub(super) is_full: bool,
     /// While set, no disk write completes.
-    pub(super) disks_hang: bool,
+    pub(super) disks_stalled: bool,
     /// While set, no checkpoint completes.
-    pub(super) builds_hang: bool,
+    pub(super) builds_stalled: bool,
 }
 
 impl Member {
@@ -175,7 +175,7 @@ impl Member {
     ) -> Member {
         // Like the `identity` file, which lacks the other members' directory IDs.
         let configuration =
-            Configuration { marks: BTreeMap::new(), birth: 0, ..configuration.clone() };
+            Configuration { marks: BTreeMap::new(), incarnation: 0, ..configuration.clone() };
         Member {
             id,
             mark: random.number() | 1,
@@ -195,11 +195,11 @@ impl Member {
             disks: (0..DISKS).map(|_| MemoryDisk::new(random.number())).collect(),
             checkpoints: Checkpoints::default(),
             sizes,
-            remembered: Vec::new(),
+            checkpointed_history: Vec::new(),
             slow_disk: DISKS,
             is_full: false,
-            disks_hang: false,
-            builds_hang: false,
+            disks_stalled: false,
+            builds_stalled: false,
         }
     }
 
@@ -231,7 +231,7 @@ impl Member {
         };
         let replayed = || {
             let recovery = recover(records, &checkpoint).expect("logs and checkpoint are valid");
-            if began_alone { recovery.whole().expect("nothing is lost") } else { recovery }
+            if began_alone { recovery.check_complete().expect("nothing is lost") } else { recovery }
         };
         let mut recovery = drafted.unwrap_or_else(replayed);
         for (lane, reset) in recovery.take_resets() {
@@ -242,7 +242,7 @@ impl Member {
         for disk in &self.disks {
             disk.set_pace(Pace::Stepwise);
             if plan.disk_faults && random.one_in(4) {
-                disk.set_odds(Odds { failed: 3000, short: 1000, ..Odds::default() });
+                disk.set_odds(FaultRates { failed: 3000, short: 1000, ..FaultRates::default() });
             }
         }
         let known = recovery.start.members.clone();
@@ -265,9 +265,9 @@ impl Member {
                 base: base.clone(),
                 log_bytes: recovery.bytes,
                 checkpoint_bytes: self.sizes.log_bytes,
-                logs_scale: true,
+                scales_wal_limit: true,
                 memory_bytes_max: self.sizes.memory_bytes,
-                piece_bytes: PIECE_BYTES,
+                chunk_bytes: CHUNK_BYTES,
                 raft_tick_ms: 100,
                 hub,
                 auto_compaction: None,
@@ -280,12 +280,12 @@ impl Member {
                 log.recycle_below(first).expect("the disks work while logs are opened");
             }
         }
-        let newest = known.as_ref().filter(|it| it.replaces(&self.configuration));
-        self.list = newest.unwrap_or(&self.configuration).clone();
+        let latest = known.as_ref().filter(|it| it.replaces(&self.configuration));
+        self.list = latest.unwrap_or(&self.configuration).clone();
         let cores = (0..cores).map(CoreId).zip(groups).zip(logs);
         self.cores = cores
             .map(|((core, groups), (log, retained))| Core {
-                who: Who::Core(self.id, usize::from(core.0)),
+                who: Actor::Core(self.id, usize::from(core.0)),
                 engine: engine(core, groups),
                 log,
                 retained,
@@ -301,7 +301,7 @@ impl Member {
             })
             .collect();
         let Member { id: member, mark, release, .. } = *self;
-        self.cores[0].inputs.push_back(Input::Mark { member, mark });
+        self.cores[0].inputs.push_back(Input::DirectoryId { member, mark });
         self.releases = [(member, release)].into();
         if plan.releases {
             self.cores[0].inputs.push_back(Input::Release { member, release });
@@ -317,52 +317,52 @@ impl Member {
     }
 
     /// The directory ID and incarnation ID that the member sends when connecting.
-    pub(super) fn marks(&self) -> Marks {
-        Marks { own: self.mark, birth: self.list.birth }
+    pub(super) fn marks(&self) -> DataIdentity {
+        DataIdentity { own: self.mark, incarnation: self.list.incarnation }
     }
 
     /// Decides, like the driver, whether to accept a peer. Reports the peer's directory ID to the
     /// engine if the membership lacks it.
-    pub(super) fn accepts(&mut self, from: u64, theirs: Marks) -> Result<(), Unfit> {
-        let checked = check_marks(&self.list, from, theirs);
+    pub(super) fn accepts(&mut self, from: u64, theirs: DataIdentity) -> Result<(), IdentityError> {
+        let checked = check_data_identity(&self.list, from, theirs);
         let is_new = !self.list.marks.contains_key(&from);
-        if is_new && matches!(checked, Ok(()) | Err(Unfit::Unlisted)) {
-            self.cores[0].inputs.push_back(Input::Mark { member: from, mark: theirs.own });
+        if is_new && matches!(checked, Ok(()) | Err(IdentityError::Unlisted)) {
+            self.cores[0].inputs.push_back(Input::DirectoryId { member: from, mark: theirs.own });
         }
         checked
     }
 
     /// Traces this member's startup.
-    pub(super) fn say_started(&self, trace: Trace) {
+    pub(super) fn trace_startup(&self, trace: Trace) {
         let (cores, lanes) = (self.cores.len(), self.lanes);
         let at = self.order.watermark();
         let what = format_args!("starts at revision {at}, cores: {cores}, lanes: {lanes}");
-        trace.line(Who::Member(self.id), what);
+        trace.line(Actor::Member(self.id), what);
     }
 
     /// Adopts another member's latest checkpoint if it has what this member needs, and returns
     /// whether it did. The caller then restarts this member.
     pub(super) fn take_checkpoint(
         &mut self,
-        (checkpoints, remembered): &(Checkpoints, Vec<HistoryEntry>),
+        (checkpoints, checkpointed_history): &(Checkpoints, Vec<HistoryEntry>),
         behind: NeedsCheckpoint,
         watermark: Revision,
     ) -> bool {
         let taken = self.release.run(|| self.checkpoints.take(checkpoints, behind, watermark));
         if taken == Some(true) {
-            self.remembered.clone_from(remembered);
+            self.checkpointed_history.clone_from(checkpointed_history);
         }
         taken.is_some()
     }
 
     /// The latest checkpoint, and the history up to it.
     pub(super) fn checkpoint(&self) -> (Checkpoints, Vec<HistoryEntry>) {
-        (self.checkpoints.clone(), self.remembered.clone())
+        (self.checkpoints.clone(), self.checkpointed_history.clone())
     }
 
     /// Fills the disks, as another application might, leaving room for `segments` segments per log.
     pub(super) fn fill_disks(&mut self, segments: usize, trace: Trace) {
-        trace.line(Who::Member(self.id), format_args!("has full disks"));
+        trace.line(Actor::Member(self.id), format_args!("has full disks"));
         for disk in &self.disks {
             disk.set_capacity(Some(
                 (used_bytes(disk) + segments * self.sizes.segment_bytes) as u64,
@@ -382,11 +382,11 @@ impl Member {
         if !std::mem::take(&mut self.is_full) {
             return;
         }
-        trace.line(Who::Member(self.id), format_args!("has space on its disks again"));
+        trace.line(Actor::Member(self.id), format_args!("has space on its disks again"));
         self.disks.iter().for_each(|disk| disk.set_capacity(None));
         for core in &mut self.cores {
             // Any error resurfaces in the core's next step.
-            let _ = core.log.try_again();
+            let _ = core.log.retry_prepare_next();
         }
         self.cores[0].inputs.push_back(Input::Full(false));
     }
@@ -394,8 +394,8 @@ impl Member {
     /// Flushes and closes the logs, as a member does once all its cores have drained.
     pub(super) fn close_logs(&mut self) {
         for disk in &self.disks {
-            disk.set_odds(Odds::default());
-            disk.set_pace(Pace::AtOnce);
+            disk.set_odds(FaultRates::default());
+            disk.set_pace(Pace::Immediate);
             disk.set_capacity(None);
             disk.finish_all();
         }
@@ -425,14 +425,14 @@ impl Member {
         self.stopping = None;
     }
 
-    pub(super) fn end_building(&mut self, works: bool, trace: Trace) {
+    pub(super) fn finish_building(&mut self, works: bool, trace: Trace) {
         let at = self.checkpoints.building_at().expect("something is being built");
         let what = if works { "is finished" } else { "fails" };
-        trace.line(Who::Member(self.id), format_args!("checkpoint at revision {at} {what}"));
+        trace.line(Actor::Member(self.id), format_args!("checkpoint at revision {at} {what}"));
         let built = if works {
-            let seen = self.remembered.last().map(|entry| entry.revision);
+            let seen = self.checkpointed_history.last().map(|entry| entry.revision);
             let logged = self.logged(at).into_iter();
-            self.remembered.extend(logged.filter(|h| Some(h.revision) > seen));
+            self.checkpointed_history.extend(logged.filter(|h| Some(h.revision) > seen));
             self.release.run(|| self.checkpoints.finish())
         } else {
             self.checkpoints.fail();
@@ -443,7 +443,7 @@ impl Member {
 
     /// All writes up to revision `upto`, in revision order.
     pub(super) fn history(&self, upto: Revision) -> Vec<HistoryEntry> {
-        let mut history = self.remembered.clone();
+        let mut history = self.checkpointed_history.clone();
         let seen = history.last().map(|entry| entry.revision);
         let logged = self.logged(upto).into_iter();
         history.extend(logged.filter(|h| Some(h.revision) > seen));
@@ -505,15 +505,15 @@ fn write_records(core: &mut Core, trace: Trace) {
 type Records = Vec<Vec<(u8, Bytes)>>;
 
 /// A log and its segment retention state.
-type Opened = (Log<MemoryDisk>, Retained);
+type OpenLog = (Log<MemoryDisk>, SegmentRetention);
 
 /// Opens the logs on `disks`, and groups their records by lane.
-fn open(disks: &[MemoryDisk], lanes: u16, salt: u64, sizes: Sizes) -> (Records, Vec<Opened>) {
+fn open(disks: &[MemoryDisk], lanes: u16, salt: u64, sizes: Sizes) -> (Records, Vec<OpenLog>) {
     let mut records: Records = vec![Vec::new(); usize::from(lanes)];
     let mut logs = Vec::new();
     for (number, disk) in (0..).zip(disks) {
-        disk.set_pace(Pace::AtOnce);
-        disk.set_odds(Odds::default());
+        disk.set_pace(Pace::Immediate);
+        disk.set_odds(FaultRates::default());
         disk.set_capacity(None);
         let options = Options {
             log: number,
@@ -523,7 +523,7 @@ fn open(disks: &[MemoryDisk], lanes: u16, salt: u64, sizes: Sizes) -> (Records, 
             salt,
             ..Options::default()
         };
-        let mut retained = Retained::default();
+        let mut retained = SegmentRetention::default();
         let opened = Log::open(disk.clone(), options, |record| {
             if let Some(index) = entry_index(record.kind, record.payload) {
                 retained.append(record.segment, LaneId(record.lane), index, 0);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cored_engine::PeerMessage;
 
 use super::Random;
-use super::trace::{Shown, Trace, Who};
+use super::trace::{Actor, Brief, Trace};
 
 /// A message between two members, identified by index.
 pub(super) struct Packet {
@@ -45,14 +45,14 @@ impl Network {
         let Packet { from, core, to, ref message } = packet;
         let (sender, receiver) = (from + 1, to + 1);
         if !self.is_connected(&packet) || random.one_in(100) {
-            let shown = Shown(message);
-            trace.line(Who::Network, format_args!("loses {sender} → {receiver}: {shown}"));
+            let shown = Brief(message);
+            trace.line(Actor::Network, format_args!("loses {sender} → {receiver}: {shown}"));
             return None;
         }
-        let is_once = matches!(message, PeerMessage::Forward { .. } | PeerMessage::Answered { .. });
+        let is_once = matches!(message, PeerMessage::Forward { .. } | PeerMessage::Reply { .. });
         if !is_once && random.one_in(50) {
-            let shown = Shown(message);
-            trace.line(Who::Network, format_args!("duplicates {sender} → {receiver}: {shown}"));
+            let shown = Brief(message);
+            trace.line(Actor::Network, format_args!("duplicates {sender} → {receiver}: {shown}"));
             self.packets.push(Packet { from, core, to, message: message.clone() });
         }
         Some(packet)

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cored_engine::Engine;
-use cored_engine::request::{Answer, Error, Request};
+use cored_engine::request::{Error, Reply, Request};
 use cored_store::auth::Store;
 use cored_store::types::Revision;
 
@@ -22,7 +22,7 @@ pub(super) struct Restarts {
     /// The latest control state each member has served with since its last restart, and before it.
     control: BTreeMap<usize, Control>,
     control_before: BTreeMap<usize, Control>,
-    asked: BTreeMap<u64, Asked>,
+    pending: BTreeMap<u64, PendingRequest>,
 }
 
 /// The monotonic parts of the control state.
@@ -39,7 +39,7 @@ impl Control {
     }
 }
 
-struct Asked {
+struct PendingRequest {
     member: usize,
     /// The highest revision the member had exposed when the request was sent.
     floor: Revision,
@@ -50,25 +50,25 @@ struct Asked {
 
 impl Restarts {
     /// Records a request to a core of `member` whose users are `auth`.
-    pub(super) fn asked(&mut self, id: u64, member: usize, request: &Request, auth: &Store) {
+    pub(super) fn pending(&mut self, id: u64, member: usize, request: &Request, auth: &Store) {
         if auth.is_enabled() {
             self.guarded.insert(member);
         }
         let reads = matches!(request, Request::Range(_));
         let is_forbidden = reads && !auth.is_enabled() && self.guarded_before.contains(&member);
         let floor = self.shown.get(&member).copied().unwrap_or_default();
-        self.asked.insert(id, Asked { member, floor, is_forbidden });
+        self.pending.insert(id, PendingRequest { member, floor, is_forbidden });
     }
 
-    pub(super) fn told(
+    pub(super) fn on_reply(
         &mut self,
         id: u64,
-        answer: &Result<Answer, Error>,
+        reply: &Result<Reply, Error>,
     ) -> Result<(), Violation> {
-        let Some(Asked { member, floor, is_forbidden }) = self.asked.remove(&id) else {
+        let Some(PendingRequest { member, floor, is_forbidden }) = self.pending.remove(&id) else {
             return Ok(());
         };
-        let Ok(Answer { revision, .. }) = answer else { return Ok(()) };
+        let Ok(Reply { revision, .. }) = reply else { return Ok(()) };
         if is_forbidden {
             let text = "allowed an unauthenticated read, unlike before its restart";
             return Err(Violation::new(format!("member {} {text}", member + 1)));
@@ -95,8 +95,8 @@ impl Restarts {
             let text = format!("serves with {now:?}, but had {before:?} before its restart");
             return Err(Violation::new(format!("member {} {text}", member + 1)));
         }
-        let newest = self.control.entry(member).or_insert(now);
-        *newest = newest.max(now);
+        let latest = self.control.entry(member).or_insert(now);
+        *latest = latest.max(now);
         Ok(())
     }
 

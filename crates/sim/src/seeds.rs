@@ -8,7 +8,7 @@ use super::{Outcome, Plan, run};
 
 /// A seed that violated a guarantee.
 #[derive(Clone, Debug)]
-pub struct Broken {
+pub struct FailedSeed {
     /// Rerunning this seed reproduces the failure.
     pub seed: u64,
     /// A description of the violation.
@@ -19,13 +19,13 @@ pub struct Broken {
 /// the fingerprints independently of order.
 ///
 /// # Errors
-/// [`Broken`] for the lowest seed that violated a guarantee or failed an assertion. An assertion's
+/// [`FailedSeed`] for the lowest seed that violated a guarantee or failed an assertion. An assertion's
 /// message has already been printed by its panic.
-pub fn run_all(seeds: Range<u64>, plan: Plan) -> Result<Outcome, Broken> {
+pub fn run_all(seeds: Range<u64>, plan: Plan) -> Result<Outcome, FailedSeed> {
     struct State {
         next: Range<u64>,
         total: Outcome,
-        broken: Option<Broken>,
+        broken: Option<FailedSeed>,
     }
     let state = Mutex::new(State { next: seeds, total: Outcome::default(), broken: None });
     let locked = || state.lock().expect("no run holds the lock");
@@ -42,9 +42,9 @@ pub fn run_all(seeds: Range<u64>, plan: Plan) -> Result<Outcome, Broken> {
         let ended = std::panic::catch_unwind(|| run(seed, plan.of(seed)));
         let mut state = locked();
         let promise = match ended {
-            Ok(Ok(Outcome { fingerprint, answered, crashes })) => {
+            Ok(Ok(Outcome { fingerprint, replied, crashes })) => {
                 state.total.fingerprint ^= fingerprint;
-                state.total.answered += answered;
+                state.total.replied += replied;
                 state.total.crashes += crashes;
                 continue;
             }
@@ -52,7 +52,7 @@ pub fn run_all(seeds: Range<u64>, plan: Plan) -> Result<Outcome, Broken> {
             Err(_) => "an assertion failed".to_owned(),
         };
         if state.broken.as_ref().is_none_or(|lowest| seed < lowest.seed) {
-            state.broken = Some(Broken { seed, promise });
+            state.broken = Some(FailedSeed { seed, promise });
         }
     };
     let workers = thread::available_parallelism().map_or(1, usize::from);

@@ -1,6 +1,6 @@
 //! The source cluster of a simulated standby, and the replicator that runs on each member.
 //!
-//! The source is only a model: it executes each request immediately and loses nothing. [`Follower`]
+//! The source is only a model: it executes each request immediately and loses nothing. [`Replicator`]
 //! mirrors the steps and engine requests of `src/follow`, which cannot run here because it needs
 //! sockets and clocks.
 
@@ -14,14 +14,14 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use cored_engine::order::{Epoch, Order};
-use cored_engine::request::{Answer, Error, Import, Reply, Request};
+use cored_engine::request::{Error, Import, Reply, ReplyBody, Request};
 use cored_store::limits::Limits;
 use cored_store::redo::Chunks;
 use cored_store::redo::{Change, Write};
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::{LeaseId, Revision};
 
-use super::check::{States, Violation, as_txn, held};
+use super::checker::{States, Violation, as_txn, keys_of_lease};
 
 /// Maximum number of revisions per import.
 const IMPORT_REVISIONS: usize = 5;
@@ -38,7 +38,7 @@ pub(super) struct Source {
     /// Number of takeover attempts.
     attempts: u64,
     /// Whether an operator has requested a takeover.
-    pub(super) is_wanted: bool,
+    pub(super) is_takeover_requested: bool,
     /// The standby's leases at takeover, once a replicator knows that it succeeded.
     taken_over: Option<BTreeSet<LeaseId>>,
 }
@@ -50,7 +50,7 @@ impl Source {
         if !self.is_serving() {
             return;
         }
-        let newest = self.states.newest();
+        let latest = self.states.latest();
         let writes = match request {
             Request::LeaseGrant { id, ttl_s } => {
                 self.leases.entry(*id).or_insert(*ttl_s);
@@ -58,9 +58,9 @@ impl Source {
             }
             Request::LeaseRevoke { id, .. } => {
                 self.leases.remove(id);
-                let rows = self.states.at(newest).expect("the latest revision");
+                let rows = self.states.at(latest).expect("the latest revision");
                 let delete = |key: &Bytes| Write { key: key.clone(), change: Change::Delete };
-                held(rows, *id).map(delete).collect()
+                keys_of_lease(rows, *id).map(delete).collect()
             }
             Request::Compact { revision, .. } => {
                 self.compacted = self.compacted.max(imported.min(Revision(*revision)));
@@ -70,7 +70,7 @@ impl Source {
                 let Some(txn) = as_txn(request) else { return };
                 let leases = self.leases.keys().copied().collect();
                 // A rejected transaction changes nothing.
-                self.states.execute(&txn, newest, leases).map_or(Vec::new(), |(_, writes)| writes)
+                self.states.execute(&txn, latest, leases).map_or(Vec::new(), |(_, writes)| writes)
             }
         };
         if !writes.is_empty() {
@@ -126,17 +126,17 @@ enum Slot {
     #[default]
     Empty,
     Call(Call),
-    Answer(Result<Answer, Error>),
+    Reply(Result<Reply, Error>),
 }
 
 /// One member's replicator, which runs until the first error.
-pub(super) struct Follower {
+pub(super) struct Replicator {
     run: Pin<Box<dyn Future<Output = Result<(), Error>>>>,
     slot: Rc<RefCell<Slot>>,
 }
 
-impl Follower {
-    pub(super) fn new(source: &Rc<RefCell<Source>>, order: &Arc<Order>) -> Follower {
+impl Replicator {
+    pub(super) fn new(source: &Rc<RefCell<Source>>, order: &Arc<Order>) -> Replicator {
         let (slot, source) = (Rc::default(), Rc::clone(source));
         let steps = Steps {
             order: Arc::clone(order),
@@ -146,13 +146,13 @@ impl Follower {
             revision: Revision::ZERO,
             leases: BTreeSet::new(),
         };
-        Follower { run: Box::pin(steps.follow()), slot }
+        Replicator { run: Box::pin(steps.follow()), slot }
     }
 
     /// Resumes with the response to the last call. Returns the next call, or `None` after an error.
-    pub(super) fn go_on(&mut self, answer: Option<Result<Answer, Error>>) -> Option<Call> {
-        if let Some(answer) = answer {
-            self.slot.replace(Slot::Answer(answer));
+    pub(super) fn resume(&mut self, reply: Option<Result<Reply, Error>>) -> Option<Call> {
+        if let Some(reply) = reply {
+            self.slot.replace(Slot::Reply(reply));
         }
         match self.run.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(_) => None,
@@ -176,19 +176,19 @@ struct Steps {
 
 impl Steps {
     async fn follow(mut self) -> Result<(), Error> {
-        self.revision = self.ask(Request::ReadIndex).await?.revision;
+        self.revision = self.request(Request::ReadIndex).await?.revision;
         // Stop if another epoch starts, since its leader may unblock writes at the source.
         self.epoch = self.order.epoch();
         self.import(0, false).await?;
-        let Reply::Leases(leases) = self.ask(Request::LeaseLeases).await?.reply else {
+        let ReplyBody::Leases(leases) = self.request(Request::LeaseLeases).await?.body else {
             unreachable!("a list of leases")
         };
         self.leases = leases.into_iter().collect();
         loop {
             self.unfence().await?;
-            self.look().await?;
+            self.sync_control_state().await?;
             self.import(IMPORT_REVISIONS, false).await?;
-            if std::mem::take(&mut self.source.borrow_mut().is_wanted) {
+            if std::mem::take(&mut self.source.borrow_mut().is_takeover_requested) {
                 return self.take_over().await;
             }
         }
@@ -199,11 +199,11 @@ impl Steps {
         // With a reused ID, a late request to clear an earlier alarm could clear this one.
         self.source.borrow_mut().attempts += 1;
         self.call(Call::Fence { id, on: true }).await?;
-        while self.revision < self.source.borrow().states.newest() {
+        while self.revision < self.source.borrow().states.latest() {
             self.import(IMPORT_REVISIONS, false).await?;
         }
-        self.look().await?;
-        let Reply::Leases(leases) = self.ask(Request::LeaseLeases).await?.reply else {
+        self.sync_control_state().await?;
+        let ReplyBody::Leases(leases) = self.request(Request::LeaseLeases).await?.body else {
             unreachable!("a list of leases")
         };
         self.import(0, true).await?;
@@ -211,19 +211,19 @@ impl Steps {
         Ok(())
     }
 
-    async fn call(&self, call: Call) -> Result<Answer, Error> {
+    async fn call(&self, call: Call) -> Result<Reply, Error> {
         self.slot.replace(Slot::Call(call));
-        let answer = |_: &mut Context<'_>| match self.slot.take() {
-            Slot::Answer(answer) => Poll::Ready(answer),
+        let reply = |_: &mut Context<'_>| match self.slot.take() {
+            Slot::Reply(reply) => Poll::Ready(reply),
             other => {
                 self.slot.replace(other);
                 Poll::Pending
             }
         };
-        poll_fn(answer).await
+        poll_fn(reply).await
     }
 
-    async fn ask(&self, request: Request) -> Result<Answer, Error> {
+    async fn request(&self, request: Request) -> Result<Reply, Error> {
         self.call(Call::Own(request)).await
     }
 
@@ -251,28 +251,28 @@ impl Steps {
         let revisions =
             revisions.into_iter().map(|writes| Chunks::of(writes, &Limits::SMALL)).collect();
         let import = Import { epoch: self.epoch, first, revisions, users: None, is_last };
-        self.ask(Request::Import(Box::new(import))).await?;
+        self.request(Request::Import(Box::new(import))).await?;
         self.revision = last;
         Ok(())
     }
 
     /// Mirrors the source's lease grants, revocations and compactions.
-    async fn look(&mut self) -> Result<(), Error> {
+    async fn sync_control_state(&mut self) -> Result<(), Error> {
         let there: BTreeSet<LeaseId> = self.source.borrow().leases.keys().copied().collect();
         for lease in there.difference(&self.leases).copied().collect::<Vec<_>>() {
             self.grant(lease).await?;
         }
         for id in self.leases.difference(&there).copied().collect::<Vec<_>>() {
-            let found = self.ask(Request::LeaseTimeToLive { id, keys: true }).await?.reply;
-            if matches!(&found, Reply::TimeToLive { keys, .. } if keys.is_empty()) {
-                self.ask(Request::LeaseRevoke { id, forbidden: Default::default() }).await?;
+            let found = self.request(Request::LeaseTimeToLive { id, keys: true }).await?.body;
+            if matches!(&found, ReplyBody::TimeToLive { keys, .. } if keys.is_empty()) {
+                self.request(Request::LeaseRevoke { id, forbidden: Default::default() }).await?;
                 self.leases.remove(&id);
             }
         }
         let Revision(revision) = self.source.borrow().compacted;
         if revision > 0 {
-            match self.ask(Request::Compact { revision, physical: false }).await {
-                Ok(_) | Err(Error::Refused(Refusal::Compacted)) => {}
+            match self.request(Request::Compact { revision, physical: false }).await {
+                Ok(_) | Err(Error::Rejected(TxnError::Compacted)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -282,7 +282,7 @@ impl Steps {
     async fn grant(&mut self, id: LeaseId) -> Result<(), Error> {
         let ttl_s = self.source.borrow().leases.get(&id).copied();
         if let Some(ttl_s) = ttl_s {
-            self.ask(Request::LeaseGrant { id, ttl_s }).await?;
+            self.request(Request::LeaseGrant { id, ttl_s }).await?;
             self.leases.insert(id);
         }
         Ok(())

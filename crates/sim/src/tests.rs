@@ -14,7 +14,7 @@ fn a_seed_determines_the_run() {
     let two = run(7, Plan::default()).expect("no violation");
     assert_eq!(one, two);
     assert_ne!(one.fingerprint, run(8, Plan::default()).expect("no violation").fingerprint);
-    assert!(one.answered > 50, "{one:?}");
+    assert!(one.replied > 50, "{one:?}");
 }
 
 #[test]

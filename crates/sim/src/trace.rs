@@ -3,16 +3,16 @@
 
 use std::fmt::{self, Write as _};
 
-use cored_engine::lane::{Stored, describe};
-use cored_engine::request::{Answer, Error, MemberChange, Reply, Request};
+use cored_engine::lane::{LogRecord, describe};
+use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request};
 use cored_engine::{CoreMessage, PeerMessage};
 use cored_proto::etcdserverpb as pb;
-use cored_store::types::{KeyRange, LaneId, ShownKey};
-use cored_wal::disk::memory::{MemoryDisk, UnderWay};
+use cored_store::types::{DisplayKey, KeyRange, LaneId};
+use cored_wal::disk::memory::{InFlight, MemoryDisk};
 
 /// The actor in a trace line.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Who {
+pub(super) enum Actor {
     Network,
     /// A member, by ID.
     Member(u64),
@@ -24,15 +24,15 @@ pub(super) enum Who {
     Watch(u64),
 }
 
-impl fmt::Display for Who {
+impl fmt::Display for Actor {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Who::Network => write!(out, "network"),
-            Who::Member(member) => write!(out, "member {member}"),
-            Who::Core(member, core) => write!(out, "member {member} core {core}"),
-            Who::Disk(member, disk) => write!(out, "member {member} disk {disk}"),
-            Who::Client(client) => write!(out, "client {client}"),
-            Who::Watch(stream) => write!(out, "watch {stream}"),
+            Actor::Network => write!(out, "network"),
+            Actor::Member(member) => write!(out, "member {member}"),
+            Actor::Core(member, core) => write!(out, "member {member} core {core}"),
+            Actor::Disk(member, disk) => write!(out, "member {member} disk {disk}"),
+            Actor::Client(client) => write!(out, "client {client}"),
+            Actor::Watch(stream) => write!(out, "watch {stream}"),
         }
     }
 }
@@ -45,14 +45,14 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    pub(super) fn line(self, who: Who, what: fmt::Arguments<'_>) {
+    pub(super) fn line(self, who: Actor, what: fmt::Arguments<'_>) {
         if let Some(to) = self.to {
             to(&format!("{:>6} ms  {:<15}  {what}", self.now_ms, who.to_string()));
         }
     }
 
     /// Traces a record that a core appends to its log.
-    pub(super) fn stored(self, who: Who, lane: LaneId, stored: &Stored) {
+    pub(super) fn stored(self, who: Actor, lane: LaneId, stored: &LogRecord) {
         if self.to.is_some() {
             let record = [&stored.head[..], &stored.body[..]].concat();
             describe(lane, stored.kind as u8, &record, |_, line| {
@@ -62,19 +62,19 @@ impl Trace {
     }
 
     /// Traces the completion of the disk's in-flight operation `index`.
-    pub(super) fn disk_write(self, who: Who, disk: &MemoryDisk, index: usize) {
+    pub(super) fn disk_write(self, who: Actor, disk: &MemoryDisk, index: usize) {
         if self.to.is_none() {
             return;
         }
-        match disk.under_way().get(index) {
-            Some(UnderWay::Write { segment, offset_bytes, bytes, .. }) => {
+        match disk.in_flight().get(index) {
+            Some(InFlight::Write { segment, offset_bytes, bytes, .. }) => {
                 let place = format_args!("segment {segment} offset {offset_bytes}");
                 self.line(who, format_args!("writes {bytes} bytes at {place}"));
             }
-            Some(UnderWay::Prepare { segment }) => {
+            Some(InFlight::Prepare { segment }) => {
                 self.line(who, format_args!("creates segment {segment}"));
             }
-            Some(UnderWay::Retire { segment }) => {
+            Some(InFlight::Retire { segment }) => {
                 self.line(who, format_args!("removes segment {segment}"));
             }
             None => {}
@@ -83,12 +83,12 @@ impl Trace {
 }
 
 /// Formats a message, request or response briefly.
-pub(super) struct Shown<'a, T>(pub(super) &'a T);
+pub(super) struct Brief<'a, T>(pub(super) &'a T);
 
 /// Prints only the message's topic and name, since its content is private to the engine.
-impl fmt::Display for Shown<'_, CoreMessage> {
+impl fmt::Display for Brief<'_, CoreMessage> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = beginning(self.0);
+        let text = debug_prefix(self.0);
         let message = text.split_once("message: ").map_or(&text[..], |(_, message)| message);
         let subject = first_word(message);
         out.write_str(subject)?;
@@ -99,7 +99,7 @@ impl fmt::Display for Shown<'_, CoreMessage> {
     }
 }
 
-impl fmt::Display for Shown<'_, PeerMessage> {
+impl fmt::Display for Brief<'_, PeerMessage> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             PeerMessage::Raft(lane, raft) => {
@@ -114,28 +114,28 @@ impl fmt::Display for Shown<'_, PeerMessage> {
             PeerMessage::Frontier(frontier) => {
                 write!(out, "Frontier of epoch {} at revision {}", frontier.epoch, frontier.at)
             }
-            PeerMessage::Forward { asker, request } => {
-                write!(out, "Forward of request {}: {}", asker.id.number, Shown(request))
+            PeerMessage::Forward { requester, request } => {
+                write!(out, "Forward of request {}: {}", requester.id.number, Brief(request))
             }
-            PeerMessage::Answered { asker, answer } => {
-                write!(out, "Answered request {}: {}", asker.id.number, Shown(answer))
+            PeerMessage::Reply { requester, reply } => {
+                write!(out, "Answered request {}: {}", requester.id.number, Brief(reply))
             }
-            other => out.write_str(first_word(&beginning(other))),
+            other => out.write_str(first_word(&debug_prefix(other))),
         }
     }
 }
 
 /// The start of a value's `Debug` output, without formatting the rest.
-fn beginning(value: &impl fmt::Debug) -> String {
+fn debug_prefix(value: &impl fmt::Debug) -> String {
     const BYTES: usize = 64;
-    struct Limited(String);
-    impl fmt::Write for Limited {
+    struct LimitedString(String);
+    impl fmt::Write for LimitedString {
         fn write_str(&mut self, part: &str) -> fmt::Result {
             self.0.push_str(part);
             if self.0.len() < BYTES { Ok(()) } else { Err(fmt::Error) }
         }
     }
-    let mut text = Limited(String::new());
+    let mut text = LimitedString(String::new());
     // An error means that there is enough text.
     let _ = write!(text, "{value:?}");
     text.0
@@ -146,22 +146,22 @@ fn first_word(text: &str) -> &str {
     &text[..end]
 }
 
-impl fmt::Display for Shown<'_, KeyRange> {
+impl fmt::Display for Brief<'_, KeyRange> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let KeyRange { start, end } = self.0;
         match (self.0.as_single(), end) {
-            (Some(key), _) => ShownKey(key).fmt(out),
-            (None, Some(end)) => write!(out, "{}..{}", ShownKey(start), ShownKey(end)),
-            (None, None) => write!(out, "{}..", ShownKey(start)),
+            (Some(key), _) => DisplayKey(key).fmt(out),
+            (None, Some(end)) => write!(out, "{}..{}", DisplayKey(start), DisplayKey(end)),
+            (None, None) => write!(out, "{}..", DisplayKey(start)),
         }
     }
 }
 
 fn keys(key: &[u8], range_end: &[u8]) -> String {
-    Shown(&KeyRange::from_request(key, range_end)).to_string()
+    Brief(&KeyRange::from_request(key, range_end)).to_string()
 }
 
-impl fmt::Display for Shown<'_, Request> {
+impl fmt::Display for Brief<'_, Request> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Request::Range(range) => show_range(out, range),
@@ -197,7 +197,7 @@ impl fmt::Display for Shown<'_, Request> {
             }
             Request::Members(MemberChange::Remove(member)) => write!(out, "remove member {member}"),
             Request::Members(MemberChange::Promote(id)) => write!(out, "promote member {id}"),
-            other => out.write_str(first_word(&beginning(other))),
+            other => out.write_str(first_word(&debug_prefix(other))),
         }
     }
 }
@@ -211,7 +211,7 @@ fn show_range(out: &mut fmt::Formatter<'_>, range: &pb::RangeRequest) -> fmt::Re
 }
 
 fn show_put(out: &mut fmt::Formatter<'_>, put: &pb::PutRequest) -> fmt::Result {
-    write!(out, "put {} ({} bytes", ShownKey(&put.key), put.value.len())?;
+    write!(out, "put {} ({} bytes", DisplayKey(&put.key), put.value.len())?;
     match put.lease {
         0 => out.write_str(")"),
         lease => write!(out, ", lease {lease})"),
@@ -231,28 +231,28 @@ fn show_operation(out: &mut fmt::Formatter<'_>, operation: &pb::RequestOp) -> fm
     }
 }
 
-impl fmt::Display for Shown<'_, Result<Answer, Error>> {
+impl fmt::Display for Brief<'_, Result<Reply, Error>> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Answer { revision, reply } = match self.0 {
-            Ok(answer) => answer,
+        let Reply { revision, body } = match self.0 {
+            Ok(reply) => reply,
             Err(error) => return write!(out, "error: {error}"),
         };
         write!(out, "at revision {revision}: ")?;
-        match reply {
-            Reply::Range(range) => write!(out, "{} keys", range.count),
-            Reply::DeleteRange(response) => write!(out, "{} deleted", response.deleted),
-            Reply::Txn(response) if response.succeeded => write!(out, "succeeded"),
-            Reply::Txn(_) => write!(out, "failed"),
-            Reply::Put(_) | Reply::Done => write!(out, "done"),
-            Reply::Ttl(ttl_s) | Reply::TimeToLive { ttl_s, .. } => write!(out, "{ttl_s} s"),
-            Reply::Ttls(ttls_s) => write!(out, "{ttls_s:?} s"),
-            Reply::Hash { hash, .. } => write!(out, "hash {hash:08x}"),
-            other => out.write_str(first_word(&beginning(other))),
+        match body {
+            ReplyBody::Range(range) => write!(out, "{} keys", range.count),
+            ReplyBody::DeleteRange(response) => write!(out, "{} deleted", response.deleted),
+            ReplyBody::Txn(response) if response.succeeded => write!(out, "succeeded"),
+            ReplyBody::Txn(_) => write!(out, "failed"),
+            ReplyBody::Put(_) | ReplyBody::Done => write!(out, "done"),
+            ReplyBody::Ttl(ttl_s) | ReplyBody::TimeToLive { ttl_s, .. } => write!(out, "{ttl_s} s"),
+            ReplyBody::Ttls(ttls_s) => write!(out, "{ttls_s:?} s"),
+            ReplyBody::Hash { hash, .. } => write!(out, "hash {hash:08x}"),
+            other => out.write_str(first_word(&debug_prefix(other))),
         }
     }
 }
 
-impl fmt::Display for Shown<'_, pb::WatchCreateRequest> {
+impl fmt::Display for Brief<'_, pb::WatchCreateRequest> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}", keys(&self.0.key, &self.0.range_end))?;
         match self.0.start_revision {
@@ -262,7 +262,7 @@ impl fmt::Display for Shown<'_, pb::WatchCreateRequest> {
     }
 }
 
-impl fmt::Display for Shown<'_, pb::WatchResponse> {
+impl fmt::Display for Brief<'_, pb::WatchResponse> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let pb::WatchResponse { header, created, canceled, events, .. } = self.0;
         let revision = header.as_ref().map_or(0, |header| header.revision);

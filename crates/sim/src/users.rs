@@ -19,7 +19,7 @@ pub(super) struct Users {
     /// A permit from before an acknowledged change.
     outdated: Option<Permit>,
     /// Requests that were sent with such a permit.
-    refusable: BTreeSet<u64>,
+    must_reject: BTreeSet<u64>,
 }
 
 impl Users {
@@ -65,7 +65,7 @@ impl Users {
         };
         match self.outdated {
             Some(permit) if names_keys && id % 8 == 1 => {
-                self.refusable.insert(id);
+                self.must_reject.insert(id);
                 permit
             }
             _ => auth.permit(),
@@ -73,13 +73,13 @@ impl Users {
     }
 
     /// Checks the response to a request.
-    pub(super) fn told(
+    pub(super) fn on_reply(
         &mut self,
         id: u64,
         request: Option<&Request>,
         is_done: bool,
     ) -> Result<(), Violation> {
-        if self.refusable.remove(&id) && is_done {
+        if self.must_reject.remove(&id) && is_done {
             let text = "executed, although users had changed since it was authorized";
             return Err(Violation::new(format!("{request:?} was {text}")));
         }

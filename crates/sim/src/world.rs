@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use cored_engine::lane::Contradiction;
-use cored_engine::request::{Answer, Error, MemberChange, Reply, Request, RequestId};
+use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request, RequestId};
 use cored_engine::{Input, NeedsCheckpoint};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
@@ -16,29 +16,29 @@ use cored_store::watch::{HubConfig, StreamId, WatchInput};
 use cored_wal::disk::memory::Crash;
 use prost::Message as _;
 
-use super::check::{Checker, Violation};
+use super::checker::{Checker, Violation};
 use super::client::Workload;
-use super::limits::{Sizes, Written};
+use super::limits::{Sizes, WriteVolume};
 use super::member::{DISKS, Member, Phase};
 use super::network::{Network, Packet};
 use super::restarts::Restarts;
-use super::trace::{Shown, Trace, Who};
+use super::trace::{Actor, Brief, Trace};
 use super::users::Users;
 use super::{Outcome, Plan, Random};
 
 mod clients;
-mod end;
 mod failures;
-mod following;
-mod knowledge;
+mod finish;
+mod invariants;
 mod load;
 mod messages;
 mod releases;
 mod scenarios;
+mod standby;
 
-use end::End;
-use following::Following;
+use finish::EarlyStop;
 use releases::Operator;
+use standby::Standby;
 
 /// Limits low enough that watchers fall behind after a few events, and catch up in small steps.
 const HUB: HubConfig = HubConfig {
@@ -75,32 +75,32 @@ pub struct World {
     clients: Vec<Option<u64>>,
     checker: Checker,
     users: Users,
-    written: Written,
+    written: WriteVolume,
     restarts: Restarts,
     /// Set if the cluster starts as a standby.
-    following: Option<Following>,
+    following: Option<Standby>,
     operator: Operator,
     /// In-flight requests, with their client and the core that received them.
-    asked: BTreeMap<u64, (usize, CoreIndex)>,
+    pending: BTreeMap<u64, (usize, CoreIndex)>,
     /// Requests that got an error, and may get a second response.
-    given_up: BTreeSet<u64>,
+    failed_requests: BTreeSet<u64>,
     /// Watch streams, with the core that serves them.
     streams: BTreeMap<u64, CoreIndex>,
     /// Watch response bytes that slow clients have not yet received.
-    untaken: Vec<(CoreIndex, StreamId, usize)>,
+    unreceived: Vec<(CoreIndex, StreamId, usize)>,
     /// Whether a checkpoint is corrupt, which permits `Corrupt` errors.
-    is_damaged: bool,
+    is_corrupt: bool,
     /// Whether a disk has been full, which permits `NoSpace` errors.
     was_full: bool,
     /// Number of writes rejected for lack of space.
-    refused: usize,
+    rejected: usize,
     /// The hashes that members have returned.
     digests: Vec<u32>,
     next: u64,
     now_ms: u64,
     fingerprint: u64,
     crashes: usize,
-    answered: usize,
+    replied: usize,
 }
 
 impl World {
@@ -134,23 +134,23 @@ impl World {
             clients: vec![None; plan.clients],
             checker: Checker::new(!plan.changes),
             users: Users::new(seed),
-            written: Written::default(),
+            written: WriteVolume::default(),
             restarts: Restarts::default(),
             following: None,
             operator: Operator::default(),
-            asked: BTreeMap::new(),
-            given_up: BTreeSet::new(),
+            pending: BTreeMap::new(),
+            failed_requests: BTreeSet::new(),
             streams: BTreeMap::new(),
-            untaken: Vec::new(),
-            is_damaged: false,
+            unreceived: Vec::new(),
+            is_corrupt: false,
             was_full: false,
-            refused: 0,
+            rejected: 0,
             digests: Vec::new(),
             next: 1,
             now_ms: 0,
             fingerprint: 0xcbf2_9ce4_8422_2325,
             crashes: 0,
-            answered: 0,
+            replied: 0,
         }
     }
 
@@ -158,13 +158,13 @@ impl World {
     /// the first violation.
     pub fn run(mut self) -> Result<Outcome, Violation> {
         let World { members, plan, .. } = &self;
-        members.iter().for_each(|member| member.say_started(Trace { now_ms: 0, to: plan.trace }));
+        members.iter().for_each(|member| member.trace_startup(Trace { now_ms: 0, to: plan.trace }));
         // Code outside the members, such as the trace, must understand all formats.
-        if let Err(End::Broken(violation)) = Release::NEXT.run(|| self.run_to_end()) {
+        if let Err(EarlyStop::Broken(violation)) = Release::NEXT.run(|| self.run_to_end()) {
             return Err(violation);
         }
-        let World { fingerprint, answered, crashes, .. } = self;
-        Ok(Outcome { fingerprint, answered, crashes })
+        let World { fingerprint, replied, crashes, .. } = self;
+        Ok(Outcome { fingerprint, replied, crashes })
     }
 
     fn trace(&self) -> Trace {
@@ -172,13 +172,13 @@ impl World {
     }
 
     /// Adds a line to the trace.
-    fn say(&self, who: Who, what: fmt::Arguments<'_>) {
+    fn log(&self, who: Actor, what: fmt::Arguments<'_>) {
         self.trace().line(who, what);
     }
 
     /// The members whose cores all serve as leader. There can be several, if some are stale.
     fn leaders(&self) -> impl Iterator<Item = usize> {
-        let serves = |member: &Member| member.cores.iter().all(|core| core.engine.serves());
+        let serves = |member: &Member| member.cores.iter().all(|core| core.engine.is_serving());
         self.present().filter(move |at| serves(&self.members[*at]))
     }
 
@@ -214,7 +214,7 @@ impl World {
     /// Takes one random step.
     fn step(&mut self) -> Result<(), Violation> {
         if self.following.is_some() {
-            self.follower_acts();
+            self.replicator_acts();
         }
         let choice = self.random.below(1000);
         self.note(choice);
@@ -262,7 +262,7 @@ impl World {
                 let member = self.any_member();
                 self.members[member].slow_disk = self.random.index(DISKS + 1);
             }
-            986..=995 => self.take_some(),
+            986..=995 => self.receive_a_watch_response(),
             996 | 997 => self.finish_a_checkpoint(),
             998 if changes => self.interrupt_or_repair(),
             999 if injects_failure => self.lose_a_lane(),
@@ -292,7 +292,7 @@ impl World {
         // Removing the last member on the old release would raise the cluster version in the middle
         // of a downgrade.
         if !self.plan.releases || !matches!(change, MemberChange::Remove(_)) {
-            self.ask(client, Request::Members(change));
+            self.send_request(client, Request::Members(change));
         }
     }
 
@@ -301,8 +301,8 @@ impl World {
         if configuration.replaces(&self.configuration) {
             self.configuration.clone_from(configuration);
         }
-        let newest = configuration.members.last().map_or(0, |newest| newest.id);
-        while (self.members.len() as u64) < newest {
+        let latest = configuration.members.last().map_or(0, |latest| latest.id);
+        while (self.members.len() as u64) < latest {
             let (id, lanes) = (self.members.len() as u64 + 1, self.lanes);
             let sizes = Sizes::small(&mut self.random);
             let binary = self.present().map(|at| self.members[at].intended_binary()).max();
@@ -314,7 +314,7 @@ impl World {
                 self.copy_checkpoint(new, NeedsCheckpoint { member, lane: LaneId(0), kept: 0 });
             }
             self.members[new].start(self.plan, HUB, &mut self.random);
-            self.members[new].say_started(self.trace());
+            self.members[new].trace_startup(self.trace());
         }
     }
 
@@ -324,15 +324,15 @@ impl World {
         if self.members[member].checkpoints.is_building() {
             let works = !self.plan.disk_faults || !self.random.one_in(4);
             let trace = self.trace();
-            self.members[member].end_building(works, trace);
+            self.members[member].finish_building(works, trace);
         }
     }
 
     /// Lets a slow client receive one watch response.
-    fn take_some(&mut self) {
-        if !self.untaken.is_empty() {
-            let at = self.random.index(self.untaken.len());
-            let (place, stream, bytes) = self.untaken.remove(at);
+    fn receive_a_watch_response(&mut self) {
+        if !self.unreceived.is_empty() {
+            let at = self.random.index(self.unreceived.len());
+            let (place, stream, bytes) = self.unreceived.remove(at);
             self.input(place, Input::Watch(stream, WatchInput::Sent { bytes }));
         }
     }
@@ -356,13 +356,13 @@ impl World {
         let trace = self.trace();
         let (member, disk) = self.any_core();
         let member = &mut self.members[member];
-        let under_way = member.disks[disk].under_way().len();
+        let in_flight = member.disks[disk].in_flight().len();
         if disk == member.slow_disk && !self.random.one_in(30) {
             return;
         }
-        if under_way > 0 {
-            let place = self.random.index(under_way);
-            trace.disk_write(Who::Disk(member.id, disk), &member.disks[disk], place);
+        if in_flight > 0 {
+            let place = self.random.index(in_flight);
+            trace.disk_write(Actor::Disk(member.id, disk), &member.disks[disk], place);
             member.disks[disk].finish(place);
         }
     }
@@ -378,9 +378,9 @@ impl World {
         if at.phase == Phase::Acting {
             return self.act((member, core));
         }
-        let (who, served, watermark) = (at.who, at.engine.serves(), order.watermark());
+        let (who, served, watermark) = (at.who, at.engine.is_serving(), order.watermark());
         let ran = release.run(|| at.run(trace));
-        match (served, at.engine.serves()) {
+        match (served, at.engine.is_serving()) {
             (false, true) => {
                 trace.line(who, format_args!("begins to serve epoch {}", order.epoch()))
             }
@@ -404,7 +404,7 @@ impl World {
         let cores = &mut self.members[member].cores;
         let who = cores[at].who;
         if let Some((to, message)) = cores[at].mesh.pop_front() {
-            trace.line(who, format_args!("sends to core {}: {}", to.0, Shown(&message)));
+            trace.line(who, format_args!("sends to core {}: {}", to.0, Brief(&message)));
             let from = CoreId(at as u16);
             cores[usize::from(to.0)].inbox.push_back((from, message));
             return Ok(());
@@ -415,19 +415,19 @@ impl World {
         self.check_knowledge(place)?;
         let fx = &mut self.members[member].cores[at].fx;
         for (to, message) in std::mem::take(&mut fx.peers) {
-            trace.line(who, format_args!("sends to member {to}: {}", Shown(&message)));
+            trace.line(who, format_args!("sends to member {to}: {}", Brief(&message)));
             self.network.send(Packet { from: member, core: at, to: to as usize - 1, message });
         }
-        let (answers, failed) = (std::mem::take(&mut fx.answers), fx.failed.take());
+        let (replies, failed) = (std::mem::take(&mut fx.replies), fx.failed.take());
         let watch = std::mem::take(&mut fx.watch);
-        for (id, answer) in answers {
-            self.deliver(id, answer)?;
+        for (id, reply) in replies {
+            self.deliver(id, reply)?;
         }
-        if let Some((newest, error)) = failed {
+        if let Some((latest, error)) = failed {
             let is_lost = |(id, (_, of)): (&u64, &(usize, CoreIndex))| {
-                (*of == place && *id <= newest.number).then_some(RequestId::of_member(*id))
+                (*of == place && *id <= latest.number).then_some(RequestId::of_member(*id))
             };
-            let lost: Vec<_> = self.asked.iter().filter_map(is_lost).collect();
+            let lost: Vec<_> = self.pending.iter().filter_map(is_lost).collect();
             for id in lost {
                 self.deliver(id, Err(error))?;
             }
@@ -436,14 +436,14 @@ impl World {
             let bytes_sent = bytes.len();
             let response = pb::WatchResponse::decode(bytes).expect("well encoded");
             self.note(response.header.as_ref().map_or(0, |header| header.revision) as u64);
-            trace.line(Who::Watch(stream.0), format_args!("gets {}", Shown(&response)));
+            trace.line(Actor::Watch(stream.0), format_args!("gets {}", Brief(&response)));
             let shown = response.header.as_ref().map_or(0, |header| header.revision);
             self.restarts.saw(member, Revision(shown));
             if !self.plan.nonsense {
                 self.checker.watched(stream.0, response)?;
             }
             if stream.0 % 3 == 0 {
-                self.untaken.push((place, stream, bytes_sent));
+                self.unreceived.push((place, stream, bytes_sent));
             } else {
                 self.input(place, Input::Watch(stream, WatchInput::Sent { bytes: bytes_sent }));
             }
@@ -488,12 +488,12 @@ impl World {
             let ids: Vec<u64> = configuration.members.iter().map(|member| member.id).collect();
             trace.line(who, format_args!("learns that the members are {ids:?}"));
             self.members[place.0].list.clone_from(&configuration);
-            self.list_is_committed(configuration.version);
+            self.record_committed_membership(configuration.version);
             self.configured(&configuration);
         }
         let member = &mut self.members[place.0];
         if let Some(finished) = &mut member.stopping
-            && member.cores[place.1].engine.drained()
+            && member.cores[place.1].engine.is_drained()
         {
             finished.insert(place.1);
             if finished.len() == member.cores.len() {
@@ -531,25 +531,25 @@ impl World {
         let theirs = from.checkpoint();
         let has_rest = theirs.0.cuts().is_some_and(|cuts| from.order.has_all_after(cuts));
         let order = Arc::clone(&from.order);
-        let is_known = theirs.0.is_for(self.members[member].release);
+        let is_known = theirs.0.is_readable_by(self.members[member].release);
         let works = has_rest
             && is_known
             && self.members[member].take_checkpoint(&theirs, behind, order.watermark());
         let what = if works { "copies the checkpoint" } else { "asks for a newer checkpoint" };
-        let who = Who::Member(self.members[member].id);
-        self.say(who, format_args!("{what} of member {}", behind.member));
+        let who = Actor::Member(self.members[member].id);
+        self.log(who, format_args!("{what} of member {}", behind.member));
         if !works {
-            order.ask_checkpoint();
+            order.request_checkpoint();
         }
         works
     }
 
-    fn deliver(&mut self, id: RequestId, answer: Result<Answer, Error>) -> Result<(), Violation> {
-        let Some((client, _)) = self.asked.remove(&id.number) else {
+    fn deliver(&mut self, id: RequestId, reply: Result<Reply, Error>) -> Result<(), Violation> {
+        let Some((client, _)) = self.pending.remove(&id.number) else {
             // A read is retried if its member becomes the leader. The first response counts.
             let read = |request| matches!(request, &Request::Range(_) | &Request::HashKv { .. });
             if self.plan.nonsense
-                || self.given_up.contains(&id.number)
+                || self.failed_requests.contains(&id.number)
                 || self.checker.request(id.number).is_some_and(read)
             {
                 return Ok(());
@@ -559,48 +559,48 @@ impl World {
                 id.number
             )));
         };
-        self.note(answer.as_ref().map_or(7, |answer| answer.revision.0 as u64));
-        let shown = Shown(&answer);
-        self.say(
-            Who::Client(client),
+        self.note(reply.as_ref().map_or(7, |reply| reply.revision.0 as u64));
+        let shown = Brief(&reply);
+        self.log(
+            Actor::Client(client),
             format_args!("gets response to request {}, {shown}", id.number),
         );
-        if answer.is_err() {
-            self.given_up.insert(id.number);
+        if reply.is_err() {
+            self.failed_requests.insert(id.number);
         }
         match (self.clients.get_mut(client), &mut self.following) {
             (Some(waits), _) => *waits = None,
-            (None, Some(following)) => following.told(id.number, &answer),
+            (None, Some(following)) => following.on_reply(id.number, &reply),
             (None, None) => unreachable!("there is no such client"),
         }
-        self.answered += 1;
-        if let Ok(Answer { reply: Reply::Hash { hash, .. }, .. }) = &answer {
+        self.replied += 1;
+        if let Ok(Reply { body: ReplyBody::Hash { hash, .. }, .. }) = &reply {
             self.digests.push(*hash);
         }
-        self.written.told(id.number, answer.as_ref().ok().map(|answer| answer.revision));
+        self.written.on_reply(id.number, reply.as_ref().ok().map(|reply| reply.revision));
         if self.plan.nonsense || self.plan.load {
             return Ok(());
         }
         let request = self.checker.request(id.number);
-        self.users.told(id.number, request, answer.is_ok())?;
-        self.restarts.told(id.number, &answer)?;
+        self.users.on_reply(id.number, request, reply.is_ok())?;
+        self.restarts.on_reply(id.number, &reply)?;
         if let [member] = &self.members[..] {
-            let serving = member.cores.iter().filter(|core| core.engine.serves());
+            let serving = member.cores.iter().filter(|core| core.engine.is_serving());
             self.users.known(serving.map(|core| &**core.engine.auth()))?;
         }
-        let is_refused = match answer {
-            Err(Error::Corrupt) => self.is_damaged,
+        let is_rejected = match reply {
+            Err(Error::Corrupt) => self.is_corrupt,
             Err(Error::NoSpace) => self.was_full,
             // Only one import runs at a time.
             Err(Error::TooManyRequests) => self.following.is_some(),
             _ => false,
         };
-        self.refused += usize::from(matches!(answer, Err(Error::NoSpace)));
-        if is_refused {
+        self.rejected += usize::from(matches!(reply, Err(Error::NoSpace)));
+        if is_rejected {
             self.checker.lost(id.number, self.now_ms);
             return Ok(());
         }
-        self.checker.told(id.number, answer, self.now_ms)
+        self.checker.on_reply(id.number, reply, self.now_ms)
     }
 
     fn tick_all(&mut self, ms: u64) {

@@ -99,17 +99,17 @@ impl Release {
 
     /// Whether this release can read format `number`.
     pub fn knows(self, formats: Formats, number: u8) -> bool {
-        number <= self.newest(formats)
+        number <= self.latest(formats)
     }
 
     /// The latest format that this release knows, or 0 if there is none.
-    pub const fn newest(self, formats: Formats) -> u8 {
-        let (mut at, mut newest) = (0, 0);
+    pub const fn latest(self, formats: Formats) -> u8 {
+        let (mut at, mut latest) = (0, 0);
         while at < formats.len() && formats[at].0.0 <= self.0 {
-            newest = formats[at].1;
+            latest = formats[at].1;
             at += 1;
         }
-        newest
+        latest
     }
 
     /// Asserts that this release knows `tag`, which was just encoded. Crashing here is better than
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn a_release_knows_its_formats_and_older_ones() {
-        assert_eq!((V0_1.newest(RECORDS), V0_2.newest(RECORDS)), (10, 14));
-        assert_eq!((V0_1.newest(MESSAGES), V0_2.newest(MANIFESTS)), (0, 1));
+        assert_eq!((V0_1.latest(RECORDS), V0_2.latest(RECORDS)), (10, 14));
+        assert_eq!((V0_1.latest(MESSAGES), V0_2.latest(MANIFESTS)), (0, 1));
         assert!(V0_2.knows(RECORDS, 14) && !V0_2.knows(RECORDS, 15) && !V0_1.knows(RECORDS, 11));
     }
 

@@ -1,11 +1,11 @@
 //! The encodings of this crate's types that occur only in messages between members. The rest of
 //! that format is in the engine's `codec`; errors share one range of tags with those listed there.
 
-use crate::auth::{Command, Forbidden, Hash, Login, Permit, Principal, Refusal as AuthRefusal};
+use crate::auth::{AuthError, Command, ForbiddenKeys, Hash, IssuedToken, Permit, Principal};
 use crate::format_version::Release;
 use crate::redo::fields::{Field, string};
-use crate::redo::{self, Configuration, Malformed, Reader, Record, Seen};
-use crate::txn::Refusal;
+use crate::redo::{self, Configuration, DecodeError, Reader, Record, RecordRef};
+use crate::txn::TxnError;
 use crate::{fields, variants, written_as};
 
 variants! { Command {
@@ -22,17 +22,17 @@ variants! { Command {
     11 RoleRevokePermission { role, key, range_end },
 } }
 
-variants! { Refusal {
+variants! { TxnError {
     1 KeyNotFound,
     2 LeaseNotFound,
     3 Compacted,
     4 FutureRevision,
-    35 TooLong,
-    36 KeepsTooMuch,
-    37 ReadsTooMuch,
+    35 ResponseTooLarge,
+    36 KeptValuesTooLarge,
+    37 TooManyRepeatedReads,
 } }
 
-variants! { AuthRefusal {
+variants! { AuthError {
     20 RootUserNotExist,
     21 RootRoleNotExist,
     22 UserAlreadyExist,
@@ -51,10 +51,10 @@ variants! { AuthRefusal {
 } }
 
 fields! {
-    Login { token, user, since }
+    IssuedToken { token, user, since }
     Principal { user, revision }
     Hash { 0 }
-    Forbidden { ranges, why }
+    ForbiddenKeys { ranges, why }
 }
 
 written_as! {
@@ -68,9 +68,9 @@ impl Field for Configuration {
         string(out, &record);
     }
 
-    fn get(from: &mut Reader<'_>) -> Result<Configuration, Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<Configuration, DecodeError> {
         match Reader::new(from.string()?).record() {
-            Ok(Some(Seen::Other(Record::Members(configuration)))) => Ok(configuration),
+            Ok(Some(RecordRef::Other(Record::Members(configuration)))) => Ok(configuration),
             _ => Err(from.malformed()),
         }
     }

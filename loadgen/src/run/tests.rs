@@ -13,7 +13,7 @@ use clap::Parser;
 
 struct Run {
     job: Job,
-    measured: Measured,
+    measured: Measurements,
     verdict: Option<Verdict>,
     reports: usize,
 }
@@ -47,15 +47,15 @@ fn drive(faults: Faults, line: &str) -> Run {
     Run { job, measured, verdict, reports }
 }
 
-fn check(job: &Job, measured: &Measured) -> Verdict {
+fn check(job: &Job, measured: &Measurements) -> Verdict {
     let settings = &job.plan.settings;
     let plan = ReadBackPlan {
         endpoint: &job.plan.endpoints[0],
-        login: None,
+        credentials: None,
         names: &settings.names,
         value_len_bytes: settings.value_len_bytes,
         tagged: settings.tag == Tag::Number,
-        patience: Duration::ZERO,
+        timeout: Duration::ZERO,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, read_back(plan, &measured.outcome.acknowledged)).unwrap()
@@ -105,7 +105,7 @@ fn a_lost_acknowledged_write_is_detected() {
 
 #[test]
 fn errors_are_counted_by_their_text() {
-    let faults = Faults { refuse_puts: 50, ..Faults::default() };
+    let faults = Faults { reject_puts: 50, ..Faults::default() };
     let run = drive(faults, "put --requests 500 --clients 4 --verify");
     let total = run.measured.record.total();
     assert_eq!((total.ok, total.failed), (490, 10));
@@ -118,23 +118,23 @@ fn errors_are_counted_by_their_text() {
 
 #[test]
 fn a_stalled_request_times_out_and_is_reported() {
-    let faults = Faults { hang_puts: 200, ..Faults::default() };
+    let faults = Faults { stall_puts: 200, ..Faults::default() };
     let line = "put --duration 2s --warmup 0s --patience 200ms --clients 2 --verify --keys 5";
     let run = drive(faults, line);
     // One or both clients end up stalled, depending on whether the other one sends 199 more puts in
     // time.
-    assert!((1..=2).contains(&run.measured.outcome.unanswered));
+    assert!((1..=2).contains(&run.measured.outcome.pending));
     assert!(run.verdict.as_ref().unwrap().is_good(), "{:?}", run.verdict);
     assert_eq!(run.report().exit_code(), 3);
 }
 
 #[test]
 fn an_open_loop_counts_what_it_could_not_send() {
-    let faults = Faults { hang_puts: 10, ..Faults::default() };
+    let faults = Faults { stall_puts: 10, ..Faults::default() };
     let line = "put --rate 1000 --duration 300ms --warmup 0s --patience 100ms --clients 1";
     let run = drive(faults, line);
     let total = run.measured.record.total();
-    assert_eq!((total.ok, run.measured.outcome.unanswered), (9, 1));
+    assert_eq!((total.ok, run.measured.outcome.pending), (9, 1));
     assert_eq!(total.ok + 1 + run.measured.outcome.unsent, 300);
     assert_eq!(total.response.len(), 9 + run.measured.outcome.unsent);
     assert!(total.response.value_at_quantile(0.5) > 100_000_000, "waiting time was not counted");
@@ -171,7 +171,7 @@ fn missed_and_duplicate_events_are_detected() {
     let run = drive(Faults { drop_events: 50, ..Faults::default() }, line);
     assert_eq!(run.measured.tally.map(|tally| tally.missed), Some(3));
     assert_eq!(run.report().exit_code(), 4);
-    let run = drive(Faults { repeat_events: 50, ..Faults::default() }, line);
+    let run = drive(Faults { duplicate_events: 50, ..Faults::default() }, line);
     assert_eq!(run.measured.tally.map(|tally| tally.out_of_order), Some(3));
     assert_eq!(run.report().exit_code(), 4);
 }
@@ -199,7 +199,7 @@ fn the_json_contains_the_fields_that_scripts_use() {
 
 #[test]
 fn the_html_page_embeds_the_json_result() {
-    let faults = Faults { refuse_puts: 50, ..Faults::default() };
+    let faults = Faults { reject_puts: 50, ..Faults::default() };
     let run = drive(faults, "put --requests 500 --rate 5000 --clients 4");
     let (report, summary) = (run.report(), run.report().table());
     let page = page(&report, None, &summary);

@@ -1,12 +1,12 @@
 //! Checks requests as a server would decode them.
 
 use super::*;
-use crate::keyspace::Shape;
+use crate::keyspace::KeyDistribution;
 use cored_http2::client::PREFIX_BYTES;
 use cored_proto::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp};
 use cored_proto::mvccpb::KeyValue;
 
-fn settings(mix: Mix, shape: Shape, keys: u64) -> Settings {
+fn settings(mix: Mix, shape: KeyDistribution, keys: u64) -> Settings {
     Settings {
         mix,
         names: KeyNames::new("", 8, keys).unwrap(),
@@ -44,7 +44,7 @@ fn mixes_are_parsed_and_invalid_ones_rejected() {
 #[test]
 fn a_mix_is_drawn_in_its_shares() {
     let mix: Mix = "put=70,range=20,delete=10".parse().unwrap();
-    let mut workload = workload(settings(mix, Shape::Uniform, 100));
+    let mut workload = workload(settings(mix, KeyDistribution::Uniform, 100));
     let mut seen = [0_u32; 3];
     for _ in 0..10_000 {
         seen[workload.next(0).unwrap().kind] += 1;
@@ -56,7 +56,7 @@ fn a_mix_is_drawn_in_its_shares() {
 
 #[test]
 fn puts_carry_their_tag_and_no_two_are_alike() {
-    let mut workload = workload(settings(Mix::only(Kind::Put), Shape::Sequential, 100));
+    let mut workload = workload(settings(Mix::only(Kind::Put), KeyDistribution::Sequential, 100));
     let (first, second) = (workload.next(0).unwrap(), workload.next(0).unwrap());
     assert_ne!(first.write, second.write);
     let put: PutRequest = read(&first);
@@ -67,7 +67,7 @@ fn puts_carry_their_tag_and_no_two_are_alike() {
 
 #[test]
 fn a_value_can_contain_its_due_time() {
-    let mut settings = settings(Mix::only(Kind::Put), Shape::Sequential, 100);
+    let mut settings = settings(Mix::only(Kind::Put), KeyDistribution::Sequential, 100);
     settings.tag = Tag::Due;
     let put: PutRequest = read(&workload(settings).next(1_234_567).unwrap());
     assert_eq!(crate::verify::read_tag(&put.value), Some(1_234_567));
@@ -75,7 +75,7 @@ fn a_value_can_contain_its_due_time() {
 
 #[test]
 fn ranges_stay_inside_the_key_space() {
-    let mut settings = settings(Mix::only(Kind::Range), Shape::Uniform, 1000);
+    let mut settings = settings(Mix::only(Kind::Range), KeyDistribution::Uniform, 1000);
     settings.range_keys = 900;
     settings.limit = 10;
     let mut workload = workload(settings);
@@ -88,7 +88,7 @@ fn ranges_stay_inside_the_key_space() {
 
 #[test]
 fn a_swap_expects_the_revision_from_the_last_response() {
-    let mut workload = workload(settings(Mix::only(Kind::TxnCas), Shape::Sequential, 1));
+    let mut workload = workload(settings(Mix::only(Kind::TxnCas), KeyDistribution::Sequential, 1));
     let expects = |operation: &Operation| {
         read::<TxnRequest>(operation).compare[0].target_union.clone().unwrap()
     };
@@ -102,21 +102,21 @@ fn a_swap_expects_the_revision_from_the_last_response() {
         responses: vec![ResponseOp { response: Some(response_op::Response::ResponseRange(range)) }],
         ..TxnResponse::default()
     };
-    let answer = workload.answered(&first, failed.encode_to_vec().into()).unwrap();
-    assert_eq!(answer, Answer { compare_failed: true, ..Answer::default() });
+    let response = workload.handle_response(&first, failed.encode_to_vec().into()).unwrap();
+    assert_eq!(response, ResponseSummary { compare_failed: true, ..ResponseSummary::default() });
     let second = workload.next(0).unwrap();
     assert_eq!(expects(&second), compare::TargetUnion::ModRevision(7));
 
     let header = Some(ResponseHeader { revision: 9, ..ResponseHeader::default() });
     let succeeded = TxnResponse { succeeded: true, header, ..TxnResponse::default() };
-    let answer = workload.answered(&second, succeeded.encode_to_vec().into()).unwrap();
-    assert_eq!(answer.written_at, Some(9));
+    let response = workload.handle_response(&second, succeeded.encode_to_vec().into()).unwrap();
+    assert_eq!(response.written_at, Some(9));
     assert_eq!(expects(&workload.next(0).unwrap()), compare::TargetUnion::ModRevision(9));
 }
 
 #[test]
 fn a_fill_writes_every_key_once_and_stops() {
-    let mut workload = workload(settings(Mix::only(Kind::Fill), Shape::Sequential, 250));
+    let mut workload = workload(settings(Mix::only(Kind::Fill), KeyDistribution::Sequential, 250));
     let mut keys = Vec::new();
     while let Some(operation) = workload.next(0) {
         let txn: TxnRequest = read(&operation);

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use bytes::Bytes;
 use cored_disk::disk_reserve::DiskReserve;
 use cored_engine::Setup;
-use cored_engine::lane::Retained;
+use cored_engine::lane::SegmentRetention;
 use cored_engine::order::Order;
 use cored_engine::replay::{CheckpointState, recover};
-use cored_engine::request::{Answer, Reply};
+use cored_engine::request::{Reply, ReplyBody};
 use cored_net::testing::{driver, task};
 use cored_peer::LinksSetup;
 use cored_proto::etcdserverpb as pb;
@@ -70,7 +70,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
     let bell = meshes[0].bell();
     let shutdown = Shutdown::new(cores, move || bell.ring());
     let order = Arc::new(Order::new(lanes, cores));
-    let pulses: Arc<[Pulse]> = (0..cores).map(|_| Pulse::default()).collect();
+    let pulses: Arc<[Heartbeat]> = (0..cores).map(|_| Heartbeat::default()).collect();
     let clock = Clock::start();
 
     let mut pasts: Vec<_> = (0..).map(LaneId).zip(recovery.lanes).collect();
@@ -98,9 +98,9 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 base: None,
                 log_bytes: 0,
                 checkpoint_bytes: u64::MAX,
-                logs_scale: true,
+                scales_wal_limit: true,
                 memory_bytes_max: u64::MAX,
-                piece_bytes: usize::MAX,
+                chunk_bytes: usize::MAX,
                 raft_tick_ms: 100,
                 hub,
                 auto_compaction: None,
@@ -113,12 +113,12 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 let queue = RequestQueue::new(Default::default());
                 let stops = Arc::clone(&shutdown);
                 let serves = serves(usize::from(core), client, &queue, Arc::clone(&shutdown));
-                let linger = Rc::new(Linger::new(mesh.ear(), Rc::clone(&queue)));
+                let linger = Rc::new(Linger::new(mesh.socket_waiter(), Rc::clone(&queue)));
                 let driven = drive(Parts {
                     background: None,
                     reserve: LogReserve::new(reserve, Box::new(|| ())),
                     disk_watch: None,
-                    retained: Retained::default(),
+                    retained: SegmentRetention::default(),
                     engine: Engine::new(setup),
                     log,
                     mesh,
@@ -133,7 +133,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     metrics: Arc::default(),
                     accepts_early: false,
                     serves: Some(serves),
-                    ends: None,
+                    on_exit: None,
                 })
                 .await;
                 if driven.is_err() {
@@ -160,7 +160,7 @@ fn serves(
         runtime::spawn(async move {
             if let Some(client) = client {
                 client(queue).await;
-                shutdown.ask();
+                shutdown.request();
             }
             shutdown.note_front_closed(core);
         });
@@ -178,17 +178,17 @@ async fn count(queue: &RequestQueue) -> i64 {
         count_only: true,
         ..Default::default()
     };
-    match answered(queue, Request::Range(everything)).await.reply {
-        Reply::Range(range) => range.count,
+    match call_with_retry(queue, Request::Range(everything)).await.body {
+        ReplyBody::Range(range) => range.count,
         other => panic!("{other:?}"),
     }
 }
 
 /// Sends a request, retrying on timeouts, leader changes and a missing leader.
-async fn answered(queue: &RequestQueue, request: Request) -> Answer {
+async fn call_with_retry(queue: &RequestQueue, request: Request) -> Reply {
     loop {
-        match queue.ask(Permit::MEMBER, request.clone()).await {
-            Ok(answer) => return answer,
+        match queue.call(Permit::MEMBER, request.clone()).await {
+            Ok(reply) => return reply,
             Err(Error::NoLeader | Error::LeaderChanged | Error::Timeout) => {}
             Err(error) => panic!("{error}"),
         }
@@ -207,7 +207,7 @@ fn acknowledged_writes_survive_a_restart_with_any_core_count() {
             .map(|n| {
                 let queue = Rc::clone(&queue);
                 task(async move {
-                    queue.ask(Permit::MEMBER, put(format!("key-{n}"))).await.map(|a| a.revision.0)
+                    queue.call(Permit::MEMBER, put(format!("key-{n}"))).await.map(|a| a.revision.0)
                 })
             })
             .collect();
@@ -234,25 +234,25 @@ fn no_response_is_sent_while_the_write_is_in_flight() {
     let handle = disk.clone();
     let results = run(1, 1, &[disk], move |queue| async move {
         handle.set_pace(Pace::Stepwise);
-        let answered = Rc::new(Cell::new(false));
-        let asking = task({
-            let (queue, answered) = (Rc::clone(&queue), Rc::clone(&answered));
+        let replied = Rc::new(Cell::new(false));
+        let pending = task({
+            let (queue, replied) = (Rc::clone(&queue), Rc::clone(&replied));
             async move {
-                let answer = queue.ask(Permit::MEMBER, put("a".to_owned())).await;
-                answered.set(true);
-                answer
+                let reply = queue.call(Permit::MEMBER, put("a".to_owned())).await;
+                replied.set(true);
+                reply
             }
         });
-        while handle.under_way().is_empty() {
+        while handle.in_flight().is_empty() {
             runtime::pause().await;
         }
         for _ in 0..20 {
             runtime::sleep(PAUSE_AFTER).await;
-            assert!(!answered.get(), "the write is still in flight");
+            assert!(!replied.get(), "the write is still in flight");
         }
-        handle.set_pace(Pace::AtOnce);
+        handle.set_pace(Pace::Immediate);
         handle.finish_all();
-        asking.await.expect("acknowledged now");
+        pending.await.expect("acknowledged now");
     });
     assert_clean(&results);
 }
@@ -261,15 +261,15 @@ fn no_response_is_sent_while_the_write_is_in_flight() {
 fn a_failed_write_stops_the_core_without_responding() {
     let disk = MemoryDisk::new(4);
     let handle = disk.clone();
-    let answered = Arc::new(AtomicBool::new(false));
-    let has_responded = Arc::clone(&answered);
+    let replied = Arc::new(AtomicBool::new(false));
+    let has_responded = Arc::clone(&replied);
     let results = run(1, 1, &[disk], move |queue| async move {
         handle.plan(handle.operations(), Fault::Failed);
-        drop(queue.ask(Permit::MEMBER, put("a".to_owned())).await);
+        drop(queue.call(Permit::MEMBER, put("a".to_owned())).await);
         has_responded.store(true, SeqCst);
     });
     assert!(matches!(results[..], [Err(cored_wal::Error::Io { .. })]), "{results:?}");
-    assert!(!answered.load(SeqCst));
+    assert!(!replied.load(SeqCst));
 }
 
 #[test]

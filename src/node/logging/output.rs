@@ -16,7 +16,7 @@ const WAITING_BYTES_MAX: usize = 1 << 20;
 const ERRORS_BYTES_MAX: usize = 64 << 10;
 
 /// The text that tells how many lines were left out.
-pub type LeftOut = Box<dyn Fn(u64) -> String + Send>;
+pub type DropNotice = Box<dyn Fn(u64) -> String + Send>;
 
 /// Writes lines to their destination. It may block.
 pub type Writer = Box<dyn FnMut(&[u8]) + Send>;
@@ -50,7 +50,7 @@ impl Output {
     ///
     /// # Errors
     /// The operating system refuses another thread.
-    pub fn start(write: Writer, left_out: LeftOut) -> io::Result<Output> {
+    pub fn start(write: Writer, left_out: DropNotice) -> io::Result<Output> {
         let output = Output(Arc::default());
         let queue = Arc::clone(&output.0);
         thread::Builder::new()
@@ -94,7 +94,7 @@ impl Queue {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write_to(&self, mut write: Writer, left_out: &LeftOut) {
+    fn write_to(&self, mut write: Writer, left_out: &DropNotice) {
         let mut lines = self.lock();
         loop {
             while lines.is_empty() {
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn lines_that_do_not_fit_are_counted() {
         let (reader, writer) = io::pipe().expect("a pipe");
-        let left_out: LeftOut = Box::new(|count| format!("{count} left out\n"));
+        let left_out: DropNotice = Box::new(|count| format!("{count} left out\n"));
         let file = File::from(OwnedFd::from(writer));
         let output =
             Output::start(Box::new(move |text| write(&file, text)), left_out).expect("a thread");

@@ -19,7 +19,7 @@ const OWN_PACKAGES: [&str; 3] = ["loadgen", "proto", "wal"];
 
 /// A function and the line that was executing in it.
 #[derive(Default)]
-pub(super) struct Place {
+pub(super) struct SourceLocation {
     pub(super) function: String,
     pub(super) file: String,
     pub(super) line: u64,
@@ -27,7 +27,7 @@ pub(super) struct Place {
 
 /// Maps each return address to the function containing the preceding instruction and the functions
 /// inlined there, innermost first.
-pub(super) fn places(addresses: HashSet<u64>) -> HashMap<u64, Vec<Place>> {
+pub(super) fn places(addresses: HashSet<u64>) -> HashMap<u64, Vec<SourceLocation>> {
     // SAFETY: a running binary cannot be modified, only replaced by another file.
     let binary = File::open("/proc/self/exe").and_then(|file| unsafe { Mmap::map(&file) });
     let symbols = binary.as_ref().ok().and_then(|binary| Symbols::read(binary));
@@ -39,18 +39,21 @@ pub(super) fn places(addresses: HashSet<u64>) -> HashMap<u64, Vec<Place>> {
     places
 }
 
-fn places_at(address: u64, compiled: Option<&[u8]>) -> Vec<Place> {
+fn places_at(address: u64, compiled: Option<&[u8]>) -> Vec<SourceLocation> {
     let mut places = Vec::new();
     backtrace::resolve(address as *mut c_void, |symbol| {
         let file = symbol.filename().map(|file| file.display().to_string()).unwrap_or_default();
-        places.extend(symbol.name().map(|name| Place {
+        places.extend(symbol.name().map(|name| SourceLocation {
             function: with_module(readable(&name), &file),
             file,
             line: symbol.lineno().unwrap_or_default().into(),
         }));
     });
     if places.is_empty() {
-        places.push(Place { function: format!("{address:#x}"), ..Place::default() });
+        places.push(SourceLocation {
+            function: format!("{address:#x}"),
+            ..SourceLocation::default()
+        });
     }
     if let (Some(name), Some(outermost)) = (compiled, places.last_mut()) {
         outermost.function = readable(&SymbolName::new(name));
@@ -61,7 +64,7 @@ fn places_at(address: u64, compiled: Option<&[u8]>) -> Vec<Place> {
 /// The functions in this binary's symbol table.
 struct Symbols<'a> {
     /// The load bias: memory address minus file address.
-    moved_by: u64,
+    load_bias: u64,
     /// Maps each start address to the end address and name.
     functions: BTreeMap<u64, (u64, &'a [u8])>,
 }
@@ -77,13 +80,13 @@ impl<'a> Symbols<'a> {
             Some((start, (start + symbol.size(), symbol.name_bytes().ok()?)))
         };
         Some(Symbols {
-            moved_by: entry.wrapping_sub(binary.entry()),
+            load_bias: entry.wrapping_sub(binary.entry()),
             functions: functions.filter_map(function).collect(),
         })
     }
 
     fn name(&self, address: u64) -> Option<&'a [u8]> {
-        let address = address.wrapping_sub(self.moved_by);
+        let address = address.wrapping_sub(self.load_bias);
         let (_, (end, name)) = self.functions.range(..=address).next_back()?;
         (address < *end).then_some(*name)
     }
@@ -91,7 +94,7 @@ impl<'a> Symbols<'a> {
 
 /// Demangles a name, without its hash suffix and generic arguments.
 fn readable(name: &SymbolName<'_>) -> String {
-    brief(&format!("{name:#}"))
+    strip_generics(&format!("{name:#}"))
 }
 
 /// Qualifies a bare function name with the module of its source file.
@@ -128,7 +131,7 @@ fn module(file: &str) -> Option<String> {
 
 /// Strips generic arguments and trait casts: `<Vec<T> as Extend<T>>::extend::<I>` becomes
 /// `Vec::extend`.
-fn brief(name: &str) -> String {
+fn strip_generics(name: &str) -> String {
     let mut brief = String::new();
     // For each open bracket, whether its content is a part of the path.
     let mut open = Vec::new();
@@ -177,7 +180,7 @@ mod tests {
             ("sort<u64, fn(&u64, &u64) -> bool>", "sort"),
             ("call<Box<dyn Fn<(), Output = ()> + Send>>", "call"),
         ] {
-            assert_eq!(brief(name), expected);
+            assert_eq!(strip_generics(name), expected);
         }
     }
 }

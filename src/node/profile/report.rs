@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::Write as _;
 use std::time::{Duration, SystemTime};
 
-use cored_api::ProfileForm;
+use cored_api::ProfileFormat;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::encoding::{bytes, string, uint64};
 
-use super::names::{Place, places};
+use super::names::{SourceLocation, places};
 
 pub(super) struct Profile {
     /// The sample count for each stack. A stack is its return addresses, innermost first.
@@ -21,18 +21,18 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    pub(super) fn encode(&self, form: ProfileForm) -> Vec<u8> {
+    pub(super) fn encode(&self, form: ProfileFormat) -> Vec<u8> {
         let addresses: HashSet<u64> = self.stacks.keys().flatten().copied().collect();
         let places = places(addresses);
         match form {
-            ProfileForm::Text => self.text(&places).into_bytes(),
-            ProfileForm::Pprof => self.pprof(&places),
+            ProfileFormat::Text => self.text(&places).into_bytes(),
+            ProfileFormat::Pprof => self.pprof(&places),
         }
     }
 
     /// The folded-stacks format that flame graph tools read: one line per stack, with its functions
     /// outermost first and its sample count.
-    fn text(&self, places: &HashMap<u64, Vec<Place>>) -> String {
+    fn text(&self, places: &HashMap<u64, Vec<SourceLocation>>) -> String {
         let mut lines = BTreeMap::<String, u64>::new();
         for (stack, count) in &self.stacks {
             let functions = stack.iter().rev().flat_map(|address| places[address].iter().rev());
@@ -43,7 +43,7 @@ impl Profile {
     }
 
     /// Encodes a gzipped `Profile` message of pprof's `profile.proto`.
-    fn pprof(&self, places: &HashMap<u64, Vec<Place>>) -> Vec<u8> {
+    fn pprof(&self, places: &HashMap<u64, Vec<SourceLocation>>) -> Vec<u8> {
         let mut profile = Vec::new();
         // The string table. Index 0 must be the empty string.
         let mut texts = HashMap::from([(String::new(), 0)]);

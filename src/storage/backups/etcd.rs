@@ -16,12 +16,12 @@ use std::io::{self, BufWriter, Write};
 use std::thread;
 
 use bytes::Bytes;
-use cored_api::backup::{Backup, Later};
+use cored_api::backup::{Backup, BoxFuture};
 use cored_disk::backup::bbolt::{Layout, Writer};
 use cored_disk::backup::{self, etcd};
-use cored_disk::checkpoints::Found;
+use cored_disk::checkpoints::MappedCheckpoint;
 use cored_store::mvcc::VersionRef;
-use cored_store::mvcc::base::{Base, Corrupt, ReadAhead};
+use cored_store::mvcc::base::{Base, CorruptBlock, ReadAhead};
 use cored_store::types::{KeyRange, Revision};
 use futures_channel::{mpsc, oneshot};
 use futures_lite::StreamExt as _;
@@ -44,7 +44,7 @@ pub(super) struct Conversion {
 
 impl Conversion {
     /// Spawns the thread and waits until it has validated the checkpoint and measured the output.
-    pub(super) async fn start(found: Found, slot: Slot) -> io::Result<Conversion> {
+    pub(super) async fn start(found: MappedCheckpoint, slot: Slot) -> io::Result<Conversion> {
         // The channel has one extra slot per sender.
         let (mut sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
         let (measured, len_bytes) = oneshot::channel();
@@ -72,7 +72,7 @@ impl Backup for Conversion {
         self.len_bytes
     }
 
-    fn read(&mut self) -> Later<'_, io::Result<Bytes>> {
+    fn read(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
         Box::pin(async { self.chunks.next().await.unwrap_or(Ok(Bytes::new())) })
     }
 }
@@ -80,8 +80,12 @@ impl Backup for Conversion {
 type Sender = mpsc::Sender<io::Result<Bytes>>;
 
 /// Sends the size of the file to `measured`, and then the file to `chunks`.
-fn convert(found: &Found, measured: oneshot::Sender<u64>, chunks: &mut Sender) -> io::Result<()> {
-    let Found { manifest, base } = found;
+fn convert(
+    found: &MappedCheckpoint,
+    measured: oneshot::Sender<u64>,
+    chunks: &mut Sender,
+) -> io::Result<()> {
+    let MappedCheckpoint { manifest, base } = found;
     let backup = backup::Backup::of_control(&manifest.control, manifest.at, manifest.compacted)
         .map_err(io::Error::other)?;
     let is_wanted = || if measured.is_canceled() { Err(cancelled()) } else { Ok(()) };
@@ -99,7 +103,7 @@ fn convert(found: &Found, measured: oneshot::Sender<u64>, chunks: &mut Sender) -
 
 /// Iterates over all versions in revision order.
 fn versions(base: &Base) -> impl Iterator<Item = io::Result<VersionRef<'_>>> {
-    let all: Box<dyn Iterator<Item = Result<VersionRef<'_>, Corrupt>>> =
+    let all: Box<dyn Iterator<Item = Result<VersionRef<'_>, CorruptBlock>>> =
         if base.file_bytes() > cored_os::memory_bytes() / 2 {
             Box::new(ReadAhead::new(base))
         } else {

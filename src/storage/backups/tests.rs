@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 use cored_disk::backup::etcd::Snapshot as EtcdSnapshot;
 use cored_engine::checkpoint_format::Manifest;
 use cored_store::mvcc::VersionRef;
-use cored_store::mvcc::base::{Base, Mapped, ReadAhead};
-use cored_store::mvcc::build::{Builder, Memory};
+use cored_store::mvcc::base::{Base, MappedBlocks, ReadAhead};
+use cored_store::mvcc::build::{Builder, MemorySink};
 use cored_store::types::{LeaseId, Revision};
 use futures_lite::future::{block_on, poll_once};
 
@@ -14,8 +14,8 @@ use super::*;
 const KEYS: i64 = 2_000;
 
 /// A checkpoint with two versions per key, 4 MB in total. Revision order differs from key order.
-fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> Newest {
-    let mut memory = Memory::new(0);
+fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
+    let mut memory = MemorySink::new(0);
     let mut builder = Builder::new(&mut memory, Revision::ZERO);
     for n in 0..KEYS {
         let (key, value) = (n.to_be_bytes(), vec![n as u8; n as usize]);
@@ -27,23 +27,23 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> Newest {
     }
     let blocks = builder.finish().expect("memory");
     change(&mut memory.bytes);
-    let files = BTreeMap::from([(0, Arc::new(memory.bytes) as Mapped)]);
+    let files = BTreeMap::from([(0, Arc::new(memory.bytes) as MappedBlocks)]);
     let at = Revision(1 + 2 * KEYS);
     let base = Arc::new(Base::open(at, blocks.clone(), files).expect("valid rows"));
-    let newest = Newest::default();
+    let latest = LatestCheckpoint::default();
     let manifest = Arc::new(Manifest { at, blocks, ..Manifest::default() });
-    newest.set(Some(Found { manifest, base }));
-    newest
+    latest.set(Some(MappedCheckpoint { manifest, base }));
+    latest
 }
 
-fn backups(newest: &Newest) -> Backups {
-    Backups::new(PathBuf::new(), newest.clone())
+fn backups(latest: &LatestCheckpoint) -> Backups {
+    Backups::new(PathBuf::new(), latest.clone())
 }
 
 #[test]
 fn etcd_format_has_all_versions_in_revision_order() {
-    let newest = checkpoint(|_| ());
-    let mut backup = block_on(backups(&newest).open(Format::Etcd)).expect("a backup");
+    let latest = checkpoint(|_| ());
+    let mut backup = block_on(backups(&latest).open(Format::Etcd)).expect("a backup");
     let chunks = std::iter::repeat_with(|| block_on(backup.read()).expect("a chunk"));
     let file: Vec<u8> = chunks.take_while(|chunk| !chunk.is_empty()).flatten().collect();
     assert_eq!(file.len() as u64, backup.len_bytes());
@@ -51,26 +51,26 @@ fn etcd_format_has_all_versions_in_revision_order() {
     snapshot.check().expect("valid");
     let found: Vec<_> = snapshot.versions().map(|version| version.expect("valid")).collect();
     assert!(found.iter().map(|version| version.modified.0).eq(2..2 + 2 * KEYS));
-    let base = newest.get().expect("a checkpoint").base;
+    let base = latest.get().expect("a checkpoint").base;
     assert!(ReadAhead::new(&base).map(|version| version.expect("valid")).eq(found));
 }
 
 #[test]
 fn a_corrupt_checkpoint_is_not_converted() {
-    let newest = checkpoint(|bytes| bytes[3_000_000] ^= 1);
-    let error = block_on(backups(&newest).open(Format::Etcd)).err().expect("corrupt");
+    let latest = checkpoint(|bytes| bytes[3_000_000] ^= 1);
+    let error = block_on(backups(&latest).open(Format::Etcd)).err().expect("corrupt");
     assert!(error.to_string().ends_with("wrong checksum"), "{error}");
 }
 
 #[test]
 fn a_cancelled_conversion_releases_its_slot() {
-    let newest = checkpoint(|_| ());
-    drop(block_on(poll_once(backups(&newest).open(Format::Etcd))));
-    let mut started = block_on(backups(&newest).open(Format::Etcd)).expect("a backup");
+    let latest = checkpoint(|_| ());
+    drop(block_on(poll_once(backups(&latest).open(Format::Etcd))));
+    let mut started = block_on(backups(&latest).open(Format::Etcd)).expect("a backup");
     block_on(started.read()).expect("a chunk");
     drop(started);
     let deadline = Instant::now() + Duration::from_secs(120);
-    while newest.reader_slot(1).is_none() {
+    while latest.reader_slot(1).is_none() {
         assert!(Instant::now() < deadline, "the threads do not exit");
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -78,15 +78,15 @@ fn a_cancelled_conversion_releases_its_slot() {
 
 #[test]
 fn concurrent_backups_are_limited() {
-    let newest = checkpoint(|_| ());
-    let cores = [(); 2].map(|()| backups(&newest));
+    let latest = checkpoint(|_| ());
+    let cores = [(); 2].map(|()| backups(&latest));
     let formats = [Format::Etcd, Format::Native];
-    let mut open: Vec<_> = (0..READING_MAX)
+    let mut open: Vec<_> = (0..BACKUPS_MAX)
         .map(|number| block_on(cores[number % 2].open(formats[number % 2])).expect("not too many"))
         .collect();
     for (core, format) in cores.iter().zip(formats) {
-        let refusal = block_on(core.open(format)).err().expect("too many");
-        assert_eq!(refusal.to_string(), "etcdserver: too many requests");
+        let rejection = block_on(core.open(format)).err().expect("too many");
+        assert_eq!(rejection.to_string(), "etcdserver: too many requests");
     }
     drop(open.pop());
     assert!(block_on(cores[0].open(Format::Etcd)).is_ok());

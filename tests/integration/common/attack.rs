@@ -12,7 +12,7 @@ use pb::watch_request::RequestUnion;
 use prost::Message;
 
 use super::grpc::frame;
-use super::{Http, Server, stand_in};
+use super::{Http, Server, is_other_server};
 
 pub const MIB: u64 = 1 << 20;
 
@@ -49,8 +49,8 @@ impl Attack {
     pub fn assert_others_served(&mut self, what: &str) {
         let put = self.other_client.put("other/k", what);
         let put = put.unwrap_or_else(|e| panic!("{what}: another client lost its connection: {e}"));
-        put.unwrap_or_else(|refusal| {
-            panic!("{what}: another client's put was rejected: {refusal}")
+        put.unwrap_or_else(|rejection| {
+            panic!("{what}: another client's put was rejected: {rejection}")
         });
         assert_eq!(self.other_client.get("other/k").expect("a response").as_deref(), Some(what));
         self.server.assert_serves();
@@ -71,7 +71,7 @@ impl Attack {
         println!("{what}: grew by {} KiB to {} MiB", grown >> 10, now / MIB);
         // Skip the check for etcd: with a garbage collector, memory use says little about
         // boundedness.
-        assert!(grown < bytes || stand_in(), "{what}: memory grew by {} MiB", grown / MIB);
+        assert!(grown < bytes || is_other_server(), "{what}: memory grew by {} MiB", grown / MIB);
     }
 
     /// Runs `what` while another client repeatedly writes and reads a key on one connection. Also
@@ -146,7 +146,7 @@ impl UnreadWatches {
 
 /// Floods the server with invalid calls whose large header is only a few bytes once
 /// HPACK-compressed, until it stops reading. Never reads a response.
-pub fn refused_calls(server: &Server) -> TcpStream {
+pub fn rejected_calls(server: &Server) -> TcpStream {
     let mut socket = server.socket();
     socket.set_write_timeout(Some(Duration::from_secs(1))).expect("a socket");
     let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();

@@ -85,24 +85,24 @@ impl Authority {
 }
 
 /// A TLS connection. The handshake happens on the first read or write.
-pub type Secure = StreamOwned<ClientConnection, std::net::TcpStream>;
+pub type TlsStream = StreamOwned<ClientConnection, std::net::TcpStream>;
 
-pub fn connect(port: u16, client: &Arc<ClientConfig>) -> Secure {
+pub fn connect(port: u16, client: &Arc<ClientConfig>) -> TlsStream {
     let name = ServerName::try_from("localhost").unwrap();
     StreamOwned::new(ClientConnection::new(Arc::clone(client), name).unwrap(), socket(port))
 }
 
 /// Sends a GET on an open connection and returns the status line.
-pub fn ask(connection: &mut Secure, path: &str) -> io::Result<String> {
+pub fn get_status_line(connection: &mut TlsStream, path: &str) -> io::Result<String> {
     write!(connection, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n")?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut buffer = [0; 4096];
-    while !answer.windows(4).any(|end| end == b"\r\n\r\n") {
+    while !response.windows(4).any(|end| end == b"\r\n\r\n") {
         match connection.read(&mut buffer)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            count => answer.extend_from_slice(&buffer[..count]),
+            count => response.extend_from_slice(&buffer[..count]),
         }
     }
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    Ok(answer.lines().next().unwrap_or_default().to_owned())
+    let response = String::from_utf8_lossy(&response).into_owned();
+    Ok(response.lines().next().unwrap_or_default().to_owned())
 }

@@ -22,7 +22,7 @@ pub struct Client {
     at: usize,
     connection: Option<h2::client::SendRequest<Bytes>>,
     /// The request timeout.
-    patience: Duration,
+    timeout: Duration,
     /// Whether to send `hasleader`, as etcd's client does for `WithRequireLeader`.
     requires_leader: bool,
 }
@@ -38,14 +38,14 @@ pub enum Failure {
 
 impl Client {
     /// A client that starts with member `at`.
-    pub fn new(ports: Vec<u16>, at: usize, patience: Duration) -> Client {
+    pub fn new(ports: Vec<u16>, at: usize, timeout: Duration) -> Client {
         let (runtime, requires_leader) = (grpc::runtime(), false);
-        Client { runtime, ports, at, connection: None, patience, requires_leader }
+        Client { runtime, ports, at, connection: None, timeout, requires_leader }
     }
 
     /// A client for a single member.
-    pub fn of(port: u16, patience: Duration) -> Client {
-        Client::new(vec![port], 0, patience)
+    pub fn of(port: u16, timeout: Duration) -> Client {
+        Client::new(vec![port], 0, timeout)
     }
 
     pub fn requiring_leader(mut self) -> Client {
@@ -63,13 +63,13 @@ impl Client {
         if self.requires_leader {
             request.headers.push(("hasleader", "true"));
         }
-        let Client { runtime, ports, at, connection, patience, .. } = self;
+        let Client { runtime, ports, at, connection, timeout, .. } = self;
         let result = runtime.block_on(async {
-            let deadline = (Instant::now() + *patience).into();
+            let deadline = (Instant::now() + *timeout).into();
             let work = async {
                 loop {
                     match exchange(ports[*at % ports.len()], connection, &request).await {
-                        Outcome::Answered(reply) => return Ok(reply),
+                        Outcome::Responded(reply) => return Ok(reply),
                         Outcome::Broken(error) => return Err(Failure::Broken(error)),
                         Outcome::NotProcessed => {
                             *connection = None;
@@ -81,23 +81,23 @@ impl Client {
                     }
                 }
             };
-            let late = || Failure::Broken(format!("no response in {patience:?}"));
+            let late = || Failure::Broken(format!("no response in {timeout:?}"));
             timeout_at(deadline, work).await.unwrap_or_else(|_| Err(late()))
         });
-        let answer = result.and_then(|reply| match reply.code {
+        let response = result.and_then(|reply| match reply.code {
             0 => Ok(A::decode(reply.messages[0].clone()).expect("a response of this type")),
             code => Err(Failure::Status(code, reply.text)),
         });
-        if answer.is_err() {
+        if response.is_err() {
             self.connection = None;
             self.at += 1;
         }
-        answer
+        response
     }
 }
 
 enum Outcome {
-    Answered(grpc::Reply),
+    Responded(grpc::Reply),
     Broken(String),
     NotProcessed,
 }
@@ -113,7 +113,7 @@ async fn exchange(
     let Some(open) = connection else { return Outcome::NotProcessed };
     let Ok(ready) = open.clone().ready().await else { return Outcome::NotProcessed };
     match exchange_on(ready, port, request).await {
-        Ok(reply) => Outcome::Answered(reply),
+        Ok(reply) => Outcome::Responded(reply),
         // The GOAWAY's last stream ID was below this request's.
         Err(error) if error.is_remote() && error.is_go_away() => Outcome::NotProcessed,
         Err(error) if error.reason() == Some(h2::Reason::REFUSED_STREAM) => Outcome::NotProcessed,

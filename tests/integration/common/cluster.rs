@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use super::http::number;
 use super::network::Network;
-use super::{Http, PATIENCE, Place, Process, READY};
+use super::{Http, Process, READY, ServerSetup, TIMEOUT};
 
 pub struct Member {
-    pub place: Place,
+    pub place: ServerSetup,
     /// Flags in addition to those common to all members.
     flags: Vec<String>,
     pub process: Process,
@@ -31,8 +31,8 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start`], with an existing directory and extra flags for the first member.
-    pub fn start_in(place: Place, flags: &[&str]) -> Cluster {
-        let places = vec![place, Place::new(), Place::new()];
+    pub fn start_in(place: ServerSetup, flags: &[&str]) -> Cluster {
+        let places = vec![place, ServerSetup::new(), ServerSetup::new()];
         let peers = places.iter().map(|place| place.peer).collect();
         let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let member_flags = |at| if at == 0 { flags.clone() } else { Vec::new() };
@@ -41,14 +41,14 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with this peer URL scheme and extra flags for each member.
     pub fn start_with(scheme: &str, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
-        let places: Vec<Place> = (0..3).map(|_| Place::new()).collect();
+        let places: Vec<ServerSetup> = (0..3).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| place.peer).collect();
         Cluster::launch(places, peers, scheme, flags)
     }
 
     /// Starts `count` members with these flags.
     pub fn start_many(count: usize, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
-        let places: Vec<Place> = (0..count).map(|_| Place::new()).collect();
+        let places: Vec<ServerSetup> = (0..count).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| place.peer).collect();
         Cluster::launch(places, peers, "http", flags)
     }
@@ -56,7 +56,7 @@ impl Cluster {
     /// Starts `count` members whose connections go through a network that the test controls.
     pub fn start_through_proxies(count: usize) -> (Cluster, Network) {
         let network = Network::default();
-        let places: Vec<Place> = (0..count).map(|_| Place::new()).collect();
+        let places: Vec<ServerSetup> = (0..count).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| network.before(place.peer)).collect();
         let cluster = Cluster::launch(places, peers, "http", |_| Vec::new());
         network.set_ids((0..count).map(|at| cluster.id(at)).collect());
@@ -65,7 +65,7 @@ impl Cluster {
 
     /// `peers` are the ports at which the members reach each other.
     fn launch(
-        places: Vec<Place>,
+        places: Vec<ServerSetup>,
         peers: Vec<u16>,
         scheme: &str,
         flags: impl Fn(usize) -> Vec<String>,
@@ -89,7 +89,7 @@ impl Cluster {
 
     /// Starts a single-member cluster.
     pub fn alone() -> Cluster {
-        let place = Place::new();
+        let place = ServerSetup::new();
         let list = format!("m0=http://127.0.0.1:{}", place.peer);
         let process = launch(&place, 0, &list, &[], |_| ());
         let (flags, before) = (Vec::new(), String::new());
@@ -99,12 +99,12 @@ impl Cluster {
     }
 
     /// Restarts a member that has exited.
-    pub fn start_again(&mut self, at: usize) {
-        self.start_again_with(at, |_| ());
+    pub fn restart(&mut self, at: usize) {
+        self.restart_with(at, |_| ());
     }
 
-    /// Like [`Cluster::start_again`], with a modified command.
-    pub fn start_again_with(&mut self, at: usize, change: impl FnOnce(&mut Command)) {
+    /// Like [`Cluster::restart`], with a modified command.
+    pub fn restart_with(&mut self, at: usize, change: impl FnOnce(&mut Command)) {
         let Member { place, flags, process, before } = &mut self.members[at];
         *before += &process.output.text();
         *process = launch(place, at, &self.list, flags, change);
@@ -120,21 +120,21 @@ impl Cluster {
 
     /// Like [`Cluster::grow`], without waiting.
     pub fn join(&mut self, through: usize, is_learner: bool) -> Value {
-        let (place, at) = (Place::new(), self.members.len());
+        let (place, at) = (ServerSetup::new(), self.members.len());
         let url = format!("http://127.0.0.1:{}", place.peer);
         let body = json!({ "peerURLs": [url], "isLearner": is_learner });
-        let (status, answer) = self.call(through, "/v3/cluster/member/add", &body);
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = self.call(through, "/v3/cluster/member/add", &body);
+        assert_eq!(status, 200, "{response}");
         self.list += &format!(",m{at}={url}");
         let flags = vec!["--initial-cluster-state=existing".to_owned()];
         let process = launch(&place, at, &self.list, &flags, |_| ());
         self.members.push(Member { place, flags, process, before: String::new() });
-        answer["member"]["ID"].clone()
+        response["member"]["ID"].clone()
     }
 
     pub fn member_ids(&self, at: usize) -> Vec<Value> {
-        let (_, answer) = self.call(at, "/v3/cluster/member/list", &json!({}));
-        let members = answer["members"].as_array().expect("members").iter();
+        let (_, response) = self.call(at, "/v3/cluster/member/list", &json!({}));
+        let members = response["members"].as_array().expect("members").iter();
         members.map(|member| member["ID"].clone()).collect()
     }
 
@@ -153,9 +153,9 @@ impl Cluster {
     }
 
     pub fn status(&self, at: usize) -> Value {
-        let (status, answer) = self.call(at, "/v3/maintenance/status", &json!({}));
-        assert_eq!(status, 200, "{answer}");
-        answer
+        let (status, response) = self.call(at, "/v3/maintenance/status", &json!({}));
+        assert_eq!(status, 200, "{response}");
+        response
     }
 
     pub fn id(&self, at: usize) -> u64 {
@@ -168,7 +168,7 @@ impl Cluster {
         let mut found = None;
         wait_until("the members agree on a leader", || {
             let all: Vec<Value> = of.iter().map(|at| self.status(*at)).collect();
-            let leads = |answer: &Value| answer["leader"] == answer["header"]["member_id"];
+            let leads = |response: &Value| response["leader"] == response["header"]["member_id"];
             found = all.iter().position(leads);
             found.is_some_and(|leader| all.iter().all(|it| it["leader"] == all[leader]["leader"]))
         });
@@ -184,13 +184,13 @@ impl Cluster {
     pub fn wait_equal_among(&self, members: &[usize]) {
         let hash = |at, revision: i64| {
             let body = json!({ "revision": revision.to_string() });
-            let (status, answer) = self.call(at, "/v3/maintenance/hashkv", &body);
-            (status == 200).then(|| (answer["hash"].clone(), number(&answer["hash_revision"])))
+            let (status, response) = self.call(at, "/v3/maintenance/hashkv", &body);
+            (status == 200).then(|| (response["hash"].clone(), number(&response["hash_revision"])))
         };
         wait_until("the members are equal", || {
-            let newest = members.iter().filter_map(|at| hash(*at, 0)).max_by_key(|it| it.1);
-            let Some((_, newest)) = newest else { return false };
-            let hashes: Vec<_> = members.iter().map(|at| hash(*at, newest)).collect();
+            let latest = members.iter().filter_map(|at| hash(*at, 0)).max_by_key(|it| it.1);
+            let Some((_, latest)) = latest else { return false };
+            let hashes: Vec<_> = members.iter().map(|at| hash(*at, latest)).collect();
             hashes.iter().all(Option::is_some) && hashes.iter().all(|hash| *hash == hashes[0])
         });
     }
@@ -208,7 +208,7 @@ impl Drop for Cluster {
 }
 
 fn launch(
-    place: &Place,
+    place: &ServerSetup,
     at: usize,
     list: &str,
     flags: &[String],
@@ -217,7 +217,7 @@ fn launch(
     let mut command = place.command();
     // The last occurrence of a flag wins.
     command.args(["--name", &format!("m{at}"), "--initial-cluster", list]);
-    if !super::stand_in() {
+    if !super::is_other_server() {
         command.args(["--cores", "1"]);
     }
     command.args(flags);
@@ -226,7 +226,7 @@ fn launch(
 }
 
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(10));

@@ -25,14 +25,14 @@ use super::seccomp::{NUMBER, instruction};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Health {
-    Sound,
+    Healthy,
     /// Allocating space fails with ENOSPC as long as the server's reserve file exists. Already
     /// allocated space can be written.
     Full,
     /// Every write fails (EIO).
     Broken,
     /// Writes block until the health changes.
-    Hanging,
+    Stalled,
     /// Every write takes [`SLOW`] longer.
     Slow,
     /// Every second io_uring submission fails with EAGAIN, as if the kernel were out of memory.
@@ -86,15 +86,17 @@ impl Disk {
             if listener < 0 {
                 Err(io::Error::last_os_error())
             } else {
-                give(&far, listener as RawFd)
+                send_descriptor(&far, listener as RawFd)
             }
         };
         // SAFETY: between fork and exec the closure allocates nothing and takes no lock.
         unsafe { command.env("CORED_IO", "threads").pre_exec(install) };
-        let health = Arc::new(AtomicU8::new(Health::Sound as u8));
+        let health = Arc::new(AtomicU8::new(Health::Healthy as u8));
         let disk = Disk { health, reserve: data.join("member/reserve") };
         let supervisor = disk.clone();
-        thread::spawn(move || supervisor.answer_all(&take(&near).expect("a descriptor")));
+        thread::spawn(move || {
+            supervisor.supervise(&receive_descriptor(&near).expect("a descriptor"))
+        });
         disk
     }
 
@@ -103,7 +105,7 @@ impl Disk {
     }
 
     /// Handles seccomp notifications until the process exits.
-    fn answer_all(&self, listener: &OwnedFd) {
+    fn supervise(&self, listener: &OwnedFd) {
         let fd = listener.as_raw_fd();
         loop {
             let mut waits = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
@@ -143,7 +145,7 @@ impl Disk {
         if self.health.load(SeqCst) == Health::Slow as u8 {
             thread::sleep(SLOW);
         }
-        while self.health.load(SeqCst) == Health::Hanging as u8 {
+        while self.health.load(SeqCst) == Health::Stalled as u8 {
             thread::sleep(Duration::from_millis(5));
             // SAFETY: the kernel only reads the ID.
             if unsafe { libc::ioctl(fd, libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const call) } != 0
@@ -193,7 +195,7 @@ fn with_message(use_message: impl FnOnce(&mut libc::msghdr) -> isize) -> io::Res
 }
 
 /// Sends a descriptor to the other process. Allocates nothing.
-fn give(socket: &UnixDatagram, descriptor: RawFd) -> io::Result<()> {
+fn send_descriptor(socket: &UnixDatagram, descriptor: RawFd) -> io::Result<()> {
     with_message(|message| {
         // SAFETY: the message has space for one control message with a descriptor.
         unsafe {
@@ -208,7 +210,7 @@ fn give(socket: &UnixDatagram, descriptor: RawFd) -> io::Result<()> {
 }
 
 /// Receives a descriptor from the other process.
-fn take(socket: &UnixDatagram) -> io::Result<OwnedFd> {
+fn receive_descriptor(socket: &UnixDatagram) -> io::Result<OwnedFd> {
     let taken = OnceLock::new();
     with_message(|message| {
         // SAFETY: the kernel fills the message. If there is a control message, it has one

@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use tokio::net::TcpStream;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 #[derive(Debug, Default)]
 pub struct Reply {
@@ -80,12 +80,12 @@ pub fn unary<A: Message + Default>(
 /// Sends a request on a new connection and waits for the complete response.
 pub fn call(port: u16, request: &Request<'_>) -> Reply {
     runtime().block_on(async {
-        match tokio::time::timeout(PATIENCE, exchange(port, request)).await {
+        match tokio::time::timeout(TIMEOUT, exchange(port, request)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => {
                 Reply { code: -1, broken: Some(error.to_string()), ..Reply::default() }
             }
-            Err(_) => panic!("{} {:?} got no response in {PATIENCE:?}", request.path, request.body),
+            Err(_) => panic!("{} {:?} got no response in {TIMEOUT:?}", request.path, request.body),
         }
     })
 }

@@ -47,7 +47,7 @@ pub enum Outcome {
         found: Vec<Option<Version>>,
     },
     /// The server definitely did not execute the operation.
-    Refused,
+    Rejected,
     /// The operation may have been executed, or may still be.
     Unknown,
 }
@@ -91,7 +91,7 @@ impl History {
     }
 
     /// The latest version of a key at or below a revision.
-    fn newest(&self, key: &str, upto: i64) -> Option<Version> {
+    fn latest(&self, key: &str, upto: i64) -> Option<Version> {
         let mut changes = self.0.range(..=upto).rev();
         changes.find_map(|(revision, change)| {
             let value = change.get(key)?.clone();
@@ -134,7 +134,7 @@ impl History {
                 outcome => return wrong(&format!("a write whose client was told {outcome:?}")),
             }
             if let Action::Swap { known, .. } = operation.action
-                && self.newest(&keys[0], revision - 1).map_or(0, |it| it.revision) != known
+                && self.latest(&keys[0], revision - 1).map_or(0, |it| it.revision) != known
             {
                 return wrong(&format!("a comparison with revision {known} that does not hold"));
             }
@@ -151,9 +151,9 @@ impl History {
                 return Err(format!("a comparison that does hold: {operation:?}"));
             }
             let keys = operation.action.keys().iter();
-            let newest: Vec<_> = keys.map(|key| self.newest(key, *revision)).collect();
-            if *found != newest {
-                return Err(format!("{operation:?} should have found {newest:?}"));
+            let latest: Vec<_> = keys.map(|key| self.latest(key, *revision)).collect();
+            if *found != latest {
+                return Err(format!("{operation:?} should have found {latest:?}"));
             }
         }
         Ok(())

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// A connected socket with timeouts.
 pub fn socket(port: u16) -> TcpStream {
@@ -19,8 +19,8 @@ pub fn socket(port: u16) -> TcpStream {
 
 fn prepare(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.set_write_timeout(Some(PATIENCE))
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))
 }
 
 /// Base64, which the JSON gateway uses for bytes.
@@ -148,15 +148,15 @@ impl Http {
 
     /// Writes a key. Returns the revision, or the body of the error.
     pub fn put(&mut self, key: &str, value: &str) -> io::Result<Result<i64, Value>> {
-        let (status, answer) =
+        let (status, response) =
             self.call("/v3/kv/put", &json!({"key": b64(key), "value": b64(value)}))?;
-        Ok(if status == 200 { Ok(number(&answer["header"]["revision"])) } else { Err(answer) })
+        Ok(if status == 200 { Ok(number(&response["header"]["revision"])) } else { Err(response) })
     }
 
     pub fn get(&mut self, key: &str) -> io::Result<Option<String>> {
-        let (status, answer) = self.call("/v3/kv/range", &json!({"key": b64(key)}))?;
-        assert_eq!(status, 200, "{answer}");
-        Ok(answer["kvs"].get(0).map(|kv| text(&kv["value"])))
+        let (status, response) = self.call("/v3/kv/range", &json!({"key": b64(key)}))?;
+        assert_eq!(status, 200, "{response}");
+        Ok(response["kvs"].get(0).map(|kv| text(&kv["value"])))
     }
 
     /// Opens a stream. [`Lines::next`] returns its messages.

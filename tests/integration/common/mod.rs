@@ -37,7 +37,7 @@ use serde_json::Value;
 pub use http::Http;
 
 /// The timeout for a server to start, stop or respond.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Part of the log line that reports readiness.
 pub const READY: &str = "ready to serve client requests";
@@ -48,7 +48,7 @@ pub fn binary() -> PathBuf {
 
 /// Reports that this test is skipped because it `needs` something. Writes to stderr directly, since
 /// `println!` is only shown for failed tests.
-pub fn left_out(needs: &str) {
+pub fn skip(needs: &str) {
     let test = std::thread::current().name().unwrap_or_default().to_owned();
     let _ = std::io::Write::write_fmt(
         &mut std::io::stderr(),
@@ -57,7 +57,7 @@ pub fn left_out(needs: &str) {
 }
 
 /// Whether the tests run against a server other than cored.
-pub fn stand_in() -> bool {
+pub fn is_other_server() -> bool {
     std::env::var_os("CORED_TEST_BINARY").is_some()
 }
 
@@ -104,10 +104,10 @@ pub fn directory() -> tempfile::TempDir {
 
 /// The captured stdout and stderr of a process.
 #[derive(Clone, Default)]
-pub struct Output(Arc<(Mutex<Printed>, Condvar)>);
+pub struct Output(Arc<(Mutex<CapturedOutput>, Condvar)>);
 
 #[derive(Default)]
-struct Printed {
+struct CapturedOutput {
     text: String,
     open: usize,
 }
@@ -137,7 +137,7 @@ impl Output {
     /// Waits until the output after byte `from` contains `part`. Returns false on timeout, or if
     /// the process closes its output first.
     pub fn wait_for(&self, part: &str, from: usize) -> bool {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut printed = self.0.0.lock().unwrap();
         loop {
             if printed.text[from..].contains(part) {
@@ -182,7 +182,7 @@ impl Process {
     /// Waits for the process to exit, and returns its status and output. Kills it and panics on
     /// timeout.
     pub fn end(&mut self) -> (ExitStatus, String) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
                 self.output.wait_for_end();
@@ -227,22 +227,22 @@ pub fn send(signal: i32, to: &Child) {
 }
 
 /// A server's binary, directory and ports, which stay the same across restarts.
-pub struct Place {
+pub struct ServerSetup {
     pub binary: PathBuf,
     pub directory: tempfile::TempDir,
     pub client: u16,
     pub peer: u16,
 }
 
-impl Place {
+impl ServerSetup {
     /// A new directory and free ports.
-    pub fn new() -> Place {
-        Place::in_directory(directory())
+    pub fn new() -> ServerSetup {
+        ServerSetup::in_directory(directory())
     }
 
     /// An existing directory and free ports.
-    pub fn in_directory(directory: tempfile::TempDir) -> Place {
-        Place { binary: binary(), directory, client: free_port(), peer: free_port() }
+    pub fn in_directory(directory: tempfile::TempDir) -> ServerSetup {
+        ServerSetup { binary: binary(), directory, client: free_port(), peer: free_port() }
     }
 
     pub fn data(&self) -> PathBuf {
@@ -280,7 +280,7 @@ fn command_of(binary: &Path, data: &Path, client: u16, peer: u16) -> Command {
         "--initial-cluster",
         &format!("under-test={peer}"),
     ]);
-    if !stand_in() {
+    if !is_other_server() {
         command.env("CORED_IO", io());
     }
     command
@@ -290,18 +290,18 @@ fn command_of(binary: &Path, data: &Path, client: u16, peer: u16) -> Command {
 fn io() -> String {
     // Each test has its own thread, whose name picks the first value, so a given test is
     // deterministic.
-    fn of_name() -> usize {
+    fn name_hash() -> usize {
         std::thread::current().name().unwrap_or_default().bytes().map(usize::from).sum()
     }
-    thread_local!(static SERVERS: Cell<usize> = Cell::new(of_name()));
+    thread_local!(static SERVERS: Cell<usize> = Cell::new(name_hash()));
     let number = SERVERS.replace(SERVERS.get() + 1);
-    let in_turn = || ["auto", "threads"][number % 2].to_owned();
-    std::env::var("CORED_TEST_IO").unwrap_or_else(|_| in_turn())
+    let alternating = || ["auto", "threads"][number % 2].to_owned();
+    std::env::var("CORED_TEST_IO").unwrap_or_else(|_| alternating())
 }
 
 /// A running server. It is killed on drop.
 pub struct Server {
-    pub place: Place,
+    pub place: ServerSetup,
     pub process: Process,
 }
 
@@ -313,11 +313,11 @@ impl Server {
 
     /// Like [`Server::start`], with a modified command.
     pub fn start_with(change: impl FnOnce(&mut Command)) -> Server {
-        Server::start_in(Place::new(), change)
+        Server::start_in(ServerSetup::new(), change)
     }
 
     /// Like [`Server::start_with`], with a given directory and ports.
-    pub fn start_in(place: Place, change: impl FnOnce(&mut Command)) -> Server {
+    pub fn start_in(place: ServerSetup, change: impl FnOnce(&mut Command)) -> Server {
         let process = launch(&place, change);
         Server { place, process }
     }
@@ -335,12 +335,12 @@ impl Server {
     }
 
     /// Restarts the server after [`Server::stop`] or a kill.
-    pub fn start_again(&mut self) {
-        self.start_again_with(|_| ());
+    pub fn restart(&mut self) {
+        self.restart_with(|_| ());
     }
 
-    /// Like [`Server::start_again`], with a modified command.
-    pub fn start_again_with(&mut self, change: impl FnOnce(&mut Command)) {
+    /// Like [`Server::restart`], with a modified command.
+    pub fn restart_with(&mut self, change: impl FnOnce(&mut Command)) {
         self.process = launch(&self.place, change);
     }
 
@@ -399,7 +399,7 @@ fn status_bytes(pid: u32, name: &str) -> u64 {
     number.parse::<u64>().expect("a number") << 10
 }
 
-fn launch(place: &Place, change: impl FnOnce(&mut Command)) -> Process {
+fn launch(place: &ServerSetup, change: impl FnOnce(&mut Command)) -> Process {
     let mut command = place.command();
     change(&mut command);
     let mut process = Process::spawn(&mut command);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// The state of one direction of the link between two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum LinkState {
     Open,
     /// Bytes are delayed by this much.
     Slow(Duration),
@@ -44,7 +44,7 @@ struct State {
     /// The member IDs, by index.
     ids: Vec<u64>,
     /// All links that are not open, by sender and receiver.
-    ways: HashMap<(usize, usize), Way>,
+    links: HashMap<(usize, usize), LinkState>,
     connections: Vec<Arc<Connection>>,
 }
 
@@ -55,7 +55,7 @@ struct Connection {
     sockets: [TcpStream; 2],
     /// Whether bytes were dropped in each direction. Index 0 is from the connecting member.
     lost: [AtomicBool; 2],
-    has_ended: AtomicBool,
+    is_closed: AtomicBool,
 }
 
 impl Network {
@@ -85,17 +85,17 @@ impl Network {
     }
 
     /// Changes what happens to the bytes that member `from` sends to member `to`.
-    pub fn set(&self, from: usize, to: usize, way: Way) {
-        self.change(|ways| ways.extend([((from, to), way)]));
+    pub fn set(&self, from: usize, to: usize, way: LinkState) {
+        self.change(|links| links.extend([((from, to), way)]));
     }
 
     /// Changes both directions between these members and all others.
-    pub fn separate(&self, members: &[usize], way: Way) {
+    pub fn separate(&self, members: &[usize], way: LinkState) {
         let count = self.0.state.lock().unwrap().members;
-        self.change(|ways| {
+        self.change(|links| {
             for from in members {
                 for to in (0..count).filter(|to| !members.contains(to)) {
-                    ways.extend([((*from, to), way), ((to, *from), way)]);
+                    links.extend([((*from, to), way), ((to, *from), way)]);
                 }
             }
         });
@@ -106,16 +106,16 @@ impl Network {
         self.change(HashMap::clear);
     }
 
-    fn change(&self, change: impl FnOnce(&mut HashMap<(usize, usize), Way>)) {
+    fn change(&self, change: impl FnOnce(&mut HashMap<(usize, usize), LinkState>)) {
         let mut state = self.0.state.lock().unwrap();
-        change(&mut state.ways);
+        change(&mut state.links);
         for connection in &state.connections {
-            let ends = |direction: usize| match state.way(connection, direction) {
-                Way::Closed => true,
-                Way::Lost => false,
+            let must_close = |direction: usize| match state.way(connection, direction) {
+                LinkState::Closed => true,
+                LinkState::Lost => false,
                 _ => connection.lost[direction].load(SeqCst),
             };
-            if ends(0) || ends(1) {
+            if must_close(0) || must_close(1) {
                 connection.end();
             }
         }
@@ -134,17 +134,17 @@ impl Network {
             to,
             sockets: [near, far],
             lost: Default::default(),
-            has_ended: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
         });
         self.0.state.lock().unwrap().connections.push(Arc::clone(&connection));
         let (network, back) = (self.clone(), Arc::clone(&connection));
-        thread::spawn(move || network.carry(&back, 1, Vec::new()));
-        self.carry(&connection, 0, head);
+        thread::spawn(move || network.forward(&back, 1, Vec::new()));
+        self.forward(&connection, 0, head);
         Ok(())
     }
 
     /// Forwards one direction until the connection closes.
-    fn carry(&self, connection: &Arc<Connection>, direction: usize, mut bytes: Vec<u8>) {
+    fn forward(&self, connection: &Arc<Connection>, direction: usize, mut bytes: Vec<u8>) {
         let mut from = &connection.sockets[direction];
         let mut to = &connection.sockets[1 - direction];
         let mut is_open = true;
@@ -171,20 +171,20 @@ impl Network {
         let mut state = self.0.state.lock().unwrap();
         loop {
             match state.way(connection, direction) {
-                _ if connection.has_ended.load(SeqCst) => return false,
-                Way::Lost if is_end => state = self.0.changed.wait(state).unwrap(),
-                Way::Open => return true,
-                Way::Slow(by) => {
+                _ if connection.is_closed.load(SeqCst) => return false,
+                LinkState::Lost if is_end => state = self.0.changed.wait(state).unwrap(),
+                LinkState::Open => return true,
+                LinkState::Slow(by) => {
                     drop(state);
                     thread::sleep(by);
                     return true;
                 }
-                Way::Frozen => state = self.0.changed.wait(state).unwrap(),
-                Way::Lost => {
+                LinkState::Frozen => state = self.0.changed.wait(state).unwrap(),
+                LinkState::Lost => {
                     connection.lost[direction].store(true, SeqCst);
                     return false;
                 }
-                Way::Closed => {
+                LinkState::Closed => {
                     connection.end();
                     return false;
                 }
@@ -194,18 +194,18 @@ impl Network {
 }
 
 impl State {
-    fn way(&self, connection: &Connection, direction: usize) -> Way {
+    fn way(&self, connection: &Connection, direction: usize) -> LinkState {
         let Some(from) = self.ids.iter().position(|id| *id == connection.from) else {
-            return Way::Open;
+            return LinkState::Open;
         };
-        let ends = [(from, connection.to), (connection.to, from)];
-        self.ways.get(&ends[direction]).copied().unwrap_or(Way::Open)
+        let must_close = [(from, connection.to), (connection.to, from)];
+        self.links.get(&must_close[direction]).copied().unwrap_or(LinkState::Open)
     }
 }
 
 impl Connection {
     fn end(&self) {
-        self.has_ended.store(true, SeqCst);
+        self.is_closed.store(true, SeqCst);
         for socket in &self.sockets {
             // Fails if the other side has closed it.
             let _ = socket.shutdown(Shutdown::Both);

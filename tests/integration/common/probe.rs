@@ -11,9 +11,9 @@ use super::client::Client;
 use super::workload::{PUT, put};
 
 /// The interval between writes to each member. Writes do not wait for earlier ones.
-const EVERY: Duration = Duration::from_millis(100);
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
-const WITHIN: Duration = Duration::from_secs(3);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Writes to all members until it is dropped.
 pub struct Probe(Arc<Mutex<Pauses>>);
@@ -40,14 +40,14 @@ impl Probe {
             for &port in ports.iter().cycle().take_while(|_| weak.strong_count() > 0) {
                 let weak = weak.clone();
                 thread::spawn(move || {
-                    let mut client = Client::of(port, WITHIN);
+                    let mut client = Client::of(port, WRITE_TIMEOUT);
                     if client.call::<pb::PutResponse>(PUT, &put("probe", "")).is_ok()
                         && let Some(pauses) = weak.upgrade()
                     {
                         pauses.lock().unwrap().end_current();
                     }
                 });
-                thread::sleep(EVERY / ports.len() as u32);
+                thread::sleep(WRITE_INTERVAL / ports.len() as u32);
             }
         });
         Probe(pauses)

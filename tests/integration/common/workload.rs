@@ -22,7 +22,7 @@ use super::client::{Client, Failure};
 use super::cluster::{Cluster, wait_until};
 use super::history::{Action, History, Operation, Outcome, Version};
 use super::http::{b64, number, text};
-use super::{Http, PATIENCE, Process};
+use super::{Http, Process, TIMEOUT};
 
 pub const PUT: &str = "/etcdserverpb.KV/Put";
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -67,27 +67,27 @@ struct Shared {
     prefix: String,
     ports: Vec<u16>,
     /// The clients' request timeout.
-    patience: Duration,
+    timeout: Duration,
     began: Instant,
     /// Makes values unique.
     serial: AtomicU64,
     written: AtomicU64,
-    stops: AtomicBool,
+    should_stop: AtomicBool,
     failures: Mutex<Vec<Failure>>,
 }
 
 impl Workload {
     /// Starts clients that try the next member after a request takes longer than `timeout`.
-    pub fn start(ports: Vec<u16>, patience: Duration) -> Workload {
+    pub fn start(ports: Vec<u16>, timeout: Duration) -> Workload {
         static STARTED: AtomicU64 = AtomicU64::new(0);
         let shared = Arc::new(Shared {
             prefix: format!("{}/", STARTED.fetch_add(1, SeqCst)),
             ports,
-            patience,
+            timeout,
             began: Instant::now(),
             serial: AtomicU64::new(0),
             written: AtomicU64::new(0),
-            stops: AtomicBool::new(false),
+            should_stop: AtomicBool::new(false),
             failures: Mutex::default(),
         });
         let client = |number| {
@@ -126,19 +126,19 @@ impl Workload {
 
     /// Stops the clients and checks everything they observed against all members.
     pub fn end(self, cluster: &Cluster) {
-        self.shared.stops.store(true, SeqCst);
+        self.shared.should_stop.store(true, SeqCst);
         let ended =
             self.clients.into_iter().map(|client| client.join().expect("a client panicked"));
         let mut operations: Vec<Operation> = ended.flatten().collect();
         self.reader.join().expect("the reader panicked");
         cluster.wait_equal();
-        let mut client = Client::new(self.shared.ports.clone(), 0, PATIENCE);
+        let mut client = Client::new(self.shared.ports.clone(), 0, TIMEOUT);
         let action = Action::Put { key: self.shared.prefix.clone() + LAST, value: LAST.to_owned() };
-        operations.push(self.shared.carry_out(&mut client, action));
+        operations.push(self.shared.execute(&mut client, action));
         let watched = self.watcher.join().expect("the watcher panicked");
         for (at, port) in self.shared.ports.iter().enumerate() {
             let mut watcher = Watcher::default();
-            watcher.follow(*port, &self.shared.prefix, PATIENCE).expect("a watch of all changes");
+            watcher.follow(*port, &self.shared.prefix, TIMEOUT).expect("a watch of all changes");
             assert!(
                 watcher.seen == watched,
                 "m{at} has a different history than the client's watch"
@@ -166,11 +166,11 @@ impl Shared {
 
     /// One client's main loop.
     fn work(&self, number: usize) -> Vec<Operation> {
-        let mut client = Client::new(self.ports.clone(), number, self.patience);
+        let mut client = Client::new(self.ports.clone(), number, self.timeout);
         let mut operations = Vec::new();
         // The latest revision that this client has seen for each key.
         let mut known = BTreeMap::new();
-        while !self.stops.load(SeqCst) {
+        while !self.should_stop.load(SeqCst) {
             let serial = self.serial.fetch_add(1, SeqCst);
             let value = format!("{number}-{serial}");
             // A pseudo-random number derived from the serial.
@@ -189,16 +189,16 @@ impl Shared {
                 }
                 _ => Action::Put { key: first, value },
             };
-            let operation = self.carry_out(&mut client, action);
-            note(&mut known, &operation);
+            let operation = self.execute(&mut client, action);
+            update_known(&mut known, &operation);
             operations.push(operation);
         }
         operations
     }
 
-    fn carry_out(&self, client: &mut Client, action: Action) -> Operation {
+    fn execute(&self, client: &mut Client, action: Action) -> Operation {
         let began = self.began.elapsed();
-        let outcome = self.ask(client, &action);
+        let outcome = self.send(client, &action);
         let ended = self.began.elapsed();
         if let Outcome::Wrote { .. } = outcome {
             self.written.fetch_add(1, SeqCst);
@@ -206,15 +206,15 @@ impl Shared {
         Operation { began, ended, action, outcome }
     }
 
-    fn ask(&self, client: &mut Client, action: &Action) -> Outcome {
+    fn send(&self, client: &mut Client, action: &Action) -> Outcome {
         let outcome = match action {
             Action::Get { key, serializable } => {
                 let request = pb::RangeRequest { serializable: *serializable, ..get(key) };
                 client.call(RANGE, &request).map(read)
             }
             Action::Put { key, value } => {
-                let answer = client.call(PUT, &put(key, value));
-                answer.map(|answer: pb::PutResponse| wrote(answer.header))
+                let response = client.call(PUT, &put(key, value));
+                response.map(|response: pb::PutResponse| wrote(response.header))
             }
             Action::Swap { keys, known, value } => {
                 client.call(TXN, &swap(keys, *known, value)).map(swapped)
@@ -226,7 +226,7 @@ impl Shared {
                 Failure::Status(UNAVAILABLE, text) if INTERRUPTED.contains(&&text[..]) => {
                     Outcome::Unknown
                 }
-                Failure::Status(EXHAUSTED, text) if text == NO_SPACE => Outcome::Refused,
+                Failure::Status(EXHAUSTED, text) if text == NO_SPACE => Outcome::Rejected,
                 Failure::Status(..) => panic!("{action:?} fails with {failure:?}"),
             };
             self.failures.lock().unwrap().push(failure);
@@ -249,9 +249,9 @@ impl Shared {
     /// Generates load by reading each key in turn, many times per transaction. The leader executes
     /// all transactions, including read-only ones.
     fn read(&self) {
-        let mut client = Client::new(self.ports.clone(), 0, self.patience);
+        let mut client = Client::new(self.ports.clone(), 0, self.timeout);
         for n in 0.. {
-            if self.stops.load(SeqCst) {
+            if self.should_stop.load(SeqCst) {
                 return;
             }
             let read = pb::RequestOp { request: Some(Op::RequestRange(get(&self.key(n)))) };
@@ -292,31 +292,31 @@ fn wrote(header: Option<pb::ResponseHeader>) -> Outcome {
     Outcome::Wrote { revision: header.expect("a header").revision }
 }
 
-fn read(answer: pb::RangeResponse) -> Outcome {
-    let revision = answer.header.as_ref().expect("a header").revision;
-    Outcome::Read { revision, found: vec![version(answer)] }
+fn read(response: pb::RangeResponse) -> Outcome {
+    let revision = response.header.as_ref().expect("a header").revision;
+    Outcome::Read { revision, found: vec![version(response)] }
 }
 
-fn version(answer: pb::RangeResponse) -> Option<Version> {
-    answer.kvs.into_iter().next().map(|found| Version {
+fn version(response: pb::RangeResponse) -> Option<Version> {
+    response.kvs.into_iter().next().map(|found| Version {
         revision: found.mod_revision,
         value: String::from_utf8(found.value.to_vec()).expect("tests write text"),
     })
 }
 
-fn swapped(answer: pb::TxnResponse) -> Outcome {
-    if answer.succeeded {
-        return wrote(answer.header);
+fn swapped(reply: pb::TxnResponse) -> Outcome {
+    if reply.succeeded {
+        return wrote(reply.header);
     }
-    let found = answer.responses.into_iter().map(|response| match response.response {
+    let found = reply.responses.into_iter().map(|response| match response.response {
         Some(OpResponse::ResponseRange(range)) => version(range),
         other => panic!("a transaction that reads returns {other:?}"),
     });
-    Outcome::Read { revision: answer.header.expect("a header").revision, found: found.collect() }
+    Outcome::Read { revision: reply.header.expect("a header").revision, found: found.collect() }
 }
 
 /// Records the latest revisions that a client has seen.
-fn note(known: &mut BTreeMap<String, i64>, operation: &Operation) {
+fn update_known(known: &mut BTreeMap<String, i64>, operation: &Operation) {
     let keys = operation.action.keys();
     match &operation.outcome {
         Outcome::Wrote { revision } => {
@@ -326,7 +326,7 @@ fn note(known: &mut BTreeMap<String, i64>, operation: &Operation) {
             let revisions = found.iter().map(|it| it.as_ref().map_or(0, |found| found.revision));
             known.extend(keys.iter().cloned().zip(revisions));
         }
-        Outcome::Refused | Outcome::Unknown => {}
+        Outcome::Rejected | Outcome::Unknown => {}
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::cluster::{Cluster, wait_until};
 use super::http::{b64, number, text};
-use super::{Http, PATIENCE};
+use super::{Http, TIMEOUT};
 
 /// How long a writer waits for a member that may be stalled.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -29,12 +29,12 @@ struct Shared {
     ports: Vec<u16>,
     /// How long a writer waits for a response before trying the next member.
     deadline: Duration,
-    stops: AtomicBool,
+    should_stop: AtomicBool,
     began: Instant,
     /// Acknowledged keys with their revisions.
     acknowledged: Mutex<BTreeMap<String, i64>>,
     /// The time since `began` of the latest acknowledgement, and the longest gap between two.
-    newest_us: AtomicU64,
+    latest_us: AtomicU64,
     longest_us: AtomicU64,
     /// Puts that returned an error or timed out.
     failed: AtomicU64,
@@ -46,18 +46,18 @@ impl Writers {
     }
 
     /// Writers with a long timeout, for tests in which no put may fail.
-    pub fn patient(ports: Vec<u16>) -> Writers {
-        Writers::with(ports, PATIENCE)
+    pub fn with_long_timeout(ports: Vec<u16>) -> Writers {
+        Writers::with(ports, TIMEOUT)
     }
 
     fn with(ports: Vec<u16>, deadline: Duration) -> Writers {
         let shared = Arc::new(Shared {
             ports,
             deadline,
-            stops: AtomicBool::new(false),
+            should_stop: AtomicBool::new(false),
             began: Instant::now(),
             acknowledged: Mutex::default(),
-            newest_us: AtomicU64::new(0),
+            latest_us: AtomicU64::new(0),
             longest_us: AtomicU64::new(0),
             failed: AtomicU64::new(0),
         });
@@ -90,15 +90,15 @@ impl Writers {
     /// Stops the writers. Checks that each of the members in `through` returns everything that was
     /// acknowledged.
     pub fn end(self, cluster: &Cluster, through: &[usize]) {
-        self.shared.stops.store(true, SeqCst);
+        self.shared.should_stop.store(true, SeqCst);
         self.threads.into_iter().for_each(|thread| thread.join().expect("a writer panicked"));
         let acknowledged = self.shared.acknowledged.lock().unwrap();
         assert!(!acknowledged.is_empty());
         for at in through {
             let body = json!({"key": b64("w/"), "range_end": b64("w0"), "keys_only": true});
-            let (status, answer) = cluster.call(*at, "/v3/kv/range", &body);
-            assert_eq!(status, 200, "{answer}");
-            let rows = answer["kvs"].as_array().expect("keys").iter();
+            let (status, response) = cluster.call(*at, "/v3/kv/range", &body);
+            assert_eq!(status, 200, "{response}");
+            let rows = response["kvs"].as_array().expect("keys").iter();
             let found: BTreeMap<String, i64> =
                 rows.map(|row| (text(&row["key"]), number(&row["mod_revision"]))).collect();
             for (key, revision) in acknowledged.iter() {
@@ -112,7 +112,7 @@ impl Shared {
     fn write(&self, writer: usize) {
         let mut connection = None;
         let (mut port, mut n) = (writer, 0);
-        while !self.stops.load(SeqCst) {
+        while !self.should_stop.load(SeqCst) {
             n += 1;
             let key = format!("w/{writer}/{n}");
             match self.put(&mut connection, self.ports[port % self.ports.len()], &key) {
@@ -141,7 +141,7 @@ impl Shared {
         let before = self.acknowledged.lock().unwrap().insert(key, revision);
         assert!(before.is_none());
         let now_us = self.began.elapsed().as_micros() as u64;
-        let newest_us = self.newest_us.fetch_max(now_us, SeqCst);
-        self.longest_us.fetch_max(now_us.saturating_sub(newest_us), SeqCst);
+        let latest_us = self.latest_us.fetch_max(now_us, SeqCst);
+        self.longest_us.fetch_max(now_us.saturating_sub(latest_us), SeqCst);
     }
 }

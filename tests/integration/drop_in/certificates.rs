@@ -29,7 +29,7 @@ ISSUER=../common/root N=0
 
 /// The roles in which a certificate is accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Valid {
+enum ValidRoles {
     Both,
     Client,
     Server,
@@ -37,10 +37,10 @@ enum Valid {
     /// Only etcd accepts it.
     Weak,
 }
-use Valid::{Both, Client, Neither, Weak};
+use ValidRoles::{Both, Client, Neither, Weak};
 
 #[rustfmt::skip]
-const CORPUS: &[(&str, Valid, &str)] = &[
+const CORPUS: &[(&str, ValidRoles, &str)] = &[
     // Keys and signatures.
     ("plain", Both, "leaf $HOST"),
     ("rsa-pss", Both, "KEY=rsa:2048 intermediate $CA; KEY=rsa:2048 SIGN='-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest' leaf $HOST
@@ -79,13 +79,13 @@ const CORPUS: &[(&str, Valid, &str)] = &[
     ("expired-intermediate", Neither, "SIGN='-days -1' intermediate $CA; leaf $HOST"),
     ("expired-root", Neither, "SIGN='-days -1' root $CA; leaf $HOST"),
     ("renewed-root", Both, "SIGN='-days -1' root $CA; openssl x509 -in root.crt -key root.key -days 2 >> ../trusted.crt; leaf $HOST"),
-    ("revoked", Valid::Server, "SIGN='-set_serial 200' leaf $HOST"),
-    ("revoked-intermediate", Valid::Server, "SIGN='-set_serial 200' intermediate $CA; leaf $HOST"),
+    ("revoked", ValidRoles::Server, "SIGN='-set_serial 200' leaf $HOST"),
+    ("revoked-intermediate", ValidRoles::Server, "SIGN='-set_serial 200' intermediate $CA; leaf $HOST"),
     ("serial-zero", Both, "SIGN='-set_serial 0' leaf $HOST"),
     // Usages and other extensions.
     ("any-usage", Both, "intermediate $CA extendedKeyUsage=anyExtendedKeyUsage; leaf $HOST extendedKeyUsage=anyExtendedKeyUsage"),
     ("client-usage", Client, "leaf $HOST extendedKeyUsage=critical,clientAuth keyUsage=critical,keyEncipherment"),
-    ("issuer-for-servers", Valid::Server, "intermediate $CA extendedKeyUsage=serverAuth; leaf $HOST extendedKeyUsage=anyExtendedKeyUsage"),
+    ("issuer-for-servers", ValidRoles::Server, "intermediate $CA extendedKeyUsage=serverAuth; leaf $HOST extendedKeyUsage=anyExtendedKeyUsage"),
     ("root-for-mail", Neither, "root $CA extendedKeyUsage=emailProtection; leaf $HOST"),
     ("unknown-extension", Both, "leaf $HOST 1.2.3.4=ASN1:NULL"),
     ("unknown-critical", Neither, "leaf $HOST 1.2.3.4=critical,ASN1:NULL"),
@@ -173,7 +173,7 @@ fn check(subject: Subject, corpus: &Path) -> Vec<String> {
     for &(kind, valid, _) in CORPUS.iter().filter(|it| is_etcd || it.0 != "rsa-1024") {
         serve(kind);
         // The clients retry a rejected certificate until their timeout.
-        let is_valid = is_valid(valid, Valid::Server);
+        let is_valid = is_valid(valid, ValidRoles::Server);
         let timeout = if is_valid { "30s" } else { "300ms" };
         let script = format!(
             "{} --endpoints=https://127.0.0.1:{port} --dial-timeout={timeout} --command-timeout={timeout} \\

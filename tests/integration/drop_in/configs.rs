@@ -30,7 +30,7 @@ use rustls::{ClientConnection, StreamOwned};
 
 use super::Subject;
 use crate::common::certificates::Authority;
-use crate::common::{self, PATIENCE, Place, Process, READY, Server, free_port, seccomp};
+use crate::common::{self, Process, READY, Server, ServerSetup, TIMEOUT, free_port, seccomp};
 
 on_both!(installers, syntax, protection, flags);
 on_both!(an_ipv6_only_cluster_forms, any_address_works_without_ipv6, two_members_share_a_port);
@@ -55,7 +55,7 @@ fn flags(subject: Subject) {
 /// other's certificates.
 fn an_ipv6_only_cluster_forms(subject: Subject) {
     if !has_ipv6() {
-        return common::left_out("the address ::1");
+        return common::skip("the address ::1");
     }
     let directory = common::directory();
     let authority = Authority::new(directory.path(), "ca");
@@ -65,7 +65,7 @@ fn an_ipv6_only_cluster_forms(subject: Subject) {
     let peer = |at: usize| format!("https://[::1]:{}", places[at].peer);
     let members = [0, 1, 2].map(|at| format!("m{at}={}", peer(at))).join(",");
     let mut processes = [0, 1, 2].map(|at| {
-        let Place { client, peer: port, .. } = places[at];
+        let ServerSetup { client, peer: port, .. } = places[at];
         let mut command = places[at].command();
         command.args([
             format!("--name=m{at}"),
@@ -99,8 +99,8 @@ fn any_address_works_without_ipv6(subject: Subject) {
 fn two_members_share_a_port(subject: Subject) {
     let reuse = |command: &mut Command| _ = command.arg("--socket-reuse-port");
     let first = Server::start_in(subject.place(), reuse);
-    let Place { client, peer, .. } = first.place;
-    let place = Place { client, peer, ..subject.place() };
+    let ServerSetup { client, peer, .. } = first.place;
+    let place = ServerSetup { client, peer, ..subject.place() };
     let (status, _) = Process::spawn(&mut place.command()).end();
     assert!(!status.success(), "without the flag, the port is in use");
     let second = Process::spawn(place.command().arg("--socket-reuse-port"));
@@ -169,7 +169,7 @@ fn expect_response(process: &mut Process, directory: &Path, authority: &Authorit
     let mut words = probe.splitn(4, ' ');
     let [user, url, status, part] = [(); 4].map(|()| words.next().unwrap_or_default());
     if url.contains("[::1]") && !has_ipv6() {
-        return common::left_out("the address ::1");
+        return common::skip("the address ::1");
     }
     let file = |extension| directory.join(user).with_extension(extension);
     let pair = (user != "nobody").then(|| Pair { cert_file: file("crt"), key_file: file("key") });
@@ -189,7 +189,7 @@ fn expect_response(process: &mut Process, directory: &Path, authority: &Authorit
 /// Polls, because a case may send the log anywhere. Panics with the server's output if it exits
 /// first.
 fn wait_for(process: &mut Process, what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         if process.child.try_wait().unwrap().is_some() {
             panic!("{what}: the server exited\n{}", process.end().1);
@@ -204,7 +204,7 @@ fn request(url: &str, authority: &Authority, pair: Option<&Pair>) -> io::Result<
     let (scheme, rest) = url.split_once("://").expect("a URL");
     let (address, path) = rest.split_once('/').expect("a path");
     let socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     if scheme == "http" {
         return exchange(socket, path);
     }

@@ -31,7 +31,7 @@ mod runbooks;
 use std::path::PathBuf;
 
 use crate::common;
-use crate::common::Place;
+use crate::common::ServerSetup;
 
 /// The server that a case runs against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Subject {
     }
 
     /// A new directory and free ports for this server, for [`common::Server::start_in`].
-    fn place(self) -> Place {
-        Place { binary: self.binary(), ..Place::new() }
+    fn place(self) -> ServerSetup {
+        ServerSetup { binary: self.binary(), ..ServerSetup::new() }
     }
 }

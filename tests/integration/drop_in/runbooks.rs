@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::Subject;
 use crate::common::http::{b64, number};
-use crate::common::{Http, Place, Process, READY, Server};
+use crate::common::{Http, Process, READY, Server, ServerSetup};
 
 on_both!(runbooks_yield_the_expected_data, the_member_directory_can_be_swapped_while_running);
 
@@ -70,7 +70,7 @@ impl Subject {
 
 /// Runs a script next to the data directory. It can call `ctl`, and `restore DIR FLAGS…` for the
 /// file `backup`.
-fn shell(tools: Subject, place: &Place, script: &str) {
+fn shell(tools: Subject, place: &ServerSetup, script: &str) {
     let (client, peer) = (place.client, format!("http://127.0.0.1:{}", place.peer));
     let functions = format!(
         r#"ctl() {{ "$CTL" --endpoints 127.0.0.1:{client} --command-timeout 30s "$@"; }}
@@ -86,7 +86,7 @@ fn shell(tools: Subject, place: &Place, script: &str) {
     assert!(status.success(), "{script}\n{output}");
 }
 
-fn wal_flag(place: &Place, has_wal_dir: bool) -> Option<String> {
+fn wal_flag(place: &ServerSetup, has_wal_dir: bool) -> Option<String> {
     has_wal_dir.then(|| format!("--wal-dir={}/wal", place.directory.path().display()))
 }
 
@@ -106,7 +106,7 @@ fn run(runbook: &Runbook, before: Subject, after: Subject) {
     shell(before, &server.place, runbook.script);
     server.place.binary = after.binary();
     let flag = wal_flag(&server.place, runbook.wal_dir[1]);
-    server.start_again_with(|command| _ = command.args(flag));
+    server.restart_with(|command| _ = command.args(flag));
     assert_eq!(server.get("key").as_deref(), runbook.expected, "{}", runbook.script);
     server.assert_serves();
 }
@@ -119,7 +119,7 @@ fn the_member_directory_can_be_swapped_while_running(subject: Subject) {
     let mut server = member_with_backup(subject, false);
     shell(subject, &server.place, SWAP);
     server.stop();
-    server.start_again();
+    server.restart();
     assert_eq!(server.get("key").as_deref(), SAVED);
 }
 
@@ -180,7 +180,7 @@ fn cored_replaces_etcd_in_place_and_the_logged_commands_roll_back() {
         shell(Subject::Etcd, &server.place, script);
         let etcd_state = state(&server);
 
-        let other_ports = Place::new();
+        let other_ports = ServerSetup::new();
         let mut early =
             crate::common::command(&server.place.data(), other_ports.client, other_ports.peer);
         let (status, output) = Process::spawn(early.args(&flag)).end();
@@ -188,7 +188,7 @@ fn cored_replaces_etcd_in_place_and_the_logged_commands_roll_back() {
 
         server.stop();
         server.place.binary = Subject::Cored.binary();
-        server.start_again_with(|command| _ = command.args(&flag));
+        server.restart_with(|command| _ = command.args(&flag));
         assert_eq!(state(&server), etcd_state);
         server.put("key", "of cored");
         let (_, log) = server.stop();
@@ -203,7 +203,7 @@ fn cored_replaces_etcd_in_place_and_the_logged_commands_roll_back() {
         let commands: String =
             lines.filter_map(|it| it["go-back"].as_str().map(String::from)).collect();
         shell(Subject::Etcd, &server.place, &commands);
-        server.start_again_with(|command| _ = command.args(&flag));
+        server.restart_with(|command| _ = command.args(&flag));
         assert_eq!(state(&server), etcd_state);
     }
 }
@@ -215,7 +215,7 @@ fn a_unix_peer_url_does_not_prevent_startup() {
         format!("--listen-peer-urls=unix://{}/peer", server.place.directory.path().display());
     for flag in ["--force-new-cluster=true", "--force-new-cluster=false"] {
         server.stop();
-        server.start_again_with(|command| _ = command.args([socket.as_str(), flag]));
+        server.restart_with(|command| _ = command.args([socket.as_str(), flag]));
         assert_eq!(server.get("key").as_deref(), LATER);
     }
 }
@@ -225,7 +225,7 @@ fn nothing_is_converted_if_a_certificate_is_rejected() {
     let fixture =
         concat!(env!("CARGO_MANIFEST_DIR"), "/crates/disk/src/convert/fixtures/stopped-3.7.tar.gz");
     for (side, prefix) in [("client", ""), ("peer", "peer-")] {
-        let place = Place::new();
+        let place = ServerSetup::new();
         let script = format!(
             "mkdir -p data.etcd; tar xf '{fixture}' -C data.etcd; test -f data.etcd/member/snap/db
             openssl req -x509 -newkey rsa:1024 -nodes -subj /CN=weak -keyout weak.key -out weak.crt"
@@ -264,7 +264,7 @@ fn the_printed_commands_migrate_a_directory_that_cannot_be_converted() {
     let commands = output.rsplit_once("coredctl snapshot restore").expect("commands").1;
     let commands = commands.split('"').next().expect("their end");
     shell(Subject::Cored, &server.place, &format!("\"$UTL\" snapshot restore {commands}"));
-    server.start_again_with(|command| _ = command.args(&flag));
+    server.restart_with(|command| _ = command.args(&flag));
     assert_eq!(server.get("key").as_deref(), LATER);
 }
 
@@ -273,8 +273,9 @@ fn the_printed_commands_migrate_a_directory_that_cannot_be_converted() {
 fn members_that_etcdutl_restored_form_a_cluster_if_they_have_the_same_state() {
     let source = member_with_backup(Subject::Etcd, false);
     let backup = source.place.directory.path().join("backup");
-    let places = [(); 3].map(|()| Place::new());
-    let named = |(at, place): (usize, &Place)| format!("m{at}=http://127.0.0.1:{}", place.peer);
+    let places = [(); 3].map(|()| ServerSetup::new());
+    let named =
+        |(at, place): (usize, &ServerSetup)| format!("m{at}=http://127.0.0.1:{}", place.peer);
     let list = places.iter().enumerate().map(named).collect::<Vec<_>>().join(",");
     let start = |at: usize, bump: u32| {
         let script = format!(

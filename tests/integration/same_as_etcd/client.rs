@@ -80,14 +80,14 @@ fn response_json(name: &str, message: &[u8]) -> Value {
 pub struct Client {
     port: u16,
     /// The response timeout.
-    patience: Duration,
+    timeout: Duration,
     protocol: Protocol,
     connections: Vec<SendRequest<Bytes>>,
     http: Vec<Http>,
 }
 
 impl Client {
-    pub async fn connect(port: u16, protocol: Protocol, patience: Duration) -> Client {
+    pub async fn connect(port: u16, protocol: Protocol, timeout: Duration) -> Client {
         let (mut connections, mut http) = (Vec::new(), Vec::new());
         for _ in 0..CONNECTIONS {
             match protocol {
@@ -95,7 +95,7 @@ impl Client {
                 Protocol::Gateway => http.push(Http::connect(port)),
             }
         }
-        Client { port, patience, protocol, connections, http }
+        Client { port, timeout, protocol, connections, http }
     }
 
     /// Makes a call and returns the complete response: `{"messages": [..]}`, plus the error if
@@ -108,7 +108,7 @@ impl Client {
         let path = format!("/{}/{}", method.service, method.name);
         let send = self.connections[connection % CONNECTIONS].clone();
         let request = grpc::Request::new(&path, message);
-        let reply = timeout(self.patience, grpc::exchange_on(send, self.port, &request)).await;
+        let reply = timeout(self.timeout, grpc::exchange_on(send, self.port, &request)).await;
         let reply = match reply {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => return json!({"broken": error.to_string()}),
@@ -152,7 +152,7 @@ impl Client {
         let request = http_request(self.port, "/etcdserverpb.Watch/Watch");
         let (response, requests) = send.send_request(request, false).expect("a stream");
         let mut stream = Stream::Grpc {
-            patience: self.patience,
+            timeout: self.timeout,
             requests,
             response: Some(response),
             body: None,
@@ -175,7 +175,7 @@ fn http_request(port: u16, path: &str) -> ::http::Request<()> {
 
 pub enum Stream {
     Grpc {
-        patience: Duration,
+        timeout: Duration,
         requests: SendStream<Bytes>,
         response: Option<ResponseFuture>,
         body: Option<RecvStream>,
@@ -199,8 +199,8 @@ impl Stream {
                 let line = lines.next().map_err(|error| error.to_string())?;
                 Ok(line.ok_or("the stream closed")?["result"].take())
             }
-            Stream::Grpc { patience, response, body, rest, .. } => {
-                match timeout(*patience, next_message(response, body, rest)).await {
+            Stream::Grpc { timeout: time_limit, response, body, rest, .. } => {
+                match timeout(*time_limit, next_message(response, body, rest)).await {
                     Ok(message) => Ok(response_json("Watch/Watch", &message?)),
                     Err(_) => Err("timed out".to_owned()),
                 }

@@ -7,13 +7,13 @@ use prost::Message;
 use serde_json::{Value, json};
 
 /// Normalizes the response to `request`, a call of the method `name`.
-pub fn comparable(name: &str, request: &[u8], mut answer: Value) -> Value {
-    without_identity(&mut answer);
+pub fn comparable(name: &str, request: &[u8], mut response: Value) -> Value {
+    without_identity(&mut response);
     if name.starts_with("KV/") {
-        without_leases_of_keys_only(&mut answer);
+        without_leases_of_keys_only(&mut response);
     }
-    let Some(messages) = answer.get_mut("messages").and_then(Value::as_array_mut) else {
-        return answer;
+    let Some(messages) = response.get_mut("messages").and_then(Value::as_array_mut) else {
+        return response;
     };
     match name {
         // In a large response, cored writes the count before the keys.
@@ -45,7 +45,7 @@ pub fn comparable(name: &str, request: &[u8], mut answer: Value) -> Value {
         "Lease/LeaseLeases" => messages.iter_mut().for_each(|message| sort(&mut message["leases"])),
         _ => {}
     }
-    answer
+    response
 }
 
 /// Removes the cluster ID, member ID and Raft term from all headers.
@@ -77,10 +77,10 @@ fn without_leases_of_keys_only(value: &mut Value) {
 }
 
 /// Merges the chunks of a streamed range.
-fn merged(pieces: &[Value]) -> Vec<Value> {
-    let Some(last) = pieces.last() else { return Vec::new() };
+fn merged(chunks: &[Value]) -> Vec<Value> {
+    let Some(last) = chunks.last() else { return Vec::new() };
     let mut whole = last["range_response"].clone();
-    let kvs = pieces.iter().filter_map(|piece| piece["range_response"]["kvs"].as_array());
+    let kvs = chunks.iter().filter_map(|chunk| chunk["range_response"]["kvs"].as_array());
     let kvs: Vec<Value> = kvs.flatten().cloned().collect();
     if !kvs.is_empty() {
         whole["kvs"] = json!(kvs);

@@ -31,10 +31,10 @@ use client::Protocol;
 use pair::{Difference, Pair};
 
 /// The response timeout.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The timeout while shrinking. It is short because the difference is often a missing response.
-const SHORT_PATIENCE: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
 #[ignore = "needs an etcd"]
@@ -54,13 +54,13 @@ fn compare_with_etcd(protocol: Protocol, requests: usize) {
         let (seed, steps) = text.split_once(':').expect("seed:step,step,..");
         let number = |text: &str| text.parse::<u64>().expect("a number");
         let (seed, steps) = (number(seed), steps.split(',').map(number).collect::<Vec<_>>());
-        return runner.explain(seed, &steps, runner.run(seed, &steps, PATIENCE));
+        return runner.explain(seed, &steps, runner.run(seed, &steps, TIMEOUT));
     }
     let first = common::count("CORED_SAME_SEED", 1) as u64;
     let mut sent = 0;
     for seed in first.. {
         let steps: Vec<u64> = (0..requests::STEPS).collect();
-        let run = runner.run(seed, &steps, PATIENCE);
+        let run = runner.run(seed, &steps, TIMEOUT);
         sent += run.transcript.len();
         if let Some(difference) = &run.difference {
             println!("seed {seed} differs at step {}: {difference:?}", run.done);
@@ -89,15 +89,15 @@ struct Runner {
 
 impl Runner {
     /// Runs these steps of a seed on new servers until a response differs.
-    fn run(&self, seed: u64, steps: &[u64], patience: Duration) -> Run {
+    fn run(&self, seed: u64, steps: &[u64], timeout: Duration) -> Run {
         common::grpc::runtime().block_on(async {
             let is_divided = seed % 2 == 1;
-            let mut pair = Pair::start(&self.etcd, self.protocol, patience, is_divided).await;
+            let mut pair = Pair::start(&self.etcd, self.protocol, timeout, is_divided).await;
             let mut done = 0;
             let mut difference = None;
             'steps: for step in steps {
                 for request in requests::step(seed, *step, pair.known) {
-                    if let Err(found) = pair.ask(request).await {
+                    if let Err(found) = pair.send(request).await {
                         difference = Some(found);
                         break 'steps;
                     }
@@ -117,7 +117,7 @@ impl Runner {
             while at < steps.len() {
                 let mut fewer = steps.clone();
                 fewer.drain(at..steps.len().min(at + size));
-                let again = self.run(seed, &fewer, SHORT_PATIENCE);
+                let again = self.run(seed, &fewer, SHORT_TIMEOUT);
                 if again.difference.is_some() {
                     fewer.truncate(again.done + 1);
                     (steps, run) = (fewer, again);

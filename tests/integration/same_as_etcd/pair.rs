@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use cored::node::Failure;
-use cored_disk::restore::{Beginning, restore};
+use cored_disk::restore::{InitialState, restore};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 use cored_store::redo::{self, Control, Record};
@@ -27,9 +27,9 @@ use serde_json::{Value, json};
 use super::client::{Client, Protocol, Stream, request_json, route, sent_json};
 use super::compare::{comparable, without_identity};
 use super::json::readable;
-use super::requests::{Known, Request, STREAMS, TXN_OPS_MAX};
+use super::requests::{KnownState, Request, STREAMS, TXN_OPS_MAX};
 use crate::common::http::number;
-use crate::common::{Place, Server};
+use crate::common::{Server, ServerSetup};
 
 /// The watch ID that refers to all watchers of a stream.
 const ALL: i64 = -1;
@@ -49,11 +49,11 @@ pub struct Difference {
 struct Side {
     _server: Server,
     client: Client,
-    streams: [Option<Listening>; STREAMS],
+    streams: [Option<WatchStream>; STREAMS],
 }
 
 /// A watch stream, and its responses that have not been compared yet.
-struct Listening {
+struct WatchStream {
     stream: Stream,
     /// Responses to the client's create and cancel requests.
     control: VecDeque<Value>,
@@ -63,7 +63,7 @@ struct Listening {
 }
 
 /// The state that a watcher should have on both servers.
-struct Watched {
+struct ExpectedWatcher {
     range: KeyRange,
     puts: bool,
     deletes: bool,
@@ -87,13 +87,13 @@ struct Change {
 pub struct Pair {
     etcd: Side,
     cored: Side,
-    pub known: Known,
-    watched: [BTreeMap<i64, Watched>; STREAMS],
+    pub known: KnownState,
+    watched: [BTreeMap<i64, ExpectedWatcher>; STREAMS],
     /// The revisions of all compactions, for which etcd keeps hashes.
     digested: Vec<i64>,
     /// All changes since the last compaction, from a watcher of all keys.
     log: Vec<Change>,
-    changes: Listening,
+    changes: WatchStream,
     protocol: Protocol,
     calls: usize,
     /// All requests so far, in a readable and replayable form.
@@ -105,10 +105,10 @@ impl Pair {
     pub async fn start(
         etcd: &Path,
         protocol: Protocol,
-        patience: Duration,
+        timeout: Duration,
         is_divided: bool,
     ) -> Pair {
-        let place = Place { binary: etcd.to_owned(), ..Place::new() };
+        let place = ServerSetup { binary: etcd.to_owned(), ..ServerSetup::new() };
         let common = |command: &mut Command| {
             let ops = TXN_OPS_MAX.to_string();
             // A single etcd starts faster with the shortest election timeout.
@@ -126,18 +126,18 @@ impl Pair {
                 divide(command);
             }
         });
-        let mut etcd = Side::new(etcd, protocol, patience).await;
-        let cored = Side::new(cored, protocol, patience).await;
+        let mut etcd = Side::new(etcd, protocol, timeout).await;
+        let cored = Side::new(cored, protocol, timeout).await;
         let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let mut changes = Listening::new(etcd.client.watch(0, &create.encode_to_vec()).await);
+        let mut changes = WatchStream::new(etcd.client.watch(0, &create.encode_to_vec()).await);
         changes.control().await;
         Pair {
             etcd,
             cored,
-            known: Known { revision: 1, compacted: -1 },
+            known: KnownState { revision: 1, compacted: -1 },
             watched: Default::default(),
             digested: Vec::new(),
             log: Vec::new(),
@@ -149,7 +149,7 @@ impl Pair {
     }
 
     /// Sends a request to both servers and compares the responses.
-    pub async fn ask(&mut self, request: Request) -> Result<(), Box<Difference>> {
+    pub async fn send(&mut self, request: Request) -> Result<(), Box<Difference>> {
         match request {
             Request::Call(name, message) => self.call(name, &message).await,
             Request::Watch(at, message) => self.watch(at, message).await,
@@ -253,16 +253,16 @@ impl Pair {
             _ => {
                 let watched = &self.watched[at];
                 let gets_progress =
-                    |watcher: &Watched| watcher.is_due(self.known) && !watcher.compacted;
+                    |watcher: &ExpectedWatcher| watcher.is_due(self.known) && !watcher.compacted;
                 if !watched.is_empty() && watched.values().all(gets_progress) {
                     return self.compare_events(at, &[(ALL, 1)].into()).await;
                 }
                 // This progress request gets no response, and later requests must not change that.
                 // A stream's messages are processed in order, so send an invalid one: its response
                 // proves that the progress request was processed.
-                let refused = pb::WatchCreateRequest { start_revision: -1, ..Default::default() };
-                let refused = RequestUnion::CreateRequest(refused);
-                let bytes = pb::WatchRequest { request_union: Some(refused) }.encode_to_vec();
+                let rejected = pb::WatchCreateRequest { start_revision: -1, ..Default::default() };
+                let rejected = RequestUnion::CreateRequest(rejected);
+                let bytes = pb::WatchRequest { request_union: Some(rejected) }.encode_to_vec();
                 zip(self.etcd.send(at, &bytes), self.cored.send(at, &bytes)).await;
                 self.compare_control(at).await.map(|_| ())
             }
@@ -281,8 +281,8 @@ impl Pair {
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
         let has = |kind: FilterType| create.filters.contains(&(kind as i32));
         let start = create.start_revision;
-        let Known { revision, compacted } = self.known;
-        let watcher = Watched {
+        let KnownState { revision, compacted } = self.known;
+        let watcher = ExpectedWatcher {
             range: KeyRange::from_request(key, &create.range_end),
             puts: !has(FilterType::Noput),
             deletes: !has(FilterType::Nodelete),
@@ -324,13 +324,13 @@ impl Pair {
     /// them.
     async fn settle(&mut self) -> Result<(), Box<Difference>> {
         self.read_changes().await;
-        let Known { revision, .. } = self.known;
+        let KnownState { revision, .. } = self.known;
         for at in 0..STREAMS {
             if self.etcd.streams[at].is_none() {
                 continue;
             }
             let owed = self.watched[at].iter_mut().map(|(id, watcher)| {
-                let owed = watcher.owed(&self.log);
+                let owed = watcher.expected_events(&self.log);
                 watcher.caught_up |= owed > 0;
                 (*id, owed)
             });
@@ -417,7 +417,7 @@ fn divide(command: &Command) {
     let map = Record::Control { stamp: Revision::FIRST, control: map };
     redo::encode(&mut control, &map, Release::OLDEST);
     let (at, compacted) = (Revision::FIRST, Revision::NEVER);
-    let beginning = Beginning { at, compacted, control, mark: None };
+    let beginning = InitialState { at, compacted, control, fingerprint: None };
     restore(&config, beginning, |_| Ok::<_, Failure>(Vec::new())).expect("a new directory");
 }
 
@@ -426,12 +426,12 @@ fn hash_revision(message: &[u8]) -> i64 {
 }
 
 impl Side {
-    async fn new(server: Server, protocol: Protocol, patience: Duration) -> Side {
-        let client = Client::connect(server.place.client, protocol, patience).await;
+    async fn new(server: Server, protocol: Protocol, timeout: Duration) -> Side {
+        let client = Client::connect(server.place.client, protocol, timeout).await;
         Side { _server: server, client, streams: Default::default() }
     }
 
-    fn listening(&mut self, at: usize) -> &mut Listening {
+    fn listening(&mut self, at: usize) -> &mut WatchStream {
         self.streams[at].as_mut().expect("an open stream")
     }
 
@@ -439,21 +439,21 @@ impl Side {
     async fn send(&mut self, at: usize, message: &[u8]) {
         match &mut self.streams[at] {
             Some(listening) => listening.stream.send(message),
-            closed => *closed = Some(Listening::new(self.client.watch(at, message).await)),
+            closed => *closed = Some(WatchStream::new(self.client.watch(at, message).await)),
         }
     }
 }
 
-impl Listening {
-    fn new(stream: Stream) -> Listening {
-        Listening { stream, control: VecDeque::new(), events: BTreeMap::new() }
+impl WatchStream {
+    fn new(stream: Stream) -> WatchStream {
+        WatchStream { stream, control: VecDeque::new(), events: BTreeMap::new() }
     }
 
     /// The next response to a create or cancel request.
     async fn control(&mut self) -> Value {
         loop {
-            if let Some(answer) = self.control.pop_front() {
-                return answer;
+            if let Some(response) = self.control.pop_front() {
+                return response;
             }
             if let Err(error) = self.read().await {
                 return json!({"broken": error});
@@ -489,13 +489,13 @@ impl Listening {
     }
 }
 
-impl Watched {
+impl ExpectedWatcher {
     /// Whether the latest revision has reached its start revision.
-    fn is_due(&self, known: Known) -> bool {
+    fn is_due(&self, known: KnownState) -> bool {
         self.start <= known.revision
     }
 
-    fn owed(&mut self, log: &[Change]) -> usize {
+    fn expected_events(&mut self, log: &[Change]) -> usize {
         if self.compacted {
             // Expect only the response about the compaction, once.
             return usize::from(std::mem::replace(&mut self.next, i64::MAX) != i64::MAX);

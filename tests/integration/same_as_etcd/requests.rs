@@ -1,5 +1,5 @@
 //! Generates random requests. A step depends only on the seed, its own index and the known store
-//! state ([`Known`]), so steps can be removed without changing the others.
+//! state ([`KnownState`]), so steps can be removed without changing the others.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -43,7 +43,7 @@ pub enum Request {
 
 /// What the client knows about the store.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Known {
+pub struct KnownState {
     /// The latest revision.
     pub revision: i64,
     /// The revision of the last compaction, or -1.
@@ -51,7 +51,7 @@ pub struct Known {
 }
 
 /// The requests of step `number` of `seed`.
-pub fn step(seed: u64, number: u64, known: Known) -> Vec<Request> {
+pub fn step(seed: u64, number: u64, known: KnownState) -> Vec<Request> {
     if let Some(number) = number.checked_sub(RANDOM) {
         return vec![last(number, known)];
     }
@@ -65,7 +65,7 @@ fn call(name: &'static str, message: &impl Message) -> Request {
 }
 
 /// The last steps of a round read all data.
-fn last(number: u64, known: Known) -> Request {
+fn last(number: u64, known: KnownState) -> Request {
     let all = || Bytes::from_static(b"\0");
     let ttl = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
     match number as usize {
@@ -99,12 +99,12 @@ fn last(number: u64, known: Known) -> Request {
 /// A random generator for requests.
 pub struct Random {
     numbers: Numbers,
-    known: Known,
+    known: KnownState,
 }
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        Random { numbers: Numbers::new(seed), known: Known::default() }
+        Random { numbers: Numbers::new(seed), known: KnownState::default() }
     }
 
     pub fn below(&mut self, bound: u64) -> u64 {

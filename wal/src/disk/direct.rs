@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::area::{Area, Arrived};
+use crate::area::{Area, ReceivedPart};
 use crate::buffer::{BLOCK_BYTES, Buffer};
-use crate::disk::{Completion, Disk, SegmentFile, is_full, is_temporary, last_words};
+use crate::disk::{Completion, Disk, SegmentFile, is_full, is_temporary, write_fatal_message};
 use crate::error::Error;
 use crate::segment;
 
@@ -52,7 +52,7 @@ const JOB: u64 = 0;
 
 /// The I/O backend that a log uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum IoBackend {
     Ring,
     /// A thread pool making blocking system calls, for when io_uring is missing or forbidden.
     Threads,
@@ -116,11 +116,11 @@ impl DirectDisk {
     ///
     /// Fails with [`Error::Unsupported`] if io_uring is requested but unavailable, or if the file
     /// system does not support durable writes.
-    pub fn open(directory: &Arc<Directory>, log: u16, way: Way) -> Result<DirectDisk, Error> {
+    pub fn open(directory: &Arc<Directory>, log: u16, way: IoBackend) -> Result<DirectDisk, Error> {
         let failed = |error| Error::io("start threads for", directory.name(), 0, error);
         let backend: Box<dyn Backend> = match way {
-            Way::Ring => Box::new(Ring::new(&directory.name())?),
-            Way::Threads => Box::new(Threads::new(log).map_err(failed)?),
+            IoBackend::Ring => Box::new(Ring::new(&directory.name())?),
+            IoBackend::Threads => Box::new(Threads::new(log).map_err(failed)?),
         };
         let medium = if directory.is_in_memory() { Medium::Memory } else { Medium::Direct };
         let mut disk = DirectDisk {
@@ -163,7 +163,7 @@ impl DirectDisk {
         if opened.as_ref().is_err_and(is_full) {
             return Ok(());
         }
-        let file = opened.map_err(|error| self.refused("a new file", error))?;
+        let file = opened.map_err(|error| self.probe_error("a new file", error))?;
         if !directory::make_direct(file.as_raw_fd()) && self.medium == Medium::Direct {
             self.medium = Medium::Buffered;
         }
@@ -177,12 +177,12 @@ impl DirectDisk {
             _ => unreachable!("only a write was started"),
         });
         if !written.as_ref().is_err_and(is_full) {
-            written.map_err(|error| self.refused("a durable write", error))?;
+            written.map_err(|error| self.probe_error("a durable write", error))?;
         }
         removed.map_err(|error| Error::io("remove", name, 0, error))
     }
 
-    fn refused(&self, what: &'static str, error: io::Error) -> Error {
+    fn probe_error(&self, what: &'static str, error: io::Error) -> Error {
         let directory = self.directory.name();
         match error.raw_os_error() {
             Some(libc::EINVAL | libc::EOPNOTSUPP | libc::ENOSYS) => {
@@ -364,13 +364,13 @@ impl DirectDisk {
         bytes: usize,
         arrived: &mut dyn FnMut(usize) -> bool,
     ) -> io::Result<usize> {
-        assert_eq!(self.backend.under_way(), 0, "reads happen only during recovery");
+        assert_eq!(self.backend.in_flight(), 0, "reads happen only during recovery");
         let file = self.fd(segment)?;
         let (mut requested, mut end, mut failed) = (0, bytes, None);
         // `parts` records which of the reads after `upto` have completed.
         let (mut upto, mut parts) = (0, VecDeque::new());
         loop {
-            while requested < end && failed.is_none() && self.backend.under_way() < READS_MAX {
+            while requested < end && failed.is_none() && self.backend.in_flight() < READS_MAX {
                 let part = READ_BYTES.min(end - requested);
                 let read = Operation::Read {
                     file,
@@ -430,7 +430,7 @@ impl DirectDisk {
             directory::lock(file.as_raw_fd(), 0)?;
         }
         if !directory::make_direct(file.as_raw_fd()) {
-            directory::forget_clean_pages(file.as_raw_fd());
+            directory::evict_clean_pages(file.as_raw_fd());
         }
         Ok(SegmentHandle { bytes: file.metadata()?.len(), file: file.into() })
     }
@@ -491,7 +491,7 @@ impl Disk for DirectDisk {
         &mut self,
         segment: u64,
         area: Area,
-        look: &mut dyn FnMut(&mut Arrived<'_>) -> bool,
+        look: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
     ) -> io::Result<(usize, Area)> {
         // If `look` panics, the kernel may still write to this memory, so it must not be freed.
         let mut area = ManuallyDrop::new(area);
@@ -566,7 +566,7 @@ impl Disk for DirectDisk {
     }
 
     fn is_busy(&self) -> bool {
-        self.backend.under_way() > 0
+        self.backend.in_flight() > 0
     }
 
     /// A blocking eventfd. The caller that waits for it must also read it; the disk never does.
@@ -580,7 +580,7 @@ impl Drop for DirectDisk {
         // The thread holds the directory, and with it the lock.
         self.names_sync.take().map(JoinHandle::join);
         self.jobs.clear();
-        while self.backend.under_way() > 0 {
+        while self.backend.in_flight() > 0 {
             if let Ok(Some((id, result))) = self.backend.next(true) {
                 match self.running.as_mut().filter(|_| id == JOB) {
                     // If the step opened a file, take ownership so that it gets closed.
@@ -613,6 +613,6 @@ fn is_cancelled(error: &io::Error) -> bool {
 /// and there is no way to learn when it is done, so even unwinding would be unsound.
 fn abort_reading(error: &io::Error) -> ! {
     let message = format!("the WAL's io_uring failed with reads in flight: {error}\n");
-    last_words(&[message.as_bytes()]);
+    write_fatal_message(&[message.as_bytes()]);
     std::process::abort();
 }

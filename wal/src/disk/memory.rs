@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use cored_random::Random;
 
-use crate::area::{Area, Arrived};
+use crate::area::{Area, ReceivedPart};
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::{Completion, Disk, SegmentFile, is_full};
 
 mod faults;
 mod image;
 
-pub use faults::{Fault, Odds};
+pub use faults::{Fault, FaultRates};
 
 use image::{Image, SECTOR_BYTES};
 
@@ -31,7 +31,7 @@ const SPARES_MAX: usize = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
     /// An operation completes within the call that starts it.
-    AtOnce,
+    Immediate,
     /// An operation completes when [`MemoryDisk::finish`] is called, or when the log blocks on a
     /// completion, in which case the seed picks the operation.
     Stepwise,
@@ -48,9 +48,9 @@ pub enum Crash {
     Kill,
 }
 
-/// An operation in flight, see [`MemoryDisk::under_way`].
+/// An operation in flight, see [`MemoryDisk::in_flight`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnderWay {
+pub enum InFlight {
     Write {
         /// As given to [`Disk::write`].
         token: u64,
@@ -79,14 +79,14 @@ struct State {
     files: BTreeMap<u64, Image>,
     spares: Vec<Image>,
     keeps_spares: bool,
-    under_way: Vec<PendingRequest>,
+    in_flight: Vec<PendingRequest>,
     done: VecDeque<Completion>,
     /// Set after a `prepare` or `retire` fails; later ones are skipped.
     jobs_stopped: bool,
     /// Number of operations started so far.
     operations: u64,
     planned: BTreeMap<u64, Fault>,
-    odds: Odds,
+    odds: FaultRates,
     capacity_bytes: Option<u64>,
 }
 
@@ -108,16 +108,16 @@ impl MemoryDisk {
     pub fn new(seed: u64) -> MemoryDisk {
         MemoryDisk::from_state(State {
             random: Random::new(seed),
-            pace: Pace::AtOnce,
+            pace: Pace::Immediate,
             files: BTreeMap::new(),
             spares: Vec::new(),
             keeps_spares: true,
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             done: VecDeque::new(),
             jobs_stopped: false,
             operations: 0,
             planned: BTreeMap::new(),
-            odds: Odds::default(),
+            odds: FaultRates::default(),
             capacity_bytes: None,
         })
     }
@@ -132,7 +132,7 @@ impl MemoryDisk {
     }
 
     /// Sets the fault probabilities for subsequent operations.
-    pub fn set_odds(&self, odds: Odds) {
+    pub fn set_odds(&self, odds: FaultRates) {
         self.lock().odds = odds;
     }
 
@@ -153,13 +153,13 @@ impl MemoryDisk {
     }
 
     /// The operations that may complete next: all writes, and the oldest background job.
-    pub fn under_way(&self) -> Vec<UnderWay> {
+    pub fn in_flight(&self) -> Vec<InFlight> {
         let state = self.lock();
         let choices = state.choices();
-        choices.iter().map(|&index| state.under_way[index].request.tell()).collect()
+        choices.iter().map(|&index| state.in_flight[index].request.describe()).collect()
     }
 
-    /// Completes the operation at this index of [`MemoryDisk::under_way`]. Returns whether there
+    /// Completes the operation at this index of [`MemoryDisk::in_flight`]. Returns whether there
     /// was one.
     pub fn finish(&self, place: usize) -> bool {
         let mut state = self.lock();
@@ -224,7 +224,7 @@ impl State {
         self.operations += 1;
         let fault = planned.or_else(|| self.odds.draw(&mut self.random));
         match fault {
-            Some(Fault::Refused) => Err(Fault::Refused.error()),
+            Some(Fault::Rejected) => Err(Fault::Rejected.error()),
             fault => Ok(fault),
         }
     }
@@ -236,9 +236,9 @@ impl State {
 
     fn start(&mut self, request: Request) -> io::Result<()> {
         let fault = self.begin()?;
-        self.under_way.push(PendingRequest { request, fault });
-        if self.pace == Pace::AtOnce {
-            self.end(self.under_way.len() - 1);
+        self.in_flight.push(PendingRequest { request, fault });
+        if self.pace == Pace::Immediate {
+            self.end(self.in_flight.len() - 1);
         }
         Ok(())
     }
@@ -247,7 +247,7 @@ impl State {
         let is_write =
             |operation: &PendingRequest| matches!(operation.request, Request::Write { .. });
         let mut job_seen = false;
-        let operations = self.under_way.iter().enumerate();
+        let operations = self.in_flight.iter().enumerate();
         operations
             .filter(|(_, operation)| is_write(operation) || !std::mem::replace(&mut job_seen, true))
             .map(|(index, _)| index)
@@ -255,7 +255,7 @@ impl State {
     }
 
     fn end(&mut self, index: usize) {
-        let PendingRequest { request, fault } = self.under_way.remove(index);
+        let PendingRequest { request, fault } = self.in_flight.remove(index);
         let completion = match request {
             Request::Write { token, segment, offset_bytes, buffer } => Completion::Written {
                 token,
@@ -300,7 +300,7 @@ impl State {
         let mut target = (segment, at);
         let mut content = bytes.to_vec();
         if fault == Some(Fault::Misdirected) {
-            target = self.elsewhere(target);
+            target = self.misdirect(target);
         }
         let random = &mut self.random;
         let file = self.files.get_mut(&target.0).ok_or(io::ErrorKind::NotFound)?;
@@ -309,7 +309,7 @@ impl State {
         }
         let sectors = (content.len() / SECTOR_BYTES) as u64;
         match fault {
-            Some(fault @ (Fault::Failed | Fault::Refused)) => {
+            Some(fault @ (Fault::Failed | Fault::Rejected)) => {
                 file.tear(at, &content, false, random);
                 return Err(fault.error());
             }
@@ -329,7 +329,7 @@ impl State {
 
     /// Picks the target of a misdirected write: another block of this segment, or the same block of
     /// another segment.
-    fn elsewhere(&mut self, (segment, at): (u64, usize)) -> (u64, usize) {
+    fn misdirect(&mut self, (segment, at): (u64, usize)) -> (u64, usize) {
         let others: Vec<u64> = self.files.keys().copied().filter(|&it| it != segment).collect();
         if !others.is_empty() && self.random.coin() {
             return (others[self.random.below(others.len() as u64) as usize], at);
@@ -365,10 +365,10 @@ impl State {
     }
 
     fn kill_previous_process(&mut self) {
-        if !self.under_way.is_empty() {
+        if !self.in_flight.is_empty() {
             let found = self.crash(Crash::Kill);
             (self.files, self.spares) = (found.files, found.spares);
-            self.under_way.clear();
+            self.in_flight.clear();
         }
         self.done.clear();
         self.jobs_stopped = false;
@@ -381,7 +381,7 @@ impl State {
             files: self.files.clone(),
             spares: self.spares.clone(),
             keeps_spares: true,
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             done: VecDeque::new(),
             jobs_stopped: false,
             operations: 0,
@@ -391,7 +391,7 @@ impl State {
         };
         let random = &mut self.random;
         let mut jobs_continue = !self.jobs_stopped;
-        for operation in &self.under_way {
+        for operation in &self.in_flight {
             match &operation.request {
                 Request::Write { segment, offset_bytes, buffer, .. } => {
                     if let Some(file) = found.files.get_mut(segment) {
@@ -447,7 +447,7 @@ impl Disk for MemoryDisk {
         &mut self,
         segment: u64,
         mut area: Area,
-        look: &mut dyn FnMut(&mut Arrived<'_>) -> bool,
+        look: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
     ) -> io::Result<(usize, Area)> {
         let mut buffer = Buffer::zeroed(area.capacity());
         let read = self.read(segment, 0, &mut buffer)?;
@@ -519,7 +519,7 @@ impl Disk for MemoryDisk {
 
     fn is_busy(&self) -> bool {
         let state = self.lock();
-        !state.under_way.is_empty() || !state.done.is_empty()
+        !state.in_flight.is_empty() || !state.done.is_empty()
     }
 
     fn wake_fd(&self) -> Option<RawFd> {
@@ -528,16 +528,16 @@ impl Disk for MemoryDisk {
 }
 
 impl Request {
-    fn tell(&self) -> UnderWay {
+    fn describe(&self) -> InFlight {
         match self {
-            Request::Write { token, segment, offset_bytes, buffer } => UnderWay::Write {
+            Request::Write { token, segment, offset_bytes, buffer } => InFlight::Write {
                 token: *token,
                 segment: *segment,
                 offset_bytes: *offset_bytes,
                 bytes: buffer.len(),
             },
-            Request::Prepare { segment, .. } => UnderWay::Prepare { segment: *segment },
-            Request::Retire { segment } => UnderWay::Retire { segment: *segment },
+            Request::Prepare { segment, .. } => InFlight::Prepare { segment: *segment },
+            Request::Retire { segment } => InFlight::Retire { segment: *segment },
         }
     }
 }

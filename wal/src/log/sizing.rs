@@ -38,7 +38,7 @@ impl<D: Disk> Log<D> {
     /// the caller knows how much space to reserve.
     pub(super) fn next_segment_bytes(&self, last_bytes: u64) -> u64 {
         let cycle_bytes = self.cycle.previous_bytes.max(self.stats.bytes - self.cycle.began_bytes);
-        let bytes = if cycle_bytes > CYCLE_SEGMENTS_MAX * last_bytes && !self.is_refused() {
+        let bytes = if cycle_bytes > CYCLE_SEGMENTS_MAX * last_bytes && !self.is_prepare_blocked() {
             2 * last_bytes
         } else if cycle_bytes < CYCLE_SEGMENTS_MIN * last_bytes {
             (last_bytes / 2).next_multiple_of(BLOCK_BYTES as u64)

@@ -26,5 +26,5 @@ pub struct Stats {
     /// already in progress is not counted.
     pub segment_waits: u64,
     /// Failures to create the next segment because the disk was full.
-    pub segments_refused: u64,
+    pub segments_failed: u64,
 }

@@ -2,15 +2,15 @@
 
 use std::ops::Range;
 
-use super::{Found, Record, Window};
-use crate::area::Arrived;
+use super::{Record, RecoveredState, Window};
+use crate::area::ReceivedPart;
 use crate::buffer::BLOCK_BYTES;
 use crate::record::{self, CARRY, FIRST, Frame, HEADER_BYTES, Header, LAST, SEAL, Sequence};
 use crate::segment::{FIRST_FRAME, Key, SegmentHeader};
 
 /// Whether a record is partially read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Open {
+pub(super) enum PartialRecord {
     /// No: the next frame starts a record.
     Nothing,
     /// A record whose beginning was read.
@@ -35,7 +35,7 @@ pub(super) struct Chain {
     /// The sequence of the latest complete record.
     pub(super) whole: u64,
     pub(super) acked_through: u64,
-    pub(super) open: Open,
+    pub(super) open: PartialRecord,
     /// The payload of the open record so far: the part from earlier segments, the range of the part
     /// in this segment, and the segment in which the record begins.
     pub(super) parts: Vec<u8>,
@@ -73,7 +73,7 @@ impl Chain {
             begun: 0,
             whole: 0,
             acked_through: 0,
-            open: Open::Nothing,
+            open: PartialRecord::Nothing,
             parts: Vec::new(),
             here: 0..0,
             parts_segment: 0,
@@ -84,8 +84,8 @@ impl Chain {
     /// The oldest sequence that is missing if no further frame is found.
     pub(super) fn missing(&self) -> u64 {
         match self.open {
-            Open::Nothing => self.begun + 1,
-            Open::Part | Open::Orphan => self.begun,
+            PartialRecord::Nothing => self.begun + 1,
+            PartialRecord::Part | PartialRecord::Orphan => self.begun,
         }
     }
 
@@ -101,7 +101,7 @@ impl Chain {
             SEAL => header.sequence == self.begun,
             flags if flags & CARRY != 0 => header.sequence == self.begun,
             flags if flags & FIRST != 0 => header.sequence == self.begun + 1,
-            _ => header.sequence == self.begun && self.open != Open::Nothing,
+            _ => header.sequence == self.begun && self.open != PartialRecord::Nothing,
         };
         let follows = !self.known || (follows && header.previous == self.previous);
         (follows && header.belongs_at(at)).then_some(frame)
@@ -148,14 +148,15 @@ impl Chain {
     /// Passes the complete records before `at` to `visit`.
     pub(super) fn hand_out(
         &mut self,
-        arrived: &mut Arrived<'_>,
+        arrived: &mut ReceivedPart<'_>,
         at: u64,
-        found: &mut Found,
+        found: &mut RecoveredState,
         visit: &mut dyn FnMut(Record<'_>),
     ) {
         let from = arrived.range().start;
         let at = usize::try_from(at).expect("at most 1 GiB").min(arrived.range().end);
-        let bytes = arrived.give(if self.here.is_empty() { at } else { self.here.start }.max(from));
+        let bytes =
+            arrived.hand_out(if self.here.is_empty() { at } else { self.here.start }.max(from));
         for whole in self.complete_records.drain(..) {
             let payload = match whole.payload {
                 Payload::Here(range) => bytes.slice(range.start - from..range.end - from),
@@ -185,7 +186,7 @@ impl Chain {
             self.known = true;
             self.begun = header.sequence - u64::from(header.flags & FIRST != 0);
             self.whole = self.begun.saturating_sub(1);
-            self.open = Open::Orphan;
+            self.open = PartialRecord::Orphan;
         }
         self.previous = crc;
         let is_carry = header.flags & CARRY != 0;
@@ -202,7 +203,7 @@ impl Chain {
             SEAL => {
                 // A seal is only written when no record is queued, so the open record was
                 // abandoned.
-                self.open = Open::Nothing;
+                self.open = PartialRecord::Nothing;
                 self.here = 0..0;
                 self.whole = self.whole.max(header.acked_through);
             }
@@ -224,16 +225,16 @@ impl Chain {
             // A new record starts. If the previous one is still a `Part`, a crash interrupted it
             // and it was abandoned. If it is an `Orphan`, it ended in a recycled segment, so it is
             // complete.
-            if self.open == Open::Orphan {
+            if self.open == PartialRecord::Orphan {
                 self.whole = self.begun;
             }
             self.begun = header.sequence;
-            self.open = Open::Part;
+            self.open = PartialRecord::Part;
             self.parts.clear();
             self.here = 0..0;
             self.parts_segment = segment;
         }
-        if self.open == Open::Part {
+        if self.open == PartialRecord::Part {
             if self.here.is_empty() {
                 self.here = payload;
             } else {
@@ -254,7 +255,7 @@ impl Chain {
             }
         }
         if last {
-            self.open = Open::Nothing;
+            self.open = PartialRecord::Nothing;
             self.whole = header.sequence;
         }
     }

@@ -1,7 +1,7 @@
 //! Examines what follows the end of the chain: nothing, a torn write, or proof that acknowledged
 //! records are missing.
 
-use super::{Chain, Found, Torn, Void, Window, read};
+use super::{Chain, RecoveredState, TornTail, Void, Window, read};
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::Disk;
 use crate::error::Error;
@@ -47,7 +47,7 @@ impl Tail {
         let mut tagged_to = end;
         let mut at = end;
         while at + HEADER_BYTES <= from + window.bytes.len() {
-            if !record::is_marked(window.bytes, at - from, key) {
+            if !record::has_tag(window.bytes, at - from, key) {
                 at += FRAME_ALIGN;
                 continue;
             }
@@ -87,16 +87,16 @@ impl Tail {
             return;
         };
         let here = at - window.from;
-        let lane = record::is_marked(window.bytes, here, header.key())
+        let lane = record::has_tag(window.bytes, here, header.key())
             .then(|| record::header(&window.bytes[here..]).lane);
         self.suspect = Some((header.segment, at as u64, lane));
     }
 
     /// Fails with [`Error::Corrupt`] if a record that was reported durable is missing.
-    pub(super) fn judge(
+    pub(super) fn check_for_data_loss(
         &self,
         chain: &Chain,
-        found: &Found,
+        found: &RecoveredState,
         options: &Options,
     ) -> Result<(), Error> {
         // The log recycles only segments before one whose head is complete and durable.
@@ -116,8 +116,8 @@ impl Tail {
         })
     }
 
-    pub(super) fn torn(&self, options: &Options) -> Option<Torn> {
+    pub(super) fn torn(&self, options: &Options) -> Option<TornTail> {
         let (segment, offset_bytes, _) = self.suspect?;
-        Some(Torn { file: segment::file_name(options.log, segment), offset_bytes })
+        Some(TornTail { file: segment::file_name(options.log, segment), offset_bytes })
     }
 }

@@ -2,10 +2,10 @@
 //! flight and during recycling.
 
 use cored_random::Random;
-use cored_wal::disk::memory::{Crash, MemoryDisk, Odds, Pace};
+use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 use cored_wal::{Log, Options, Sequence};
 
-use crate::model::{DATA, Model, Opened, STATE, open, options, refusal};
+use crate::model::{DATA, Model, OpenResult, STATE, corruption_location, open, options};
 
 #[test]
 fn a_crash_with_two_writes_in_flight_loses_nothing_acknowledged() {
@@ -33,27 +33,34 @@ fn a_crash_with_two_writes_in_flight_loses_nothing_acknowledged() {
         let how = if seed % 4 < 2 { Crash::Power } else { Crash::Kill };
         let found = disk.crash(how);
         let opened = open(&found, &options()).unwrap_or_else(|error| panic!("{seed}: {error}"));
-        model.judge(&opened).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        model.check_recovery(&opened).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
         // The returned records must survive another crash.
         let found = found.crash(Crash::Power);
         let opened = open(&found, &options()).unwrap_or_else(|error| panic!("{seed}: {error}"));
-        model.judge(&opened).unwrap_or_else(|wrong| panic!("seed {seed}, second: {wrong}"));
+        model
+            .check_recovery(&opened)
+            .unwrap_or_else(|wrong| panic!("seed {seed}, second: {wrong}"));
     }
 }
 
 /// Runs a random workload of random length on an open log. Returns `None` on an I/O error.
-fn live(opened: Opened, disk: &MemoryDisk, model: &mut Model, random: &mut Random) -> Option<()> {
+fn run_workload(
+    opened: OpenResult,
+    disk: &MemoryDisk,
+    model: &mut Model,
+    random: &mut Random,
+) -> Option<()> {
     let mut opened = opened;
-    model.carry_again(&mut opened);
+    model.restore_carried_state(&mut opened);
     let mut log = opened.log;
-    disk.set_pace(if random.below(4) == 0 { Pace::AtOnce } else { Pace::Stepwise });
+    disk.set_pace(if random.below(4) == 0 { Pace::Immediate } else { Pace::Stepwise });
     let mut now_ms = 0;
     for _ in 0..random.below(120) {
         match random.below(10) {
             0..4 => append_some(&mut log, model, random),
             4..6 => log.submit().ok()?,
             6..8 => {
-                let choices = disk.under_way().len() as u64;
+                let choices = disk.in_flight().len() as u64;
                 if choices > 0 {
                     disk.finish(random.below(choices) as usize);
                 }
@@ -104,7 +111,7 @@ fn recycle_some(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Rando
 }
 
 /// Runs and crashes a log `runs` times on one disk. Returns whether recovery reported corruption.
-fn crash_repeatedly(seed: u64, runs: u64, odds: Odds) -> bool {
+fn crash_repeatedly(seed: u64, runs: u64, odds: FaultRates) -> bool {
     let mut random = Random::new(seed ^ 0xfeed);
     let mut disk = MemoryDisk::new(seed);
     let mut model = Model::default();
@@ -113,21 +120,21 @@ fn crash_repeatedly(seed: u64, runs: u64, odds: Odds) -> bool {
     let group_bytes_max = if seed.is_multiple_of(2) { 8 << 10 } else { 4 << 10 };
     let options = Options { group_bytes_max, ..options() };
     for run in 0..runs {
-        disk.set_odds(Odds::default());
+        disk.set_odds(FaultRates::default());
         let result = open(&disk, &options);
-        if silent && refusal(&result).is_some() {
+        if silent && corruption_location(&result).is_some() {
             return true;
         }
         let opened = result.unwrap_or_else(|error| panic!("seed {seed}, run {run}: {error}"));
         if silent {
             // The disk may have silently lost records that no seal covers. That loss is
             // undetectable, but the recovered records must still be correct.
-            model.acknowledged = model.acknowledged.min(opened.recovered.newest.0);
+            model.acknowledged = model.acknowledged.min(opened.recovered.latest.0);
         }
-        let judged = model.judge(&opened);
+        let judged = model.check_recovery(&opened);
         judged.unwrap_or_else(|wrong| panic!("seed {seed}, run {run}: {wrong}"));
         disk.set_odds(odds);
-        let _failed_or_not = live(opened, &disk, &mut model, &mut random);
+        let _failed_or_not = run_workload(opened, &disk, &mut model, &mut random);
         let how = if random.below(2) == 0 { Crash::Power } else { Crash::Kill };
         disk = disk.crash(how);
     }
@@ -143,13 +150,19 @@ fn seeds() -> u64 {
 #[test]
 fn random_workloads_survive_power_losses_and_kills() {
     for seed in 0..seeds() {
-        crash_repeatedly(seed, 12, Odds::default());
+        crash_repeatedly(seed, 12, FaultRates::default());
     }
 }
 
 #[test]
 fn random_workloads_survive_io_errors() {
-    let odds = Odds { refused: 2_000, failed: 5_000, full: 2_000, short: 2_000, ..Odds::default() };
+    let odds = FaultRates {
+        rejected: 2_000,
+        failed: 5_000,
+        full: 2_000,
+        short: 2_000,
+        ..FaultRates::default()
+    };
     for seed in 0..seeds() {
         crash_repeatedly(seed, 12, odds);
     }
@@ -157,19 +170,20 @@ fn random_workloads_survive_io_errors() {
 
 #[test]
 fn silent_disk_faults_never_yield_wrong_records() {
-    let odds = Odds { lost: 3_000, misdirected: 3_000, flipped: 3_000, ..Odds::default() };
-    let refused = (0..seeds()).filter(|&seed| crash_repeatedly(seed, 12, odds)).count();
-    assert!(refused > 20, "corruption was detected too rarely: {refused}");
+    let odds =
+        FaultRates { lost: 3_000, misdirected: 3_000, flipped: 3_000, ..FaultRates::default() };
+    let rejected = (0..seeds()).filter(|&seed| crash_repeatedly(seed, 12, odds)).count();
+    assert!(rejected > 20, "corruption was detected too rarely: {rejected}");
 }
 
 #[test]
 fn a_log_survives_a_thousand_reopenings() {
-    crash_repeatedly(77, 1000, Odds::default());
+    crash_repeatedly(77, 1000, FaultRates::default());
     let mut model = Model::default();
     let disk = MemoryDisk::new(1);
     for run in 0..1000_u64 {
         let mut opened = open(&disk, &options()).unwrap();
-        model.judge(&opened).unwrap();
+        model.check_recovery(&opened).unwrap();
         assert_eq!(opened.items.len() as u64, run, "each run adds one record");
         model.append(&mut opened.log, 0, DATA, run.to_le_bytes().to_vec());
         model.acknowledge(opened.log.flush().unwrap());

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use cored_wal::disk::direct::{DirectDisk, Directory, Medium, Way};
-use cored_wal::{Error, Log, Options, Recovered};
+use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Medium};
+use cored_wal::{Error, Log, Options, RecoverySummary};
 use tempfile::TempDir;
 
 /// A directory on the build's file system, since the usual temporary directory may be a tmpfs.
@@ -22,26 +22,26 @@ fn scratch() -> TempDir {
 }
 
 /// Runs each test with both I/O backends.
-macro_rules! in_both_ways {
+macro_rules! with_both_backends {
     ($($test:ident)*) => {
         mod ring {
             $(#[test]
             fn $test() {
                 if super::may_use_io_uring() {
-                    super::$test(super::Way::Ring);
+                    super::$test(super::IoBackend::Ring);
                 }
             })*
         }
         mod threads {
             $(#[test]
             fn $test() {
-                super::$test(super::Way::Threads);
+                super::$test(super::IoBackend::Threads);
             })*
         }
     };
 }
 
-in_both_ways! {
+with_both_backends! {
     records_survive_many_segments_and_reopening
     wait_returns_on_completion_or_immediately_when_idle
     a_directory_belongs_to_one_process
@@ -75,8 +75,8 @@ fn may_use_io_uring() -> bool {
         return true;
     }
     let error = std::io::Error::last_os_error();
-    let refused = matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES));
-    assert!(refused, "io_uring: {error}");
+    let rejected = matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES));
+    assert!(rejected, "io_uring: {error}");
     let mut out = std::io::stderr();
     writeln!(out, "skipped, no io_uring: {error}").unwrap();
     false
@@ -88,9 +88,9 @@ fn small() -> Options {
 
 fn open(
     directory: &Arc<Directory>,
-    way: Way,
+    way: IoBackend,
     options: &Options,
-) -> (Log<DirectDisk>, Recovered, Vec<Vec<u8>>) {
+) -> (Log<DirectDisk>, RecoverySummary, Vec<Vec<u8>>) {
     let disk = DirectDisk::open(directory, options.log, way).expect("a disk");
     let mut records = Vec::new();
     let (log, recovered) = Log::open(disk, options.clone(), |record| {
@@ -110,16 +110,16 @@ fn names(directory: &Directory) -> Vec<String> {
     names
 }
 
-/// Waits for all background operations to complete, calling `look` after each step.
-fn wait_until_idle(log: &mut Log<DirectDisk>, mut look: impl FnMut()) {
+/// Waits for all background operations to complete, calling `after_step` after each step.
+fn wait_until_idle(log: &mut Log<DirectDisk>, mut after_step: impl FnMut()) {
     while log.is_busy() {
         log.wait(Duration::from_secs(60)).unwrap();
         log.complete().unwrap();
-        look();
+        after_step();
     }
 }
 
-fn records_survive_many_segments_and_reopening(way: Way) {
+fn records_survive_many_segments_and_reopening(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("a/wal")).unwrap();
     let mut expected: Vec<Vec<u8>> = Vec::new();
@@ -141,7 +141,7 @@ fn records_survive_many_segments_and_reopening(way: Way) {
     assert!(names(&directory).len() > 20, "too few segments");
 }
 
-fn wait_returns_on_completion_or_immediately_when_idle(way: Way) {
+fn wait_returns_on_completion_or_immediately_when_idle(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -159,7 +159,7 @@ fn wait_returns_on_completion_or_immediately_when_idle(way: Way) {
     assert_eq!(log.in_flight(), 0);
 }
 
-fn a_directory_belongs_to_one_process(way: Way) {
+fn a_directory_belongs_to_one_process(way: IoBackend) {
     let scratch = scratch();
     let path = scratch.path().join("wal");
     let directory = Directory::open(&path).unwrap();
@@ -173,7 +173,7 @@ fn a_directory_belongs_to_one_process(way: Way) {
     Directory::open(&path).expect("free again");
 }
 
-fn files_are_readable_only_by_their_owner(way: Way) {
+fn files_are_readable_only_by_their_owner(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("deep/wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -188,7 +188,7 @@ fn files_are_readable_only_by_their_owner(way: Way) {
     }
 }
 
-fn logs_share_a_directory_and_are_found_again(way: Way) {
+fn logs_share_a_directory_and_are_found_again(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     assert_eq!(directory.logs().unwrap(), []);
@@ -208,7 +208,7 @@ fn logs_share_a_directory_and_are_found_again(way: Way) {
     assert!(directory.path().join("somebody's").exists(), "a foreign file was removed");
 }
 
-fn retired_segments_are_reused_and_few_are_kept(way: Way) {
+fn retired_segments_are_reused_and_few_are_kept(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -237,7 +237,7 @@ fn retired_segments_are_reused_and_few_are_kept(way: Way) {
     log.close().unwrap();
 }
 
-fn spares_that_are_too_small_are_removed(way: Way) {
+fn spares_that_are_too_small_are_removed(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let growing = Options { segment_bytes: 512 << 10, ..small() };
@@ -255,7 +255,7 @@ fn spares_that_are_too_small_are_removed(way: Way) {
     log.close().unwrap();
 }
 
-fn a_log_that_has_become_idle_keeps_no_spares(way: Way) {
+fn a_log_that_has_become_idle_keeps_no_spares(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -273,7 +273,7 @@ fn a_log_that_has_become_idle_keeps_no_spares(way: Way) {
     log.close().unwrap();
 }
 
-fn retired_segments_beyond_the_spare_limit_are_removed(way: Way) {
+fn retired_segments_beyond_the_spare_limit_are_removed(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -294,7 +294,7 @@ fn retired_segments_beyond_the_spare_limit_are_removed(way: Way) {
 
 /// A log near the end of its 17th segment, with segments large enough that freeing one takes many
 /// steps.
-fn with_large_segments(directory: &Arc<Directory>, way: Way) -> Log<DirectDisk> {
+fn with_large_segments(directory: &Arc<Directory>, way: IoBackend) -> Log<DirectDisk> {
     let large = Options { segment_bytes: 8 << 20, group_bytes_max: 4 << 20, ..small() };
     let (mut log, ..) = open(directory, way, &large);
     while log.position().segment < 17 || log.position().offset_bytes < 6 << 20 {
@@ -312,7 +312,7 @@ fn removed_files(directory: &Directory) -> Vec<(u64, u64)> {
     sizes.filter(|(_, len)| *len == 8 << 20).collect()
 }
 
-fn removed_files_free_their_blocks_in_small_chunks(way: Way) {
+fn removed_files_free_their_blocks_in_small_chunks(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -328,7 +328,7 @@ fn removed_files_free_their_blocks_in_small_chunks(way: Way) {
     log.close().unwrap();
 }
 
-fn a_new_segment_does_not_wait_for_removed_files(way: Way) {
+fn a_new_segment_does_not_wait_for_removed_files(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -345,7 +345,7 @@ fn a_new_segment_does_not_wait_for_removed_files(way: Way) {
     log.close().unwrap();
 }
 
-fn on_a_full_disk_files_are_removed_immediately(way: Way) {
+fn on_a_full_disk_files_are_removed_immediately(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -362,7 +362,7 @@ fn on_a_full_disk_files_are_removed_immediately(way: Way) {
     log.close().unwrap();
 }
 
-fn leftovers_of_an_interrupted_preparation_are_removed(way: Way) {
+fn leftovers_of_an_interrupted_preparation_are_removed(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -382,7 +382,7 @@ fn leftovers_of_an_interrupted_preparation_are_removed(way: Way) {
     log.close().unwrap();
 }
 
-fn the_eventfd_signals_completions(way: Way) {
+fn the_eventfd_signals_completions(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -403,7 +403,7 @@ fn the_eventfd_signals_completions(way: Way) {
     log.close().unwrap();
 }
 
-fn a_log_opened_on_one_thread_runs_on_another(way: Way) {
+fn a_log_opened_on_one_thread_runs_on_another(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     for round in 0..10_usize {
@@ -427,7 +427,7 @@ fn a_log_opened_on_one_thread_runs_on_another(way: Way) {
     }
 }
 
-fn a_truncated_file_is_rejected_with_its_name(way: Way) {
+fn a_truncated_file_is_rejected_with_its_name(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -488,10 +488,15 @@ fn forbid(call: i64, flags: u32, errno: i32) {
 #[test]
 fn unavailable_system_calls_are_named_in_the_error() {
     for (way, call, errno, words) in [
-        (Way::Ring, libc::SYS_io_uring_setup, libc::ENOSYS, "io_uring (this kernel has none)"),
-        (Way::Ring, libc::SYS_io_uring_setup, libc::EPERM, "io_uring (forbidden"),
-        (Way::Ring, libc::SYS_io_uring_setup, libc::ENOMEM, "memlock"),
-        (Way::Threads, libc::SYS_pwritev2, libc::EINVAL, "a durable write does not work"),
+        (
+            IoBackend::Ring,
+            libc::SYS_io_uring_setup,
+            libc::ENOSYS,
+            "io_uring (this kernel has none)",
+        ),
+        (IoBackend::Ring, libc::SYS_io_uring_setup, libc::EPERM, "io_uring (forbidden"),
+        (IoBackend::Ring, libc::SYS_io_uring_setup, libc::ENOMEM, "memlock"),
+        (IoBackend::Threads, libc::SYS_pwritev2, libc::EINVAL, "a durable write does not work"),
     ] {
         let scratch = scratch();
         let directory = Directory::open(scratch.path().join("wal")).unwrap();
@@ -517,19 +522,19 @@ fn the_log_works_without_o_direct_or_rwf_dsync() {
         let scratch = scratch();
         let run = move || {
             forbid(call, flags, errno);
-            assert_eq!(write_and_reopen(scratch.path(), Way::Threads), medium);
+            assert_eq!(write_and_reopen(scratch.path(), IoBackend::Threads), medium);
         };
         thread::spawn(run).join().unwrap();
     }
 }
 
-fn a_log_works_on_tmpfs(way: Way) {
+fn a_log_works_on_tmpfs(way: IoBackend) {
     let scratch = TempDir::new_in("/dev/shm").expect("a directory in memory");
     assert_eq!(write_and_reopen(scratch.path(), way), Medium::Memory);
 }
 
 /// Writes some segments, recycles them, reopens the log, and returns the medium.
-fn write_and_reopen(path: &Path, way: Way) -> Medium {
+fn write_and_reopen(path: &Path, way: IoBackend) -> Medium {
     let directory = Directory::open(path.join("wal")).unwrap();
     for round in 0..3 {
         let (mut log, _, records) = open(&directory, way, &small());
@@ -549,7 +554,7 @@ const CHILD: &str = "CORED_WAL_TEST_DIRECTORY";
 
 /// Not a test, but the child process that the next test kills. It appends forever and prints the
 /// durable sequence.
-fn child_that_appends_until_it_is_killed(way: Way) {
+fn child_that_appends_until_it_is_killed(way: IoBackend) {
     let Ok(path) = std::env::var(CHILD) else { return };
     let directory = Directory::open(path).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -566,12 +571,12 @@ fn child_that_appends_until_it_is_killed(way: Way) {
     }
 }
 
-fn acknowledged_records_survive_sigkill(way: Way) {
+fn acknowledged_records_survive_sigkill(way: IoBackend) {
     let scratch = scratch();
     let path = scratch.path().join("wal");
     let child = match way {
-        Way::Ring => "direct::ring::child_that_appends_until_it_is_killed",
-        Way::Threads => "direct::threads::child_that_appends_until_it_is_killed",
+        IoBackend::Ring => "direct::ring::child_that_appends_until_it_is_killed",
+        IoBackend::Threads => "direct::threads::child_that_appends_until_it_is_killed",
     };
     let mut reported = 0;
     for round in 1..12 {
@@ -591,7 +596,7 @@ fn acknowledged_records_survive_sigkill(way: Way) {
         child.wait().unwrap();
         let directory = Directory::open(&path).expect("the lock is released on exit");
         let (log, recovered, records) = open(&directory, way, &small());
-        assert!(recovered.newest.0 >= reported, "round {round}");
+        assert!(recovered.latest.0 >= reported, "round {round}");
         assert_eq!(records.len() as u64, recovered.records);
         for record in records.iter().filter(|record| record.len() > 8) {
             let (head, body) = record.split_first_chunk::<8>().unwrap();

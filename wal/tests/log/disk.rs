@@ -1,6 +1,6 @@
 //! Tests the simulated disk itself: it is deterministic, and each fault behaves as documented.
 
-use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Odds, Pace, UnderWay};
+use cored_wal::disk::memory::{Crash, Fault, FaultRates, InFlight, MemoryDisk, Pace};
 use cored_wal::disk::{Completion, Disk};
 use cored_wal::{BLOCK_BYTES, Buffer};
 
@@ -30,7 +30,12 @@ fn written(disk: &mut MemoryDisk) -> std::io::Result<usize> {
 fn the_same_seed_gives_the_same_bytes() {
     let run = |seed| {
         let mut disk = prepared(seed);
-        disk.set_odds(Odds { lost: 200_000, flipped: 200_000, short: 200_000, ..Odds::default() });
+        disk.set_odds(FaultRates {
+            lost: 200_000,
+            flipped: 200_000,
+            short: 200_000,
+            ..FaultRates::default()
+        });
         for number in 0..40_u8 {
             let offset_bytes = BLOCK_BYTES as u64 * u64::from(number % 3 + 1);
             disk.write(0, 1, offset_bytes, block(number)).unwrap();
@@ -50,7 +55,7 @@ fn each_fault_does_what_it_says() {
             let mut disk = prepared(seed);
             disk.plan(disk.operations(), fault);
             let begun = disk.write(9, 1, 8192, block(5));
-            assert_eq!(begun.is_err(), fault == Fault::Refused);
+            assert_eq!(begun.is_err(), fault == Fault::Rejected);
             if begun.is_err() {
                 continue;
             }
@@ -58,7 +63,7 @@ fn each_fault_does_what_it_says() {
             let content = disk.content(1);
             let there = &content[8192..12288];
             match fault {
-                Fault::Refused => unreachable!("it did not begin"),
+                Fault::Rejected => unreachable!("it did not begin"),
                 Fault::Failed => assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EIO)),
                 Fault::Full => assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::ENOSPC)),
                 Fault::Short => assert!(result.unwrap() < BLOCK_BYTES),
@@ -100,9 +105,9 @@ fn stepwise_operations_complete_only_when_finished() {
     disk.write(2, 1, 8192, block(6)).unwrap();
     disk.prepare(2, 16384, block(1)).unwrap();
     assert!(disk.reap(false).unwrap().is_none());
-    let under_way = disk.under_way();
-    assert_eq!(under_way.len(), 3, "preparing waits for the retirement: {under_way:?}");
-    assert!(matches!(under_way[2], UnderWay::Write { token: 2, .. }));
+    let in_flight = disk.in_flight();
+    assert_eq!(in_flight.len(), 3, "preparing waits for the retirement: {in_flight:?}");
+    assert!(matches!(in_flight[2], InFlight::Write { token: 2, .. }));
     assert!(disk.finish(2) && disk.has_completions());
     assert!(matches!(disk.reap(false).unwrap(), Some(Completion::Written { token: 2, .. })));
     disk.finish_all();

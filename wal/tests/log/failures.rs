@@ -2,10 +2,10 @@
 //! must be detected if a later record or seal proves that something is missing.
 
 use cored_random::Random;
-use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Odds, Pace};
+use cored_wal::disk::memory::{Crash, Fault, FaultRates, MemoryDisk, Pace};
 use cored_wal::{Error, Log};
 
-use crate::model::{DATA, Model, Opened, STATE, open, options, refusal};
+use crate::model::{DATA, Model, OpenResult, STATE, corruption_location, open, options};
 
 /// A workload that crosses segments, recycles, seals and reopens. Stops at the first error.
 fn work(disk: &MemoryDisk, model: &mut Model) -> Result<(), Error> {
@@ -13,8 +13,8 @@ fn work(disk: &MemoryDisk, model: &mut Model) -> Result<(), Error> {
     let mut random = Random::new(5);
     for _ in 0..2 {
         let mut opened = open(disk, &options)?;
-        model.judge(&opened).unwrap_or_else(|wrong| panic!("{wrong}"));
-        model.carry_again(&mut opened);
+        model.check_recovery(&opened).unwrap_or_else(|wrong| panic!("{wrong}"));
+        model.restore_carried_state(&mut opened);
         let mut log = opened.log;
         for number in 0..24 {
             let len_bytes = [200, 3000, 20_000][random.below(3) as usize];
@@ -54,17 +54,17 @@ fn operations_of_work() -> u64 {
     disk.operations()
 }
 
-fn reopen(disk: &MemoryDisk, model: &mut Model) -> Result<Opened, Error> {
+fn reopen(disk: &MemoryDisk, model: &mut Model) -> Result<OpenResult, Error> {
     let opened = open(disk, &options())?;
-    model.judge(&opened).unwrap_or_else(|wrong| panic!("{wrong}"));
+    model.check_recovery(&opened).unwrap_or_else(|wrong| panic!("{wrong}"));
     Ok(opened)
 }
 
 #[test]
 fn every_operation_fails_once_and_nothing_acknowledged_is_lost() {
     let operations = operations_of_work();
-    for pace in [Pace::AtOnce, Pace::Stepwise] {
-        for fault in Fault::ALL.into_iter().filter(|fault| fault.is_told()) {
+    for pace in [Pace::Immediate, Pace::Stepwise] {
+        for fault in Fault::ALL.into_iter().filter(|fault| fault.is_reported()) {
             for operation in 0..operations {
                 let disk = MemoryDisk::new(operation);
                 disk.set_pace(pace);
@@ -95,8 +95,8 @@ fn every_operation_fails_once_and_nothing_acknowledged_is_lost() {
 #[test]
 fn unreported_faults_are_detected_after_the_seal() {
     let operations = operations_of_work();
-    let mut refused = 0;
-    for fault in Fault::ALL.into_iter().filter(|fault| !fault.is_told()) {
+    let mut rejected = 0;
+    for fault in Fault::ALL.into_iter().filter(|fault| !fault.is_reported()) {
         for operation in 0..operations {
             for seed in 0..4 {
                 let disk = MemoryDisk::new(seed);
@@ -105,19 +105,19 @@ fn unreported_faults_are_detected_after_the_seal() {
                 // An error also counts as detection: the write went to a nonexistent segment, or
                 // the workload's own reopen found the corruption.
                 if work(&disk, &mut model).is_err() {
-                    refused += 1;
+                    rejected += 1;
                     continue;
                 }
                 let result = open(&disk.crash(Crash::Power), &options());
-                refused += u64::from(refusal(&result).is_some());
+                rejected += u64::from(corruption_location(&result).is_some());
                 if let Ok(opened) = result {
                     let what = format!("{fault:?} of operation {operation}, seed {seed}");
-                    model.judge(&opened).unwrap_or_else(|wrong| panic!("{what}: {wrong}"));
+                    model.check_recovery(&opened).unwrap_or_else(|wrong| panic!("{what}: {wrong}"));
                 }
             }
         }
     }
-    assert!(refused > 0);
+    assert!(rejected > 0);
 }
 
 #[test]
@@ -180,16 +180,23 @@ fn failures_while_opening_after_a_crash_lose_nothing() {
             log.complete().unwrap();
             model.acknowledge(log.durable());
         }
-        let odds = Odds { refused: 100_000, failed: 200_000, short: 50_000, ..Odds::default() };
+        let odds = FaultRates {
+            rejected: 100_000,
+            failed: 200_000,
+            short: 50_000,
+            ..FaultRates::default()
+        };
         let mut disk = disk.crash(if seed % 2 == 0 { Crash::Kill } else { Crash::Power });
         disk.set_odds(odds);
         for attempt in 0.. {
             if attempt == 50 {
-                disk.set_odds(Odds::default());
+                disk.set_odds(FaultRates::default());
             }
             match open(&disk, &options()) {
                 Ok(opened) => {
-                    model.judge(&opened).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+                    model
+                        .check_recovery(&opened)
+                        .unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
                     break;
                 }
                 Err(Error::Io { .. }) => {

@@ -18,7 +18,7 @@ fn fill(log: &mut Log<MemoryDisk>, model: &mut Model) -> u64 {
         }
         log.complete().unwrap();
         model.acknowledge(log.durable());
-        since += u64::from(log.is_refused());
+        since += u64::from(log.is_prepare_blocked());
     }
     since
 }
@@ -36,32 +36,32 @@ fn full(segments: u64) -> (MemoryDisk, Model, Log<MemoryDisk>) {
 #[test]
 fn a_log_resumes_when_space_is_freed() {
     let (disk, mut model, mut log) = full(3);
-    let refused = log.stats().segments_refused;
-    assert!((2..12).contains(&refused), "{refused} attempts, expected rate-limited retries");
+    let rejected = log.stats().segments_failed;
+    assert!((2..12).contains(&rejected), "{rejected} attempts, expected rate-limited retries");
     let before = log.durable();
-    log.try_again().unwrap();
+    log.retry_prepare_next().unwrap();
     log.complete().unwrap();
     assert!(log.is_stuck() && log.durable() == before, "records without space were reported");
     disk.set_capacity(Some(4 * options().segment_bytes));
-    log.try_again().unwrap();
+    log.retry_prepare_next().unwrap();
     log.flush().unwrap();
-    assert!(!log.is_refused() && log.durable() > before);
+    assert!(!log.is_prepare_blocked() && log.durable() > before);
     model.acknowledge(log.durable());
-    model.judge(&open(&disk.crash(Crash::Power), &options()).unwrap()).unwrap();
+    model.check_recovery(&open(&disk.crash(Crash::Power), &options()).unwrap()).unwrap();
 }
 
 #[test]
 fn a_retry_during_a_failing_attempt_is_not_lost() {
     let (disk, mut model, mut log) = full(3);
     disk.set_pace(Pace::Stepwise);
-    log.try_again().unwrap();
+    log.retry_prepare_next().unwrap();
     // The attempt fails, but the log has not seen the completion yet.
     disk.finish_all();
     disk.set_capacity(None);
-    log.try_again().unwrap();
-    disk.set_pace(Pace::AtOnce);
+    log.retry_prepare_next().unwrap();
+    disk.set_pace(Pace::Immediate);
     log.flush().unwrap();
-    assert!(!log.is_refused());
+    assert!(!log.is_prepare_blocked());
     model.acknowledge(log.durable());
 }
 
@@ -72,9 +72,9 @@ fn recycling_makes_room() {
     model.recycle_below(&log, current);
     assert!(log.recycle_below(current).unwrap() > 0);
     log.flush().unwrap();
-    assert!(!log.is_refused());
+    assert!(!log.is_prepare_blocked());
     model.acknowledge(log.durable());
-    model.judge(&open(&disk.crash(Crash::Power), &options()).unwrap()).unwrap();
+    model.check_recovery(&open(&disk.crash(Crash::Power), &options()).unwrap()).unwrap();
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn removed_spares_leave_space_for_segments() {
     log.keep_spares(false).unwrap();
     log.complete().unwrap();
     let room = |log: &mut Log<MemoryDisk>, disk: &MemoryDisk| {
-        let before = log.stats().segments_refused;
+        let before = log.stats().segments_failed;
         fill(log, &mut Model::default());
-        (disk.segments().len(), log.stats().segments_refused > before)
+        (disk.segments().len(), log.stats().segments_failed > before)
     };
     assert_eq!(room(&mut log, &disk), (4, true), "segments use all the space");
 }
@@ -105,11 +105,11 @@ fn a_log_that_gives_up_has_failed_and_lost_nothing() {
     let (disk, mut model, mut log) = full(2);
     let error = log.give_up().unwrap_err();
     assert!(error.is_full() && matches!(error, Error::Io { op: "prepare", .. }), "{error}");
-    assert_eq!(log.try_again().unwrap_err().to_string(), error.to_string());
+    assert_eq!(log.retry_prepare_next().unwrap_err().to_string(), error.to_string());
     assert_eq!(log.flush().unwrap_err().to_string(), error.to_string());
     let found = disk.crash(Crash::Kill);
     found.set_capacity(None);
-    model.judge(&open(&found, &options()).unwrap()).unwrap();
+    model.check_recovery(&open(&found, &options()).unwrap()).unwrap();
     let mut log = open(&disk.crash(Crash::Kill), &options());
     assert!(log.as_mut().err().is_none_or(|error| error.is_full()));
 }
@@ -118,7 +118,7 @@ fn a_log_that_gives_up_has_failed_and_lost_nothing() {
 fn other_prepare_errors_and_enospc_on_a_write_fail_the_log() {
     let (disk, _, mut log) = full(3);
     disk.plan(disk.operations(), Fault::Failed);
-    log.try_again().unwrap();
+    log.retry_prepare_next().unwrap();
     assert!(!log.complete().unwrap_err().is_full());
 
     let disk = MemoryDisk::new(6);
@@ -130,5 +130,5 @@ fn other_prepare_errors_and_enospc_on_a_write_fail_the_log() {
     disk.finish_all();
     let error = log.complete().unwrap_err();
     assert!(error.is_full() && matches!(error, Error::Io { op: "write", .. }), "{error}");
-    assert!(log.try_again().is_err(), "a failed write is permanent");
+    assert!(log.retry_prepare_next().is_err(), "a failed write is permanent");
 }

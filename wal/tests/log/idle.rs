@@ -1,6 +1,6 @@
 //! Acknowledgement order, concurrent writes, and sealing an idle log.
 
-use cored_wal::disk::memory::{Crash, MemoryDisk, Pace, UnderWay};
+use cored_wal::disk::memory::{Crash, InFlight, MemoryDisk, Pace};
 use cored_wal::{Options, Sequence};
 
 use crate::model::{DATA, Model, open, options};
@@ -18,8 +18,8 @@ fn groups_become_durable_strictly_in_order() {
     log.append(0, DATA, &[&[3; 5000]]);
     log.submit().unwrap();
     assert_eq!(log.in_flight(), 2, "never more than two");
-    let is_second = |it: &UnderWay| matches!(it, UnderWay::Write { token: 2, .. });
-    assert!(disk.finish(disk.under_way().iter().position(is_second).unwrap()));
+    let is_second = |it: &InFlight| matches!(it, InFlight::Write { token: 2, .. });
+    assert!(disk.finish(disk.in_flight().iter().position(is_second).unwrap()));
     assert_eq!(log.complete().unwrap(), None, "the earlier write is still in flight");
     assert_eq!(log.durable(), Sequence(0));
     assert!(disk.finish(0));
@@ -139,7 +139,7 @@ fn a_record_larger_than_a_group_is_atomic() {
         }
         let whole = log.durable() == long;
         let found = disk.crash(Crash::Power);
-        found.set_pace(Pace::AtOnce);
+        found.set_pace(Pace::Immediate);
         let mut opened = open(&found, &options()).unwrap();
         assert!(!whole || opened.items.len() == 2);
         opened.log.append(1, DATA, &[b"after"]);
@@ -159,7 +159,7 @@ fn the_next_segment_is_prepared_before_it_is_needed() {
     while log.position().segment == 1 {
         log.append(0, DATA, &[&[1; 3000]]);
         log.submit().unwrap();
-        if disk.under_way().iter().any(|it| matches!(it, UnderWay::Prepare { segment: 2 })) {
+        if disk.in_flight().iter().any(|it| matches!(it, InFlight::Prepare { segment: 2 })) {
             prepared_at.get_or_insert(log.position().offset_bytes);
         }
         disk.finish_all();

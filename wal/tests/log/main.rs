@@ -2,8 +2,8 @@
 //! the location of the corruption. `direct` uses real files. The other tests use a simulated disk,
 //! with one module for each kind of failure.
 
+mod corruption;
 mod crashes;
-mod damage;
 mod direct;
 mod disk;
 mod failures;

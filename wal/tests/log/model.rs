@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use cored_random::Random;
 use cored_wal::disk::memory::MemoryDisk;
-use cored_wal::{Error, Log, Options, Owner, Recovered, Sequence};
+use cored_wal::{Error, Log, Options, Owner, RecoverySummary, Sequence};
 
 /// Ordinary records.
 pub const DATA: u8 = 1;
@@ -35,15 +35,15 @@ pub struct Item {
 
 /// The result of opening a log.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenResult {
     pub log: Log<MemoryDisk>,
-    pub recovered: Recovered,
+    pub recovered: RecoverySummary,
     pub items: Vec<Item>,
     /// The last state of each lane, carried or not.
     pub states: BTreeMap<u16, Vec<u8>>,
 }
 
-pub fn open(disk: &MemoryDisk, options: &Options) -> Result<Opened, Error> {
+pub fn open(disk: &MemoryDisk, options: &Options) -> Result<OpenResult, Error> {
     let mut items = Vec::new();
     let mut states = BTreeMap::new();
     let (log, recovered) = Log::open(disk.clone(), options.clone(), |record| {
@@ -59,7 +59,7 @@ pub fn open(disk: &MemoryDisk, options: &Options) -> Result<Opened, Error> {
             });
         }
     })?;
-    Ok(Opened { log, recovered, items, states })
+    Ok(OpenResult { log, recovered, items, states })
 }
 
 #[derive(Clone, Debug, Default)]
@@ -94,8 +94,8 @@ impl Model {
     }
 
     /// Checks a recovery result against the model and, if it is valid, adopts it as the new state.
-    pub fn judge(&mut self, opened: &Opened) -> Result<(), String> {
-        let latest = opened.recovered.newest.0;
+    pub fn check_recovery(&mut self, opened: &OpenResult) -> Result<(), String> {
+        let latest = opened.recovered.latest.0;
         if opened.log.durable().0 != latest {
             return Err(format!("durable is {:?}, latest {latest}", opened.log.durable()));
         }
@@ -131,7 +131,7 @@ impl Model {
     }
 
     /// Sets the carried state again, as callers must after opening.
-    pub fn carry_again(&self, opened: &mut Opened) {
+    pub fn restore_carried_state(&self, opened: &mut OpenResult) {
         for (&lane, state) in &opened.states {
             opened.log.set_carry(lane, STATE, state);
         }
@@ -139,7 +139,7 @@ impl Model {
 }
 
 /// The segment and offset in the error, or `None` if the log opened.
-pub fn refusal(result: &Result<Opened, Error>) -> Option<(u64, u64)> {
+pub fn corruption_location(result: &Result<OpenResult, Error>) -> Option<(u64, u64)> {
     match result {
         Ok(_) => None,
         Err(Error::Corrupt { segment, offset_bytes, .. }) => Some((*segment, *offset_bytes)),

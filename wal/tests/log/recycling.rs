@@ -38,7 +38,7 @@ fn recycled_segments_never_expose_stale_records() {
             assert!(recycle_all(&mut log, &mut model) > 0);
             let found = disk.crash(Crash::Power);
             let mut model = model.clone();
-            model.judge(&open(&found, &options()).unwrap()).unwrap();
+            model.check_recovery(&open(&found, &options()).unwrap()).unwrap();
         }
         let remains = disk.segments().len();
         assert!(remains <= 3, "{remains} segments are left");
@@ -67,7 +67,7 @@ fn carried_state_survives_recycling() {
     for _ in 0..3 {
         let found = disk.crash(Crash::Power);
         let mut opened = open(&found, &options()).unwrap();
-        model.judge(&opened).unwrap();
+        model.check_recovery(&opened).unwrap();
         assert_eq!(opened.states.len(), 5);
         assert_eq!(opened.states[&4], b"changed");
         // No `set_carry` here: the log remembers state that it found at a segment's head.
@@ -89,7 +89,7 @@ fn a_crash_between_retirements_leaves_no_gap() {
         assert!(matches!(result, Err(Error::Io { op: "retire", .. })));
         model.floor = model.acknowledged;
         let found = disk.crash(Crash::Power);
-        model.judge(&open(&found, &options()).unwrap()).unwrap();
+        model.check_recovery(&open(&found, &options()).unwrap()).unwrap();
     }
 }
 
@@ -117,13 +117,13 @@ fn a_torn_head_does_not_allow_recycling_carried_state() {
         }
         model.acknowledge(log.durable());
         let found = disk.crash(Crash::Power);
-        found.set_pace(Pace::AtOnce);
+        found.set_pace(Pace::Immediate);
         let mut opened = open(&found, &options()).unwrap();
-        model.judge(&opened).unwrap();
+        model.check_recovery(&opened).unwrap();
         torn += u32::from(opened.recovered.torn.is_some());
         recycle_all(&mut opened.log, &mut model);
         let opened = open(&found.crash(Crash::Power), &options()).unwrap();
-        model.judge(&opened).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        model.check_recovery(&opened).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
         assert_eq!(opened.states.len(), 4, "seed {seed}: a state was recycled");
     }
     assert!(torn > 50, "heads were torn: {torn}");
@@ -165,12 +165,12 @@ fn preallocated_segments_that_are_too_small_are_recreated() {
     log.close().unwrap();
     let larger = Options { segment_bytes: 256 << 10, group_bytes_max: 128 << 10, ..options() };
     let mut opened = open(&disk, &larger).unwrap();
-    model.judge(&opened).unwrap();
+    model.check_recovery(&opened).unwrap();
     model.append(&mut opened.log, 0, DATA, random.bytes(100_000));
     model.acknowledge(opened.log.flush().unwrap());
     opened.log.close().unwrap();
     for options in [larger, options()] {
-        model.judge(&open(&disk, &options).unwrap()).unwrap();
+        model.check_recovery(&open(&disk, &options).unwrap()).unwrap();
     }
     assert!(
         disk.segments().iter().all(|&it| [32 << 10, 256 << 10].contains(&disk.content(it).len()))
@@ -193,7 +193,7 @@ fn segments_grow_and_shrink_with_use() {
     model.append(&mut log, 0, DATA, random.bytes(3_500_000));
     model.acknowledge(log.flush().unwrap());
     assert_eq!(sizes(&disk)[..13], [[128; 8].as_slice(), &[256; 3], &[512; 2]].concat());
-    model.judge(&open(&disk.crash(Crash::Power), &options).unwrap()).unwrap();
+    model.check_recovery(&open(&disk.crash(Crash::Power), &options).unwrap()).unwrap();
     // Small files are not reused for larger segments.
     fill(&mut log, &mut model, &mut random, 1);
     assert!(recycle_all(&mut log, &mut model) >= 4);
@@ -204,9 +204,9 @@ fn segments_grow_and_shrink_with_use() {
         log.end_cycle().unwrap();
         recycle_all(&mut log, &mut model);
         fill(&mut log, &mut model, &mut random, 1);
-        model.clone().judge(&open(&disk.crash(Crash::Power), &options).unwrap()).unwrap();
+        model.clone().check_recovery(&open(&disk.crash(Crash::Power), &options).unwrap()).unwrap();
     }
     assert_eq!(sizes(&disk).last(), Some(&128), "{:?}", sizes(&disk));
     log.close().unwrap();
-    model.judge(&open(&disk, &options).unwrap()).unwrap();
+    model.check_recovery(&open(&disk, &options).unwrap()).unwrap();
 }

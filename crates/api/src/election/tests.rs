@@ -15,8 +15,8 @@ fn campaign(world: &mut World, lease: i64, value: &str) -> Call {
 
 /// Returns the leader key if the campaign has been won.
 fn elected(world: &World, call: &Call) -> Option<electionpb::LeaderKey> {
-    let answer = world.outcome(call)?.expect("no error");
-    electionpb::CampaignResponse::decode(answer).expect("decodes").leader
+    let response = world.outcome(call)?.expect("no error");
+    electionpb::CampaignResponse::decode(response).expect("decodes").leader
 }
 
 fn leader(world: &mut World) -> Result<String, Status> {
@@ -54,7 +54,7 @@ fn observe(world: &mut World) -> Stream {
     stream
 }
 
-fn told(world: &mut World, stream: &mut Stream) -> Option<String> {
+fn observed(world: &mut World, stream: &mut Stream) -> Option<String> {
     world.receive(stream).map(value_of)
 }
 
@@ -142,8 +142,8 @@ fn errors_match_etcd() {
     assert_eq!(proclaim(&mut world, empty.clone(), "v").err(), unknown(no_key));
     assert_eq!(resign(&mut world, empty).err(), unknown(no_key));
     let call = campaign(&mut world, 77, "v");
-    let refused = world.outcome(&call).and_then(Result::err);
-    assert_eq!(refused, unknown("etcdserver: requested lease not found"));
+    let rejected = world.outcome(&call).and_then(Result::err);
+    assert_eq!(rejected, unknown("etcdserver: requested lease not found"));
     let stranger = electionpb::LeaderKey { key: "e/9".into(), rev: 9, ..Default::default() };
     assert_eq!(proclaim(&mut world, Some(stranger), "v").err(), unknown("election: not leader"));
 }
@@ -152,23 +152,23 @@ fn errors_match_etcd() {
 fn an_observer_sees_every_leader_and_proclamation() {
     let mut world = with_leases(&[1, 2]);
     let mut stream = observe(&mut world);
-    assert_eq!(told(&mut world, &mut stream), None, "nobody leads yet");
+    assert_eq!(observed(&mut world, &mut stream), None, "nobody leads yet");
     let first = campaign(&mut world, 1, "one");
-    assert_eq!(told(&mut world, &mut stream), Some("one".to_owned()));
+    assert_eq!(observed(&mut world, &mut stream), Some("one".to_owned()));
     let second = campaign(&mut world, 2, "two");
-    assert_eq!(told(&mut world, &mut stream), None, "a candidate is not the leader");
+    assert_eq!(observed(&mut world, &mut stream), None, "a candidate is not the leader");
     let first = elected(&world, &first);
     proclaim(&mut world, first.clone(), "one again").expect("proclaims");
     let response: electionpb::LeaderResponse = world.receive(&mut stream).expect("a response");
     assert_eq!(response.header.map(|header| header.revision), Some(4));
     assert_eq!(value_of(response), "one again");
     resign(&mut world, first).expect("resigns");
-    assert_eq!(told(&mut world, &mut stream), Some("two".to_owned()));
+    assert_eq!(observed(&mut world, &mut stream), Some("two".to_owned()));
     let second = elected(&world, &second);
     resign(&mut world, second).expect("resigns");
-    assert_eq!(told(&mut world, &mut stream), None);
+    assert_eq!(observed(&mut world, &mut stream), None);
     campaign(&mut world, 1, "three");
-    assert_eq!(told(&mut world, &mut stream), Some("three".to_owned()));
+    assert_eq!(observed(&mut world, &mut stream), Some("three".to_owned()));
 }
 
 #[test]

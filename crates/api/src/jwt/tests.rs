@@ -118,9 +118,9 @@ fn malformed_expired_and_forged_tokens_are_rejected() {
         message + "." + &signature
     };
     let good = r#"{"alg":"HS256","typ":"JWT"}"#;
-    let counts = |header, claims| jwt.verify(&signed(header, claims)).is_some();
-    assert!(counts(good, r#"{"username":"ann","revision":3}"#));
-    assert!(counts(good, r#"{"username":"ann","revision":3.0,"exp":99999999999}"#));
+    let is_valid = |header, claims| jwt.verify(&signed(header, claims)).is_some();
+    assert!(is_valid(good, r#"{"username":"ann","revision":3}"#));
+    assert!(is_valid(good, r#"{"username":"ann","revision":3.0,"exp":99999999999}"#));
     for claims in [
         r#"{"revision":3}"#,
         r#"{"username":7,"revision":3}"#,
@@ -134,11 +134,11 @@ fn malformed_expired_and_forged_tokens_are_rejected() {
         "[]",
         "",
     ] {
-        assert!(!counts(good, claims), "{claims}");
+        assert!(!is_valid(good, claims), "{claims}");
     }
     let claims = r#"{"username":"ann","revision":3}"#;
     for header in [r#"{"alg":"none"}"#, r#"{"alg":"HS512"}"#, "{}", "x"] {
-        assert!(!counts(header, claims), "{header}");
+        assert!(!is_valid(header, claims), "{header}");
     }
     let token = signed(good, claims);
     let (message, _) = token.rsplit_once('.').expect("three parts");

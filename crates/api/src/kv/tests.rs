@@ -26,21 +26,21 @@ fn range(world: &mut World, request: &pb::RangeRequest) -> pb::RangeResponse {
 }
 
 /// Returns a streamed range's chunks and its error, if any.
-fn pieces(
+fn chunks_of(
     world: &mut World,
     request: &pb::RangeRequest,
 ) -> (Vec<pb::RangeStreamResponse>, Option<Status>) {
     let mut stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());
     world.send(&stream, request);
-    let pieces = std::iter::from_fn(|| world.receive_or_end(&mut stream)).collect();
-    (pieces, stream.end)
+    let chunks = std::iter::from_fn(|| world.receive_or_end(&mut stream)).collect();
+    (chunks, stream.end)
 }
 
-fn merged(pieces: &[pb::RangeStreamResponse]) -> pb::RangeResponse {
+fn merged(chunks: &[pb::RangeStreamResponse]) -> pb::RangeResponse {
     let mut whole = Vec::new();
-    for piece in pieces {
-        let piece = piece.range_response.as_ref().expect("a chunk");
-        piece.encode(&mut whole).expect("a Vec grows");
+    for chunk in chunks {
+        let chunk = chunk.range_response.as_ref().expect("a chunk");
+        chunk.encode(&mut whole).expect("a Vec grows");
     }
     pb::RangeResponse::decode(&whole[..]).expect("concatenated messages merge")
 }
@@ -67,9 +67,9 @@ fn a_range_is_encoded_as_prost_would() {
         pb::RangeRequest { key: "none".into(), ..Default::default() },
     ] {
         let bytes = prost::Message::encode_to_vec(&request).into();
-        let answer = world.call_bytes("etcdserverpb.KV/Range", bytes).expect("ranges");
-        let decoded = pb::RangeResponse::decode(answer.clone()).expect("decodes");
-        assert_eq!(decoded.encode_to_vec(), answer, "{request:?}");
+        let response = world.call_bytes("etcdserverpb.KV/Range", bytes).expect("ranges");
+        let decoded = pb::RangeResponse::decode(response.clone()).expect("decodes");
+        assert_eq!(decoded.encode_to_vec(), response, "{request:?}");
         assert_eq!(decoded.header, header(3));
     }
     let limited = range(&mut world, &pb::RangeRequest { limit: 1, ..all() });
@@ -81,10 +81,10 @@ fn a_range_with_an_appended_header_decodes_normally() {
     let mut world = World::new();
     let value = "v".repeat(APPEND_BYTES);
     put(&mut world, "a", &value);
-    let long = range(&mut world, &all());
-    assert_eq!((long.header, long.count, long.more), (header(2), 1, false));
-    assert_eq!(long.kvs.len(), 1);
-    assert_eq!(long.kvs[0].value, value);
+    let large = range(&mut world, &all());
+    assert_eq!((large.header, large.count, large.more), (header(2), 1, false));
+    assert_eq!(large.kvs.len(), 1);
+    assert_eq!(large.kvs[0].value, value);
 }
 
 /// Extracts the response to a transaction's single operation.
@@ -143,7 +143,11 @@ fn sliced_ranges_match_engine_evaluation() {
             assert!(range(&mut world, &request) == expected, "{request:?}");
         }
     }
-    let slices = world.model.asked.iter().filter(|asked| matches!(asked, Request::Slice(_)));
+    let slices = world
+        .model
+        .requests
+        .iter()
+        .filter(|request_count| matches!(request_count, Request::Slice(_)));
     assert!(slices.count() > 1000);
 }
 
@@ -249,14 +253,14 @@ fn a_serializable_transaction_needs_no_leader() {
         (read(true), false),
         (read(false), true),
     ] {
-        world.model.asked.clear();
-        let answer: pb::TxnResponse = world.call("etcdserverpb.KV/Txn", &txn).expect("reads");
-        assert_eq!((answer.header, answer.responses.len()), (header(2), txn.success.len()));
+        world.model.requests.clear();
+        let response: pb::TxnResponse = world.call("etcdserverpb.KV/Txn", &txn).expect("reads");
+        assert_eq!((response.header, response.responses.len()), (header(2), txn.success.len()));
         let is_local = |request: &Request| match request {
             Request::Range(range) => range.serializable,
             other => *other == Request::Watermark,
         };
-        assert_eq!(world.model.asked.iter().all(is_local), !needs_leader, "{txn:?}");
+        assert_eq!(world.model.requests.iter().all(is_local), !needs_leader, "{txn:?}");
     }
 }
 
@@ -287,8 +291,8 @@ fn only_rows_between_two_writes_must_fit_in_memory() {
     call(between_writes(15)).expect("it fits");
     assert_eq!(call(between_writes(17)).err(), Some(Status::RESPONSE_TOO_LARGE));
     assert_eq!(call(writes(17)).expect("read from the history").responses.len(), 18);
-    let answer = call(reads(17)).expect("read-only txns are read in slices");
-    assert_eq!((answer.succeeded, answer.responses.len()), (true, 17));
+    let response = call(reads(17)).expect("read-only txns are read in slices");
+    assert_eq!((response.succeeded, response.responses.len()), (true, 17));
 }
 
 /// Checks the compares of a read-only transaction against a nested one, which the engine evaluates.
@@ -316,17 +320,17 @@ fn read_only_compares_match_engine_evaluation() {
                     let txn = pb::TxnRequest { compare: vec![compare], ..txn_of(read) };
                     let nested = txn_of(pb::request_op::Request::RequestTxn(txn.clone()));
                     let mut call = |txn| {
-                        let answer = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", txn);
-                        answer.expect("reads")
+                        let response = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", txn);
+                        response.expect("reads")
                     };
-                    let (answer, outer) = (call(&txn), call(&nested));
+                    let (response, outer) = (call(&txn), call(&nested));
                     let Some(pb::response_op::Response::ResponseTxn(inner)) =
                         outer.responses.into_iter().next().and_then(|op| op.response)
                     else {
                         panic!("a transaction")
                     };
-                    assert_eq!(answer.succeeded, inner.succeeded, "{txn:?}");
-                    assert_eq!(answer.responses, inner.responses, "{txn:?}");
+                    assert_eq!(response.succeeded, inner.succeeded, "{txn:?}");
+                    assert_eq!(response.responses, inner.responses, "{txn:?}");
                 }
             }
         }
@@ -400,11 +404,11 @@ fn malformed_messages_get_grpc_gos_error() {
         [&b"\xff"[..], b"\x0a\x05a", b"\x0b", b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f"]
     {
         for path in ["etcdserverpb.KV/Put", "etcdserverpb.KV/Range", "etcdserverpb.KV/Txn"] {
-            let refused = world.call_bytes(path, Bytes::from_static(bytes)).expect_err(path);
-            assert_eq!(refused.code, Code::Internal);
+            let rejected = world.call_bytes(path, Bytes::from_static(bytes)).expect_err(path);
+            assert_eq!(rejected.code, Code::Internal);
             let text =
                 "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data";
-            assert_eq!(refused.message, text);
+            assert_eq!(rejected.message, text);
         }
     }
     let (_, end) = {
@@ -431,8 +435,8 @@ fn excessive_nesting_is_rejected() {
             break;
         }
     }
-    let refused = World::new().call_bytes("etcdserverpb.KV/Txn", message.into());
-    assert_eq!(refused.map_err(|status| status.code), Err(Code::Internal));
+    let rejected = World::new().call_bytes("etcdserverpb.KV/Txn", message.into());
+    assert_eq!(rejected.map_err(|status| status.code), Err(Code::Internal));
 }
 
 #[test]
@@ -453,15 +457,15 @@ fn streamed_chunks_merge_into_the_unary_response() {
         pb::RangeRequest { revision: 20, ..all() },
         pb::RangeRequest { key: "none".into(), ..Default::default() },
     ] {
-        let (pieces, end) = pieces(&mut world, &request);
+        let (chunks, end) = chunks_of(&mut world, &request);
         assert_eq!(end, None);
-        assert_eq!(merged(&pieces), range(&mut world, &request), "{request:?}");
-        let (last, before) = pieces.split_last().expect("at least one");
+        assert_eq!(merged(&chunks), range(&mut world, &request), "{request:?}");
+        let (last, before) = chunks.split_last().expect("at least one");
         let last = last.range_response.as_ref().expect("a chunk");
         assert!(last.header.is_some());
-        for piece in before {
-            let piece = piece.range_response.as_ref().expect("a chunk");
-            assert!(piece.header.is_none() && piece.count == 0 && !piece.more);
+        for chunk in before {
+            let chunk = chunk.range_response.as_ref().expect("a chunk");
+            assert!(chunk.header.is_none() && chunk.count == 0 && !chunk.more);
         }
     }
 }
@@ -478,10 +482,10 @@ fn a_streamed_range_reads_a_single_revision() {
     // The store changes after the client has received only the first chunk.
     put(&mut world, "k999", "new");
     put(&mut world, "k029", "changed");
-    let pieces: Vec<pb::RangeStreamResponse> =
+    let chunks: Vec<pb::RangeStreamResponse> =
         std::iter::from_fn(|| world.receive_or_end(&mut stream)).collect();
-    assert!(pieces.len() > 1, "the range is too large for one chunk");
-    let whole = merged(&pieces);
+    assert!(chunks.len() > 1, "the range is too large for one chunk");
+    let whole = merged(&chunks);
     assert_eq!((whole.kvs.len(), whole.count, whole.header), (30, 30, header(31)));
     assert_eq!(whole.kvs[29].value, value);
 }
@@ -493,15 +497,15 @@ fn a_streamed_range_has_backpressure_and_stops_on_disconnect() {
     for n in 0..100 {
         put(&mut world, &format!("k{n:03}"), &value);
     }
-    let asked = world.model.asked.len();
+    let request_count = world.model.requests.len();
     let mut stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());
     world.send(&stream, &all());
-    let read = world.model.asked.len() - asked;
+    let read = world.model.requests.len() - request_count;
     assert!(read < 6, "{read} of 40 slices were read");
     stream.responses = None;
     world.run();
     assert!(!world.serves(&stream));
-    assert_eq!(world.model.asked.len() - asked, read);
+    assert_eq!(world.model.requests.len() - request_count, read);
 }
 
 #[test]
@@ -520,18 +524,18 @@ fn a_small_streamed_range_holds_memory_until_it_is_received() {
 #[test]
 fn a_streamed_range_is_rejected_like_a_unary_one() {
     let mut world = World::new();
-    let refused = |world: &mut World, request: &pb::RangeRequest| {
-        let (pieces, end) = pieces(world, request);
-        assert_eq!(pieces, []);
+    let rejected = |world: &mut World, request: &pb::RangeRequest| {
+        let (chunks, end) = chunks_of(world, request);
+        assert_eq!(chunks, []);
         end
     };
     let sorted = pb::RangeRequest { sort_order: 2, ..all() };
-    assert_eq!(refused(&mut world, &sorted), Some(Status::STREAM_SORTED));
-    assert_eq!(refused(&mut world, &pb::RangeRequest::default()), Some(Status::EMPTY_KEY));
+    assert_eq!(rejected(&mut world, &sorted), Some(Status::STREAM_SORTED));
+    assert_eq!(rejected(&mut world, &pb::RangeRequest::default()), Some(Status::EMPTY_KEY));
     let future = pb::RangeRequest { revision: 9, ..all() };
-    assert_eq!(refused(&mut world, &future), Some(Status::FUTURE_REVISION));
-    world.model.refuses = Some(Error::NoLeader);
-    assert_eq!(refused(&mut world, &all()), Some(Status::NO_LEADER));
+    assert_eq!(rejected(&mut world, &future), Some(Status::FUTURE_REVISION));
+    world.model.rejects = Some(Error::NoLeader);
+    assert_eq!(rejected(&mut world, &all()), Some(Status::NO_LEADER));
     let mut stream: Stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());
     world.close_send(&mut stream);
     assert_eq!(world.receive_or_end::<pb::RangeStreamResponse>(&mut stream), None);
@@ -549,14 +553,13 @@ fn a_heavy_writer_does_not_starve_other_writers() {
         let caller = Caller { memory: memory.clone(), ..Caller::default() };
         world.start_as(caller, "etcdserverpb.KV/Put", put.encode_to_vec().into())
     };
-    world.model.sleeps = true;
+    world.model.is_paused = true;
     let mut calls: Vec<_> = (0..50).map(|_| write(&mut world, &abusive, 1_400_000)).collect();
     calls.push(write(&mut world, &normal, 100_000));
-    world.model.sleeps = false;
+    world.model.is_paused = false;
     world.run();
     assert!(calls.iter().all(|call| matches!(world.outcome(call), Some(Ok(_)))));
-    let is_small =
-        |asked: &Request| matches!(asked, Request::Put(put) if put.value.len() == 100_000);
-    let before = world.model.asked.iter().position(is_small).expect("written");
+    let is_small = |request_count: &Request| matches!(request_count, Request::Put(put) if put.value.len() == 100_000);
+    let before = world.model.requests.iter().position(is_small).expect("written");
     assert!(before < 10, "{before} large writes went first");
 }

@@ -12,9 +12,9 @@ fn named(name: &str, lease: i64) -> lockpb::LockRequest {
     lockpb::LockRequest { name: name.to_owned().into(), lease }
 }
 
-fn locked(answer: Result<Bytes, Status>) -> lockpb::LockResponse {
+fn locked(response: Result<Bytes, Status>) -> lockpb::LockResponse {
     use prost::Message;
-    lockpb::LockResponse::decode(answer.expect("a lock")).expect("decodes")
+    lockpb::LockResponse::decode(response.expect("a lock")).expect("decodes")
 }
 
 fn unlock(world: &mut World, key: &str) -> Result<lockpb::UnlockResponse, Status> {
@@ -45,7 +45,7 @@ fn a_lock_is_reentrant_for_its_lease() {
 fn a_lock_without_a_lease_gets_a_one_minute_lease() {
     let mut world = World::new();
     let lock: lockpb::LockResponse = world.call(LOCK, &named("l", 0)).expect("locks");
-    let granted = world.model.asked.iter().find_map(|request| match request {
+    let granted = world.model.requests.iter().find_map(|request| match request {
         Request::LeaseGrant { id, ttl_s } => Some((*id, *ttl_s)),
         _ => None,
     });
@@ -77,10 +77,10 @@ fn unlocking_wakes_only_the_next_waiter() {
     for id in [1, 2, 3] {
         world.start(LOCK, &named("l", id));
     }
-    let asked = world.model.asked.len();
+    let request_count = world.model.requests.len();
     unlock(&mut world, "l/1").expect("unlocks");
     // The unlock, plus two reads by the second client: its predecessor and its own key.
-    assert_eq!(world.model.asked.len() - asked, 3);
+    assert_eq!(world.model.requests.len() - request_count, 3);
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn revoking_a_lease_releases_its_lock_or_fails_its_waiter() {
     assert!(world.outcome(&calls[1]).is_none());
     revoke(&mut world, 1);
     assert_eq!(world.outcome(&calls[1]), Some(Err(Status::LOCK_SESSION_EXPIRED)));
-    assert!(world.outcome(&calls[2]).is_some_and(|answer| answer.is_ok()));
+    assert!(world.outcome(&calls[2]).is_some_and(|response| response.is_ok()));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_waiter_survives_compaction() {
     let _: pb::CompactionResponse =
         world.call("etcdserverpb.KV/Compact", &compact).expect("compacts");
     unlock(&mut world, "l/1").expect("unlocks");
-    assert!(world.outcome(&second).is_some_and(|answer| answer.is_ok()));
+    assert!(world.outcome(&second).is_some_and(|response| response.is_ok()));
 }
 
 /// The expected messages and codes are those of etcd 3.7.3.
@@ -166,17 +166,17 @@ fn a_waiter_survives_compaction() {
 fn errors_pass_through_with_the_code_unknown() {
     let mut world = World::new();
     let unknown = |text| Some(Status::fixed(Code::Unknown, text));
-    let refused = world.call::<lockpb::LockResponse>(LOCK, &named("l", 77));
-    assert_eq!(refused.err(), unknown("etcdserver: requested lease not found"));
+    let rejected = world.call::<lockpb::LockResponse>(LOCK, &named("l", 77));
+    assert_eq!(rejected.err(), unknown("etcdserver: requested lease not found"));
     assert_eq!(unlock(&mut world, "").err(), unknown("etcdserver: key is not provided"));
     let unlocked = unlock(&mut world, "nobody holds this").expect("no error");
     assert_eq!(unlocked.header.map(|header| header.revision), Some(1));
-    world.model.refuses = Some(Error::NoLeader);
-    let refused = world.call::<lockpb::LockResponse>(LOCK, &named("l", 77));
-    assert_eq!(refused.err(), unknown("etcdserver: no leader"));
+    world.model.rejects = Some(Error::NoLeader);
+    let rejected = world.call::<lockpb::LockResponse>(LOCK, &named("l", 77));
+    assert_eq!(rejected.err(), unknown("etcdserver: no leader"));
     // A decoding error belongs to the call itself and keeps its code.
-    let refused = world.call_bytes(LOCK, Bytes::from_static(b"\xff"));
-    assert!(refused.is_err());
+    let rejected = world.call_bytes(LOCK, Bytes::from_static(b"\xff"));
+    assert!(rejected.is_err());
 }
 
 #[test]

@@ -13,24 +13,24 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use cored_engine::control_state::Alarms;
 use cored_engine::request::{
-    Answer, Error, LongRange, RangeReply, ReadLimits, Reply, Request, StatusReply,
+    Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, StatusReply,
 };
-use cored_engine::shard::{Coverage, Outgoing, Shard, TooLong};
+use cored_engine::shard::{Coverage, OutgoingEvents, RangeTooLarge, Shard};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
 use cored_proto::{METHODS, Method};
 use cored_store::auth::Store;
 use cored_store::limits::Limits;
-use cored_store::redo::{Change, SeenChange};
+use cored_store::redo::{Change, ChangeRef};
 use cored_store::txn;
-use cored_store::txn::gathered::Gathered;
+use cored_store::txn::gathered_state::GatheredState;
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use cored_store::watch::{StreamId, WatchInput};
 use futures_lite::StreamExt as _;
 use prost::Message;
 
 use crate::backup::Source;
-use crate::pages::Page;
+use crate::endpoints::Page;
 use crate::passwords::Passwords;
 use crate::request_queue::{Identity, Inbox, RequestQueue};
 use crate::sessions::Sessions;
@@ -52,12 +52,12 @@ pub struct World {
 
 struct Task {
     future: Pin<Box<dyn Future<Output = ()>>>,
-    woken: Arc<Woken>,
+    woken: Arc<WakeFlag>,
 }
 
-struct Woken(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -138,8 +138,8 @@ impl World {
         request: &impl Message,
     ) -> Result<R, Status> {
         let call = self.start(path, request);
-        let answer = self.outcome(&call).unwrap_or_else(|| panic!("{path} waits"));
-        answer.map(|bytes| R::decode(bytes).expect("a valid response"))
+        let response = self.outcome(&call).unwrap_or_else(|| panic!("{path} waits"));
+        response.map(|bytes| R::decode(bytes).expect("a valid response"))
     }
 
     /// Like [`World::call`], with an encoded request.
@@ -157,13 +157,13 @@ impl World {
     pub fn start_as(&mut self, caller: Caller, path: &str, request: Bytes) -> Call {
         let outcome = Rc::new(RefCell::new(None));
         let set = Rc::clone(&outcome);
-        let answer = Rc::clone(&self.api).unary(method(path), caller, request);
+        let response = Rc::clone(&self.api).unary(method(path), caller, request);
         let task = self.spawn(async move {
-            let answer = match answer.await {
-                Ok(answer) => Ok(whole(answer).await),
+            let response = match response.await {
+                Ok(response) => Ok(whole(response).await),
                 Err(status) => Err(status),
             };
-            *set.borrow_mut() = Some(answer);
+            *set.borrow_mut() = Some(response);
         });
         self.run();
         Call { task, outcome }
@@ -245,7 +245,7 @@ impl World {
     }
 
     fn spawn(&mut self, future: impl Future<Output = ()> + 'static) -> usize {
-        let woken = Arc::new(Woken(AtomicBool::new(true)));
+        let woken = Arc::new(WakeFlag(AtomicBool::new(true)));
         self.tasks.push(Some(Task { future: Box::pin(future), woken }));
         self.tasks.len() - 1
     }
@@ -265,14 +265,14 @@ impl World {
                     *slot = None;
                 }
             }
-            let inbox = if self.model.sleeps { Inbox::default() } else { self.queue.take() };
+            let inbox = if self.model.is_paused { Inbox::default() } else { self.queue.take() };
             progressed |= !inbox.is_empty();
             for (id, request) in inbox.requests {
-                self.model.asked.push(request.clone());
+                self.model.requests.push(request.clone());
                 let admitted = self.model.auth.admit(id.permit).map_err(Error::from);
-                let answer = admitted.and_then(|()| self.model.request(request));
+                let reply = admitted.and_then(|()| self.model.request(request));
                 self.queue.set_auth(&self.model.auth);
-                self.queue.deliver(id, answer);
+                self.queue.deliver(id, reply);
             }
             for (id, input) in inbox.watch {
                 self.model.watch(id, input);
@@ -288,22 +288,22 @@ impl World {
 }
 
 /// Collects a response into one buffer.
-async fn whole(answer: Response) -> Bytes {
-    let mut long = match answer {
+async fn whole(response: Response) -> Bytes {
+    let mut large = match response {
         Response::Whole(message, _) => return message,
-        Response::Long(long) => long,
+        Response::Large(large) => large,
     };
     let mut message = BytesMut::new();
-    while let Some(piece) = long.pieces.next().await {
-        message.extend_from_slice(&piece.expect("the rest can be read"));
+    while let Some(chunk) = large.chunks.next().await {
+        message.extend_from_slice(&chunk.expect("the rest can be read"));
     }
-    assert_eq!(message.len(), long.len_bytes as usize, "the announced length");
+    assert_eq!(message.len(), large.len_bytes as usize, "the announced length");
     message.freeze()
 }
 
 /// A fake engine: a map with history.
 pub struct Model {
-    state: Gathered,
+    state: GatheredState,
     history: Vec<Event>,
     leases: BTreeMap<LeaseId, i64>,
     pub alarms: Alarms,
@@ -312,13 +312,13 @@ pub struct Model {
     watches: Vec<Watch>,
     responses: Vec<(StreamId, pb::WatchResponse)>,
     /// All requests, in order.
-    pub asked: Vec<Request>,
+    pub requests: Vec<Request>,
     /// If set, all requests fail with this error.
-    pub refuses: Option<Error>,
+    pub rejects: Option<Error>,
     /// Whether the status reports a leader.
     pub serves: bool,
     /// While set, no requests are processed.
-    pub sleeps: bool,
+    pub is_paused: bool,
     /// Bytes that streams reported as sent.
     pub sent_bytes: usize,
     /// Number of watch streams closed.
@@ -335,8 +335,11 @@ struct Watch {
 
 impl Model {
     fn new() -> Model {
-        let mut state =
-            Gathered { current: Revision::FIRST, limits: Limits::SMALL, ..Gathered::default() };
+        let mut state = GatheredState {
+            current: Revision::FIRST,
+            limits: Limits::SMALL,
+            ..GatheredState::default()
+        };
         state.past.insert(Revision::FIRST, BTreeMap::new());
         Model {
             state,
@@ -347,10 +350,10 @@ impl Model {
             auth: Arc::default(),
             watches: Vec::new(),
             responses: Vec::new(),
-            asked: Vec::new(),
-            refuses: None,
+            requests: Vec::new(),
+            rejects: None,
             serves: true,
-            sleeps: false,
+            is_paused: false,
             sent_bytes: 0,
             closed: 0,
         }
@@ -362,47 +365,47 @@ impl Model {
 
     pub fn keys(&self) -> Vec<String> {
         let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
-        self.state.newest.keys().map(text).collect()
+        self.state.latest.keys().map(text).collect()
     }
 
-    fn request(&mut self, request: Request) -> Result<Answer, Error> {
+    fn request(&mut self, request: Request) -> Result<Reply, Error> {
         use pb::request_op::Request as Op;
-        use pb::response_op::Response as OpAnswer;
-        if let Some(error) = self.refuses {
+        use pb::response_op::Response as OpResponse;
+        if let Some(error) = self.rejects {
             if matches!(request, Request::Status) && error == Error::NoLeader {
-                return Ok(self.answer(Reply::Status(self.status())));
+                return Ok(self.reply(ReplyBody::Status(self.status())));
             }
             return Err(error);
         }
-        if let Some(error) = self.alarms.refuse(&request) {
+        if let Some(error) = self.alarms.rejection(&request) {
             return Err(error);
         }
-        let reply = match request {
+        let body = match request {
             Request::Range(range) => {
                 txn::check_revision(&self.state, range.revision)?;
                 self.range(range)
             }
-            Request::Slice(slice) => Reply::Slice(self.shard_at(slice.at).slice(&slice)),
+            Request::Slice(slice) => ReplyBody::Slice(self.shard_at(slice.at).slice(&slice)),
             Request::Put(put) => match self.one(Op::RequestPut(put))? {
-                Some(OpAnswer::ResponsePut(response)) => {
-                    Reply::Put(pb::PutResponse { header: None, ..response })
+                Some(OpResponse::ResponsePut(response)) => {
+                    ReplyBody::Put(pb::PutResponse { header: None, ..response })
                 }
                 _ => unreachable!(),
             },
             Request::DeleteRange(delete) => match self.one(Op::RequestDeleteRange(delete))? {
-                Some(OpAnswer::ResponseDeleteRange(response)) => {
-                    Reply::DeleteRange(pb::DeleteRangeResponse { header: None, ..response })
+                Some(OpResponse::ResponseDeleteRange(response)) => {
+                    ReplyBody::DeleteRange(pb::DeleteRangeResponse { header: None, ..response })
                 }
                 _ => unreachable!(),
             },
-            Request::Txn(txn) => Reply::Txn(self.txn(&txn)?),
+            Request::Txn(txn) => ReplyBody::Txn(self.txn(&txn)?),
             Request::Compact { revision, .. } => {
                 if revision <= self.state.compacted.0 {
-                    return Err(txn::Refusal::Compacted.into());
+                    return Err(txn::TxnError::Compacted.into());
                 }
                 txn::check_revision(&self.state, revision)?;
                 self.state.compacted = Revision(revision);
-                Reply::Done
+                ReplyBody::Done
             }
             Request::LeaseGrant { id, ttl_s } => {
                 if self.leases.contains_key(&id) {
@@ -410,32 +413,32 @@ impl Model {
                 }
                 self.leases.insert(id, ttl_s);
                 self.state.leases.insert(id);
-                Reply::Ttl(ttl_s)
+                ReplyBody::Ttl(ttl_s)
             }
             Request::LeaseRevoke { id, .. } => {
-                self.leases.remove(&id).ok_or(txn::Refusal::LeaseNotFound)?;
+                self.leases.remove(&id).ok_or(txn::TxnError::LeaseNotFound)?;
                 self.state.leases.remove(&id);
                 self.delete_keys_of(id);
-                Reply::Done
+                ReplyBody::Done
             }
             Request::LeaseKeepAlive { ids } => {
                 let ttls = ids.iter().map(|id| self.leases.get(id).copied().unwrap_or(0));
-                Reply::Ttls(ttls.collect())
+                ReplyBody::Ttls(ttls.collect())
             }
             Request::LeaseTimeToLive { id, keys } => match self.leases.get(&id) {
-                None => Reply::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() },
+                None => ReplyBody::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() },
                 Some(&ttl) => {
                     let keys = if keys { self.keys_of(id) } else { Vec::new() };
-                    Reply::TimeToLive { ttl_s: ttl - 1, granted_s: ttl, keys }
+                    ReplyBody::TimeToLive { ttl_s: ttl - 1, granted_s: ttl, keys }
                 }
             },
-            Request::LeaseLeases => Reply::Leases(self.leases.keys().copied().collect()),
+            Request::LeaseLeases => ReplyBody::Leases(self.leases.keys().copied().collect()),
             Request::HashKv { revision } => {
                 txn::check_revision(&self.state, revision)?;
                 let hash_revision = if revision == 0 { self.state.current.0 } else { revision };
-                Reply::Hash { hash: 7, compact_revision: -1, hash_revision }
+                ReplyBody::Hash { hash: 7, compact_revision: -1, hash_revision }
             }
-            Request::Hash => Reply::Hash { hash: 8, compact_revision: -1, hash_revision: 0 },
+            Request::Hash => ReplyBody::Hash { hash: 8, compact_revision: -1, hash_revision: 0 },
             Request::Alarm(pb::AlarmRequest { action, member_id, alarm }) => {
                 let alarms = match action {
                     0 => self.alarms.of(alarm).collect(),
@@ -444,45 +447,47 @@ impl Model {
                         vec![pb::AlarmMember { member_id, alarm }]
                     }
                 };
-                Reply::Alarms(alarms)
+                ReplyBody::Alarms(alarms)
             }
             Request::CheckLeaseKeys { leases, forbidden } => {
                 let leases = leases.unwrap_or_else(|| self.leases.keys().copied().collect());
                 let held: Vec<Bytes> = leases.iter().flat_map(|id| self.keys_of(*id)).collect();
                 forbidden.check(&held)?;
-                Reply::Done
+                ReplyBody::Done
             }
             Request::Auth { by, command } => {
                 self.auth.check_admin(by.as_ref())?;
                 if let Some(change) = self.auth.change(&command)? {
                     Arc::make_mut(&mut self.auth).apply(&change);
                 }
-                Reply::Done
+                ReplyBody::Done
             }
-            Request::Status => Reply::Status(self.status()),
+            Request::Status => ReplyBody::Status(self.status()),
             Request::Checkpoint
             | Request::Publish(_)
             | Request::Downgrade { .. }
             | Request::ReadIndex
-            | Request::Watermark => Reply::Done,
-            Request::Members(_) => Reply::Members(Vec::new()),
+            | Request::Watermark => ReplyBody::Done,
+            Request::Members(_) => ReplyBody::Members(Vec::new()),
             Request::PeerHash { .. } => unreachable!("there is one member"),
             Request::Import(_) => unreachable!("not a standby"),
         };
-        Ok(self.answer(reply))
+        Ok(self.reply(body))
     }
 
-    fn range(&self, range: pb::RangeRequest) -> Reply {
+    fn range(&self, range: pb::RangeRequest) -> ReplyBody {
         let at = if range.revision > 0 { Revision(range.revision) } else { self.state.current };
         let keys = KeyRange::from_request(&range.key, &range.range_end);
         let limits = ReadLimits::of(&range);
         match self.shard_at(at).range(&range, &keys, at, Coverage::Whole, limits) {
             Ok(rows) => {
-                Reply::Range(RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count })
+                ReplyBody::Range(RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count })
             }
-            Err(TooLong { count }) => {
-                Reply::LongRange(LongRange { request: Arc::new(range), pin: Arc::new(at), count })
-            }
+            Err(RangeTooLarge { count }) => ReplyBody::LargeRange(LargeRange {
+                request: Arc::new(range),
+                pin: Arc::new(at),
+                count,
+            }),
         }
     }
 
@@ -493,14 +498,14 @@ impl Model {
         let mut shard = Shard::new(Limits::SMALL);
         for (sub, (key, row)) in (0..).zip(rows) {
             let (create, version, lease) = (row.create, row.version, row.lease);
-            let change = SeenChange::Put { value: &row.value, create, version, lease };
-            shard.install_seen((row.modified, sub), key, change, &mut Outgoing::default());
+            let change = ChangeRef::Put { value: &row.value, create, version, lease };
+            shard.apply_ref((row.modified, sub), key, change, &mut OutgoingEvents::default());
         }
         shard
     }
 
-    fn answer(&self, reply: Reply) -> Answer {
-        Answer { revision: self.state.current, reply }
+    fn reply(&self, body: ReplyBody) -> Reply {
+        Reply { revision: self.state.current, body }
     }
 
     fn status(&self) -> StatusReply {
@@ -524,7 +529,7 @@ impl Model {
     }
 
     fn keys_of(&self, lease: LeaseId) -> Vec<Bytes> {
-        let held = self.state.newest.iter().filter(|(_, row)| row.lease == lease);
+        let held = self.state.latest.iter().filter(|(_, row)| row.lease == lease);
         held.map(|(key, _)| key.clone()).collect()
     }
 
@@ -558,7 +563,7 @@ impl Model {
         txn::fill_headers(&mut executed.response, before);
         if executed.revision.is_some() {
             self.state.current = next;
-            self.state.past.insert(next, self.state.newest.clone());
+            self.state.past.insert(next, self.state.latest.clone());
             self.publish(next);
         }
         executed.response.header = None;
@@ -594,7 +599,7 @@ impl Model {
             })
             .collect();
         for watch in &self.watches {
-            tell(&mut self.responses, watch, revision, &events);
+            send_events(&mut self.responses, watch, revision, &events);
         }
         self.history.extend(events);
     }
@@ -603,7 +608,7 @@ impl Model {
         use pb::watch_request::RequestUnion;
         match input {
             WatchInput::Open { .. } | WatchInput::Identified(_) => {}
-            WatchInput::Refused(reason) => {
+            WatchInput::Rejected(reason) => {
                 let (watch_id, created, canceled, cancel_reason) = (-1, true, true, reason);
                 let response = pb::WatchResponse {
                     watch_id,
@@ -657,12 +662,12 @@ impl Model {
         let range = KeyRange::from_request(&create.key, &create.range_end);
         let only_deletes = !create.filters.is_empty();
         let watch = Watch { stream, id, range, start, only_deletes };
-        tell(&mut self.responses, &watch, current, &self.history);
+        send_events(&mut self.responses, &watch, current, &self.history);
         self.watches.push(watch);
     }
 }
 
-fn tell(
+fn send_events(
     responses: &mut Vec<(StreamId, pb::WatchResponse)>,
     watch: &Watch,
     revision: Revision,

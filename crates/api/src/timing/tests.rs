@@ -1,6 +1,6 @@
 use std::cell::RefCell;
 
-use cored_metrics::progress::Mark;
+use cored_metrics::progress::ProgressSample;
 use cored_proto::etcdserverpb as pb;
 use prost::Message as _;
 
@@ -59,14 +59,14 @@ thread_local! {
 }
 
 /// A single-core member with a simulated timeline for puts.
-struct Bench {
+struct Fixture {
     world: World,
     core: Arc<cored_metrics::Core>,
     began: Instant,
 }
 
-impl Bench {
-    fn new(others: &[u64]) -> Bench {
+impl Fixture {
+    fn new(others: &[u64]) -> Fixture {
         let cores: Arc<[Arc<cored_metrics::Core>]> = Arc::new([Arc::default()]);
         let core = Arc::clone(&cores[0]);
         let peers = others.iter().map(|member| Arc::new(cored_metrics::Peer::new(*member)));
@@ -75,7 +75,7 @@ impl Bench {
         let log_slow =
             |request: &SlowRequest| LOGGED.with_borrow_mut(|it| it.push(request.clone()));
         let world = World::with(Settings { cores, slow_request, log_slow, ..settings() });
-        Bench { world, core, began: Instant::now() }
+        Fixture { world, core, began: Instant::now() }
     }
 
     fn at(&self, ms: u64) -> Instant {
@@ -83,9 +83,10 @@ impl Bench {
     }
 
     /// Records the core's [`Progress`](metrics::Progress) at time `ms`.
-    fn mark(&self, ms: u64, taken: u64, counter: i64, durable: u64, watermark: i64) {
-        let mark = Mark { at: self.at(ms), taken, counter, logged: 1, durable, watermark };
-        self.core.progress.lock().expect("not poisoned").note(mark);
+    fn sample(&self, ms: u64, taken: u64, counter: i64, durable: u64, watermark: i64) {
+        let sample =
+            ProgressSample { at: self.at(ms), taken, counter, logged: 1, durable, watermark };
+        self.core.progress.lock().expect("not poisoned").record(sample);
     }
 
     /// Puts a key. The request arrives at 10 ms, and its response is ready at `ended_ms`.
@@ -99,20 +100,20 @@ impl Bench {
     }
 
     fn slow(&self) -> Vec<SlowRequest> {
-        slow::report([&self.core.slow].into_iter(), 0)
+        slow_requests::report([&self.core.slow].into_iter(), 0)
     }
 }
 
 #[test]
 fn a_slow_writes_latency_is_broken_down_by_phase() {
     for (others, disk_ms, replication_ms) in [(&[][..], 25, 0), (&[7], 10, 15)] {
-        let mut bench = Bench::new(others);
-        bench.mark(5, 0, 1, 1, 1);
-        bench.mark(15, u64::MAX, 1, 1, 1);
+        let mut bench = Fixture::new(others);
+        bench.sample(5, 0, 1, 1, 1);
+        bench.sample(15, u64::MAX, 1, 1, 1);
         // The request was queued until this point.
-        bench.mark(30, u64::MAX, 2, 0, 1);
-        bench.mark(40, u64::MAX, 2, 1, 1);
-        bench.mark(55, u64::MAX, 2, 1, 2);
+        bench.sample(30, u64::MAX, 2, 0, 1);
+        bench.sample(40, u64::MAX, 2, 1, 1);
+        bench.sample(55, u64::MAX, 2, 1, 2);
         bench.put(55);
         let found = bench.slow();
         let [request] = &found[..] else { panic!("{found:?}") };
@@ -127,27 +128,30 @@ fn a_slow_writes_latency_is_broken_down_by_phase() {
 #[test]
 fn fast_requests_are_only_counted_and_very_slow_ones_are_logged() {
     LOGGED.take();
-    let mut bench = Bench::new(&[]);
+    let mut bench = Fixture::new(&[]);
     let put = METHODS.iter().position(|method| method.name == "Put").expect("a method");
     bench.put(10);
-    assert_eq!((bench.slow().len(), bench.core.durations.calls[put].answered.count()), (0, 1));
+    assert_eq!((bench.slow().len(), bench.core.durations.calls[put].latency.count()), (0, 1));
     bench.put(300);
     assert_eq!((bench.slow().len(), LOGGED.with_borrow(Vec::len)), (1, 0));
     for _ in 0..30 {
         bench.put(400);
     }
-    assert_eq!((bench.slow().len(), LOGGED.with_borrow(Vec::len)), (8, LINES_MAX as usize));
+    assert_eq!(
+        (bench.slow().len(), LOGGED.with_borrow(Vec::len)),
+        (8, LOG_LINES_PER_SECOND_MAX as usize)
+    );
 }
 
 #[test]
 fn a_cancelled_request_is_recorded() {
-    let bench = Bench::new(&[]);
+    let bench = Fixture::new(&[]);
     let api = &bench.world.api;
     let caller = Caller { arrived: Some(bench.began), ..Caller::default() };
     for name in ["Put", "Lock"] {
         let method = method_of(name);
-        let timed = Timed::begin(api, method, &caller, &Who::Nobody, &Bytes::new());
-        while bench.began.elapsed() <= slow::LEAST {
+        let timed = CallTimer::begin(api, method, &caller, &Credential::Anonymous, &Bytes::new());
+        while bench.began.elapsed() <= slow_requests::DURATION_MIN {
             std::thread::yield_now();
         }
         drop(timed);
@@ -159,7 +163,7 @@ fn a_cancelled_request_is_recorded() {
 
 #[test]
 fn slow_requests_can_be_filtered_by_time() {
-    let mut bench = Bench::new(&[]);
+    let mut bench = Fixture::new(&[]);
     // From 90 to 60 seconds ago.
     bench.began -= Duration::from_secs(90);
     bench.put(30_000);

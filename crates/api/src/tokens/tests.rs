@@ -67,20 +67,20 @@ fn a_password_change_invalidates_signed_tokens_for_every_method() {
             continue;
         }
         let request = sample(shape).into();
-        let refusal = if method.kind == Calls::Unary {
+        let rejection = if method.kind == Calls::Unary {
             let call = world.start_as(caller(), &path, request);
             world.outcome(&call).expect(&path).expect_err(&path).message.into_owned()
         } else {
             let mut stream = world.open(&path, caller());
             world.send_bytes(&stream, request);
-            let answer = world.receive_or_end::<WatchResponse>(&mut stream);
-            match answer {
-                Some(answer) => answer.cancel_reason,
+            let response = world.receive_or_end::<WatchResponse>(&mut stream);
+            match response {
+                Some(response) => response.cancel_reason,
                 // As in etcd, this stream closes without an error.
                 None if method.name == "Observe" => continue,
                 None => stream.end.expect(&path).message.into_owned(),
             }
         };
-        assert!(refusal.contains("invalid auth token"), "{path}: {refusal}");
+        assert!(rejection.contains("invalid auth token"), "{path}: {rejection}");
     }
 }

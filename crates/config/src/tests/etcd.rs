@@ -42,15 +42,15 @@ fn every_etcd_flag_is_accepted_with_the_same_default() {
 fn tracing_flags_only_warn() {
     let flags = ["--enable-distributed-tracing", "--experimental-distributed-tracing-address=a:1"];
     let (_, notes) = with(&flags, &[]).expect("accepted");
-    assert_eq!(notes.iter().filter(|note| note.level == Level::Warn).count(), 2);
+    assert_eq!(notes.iter().filter(|event| event.level == Level::Warn).count(), 2);
 }
 
 #[test]
 fn no_effect_flags_are_accepted_and_logged() {
     let noted = |arguments: &[&str]| {
         let (_, notes) = with(arguments, &[]).expect("accepted");
-        let notes = notes.into_iter().filter(|note| note.key == "flag");
-        notes.map(|note| note.value).collect::<Vec<_>>()
+        let notes = notes.into_iter().filter(|event| event.key == "flag");
+        notes.map(|event| event.value).collect::<Vec<_>>()
     };
     let text = "--unsafe-no-fsync: Every write is on the disk before it is acknowledged.";
     assert_eq!(noted(&["--unsafe-no-fsync"]), [text]);
@@ -81,16 +81,16 @@ fn flag_names_from_older_releases_are_accepted() {
 
 #[test]
 fn feature_gate_errors_match_etcd() {
-    let refused = |gates: &str| {
+    let rejected = |gates: &str| {
         let line = usage(&["--feature-gates", gates]);
         let head = format!("invalid value {gates:?} for flag -feature-gates: ");
         line.strip_prefix(&head).expect("the flag and its value").to_owned()
     };
     assert!(with(&["--feature-gates=CompactHashCheck=true,AllBeta=false"], &[]).is_ok());
-    assert_eq!(refused("Foo=true"), "unrecognized feature gate: Foo");
-    assert_eq!(refused("Foo=true,AllBeta"), "missing bool value for AllBeta");
+    assert_eq!(rejected("Foo=true"), "unrecognized feature gate: Foo");
+    assert_eq!(rejected("Foo=true,AllBeta"), "missing bool value for AllBeta");
     assert_eq!(
-        refused("AllBeta=x"),
+        rejected("AllBeta=x"),
         "invalid value of AllBeta=x, err: strconv.ParseBool: parsing \"x\": invalid syntax"
     );
 }

@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::discovery::{Discovery, User};
-use crate::tls::Allowed;
+use crate::tls::CertificateFilter;
 
 /// Parses a configuration file with this content, alongside `arguments` and one environment
 /// variable.
-pub fn file(content: &str, arguments: &[&str]) -> Result<(Config, Vec<Note>), Stop> {
+pub fn file(content: &str, arguments: &[&str]) -> Result<(Config, Vec<Notice>), EarlyExit> {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("etcd.yml");
     std::fs::write(&path, content).expect("written");
@@ -14,9 +14,9 @@ pub fn file(content: &str, arguments: &[&str]) -> Result<(Config, Vec<Note>), St
     with(&[&["--config-file", &path], arguments].concat(), &[("ETCD_NAME", "variable")])
 }
 
-pub fn refused(content: &str) -> String {
+pub fn rejected(content: &str) -> String {
     match file(content, &[]) {
-        Err(Stop::Invalid(error)) => error.to_string(),
+        Err(EarlyExit::Invalid(error)) => error.to_string(),
         other => panic!("{content:?} gave {other:?}"),
     }
 }
@@ -48,14 +48,16 @@ quota-backend-bytes: -1
 #[test]
 fn peer_urls_in_a_file_count_as_explicit() {
     let urls = "listen-peer-urls: http://127.0.0.1:1";
-    assert!(file(urls, &[]).expect("valid").0.names_peer_urls);
-    assert!(!file("", &[]).expect("valid").0.names_peer_urls);
+    assert!(file(urls, &[]).expect("valid").0.has_explicit_peer_urls);
+    assert!(!file("", &[]).expect("valid").0.has_explicit_peer_urls);
 }
 
 #[test]
 fn a_file_can_be_named_by_a_variable() {
     let environment = [("ETCD_CONFIG_FILE", "/no/such/file")];
-    let Err(Stop::Invalid(error)) = with(&[], &environment) else { panic!("expected an error") };
+    let Err(EarlyExit::Invalid(error)) = with(&[], &environment) else {
+        panic!("expected an error")
+    };
     assert!(error.to_string().starts_with("open /no/such/file: "), "{error}");
 }
 
@@ -85,15 +87,18 @@ peer-transport-security:
     assert!(config.client_tls.client_cert_auth && !config.peer_tls.client_cert_auth);
     assert!(config.peer_tls.auto && config.peer_tls.pair.is_none());
     let names = |names: &[&str]| names.iter().map(ToString::to_string).collect();
-    assert_eq!(config.client_tls.allowed, Allowed::Hostnames(names(&["a", "b"])));
-    assert_eq!(config.peer_tls.allowed, Allowed::CommonNames(names(&["c"])));
+    assert_eq!(config.client_tls.allowed, CertificateFilter::Hostnames(names(&["a", "b"])));
+    assert_eq!(config.peer_tls.allowed, CertificateFilter::CommonNames(names(&["c"])));
 }
 
 #[test]
 fn unknown_keys_only_warn() {
     let (_, notes) = file("name: a\nproxy: 'off'\n", &[]).expect("valid");
-    let warned = notes.iter().filter(|note| note.level == Level::Warn);
-    assert_eq!(warned.map(|note| note.value.as_str()).collect::<Vec<_>>(), ["ETCD_NAME", "proxy"]);
+    let warned = notes.iter().filter(|event| event.level == Level::Warn);
+    assert_eq!(
+        warned.map(|event| event.value.as_str()).collect::<Vec<_>>(),
+        ["ETCD_NAME", "proxy"]
+    );
 }
 
 #[test]
@@ -109,17 +114,17 @@ fn invalid_file_values_are_rejected_with_etcds_messages() {
         ("log-outputs: stderr", "string", "log-outputs of type []string"),
         ("grpc-keepalive-interval: 10m", "string", "grpc-keepalive-interval of type time.Duration"),
     ] {
-        assert_eq!(refused(content), format!("{json}{found} {field}{wanted}"), "{content}");
+        assert_eq!(rejected(content), format!("{json}{found} {field}{wanted}"), "{content}");
     }
-    assert_eq!(refused("[1]"), format!("{json}array into Go value of type embed.configYAML"));
-    assert!(refused("name: [a").starts_with("error converting YAML to JSON: yaml: "));
+    assert_eq!(rejected("[1]"), format!("{json}array into Go value of type embed.configYAML"));
+    assert!(rejected("name: [a").starts_with("error converting YAML to JSON: yaml: "));
     assert_eq!(
-        refused("listen-client-urls: foo"),
+        rejected("listen-client-urls: foo"),
         "unexpected error setting up listen-client-urls: URL scheme must be http, https, unix, or \
          unixs: foo"
     );
     assert_eq!(
-        refused("election-timeout: 100"),
+        rejected("election-timeout: 100"),
         "--election-timeout[100ms] should be at least as 5 times as --heartbeat-interval[100ms]"
     );
 }
@@ -147,7 +152,7 @@ fn merge_key_precedence_matches_go_yaml() {
         assert_eq!((config.name.as_str(), config.max_txn_ops), (name, ops), "{content}");
     }
     for content in ["<<: x", "<<:", "<<: [[{}]]"] {
-        assert!(refused(content).ends_with("sequence of maps as the value"), "{content}");
+        assert!(rejected(content).ends_with("sequence of maps as the value"), "{content}");
     }
 }
 
@@ -155,12 +160,12 @@ fn merge_key_precedence_matches_go_yaml() {
 fn aliases_and_nesting_are_bounded() {
     let level = |n: usize| format!("a{}: &a{0} [{}]\n", n + 1, format!("*a{n},").repeat(9));
     let laughs = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
-    assert!(refused(&laughs).ends_with("excessive aliasing"));
-    assert!(refused("a: &a [*a]").ends_with("contains itself"));
+    assert!(rejected(&laughs).ends_with("excessive aliasing"));
+    assert!(rejected("a: &a [*a]").ends_with("contains itself"));
     let level = |n: usize| format!("a{}: &a{0} [*a{n}]\n", n + 1);
     let chain = format!("a0: &a0 x\n{}", (0..100).map(level).collect::<String>());
     for content in [chain, format!("a:\n  {}x", "- ".repeat(100_000))] {
-        assert!(refused(&content).ends_with("exceeded max depth of 64"));
+        assert!(rejected(&content).ends_with("exceeded max depth of 64"));
     }
 }
 
@@ -187,8 +192,8 @@ fn scalars_have_the_types_of_yaml_1_1() {
     {
         assert_eq!(valid(&format!("name: {text}")).name, name, "{text}");
     }
-    assert!(refused("enable-pprof: 'yes'").ends_with("of type bool"));
-    assert!(refused("enable-pprof: !!bool 7").ends_with("as a !!bool"));
+    assert!(rejected("enable-pprof: 'yes'").ends_with("of type bool"));
+    assert!(rejected("enable-pprof: !!bool 7").ends_with("as a !!bool"));
 }
 
 #[test]
@@ -215,7 +220,10 @@ experimental-corrupt-check-time: 10m
 ";
     let config = valid(content);
     assert!(config.client_tls.client_cert_auth);
-    assert_eq!(config.client_tls.allowed, Allowed::CommonNames(vec!["Acme, Inc.".to_owned()]));
+    assert_eq!(
+        config.client_tls.allowed,
+        CertificateFilter::CommonNames(vec!["Acme, Inc.".to_owned()])
+    );
     assert_eq!(config.client_tls.crl_file, Some("revoked".into()));
     assert_eq!(config.auth_token, AuthToken::None);
     assert_eq!(config.watch_progress_interval, Duration::from_secs(7));

@@ -15,10 +15,10 @@ client-transport-security:
 ";
 
 /// Returns the name of the setting that prevents startup.
-fn rejected(outcome: Result<(Config, Vec<Note>), Stop>) -> Option<String> {
+fn rejected(outcome: Result<(Config, Vec<Notice>), EarlyExit>) -> Option<String> {
     match outcome {
         Ok(_) => None,
-        Err(Stop::Invalid(Error::Ignored { name, .. })) => Some(name),
+        Err(EarlyExit::Invalid(Error::Ignored { name, .. })) => Some(name),
         Err(other) => panic!("{other:?}"),
     }
 }

@@ -54,7 +54,7 @@ pub enum Kind {
     /// All changes in one revision.
     Changes = 1,
     /// The source's latest revision.
-    Newest = 2,
+    Latest = 2,
     /// A lease's TTL.
     Lease = 3,
     /// The end of the file.
@@ -128,12 +128,12 @@ impl ChangeFile {
         // effect.
         let map = File::open(path).and_then(|file| unsafe { Mmap::map(&file) });
         let map = map.map_err(Failure::file(path))?;
-        let damaged = |why: &str| Failure::Damaged { path: path.to_owned(), why: why.to_owned() };
+        let corrupt = |why: &str| Failure::Corrupt { path: path.to_owned(), why: why.to_owned() };
         if !map.starts_with(MAGIC) || map.len() < HEADER_BYTES {
-            return Err(damaged("not a change file"));
+            return Err(corrupt("not a change file"));
         }
         if number_32(&map, 8) != crc32c::crc32c(&map[12..HEADER_BYTES]) {
-            return Err(damaged("header checksum mismatch"));
+            return Err(corrupt("header checksum mismatch"));
         }
         let version = number_32(&map, 12);
         if version > VERSION {
@@ -149,7 +149,7 @@ impl ChangeFile {
         if is_complete {
             let at = file.map.len().saturating_sub(RECORD_BYTES + 16).max(HEADER_BYTES);
             let end = record(&file.map[at..]).filter(|(record, _)| record.kind == Kind::End);
-            let (end, _) = end.ok_or_else(|| damaged("missing end record"))?;
+            let (end, _) = end.ok_or_else(|| corrupt("missing end record"))?;
             let (earliest_ms, latest_ms) = end.numbers();
             file.extent = Extent { last: end.revision, earliest_ms, latest_ms };
         } else {
@@ -171,7 +171,7 @@ impl ChangeFile {
         Records { bytes: &self.map, at: HEADER_BYTES }
     }
 
-    /// Verifies every record, and fails with [`Failure::Damaged`] on an invalid one.
+    /// Verifies every record, and fails with [`Failure::Corrupt`] on an invalid one.
     pub fn check(&self) -> Result<(), Failure> {
         let mut records = self.records();
         records.by_ref().for_each(drop);
@@ -179,7 +179,7 @@ impl ChangeFile {
             return Ok(());
         }
         let why = format!("the record at {} is corrupt", records.at);
-        Err(Failure::Damaged { path: self.path.clone(), why })
+        Err(Failure::Corrupt { path: self.path.clone(), why })
     }
 
     pub fn path(&self) -> &Path {
@@ -227,7 +227,7 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
     }
     let kind = match number_32(bytes, 8) {
         1 => Kind::Changes,
-        2 => Kind::Newest,
+        2 => Kind::Latest,
         3 => Kind::Lease,
         4 => Kind::End,
         _ => return None,
@@ -313,8 +313,8 @@ impl Writer {
     }
 
     /// Records that `revision` was the source's latest at `time_ms`.
-    pub fn newest(&mut self, revision: i64, time_ms: i64) -> Result<(), Failure> {
-        self.append(Kind::Newest, revision, time_ms, |_| ())
+    pub fn latest(&mut self, revision: i64, time_ms: i64) -> Result<(), Failure> {
+        self.append(Kind::Latest, revision, time_ms, |_| ())
     }
 
     /// Records a lease's TTL.
@@ -360,7 +360,7 @@ impl Writer {
         fill(&mut self.record);
         let Ok(content_bytes) = u32::try_from(self.record.len() - RECORD_BYTES) else {
             let text = format!("revision {revision} is larger than 4 GiB");
-            return Err(Failure::Refused(text));
+            return Err(Failure::Rejected(text));
         };
         self.record[4..8].copy_from_slice(&content_bytes.to_le_bytes());
         self.record[8..12].copy_from_slice(&(kind as u32).to_le_bytes());

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::changes::{ChangeFile, Writer};
 use super::directory::{Directory, Files};
-use super::moment::{Moment, When};
+use super::restore_point::{RestorePoint, RestoreTarget};
 use crate::failure::Failure;
 
 fn changes(revision: i64, key: &str) -> Changes {
@@ -40,7 +40,7 @@ fn archive(revisions: &str) -> TempDir {
             writer.get_or_insert_with(|| files.begin(9, revision, time_ms).expect("a file"));
         match word.contains('=') {
             true => writer.changes(&changes(revision, "a"), time_ms).expect("written"),
-            false => writer.newest(revision, time_ms).expect("written"),
+            false => writer.latest(revision, time_ms).expect("written"),
         }
     }
     writer.expect("an open file").sync().expect("written");
@@ -49,9 +49,9 @@ fn archive(revisions: &str) -> TempDir {
 
 #[test]
 fn times_resolve_to_revisions() {
-    let at = |archive: &TempDir, second: i64| match Moment::find(
+    let at = |archive: &TempDir, second: i64| match RestorePoint::find(
         archive.path(),
-        When::Time(second * 1000 + 500),
+        RestoreTarget::Time(second * 1000 + 500),
     ) {
         Ok(moment) => moment.revision.to_string(),
         Err(failure) => failure.to_string(),
@@ -79,15 +79,15 @@ fn times_resolve_to_revisions() {
 #[test]
 fn a_revision_needs_a_snapshot_and_all_changes_since() {
     let archive = archive("10=2 11=3 | 12=4 13=5 | 50=9 51=10");
-    let find = |when| Moment::find(archive.path(), when);
-    let moment = find(When::Revision(4)).expect("no gap");
+    let find = |when| RestorePoint::find(archive.path(), when);
+    let moment = find(RestoreTarget::Revision(4)).expect("no gap");
     assert_eq!(moment.later().expect("valid changes").key(), Some(&b"a"[..]));
     for (revision, missing) in [(0, "begins with revision 1"), (6, "6 to 6"), (10, "6 to 10")] {
-        let failure = find(When::Revision(revision)).expect_err("rejected").to_string();
+        let failure = find(RestoreTarget::Revision(revision)).expect_err("rejected").to_string();
         assert!(failure.contains(missing), "{failure}");
     }
     File::create(Files::list(archive.path()).expect("a list").snapshot(9)).expect("a file");
-    assert_eq!(find(When::End).expect("a later snapshot").revision, 10);
+    assert_eq!(find(RestoreTarget::End).expect("a later snapshot").revision, 10);
 }
 
 #[test]
@@ -108,13 +108,14 @@ fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
     let mut writer = Writer::resume(&torn).expect("an open file");
     writer.changes(&changes(5, "b"), 14_000).expect("written");
     writer.sync().expect("written");
-    assert_eq!(Moment::find(archive.path(), When::End).expect("no gap").revision, 5);
+    assert_eq!(RestorePoint::find(archive.path(), RestoreTarget::End).expect("no gap").revision, 5);
 
     let mut bytes = fs::read(complete.path()).expect("a file");
     bytes[90] ^= 1;
     fs::write(complete.path(), bytes).expect("a file");
-    let moment = Moment::find(archive.path(), When::Revision(3)).expect("the end record is intact");
-    assert!(matches!(moment.later(), Err(Failure::Damaged { .. })));
+    let moment = RestorePoint::find(archive.path(), RestoreTarget::Revision(3))
+        .expect("the end record is intact");
+    assert!(matches!(moment.later(), Err(Failure::Corrupt { .. })));
 }
 
 #[test]

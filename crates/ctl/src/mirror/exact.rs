@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_net::client::revisions::{
-    ALL, Changes, Error, Known, Revisions, Step, compacted, newest,
+    ALL, Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
 };
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -37,23 +37,23 @@ use tokio::time::{Instant, sleep, timeout};
 use super::leases::Leases;
 use crate::client::{Call, Client};
 use crate::failure::{Code, Failure};
-use crate::print::{Printed, Printer};
+use crate::print::{Outcome, Printer};
 use crate::process;
 use crate::watch::is_delete;
 
 /// Interval for syncing leases and compactions.
 const TICK: Duration = Duration::from_secs(10);
 /// Delay before retrying an unreachable cluster.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time the source stays fenced during a takeover.
-const FENCE_MAX: Duration = Duration::from_secs(60);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Attempts per comparison, since the source may be compacted between the two hashes.
 const COMPARISONS_MAX: usize = 5;
 /// The TTL for a lease that no longer exists on the source, until its keys are deleted.
-const TTL_S: i64 = 60;
+const FALLBACK_TTL_S: i64 = 60;
 
 /// The configuration of an exact mirror.
-pub struct Exact {
+pub struct ExactMirror {
     /// The cluster that clients write to.
     pub source: Rc<Client>,
     pub copy: Rc<Client>,
@@ -66,7 +66,7 @@ pub struct Exact {
 
 /// A running mirror.
 struct Mirror {
-    options: Exact,
+    options: ExactMirror,
     leases: Rc<Leases>,
     /// The copy's revision.
     revision: i64,
@@ -74,10 +74,10 @@ struct Mirror {
     compacted: i64,
 }
 
-impl Exact {
+impl ExactMirror {
     /// Mirrors until the copy takes over or the process is interrupted. Fails if the clusters
     /// diverge or either rejects a request.
-    pub async fn run(self) -> Printed {
+    pub async fn run(self) -> Outcome {
         let mut stopped = pin!(process::stopped());
         let follow = async {
             let mut mirror = Mirror::begin(self).await?;
@@ -96,7 +96,7 @@ impl Exact {
         mirror.take_over(stop).await
     }
 
-    fn say(&self, text: &str) -> Printed {
+    fn print_line(&self, text: &str) -> Outcome {
         self.out.line(format_args!("{text}"))?;
         self.out.flush()
     }
@@ -104,12 +104,12 @@ impl Exact {
 
 impl Mirror {
     /// Waits for the copy to be reachable and verifies it against the source.
-    async fn begin(options: Exact) -> Result<Mirror, Failure> {
+    async fn begin(options: ExactMirror) -> Result<Mirror, Failure> {
         let header = loop {
-            match newest(&options.copy).await {
-                Err(error) if !error.is_refusal() => {
-                    options.say(&format!("Waiting for the other cluster: {error}"))?;
-                    sleep(PAUSE).await;
+            match latest_revision(&options.copy).await {
+                Err(error) if !error.is_rejection() => {
+                    options.print_line(&format!("Waiting for the other cluster: {error}"))?;
+                    sleep(RETRY_DELAY).await;
                 }
                 header => break header?,
             }
@@ -119,78 +119,80 @@ impl Mirror {
         fence(&options.copy, AlarmAction::Deactivate).await?;
         let revision = header.revision;
         let mut mirror = Mirror { options, leases, revision, compacted: 0 };
-        let newest = newest(&mirror.options.source).await?.revision;
-        if newest < revision {
-            return Err(Failure::Refused(format!(
-                "the other cluster is at revision {revision}, this one at {newest}: it is not a copy"
+        let latest = latest_revision(&mirror.options.source).await?.revision;
+        if latest < revision {
+            return Err(Failure::Rejected(format!(
+                "the other cluster is at revision {revision}, this one at {latest}: it is not a copy"
             )));
         }
-        mirror.compare(newest).await?;
+        mirror.compare(latest).await?;
         mirror.compare_users().await?;
         mirror.copy_leases().await?;
-        mirror.options.say(&format!("Both clusters are the same at revision {revision}"))?;
+        mirror.options.print_line(&format!("Both clusters are the same at revision {revision}"))?;
         Ok(mirror)
     }
 
     /// Replays revisions. Returns once the copy has caught up, if it is to take over.
-    async fn follow(&mut self) -> Printed {
+    async fn follow(&mut self) -> Outcome {
         let source = Rc::clone(&self.options.source);
-        let mut revisions = Revisions::after(source, Known::number(self.revision));
-        let (mut tick, mut newest) = (Instant::now() + TICK, i64::MAX);
-        while !self.options.takes_over || self.revision < newest {
+        let mut revisions = Revisions::after(source, KnownRevision::number(self.revision));
+        let (mut tick, mut latest) = (Instant::now() + TICK, i64::MAX);
+        while !self.options.takes_over || self.revision < latest {
             let due = (&mut tick, TICK);
             match revisions.next_ticking(due, async || self.tick().await).await? {
-                Ok(Step::Opened { newest: now }) => newest = now,
+                Ok(Step::Opened { latest: now }) => latest = now,
                 Ok(Step::Changes(changes)) => self.apply(&changes).await?,
-                Err(Error::Call(error)) if !error.is_refusal() => sleep(PAUSE).await,
+                Err(Error::Call(error)) if !error.is_rejection() => sleep(RETRY_DELAY).await,
                 Err(Error::Call(error)) => return Err(error.into()),
-                Err(error) => return Err(Failure::Refused(error.to_string())),
+                Err(error) => return Err(Failure::Rejected(error.to_string())),
             }
         }
         Ok(())
     }
 
     /// Fences the source, and lifts the fence if the takeover fails.
-    async fn take_over(&mut self, stop: impl Future<Output = Printed>) -> Printed {
+    async fn take_over(&mut self, stop: impl Future<Output = Outcome>) -> Outcome {
         self.compare_users().await?;
         let source = Rc::clone(&self.options.source);
-        let done = timeout(FENCE_MAX, or(stop, self.complete())).await.unwrap_or_else(|_| {
-            Err(Failure::Refused(format!("the other cluster was not ready after {FENCE_MAX:?}")))
+        let done = timeout(FENCE_TIMEOUT, or(stop, self.complete())).await.unwrap_or_else(|_| {
+            Err(Failure::Rejected(format!(
+                "the other cluster was not ready after {FENCE_TIMEOUT:?}"
+            )))
         });
         let Err(failure) = done else { return Ok(()) };
-        let text = match timeout(FENCE_MAX, fence(&source, AlarmAction::Deactivate)).await {
+        let text = match timeout(FENCE_TIMEOUT, fence(&source, AlarmAction::Deactivate)).await {
             Ok(Ok(())) => "This cluster accepts writes again",
             _ => "This cluster may still reject writes: run `alarm disarm`",
         };
-        Err(Failure::Refused(format!("{failure}. {text}")))
+        Err(Failure::Rejected(format!("{failure}. {text}")))
     }
 
-    async fn complete(&mut self) -> Printed {
+    async fn complete(&mut self) -> Outcome {
         let source = Rc::clone(&self.options.source);
         fence(&source, AlarmAction::Activate).await?;
         // Counting all keys waits for every write accepted before the fence.
         let (key, range_end) = (ALL.into(), ALL.into());
         let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
-        let last = ask(&source, &count).await?.header.unwrap_or_default().revision;
-        let mut revisions = Revisions::after(source, Known::number(self.revision));
+        let last = retry(&source, &count).await?.header.unwrap_or_default().revision;
+        let mut revisions = Revisions::after(source, KnownRevision::number(self.revision));
         while self.revision < last {
             match revisions.next().await {
                 Ok(Step::Changes(changes)) => self.apply(&changes).await?,
                 Ok(Step::Opened { .. }) => {}
-                Err(error) => return Err(Failure::Refused(error.to_string())),
+                Err(error) => return Err(Failure::Rejected(error.to_string())),
             }
         }
         self.copy_leases().await?;
         let hash = self.compare(last).await?;
         self.leases.renew_all().await?;
-        self.options.say(&format!(
+        self.options.print_line(&format!(
             "The other cluster has everything up to revision {last}, with HashKV {hash}. Clients can use it now. This cluster \
              rejects all writes until `alarm disarm`"
         ))
     }
 
     /// Replays one revision.
-    async fn apply(&mut self, changes: &Changes) -> Printed {
+    async fn apply(&mut self, changes: &Changes) -> Outcome {
         for event in &changes.events {
             let lease = event.kv.as_ref().map_or(0, |kv| kv.lease);
             if lease != 0 && !self.leases.has(lease) {
@@ -204,7 +206,7 @@ impl Mirror {
         };
         let found = self.write(&write, changes.revision).await?;
         if found != changes.revision {
-            return Err(Failure::Refused(format!(
+            return Err(Failure::Rejected(format!(
                 "the other cluster is at revision {found}, expected {}: something else writes to it",
                 changes.revision
             )));
@@ -228,16 +230,16 @@ impl Mirror {
                 Write::Txn(operations) => {
                     let (compare, success) = (older(operations, revision), operations.clone());
                     let request = TxnRequest { compare, success, ..<_>::default() };
-                    copy.call(&request).await.map(|answer| answer.header)
+                    copy.call(&request).await.map(|response| response.header)
                 }
                 Write::Revoke(id) => {
-                    copy.call(&LeaseRevokeRequest { id: *id }).await.map(|answer| answer.header)
+                    copy.call(&LeaseRevokeRequest { id: *id }).await.map(|response| response.header)
                 }
             };
             let found = match header {
-                Err(error) if !error.is_refusal() => {
+                Err(error) if !error.is_rejection() => {
                     let read = RangeRequest { key: ALL.into(), ..<_>::default() };
-                    ask(copy, &read).await?.header.unwrap_or_default().revision
+                    retry(copy, &read).await?.header.unwrap_or_default().revision
                 }
                 header => return Ok(header?.unwrap_or_default().revision),
             };
@@ -254,10 +256,10 @@ impl Mirror {
         if let Some(operations) = self.with_ranges(events, 1).await? {
             return Ok(Write::Txn(operations));
         }
-        let first = ask(copy, &RangeRequest { key: key(&events[0]), ..<_>::default() }).await?;
+        let first = retry(copy, &RangeRequest { key: key(&events[0]), ..<_>::default() }).await?;
         let id = first.kvs.first().map_or(0, |kv| kv.lease);
         if id != 0 && events.iter().all(is_delete) {
-            let lease_keys = ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
+            let lease_keys = retry(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
             let lease_keys: HashSet<Bytes> = lease_keys.into_iter().collect();
             if lease_keys == events.iter().map(key).collect::<HashSet<_>>() {
                 return Ok(Write::Revoke(id));
@@ -265,7 +267,7 @@ impl Mirror {
         }
         let operations = self.with_ranges(events, self.options.max_txn_ops).await?;
         operations.map(Write::Txn).ok_or_else(|| {
-            Failure::Refused(format!(
+            Failure::Rejected(format!(
                 "revision {} has {} changes. --max-txn-ops must be at least that, here and on the other cluster",
                 changes.revision,
                 events.len()
@@ -309,7 +311,7 @@ impl Mirror {
         while low < high {
             let DeleteRangeRequest { key, range_end, .. } = span(&run[..tried]);
             let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
-            match ask(&self.options.copy, &count).await?.count == tried as i64 {
+            match retry(&self.options.copy, &count).await?.count == tried as i64 {
                 true => low = tried,
                 false => high = tried - 1,
             }
@@ -319,7 +321,7 @@ impl Mirror {
     }
 
     /// Copies what watches do not report: leases and compactions.
-    async fn tick(&mut self) -> Printed {
+    async fn tick(&mut self) -> Outcome {
         self.copy_leases().await?;
         match compacted(&self.options.source).await {
             Ok(revision) if revision > self.compacted && revision <= self.revision => {
@@ -329,7 +331,7 @@ impl Mirror {
         }
     }
 
-    async fn compact(&mut self, revision: i64) -> Printed {
+    async fn compact(&mut self, revision: i64) -> Outcome {
         let request = CompactionRequest { revision, physical: true };
         call_unless_done(&self.options.copy, &request, "has been compacted").await?;
         self.compacted = revision;
@@ -338,15 +340,15 @@ impl Mirror {
 
     /// Grants leases missing on the copy, and revokes those gone from the source. A lease that
     /// still has keys is kept until their deletion is replayed.
-    async fn copy_leases(&mut self) -> Printed {
-        let answer = ask(&self.options.source, &LeaseLeasesRequest {}).await?;
-        let source_leases: HashSet<i64> = answer.leases.iter().map(|lease| lease.id).collect();
+    async fn copy_leases(&mut self) -> Outcome {
+        let response = retry(&self.options.source, &LeaseLeasesRequest {}).await?;
+        let source_leases: HashSet<i64> = response.leases.iter().map(|lease| lease.id).collect();
         for id in source_leases.iter().filter(|id| !self.leases.has(**id)) {
             self.copy_lease(*id).await?;
         }
         let copy = &self.options.copy;
         for id in self.leases.ids().into_iter().filter(|id| !source_leases.contains(id)) {
-            if ask(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
+            if retry(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
                 self.leases.forget(id);
                 call_unless_done(copy, &LeaseRevokeRequest { id }, "not found").await?;
             }
@@ -354,37 +356,38 @@ impl Mirror {
         Ok(())
     }
 
-    async fn copy_lease(&self, id: i64) -> Printed {
+    async fn copy_lease(&self, id: i64) -> Outcome {
         let request = LeaseTimeToLiveRequest { id, keys: false };
-        let answer = ask(&self.options.source, &request).await?;
-        let ttl = if answer.granted_ttl > 0 { answer.granted_ttl } else { TTL_S };
+        let response = retry(&self.options.source, &request).await?;
+        let ttl = if response.granted_ttl > 0 { response.granted_ttl } else { FALLBACK_TTL_S };
         let request = LeaseGrantRequest { id, ttl };
         call_unless_done(&self.options.copy, &request, "already exists").await?;
         self.leases.add(id);
         Ok(())
     }
 
-    /// Compares both clusters' hashes at the copy's revision and returns the hash. `newest` is the
+    /// Compares both clusters' hashes at the copy's revision and returns the hash. `latest` is the
     /// source's latest revision.
-    async fn compare(&mut self, newest: i64) -> Result<u32, Failure> {
+    async fn compare(&mut self, latest: i64) -> Result<u32, Failure> {
         // At its compacted revision, etcd returns the pre-compaction hash, unless asked for
         // revision 0 (latest).
-        let at_source = if newest == self.revision { 0 } else { self.revision };
+        let at_source = if latest == self.revision { 0 } else { self.revision };
         for _ in 0..COMPARISONS_MAX {
             let request = HashKvRequest { revision: at_source };
-            let source = self.options.source.call_patiently(&request).await?;
-            let copy = self.options.copy.call_patiently(&HashKvRequest { revision: 0 }).await?;
+            let source = self.options.source.call_without_deadline(&request).await?;
+            let copy =
+                self.options.copy.call_without_deadline(&HashKvRequest { revision: 0 }).await?;
             match source.compact_revision.cmp(&copy.compact_revision) {
                 Ordering::Greater => self.compact(source.compact_revision).await?,
                 Ordering::Less => {
                     let at = copy.compact_revision;
-                    return Err(Failure::Refused(format!(
+                    return Err(Failure::Rejected(format!(
                         "the other cluster is compacted at {at}. Run `compaction {at}` here, so that both can be compared"
                     )));
                 }
                 Ordering::Equal if source.hash == copy.hash => return Ok(source.hash),
                 Ordering::Equal => {
-                    return Err(Failure::Refused(format!(
+                    return Err(Failure::Rejected(format!(
                         "the clusters differ at revision {}: HashKV is {} here and {} there",
                         self.revision, source.hash, copy.hash
                     )));
@@ -392,54 +395,55 @@ impl Mirror {
             }
         }
         let text = "this cluster was compacted during the comparison; try again";
-        Err(Failure::Refused(text.into()))
+        Err(Failure::Rejected(text.into()))
     }
 
     /// Checks that users and roles are unchanged since the copy was made. They are not mirrored.
-    async fn compare_users(&self) -> Printed {
-        let here = ask(&self.options.source, &AuthStatusRequest {}).await?;
-        let there = ask(&self.options.copy, &AuthStatusRequest {}).await?;
+    async fn compare_users(&self) -> Outcome {
+        let here = retry(&self.options.source, &AuthStatusRequest {}).await?;
+        let there = retry(&self.options.copy, &AuthStatusRequest {}).await?;
         if (here.enabled, here.auth_revision) == (there.enabled, there.auth_revision) {
             return Ok(());
         }
         let text =
             "users or roles have changed since the copy was made; make the same changes there";
-        Err(Failure::Refused(text.into()))
+        Err(Failure::Rejected(text.into()))
     }
 }
 
 /// Raises or clears the CORRUPT alarm, which blocks all writes and lease expiry.
-async fn fence(client: &Client, action: AlarmAction) -> Printed {
+async fn fence(client: &Client, action: AlarmAction) -> Outcome {
     let alarm = AlarmType::Corrupt as i32;
     let request =
         |action: AlarmAction, member_id| AlarmRequest { action: action.into(), member_id, alarm };
     if action == AlarmAction::Activate {
-        let member_id = ask(client, &StatusRequest {}).await?.header.unwrap_or_default().member_id;
-        return ask(client, &request(action, member_id)).await.map(drop);
+        let member_id =
+            retry(client, &StatusRequest {}).await?.header.unwrap_or_default().member_id;
+        return retry(client, &request(action, member_id)).await.map(drop);
     }
-    for armed in ask(client, &request(AlarmAction::Get, 0)).await?.alarms {
+    for armed in retry(client, &request(AlarmAction::Get, 0)).await?.alarms {
         if armed.alarm == alarm {
-            ask(client, &request(action, armed.member_id)).await?;
+            retry(client, &request(action, armed.member_id)).await?;
         }
     }
     Ok(())
 }
 
 /// Retries an idempotent request until it succeeds or is rejected.
-pub async fn ask<C: Call>(client: &Client, request: &C) -> Result<C::Answer, Failure> {
+pub async fn retry<C: Call>(client: &Client, request: &C) -> Result<C::Response, Failure> {
     loop {
         match client.call(request).await {
-            Err(error) if !error.is_refusal() => sleep(PAUSE).await,
-            answer => return Ok(answer?),
+            Err(error) if !error.is_rejection() => sleep(RETRY_DELAY).await,
+            response => return Ok(response?),
         }
     }
 }
 
-/// Like [`ask`], but treats an error ending in `text` as already done.
-async fn call_unless_done<C: Call>(client: &Client, request: &C, text: &str) -> Printed {
-    match ask(client, request).await {
+/// Like [`retry`], but treats an error ending in `text` as already done.
+async fn call_unless_done<C: Call>(client: &Client, request: &C, text: &str) -> Outcome {
+    match retry(client, request).await {
         Err(Failure::Command { text: found, .. }) if found.ends_with(text) => Ok(()),
-        answer => answer.map(drop),
+        response => response.map(drop),
     }
 }
 

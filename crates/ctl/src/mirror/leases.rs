@@ -10,7 +10,7 @@ use cored_proto::etcdserverpb::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::exact::ask;
+use super::exact::retry;
 use crate::client::{Call as _, Client, Error};
 use crate::failure::Failure;
 
@@ -30,12 +30,12 @@ impl Leases {
     /// Renews all of a cluster's leases and keeps renewing them in the background. Fails if access
     /// is denied or leases have already expired.
     pub async fn of(client: Rc<Client>) -> Result<Rc<Leases>, Failure> {
-        let found = ask(&client, &LeaseLeasesRequest {}).await?.leases;
+        let found = retry(&client, &LeaseLeasesRequest {}).await?.leases;
         let due = found.iter().map(|lease| (lease.id, Instant::now())).collect();
         let leases = Rc::new(Leases { client, due: RefCell::new(due) });
         if !leases.renew().await? {
             let text = "the other cluster's leases have expired. Make a new copy, and start this command before starting the copy";
-            return Err(Failure::Refused(text.into()));
+            return Err(Failure::Rejected(text.into()));
         }
         let renewing = Rc::downgrade(&leases);
         tokio::task::spawn_local(async move {

@@ -10,11 +10,11 @@ use prost::Message as _;
 use prost::encoding::decode_varint;
 use serde_json::{Map, Value};
 
-use crate::client::Answer;
+use crate::client::Response;
 
 /// Converts a response to JSON.
-pub fn value<A: Answer>(answer: &A) -> Value {
-    message(&answer.encode_to_vec(), A::shape())
+pub fn value<A: Response>(response: &A) -> Value {
+    message(&response.encode_to_vec(), A::shape())
 }
 
 /// Converts an event to JSON.
@@ -90,13 +90,13 @@ mod tests {
     fn json_matches_etcdctl() {
         let header = Some(ResponseHeader { cluster_id: u64::MAX, revision: 6, ..<_>::default() });
         let kv = KeyValue { key: "a".into(), value: "\0<".into(), lease: -1, ..<_>::default() };
-        let answer = RangeResponse { header, kvs: vec![kv.clone(), kv], more: true, count: 0 };
+        let response = RangeResponse { header, kvs: vec![kv.clone(), kv], more: true, count: 0 };
         let pair = "{\"key\":\"YQ==\",\"value\":\"ADw=\",\"lease\":-1}";
         let header = "{\"cluster_id\":18446744073709551615,\"revision\":6}";
         let expected = format!("{{\"header\":{header},\"kvs\":[{pair},{pair}],\"more\":true}}");
-        assert_eq!(text(&value(&answer)), expected);
-        let answer = HashKvResponse { compact_revision: -1, ..<_>::default() };
-        assert_eq!(text(&value(&answer)), "{\"compact_revision\":-1}");
+        assert_eq!(text(&value(&response)), expected);
+        let response = HashKvResponse { compact_revision: -1, ..<_>::default() };
+        assert_eq!(text(&value(&response)), "{\"compact_revision\":-1}");
         assert_eq!(text(&"<a&b>".into()), "\"\\u003ca\\u0026b\\u003e\"");
     }
 }

@@ -13,19 +13,19 @@ use super::machine::seconds;
 
 /// An archive with a single top-level directory.
 pub struct Archive {
-    folder: String,
+    directory: String,
     files: Builder<Vec<u8>>,
 }
 
 impl Archive {
-    pub fn new(folder: &str) -> Archive {
-        Archive { folder: folder.to_owned(), files: Builder::new(Vec::new()) }
+    pub fn new(directory: &str) -> Archive {
+        Archive { directory: directory.to_owned(), files: Builder::new(Vec::new()) }
     }
 
     /// Adds a file, replacing characters in its name that a file system might reject.
     pub fn add(&mut self, name: &str, content: &[u8]) {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-        let name = format!("{}/{name}", self.folder).replace(|c| !is_plain(c), "_");
+        let name = format!("{}/{name}", self.directory).replace(|c| !is_plain(c), "_");
         let mut header = Header::new_gnu();
         header.set_mode(0o644);
         header.set_mtime(seconds());
@@ -50,16 +50,16 @@ mod tests {
 
     #[test]
     fn tar_can_extract_the_archive() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("a.tar.gz");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("a.tar.gz");
         let mut archive = Archive::new("report");
         archive.add("one", &[b'x'; 600]);
         archive.add("http://a:1/two words", b"y\n");
         archive.write(&path).expect("a new file");
         let unpack =
-            Command::new("tar").arg("-xzf").arg(&path).arg("-C").arg(folder.path()).status();
+            Command::new("tar").arg("-xzf").arg(&path).arg("-C").arg(directory.path()).status();
         assert!(unpack.expect("tar").success());
-        let read = |name: &str| std::fs::read(folder.path().join("report").join(name));
+        let read = |name: &str| std::fs::read(directory.path().join("report").join(name));
         assert_eq!(read("one").expect("a file"), [b'x'; 600]);
         assert_eq!(read("http_/a_1/two_words").expect("a file"), b"y\n");
     }

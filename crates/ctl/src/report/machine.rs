@@ -62,8 +62,8 @@ pub fn state() -> String {
 }
 
 /// Returns a command's stdout, or an empty string if it cannot be started.
-fn output(program: &str, arguments: &[&str]) -> String {
-    let done = Command::new(program).args(arguments).output();
+fn output(executable: &str, arguments: &[&str]) -> String {
+    let done = Command::new(executable).args(arguments).output();
     done.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default()
 }
 
@@ -87,7 +87,7 @@ pub fn logs(
     }
     for path in more {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        logs.push((name, end_of(path).map_err(Failure::file(path))?));
+        logs.push((name, read_tail(path).map_err(Failure::file(path))?));
     }
     Ok(logs.into_iter().map(|(name, log)| (name, without_keys(&log))).collect())
 }
@@ -100,7 +100,7 @@ fn log_of(process: &Path, pid: &str, words: &[&str]) -> Option<String> {
         at.and_then(|at| words[at].split_once('=').map(|it| it.1).or(words.get(at + 1).copied()));
     let files = outputs.into_iter().flat_map(|outputs| outputs.split(','));
     let files = files.map(|file| process.join("cwd").join(file)).chain([process.join("fd/2")]);
-    let mut found = files.filter(|path| path.is_file()).filter_map(|path| end_of(&path).ok());
+    let mut found = files.filter(|path| path.is_file()).filter_map(|path| read_tail(&path).ok());
     found.next().or_else(|| {
         let pid = format!("_PID={pid}");
         let lines = output("journalctl", &[&pid, "-n", LOG_LINES, "-o", "cat", "--no-pager"]);
@@ -108,7 +108,7 @@ fn log_of(process: &Path, pid: &str, words: &[&str]) -> Option<String> {
     })
 }
 
-fn end_of(path: &Path) -> io::Result<String> {
+fn read_tail(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
     file.seek(SeekFrom::Start(len.saturating_sub(LOG_BYTES)))?;

@@ -106,7 +106,7 @@ pub fn verdict(
     found.extend(slow_disks(&responding));
     found.extend(behind(&responding));
     for member in &responding {
-        found.extend(worn(member, now));
+        found.extend(resource_warnings(member, now));
     }
     found.extend(releases(&responding));
     found.extend(slow_requests(slow));
@@ -166,37 +166,37 @@ fn slow_disks(members: &[&Facts]) -> Vec<String> {
 
 fn behind(members: &[&Facts]) -> Vec<String> {
     let revision = |member: &Facts| member.get("etcd_debugging_mvcc_current_revision");
-    let newest = members.iter().map(|it| revision(it)).fold(0.0, f64::max);
-    let lag = |member: &&&Facts| newest - revision(member) >= LAG_MAX;
+    let latest = members.iter().map(|it| revision(it)).fold(0.0, f64::max);
+    let lag = |member: &&&Facts| latest - revision(member) >= LAG_MAX;
     let line = |member: &&Facts| {
         format!(
             "{} is {} revisions behind the most up-to-date member.",
             member.name,
-            newest - revision(member)
+            latest - revision(member)
         )
     };
     members.iter().filter(lag).map(line).collect()
 }
 
 /// Reports nearly exhausted resources, frequent leader changes and slow peer links.
-fn worn(member: &Facts, now: u64) -> Vec<String> {
+fn resource_warnings(member: &Facts, now: u64) -> Vec<String> {
     let (name, get) = (&member.name, |name| member.get(name));
     let mut found = Vec::new();
-    let mut almost = |used: f64, all: f64, text: &str| {
+    let mut check_usage = |used: f64, all: f64, text: &str| {
         if all > 0.0 && used / all >= UTILIZATION_MAX {
             found.push(format!("{name} uses {:.0} % of {text}.", used / all * 100.0));
         }
     };
     let quota = get("etcd_server_quota_backend_bytes");
-    almost(
+    check_usage(
         get("etcd_mvcc_db_total_size_in_use_in_bytes"),
         quota,
         "its quota; at 100 % writes are rejected",
     );
-    almost(get("process_open_fds"), get("process_max_fds"), "its open file limit");
+    check_usage(get("process_open_fds"), get("process_max_fds"), "its open file limit");
     let cpu = member.samples.as_ref();
     let cpu = cpu.and_then(|(before, now)| now.rate(before, "process_cpu_seconds_total"));
-    almost(cpu.unwrap_or_default(), get("cored_cores"), "its cores");
+    check_usage(cpu.unwrap_or_default(), get("cored_cores"), "its cores");
     let changes = get("etcd_server_leader_changes_seen_total");
     let hours = (now as f64 - get("process_start_time_seconds")) / 3600.0;
     if changes > 3.0 && changes / hours > 1.0 {
@@ -272,11 +272,11 @@ etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {writes}
 
     #[test]
     fn reports_other_problems() {
-        let newest = "etcd_debugging_mvcc_current_revision 9000\n";
+        let latest = "etcd_debugging_mvcc_current_revision 9000\n";
         let old = "etcd_debugging_mvcc_current_revision 2000\netcd_server_quota_backend_bytes 100
 etcd_mvcc_db_total_size_in_use_in_bytes 90\nprocess_start_time_seconds 3600
 etcd_server_leader_changes_seen_total 9\n";
-        let mut members = [member("a", 1, newest), member("b", 1, old), Facts::default()];
+        let mut members = [member("a", 1, latest), member("b", 1, old), Facts::default()];
         members[1].release = "cored 0.2.0".to_owned();
         members[1].round_trips = vec![("a".to_owned(), 80.0)];
         members[2].name = "c".to_owned();

@@ -83,12 +83,12 @@ impl Sample {
 
     /// A counter's per-second rate since `before`.
     pub fn rate(&self, before: &Sample, name: &str) -> Option<f64> {
-        Some(self.each_second(before, self.get(name)? - before.get(name)?))
+        Some(self.per_second(before, self.get(name)? - before.get(name)?))
     }
 
     /// Converts `growth` since `before` to a per-second rate. Negative growth, from a restart,
     /// yields 0.
-    pub fn each_second(&self, before: &Sample, growth: f64) -> f64 {
+    pub fn per_second(&self, before: &Sample, growth: f64) -> f64 {
         growth.max(0.0) / (self.at - before.at).as_secs_f64().max(0.001)
     }
 }

@@ -74,13 +74,13 @@ const DEPTH_MAX: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("not a bbolt file: no valid meta page")]
-    Foreign,
+    NoMetaPage,
     #[error("corrupt at byte {offset}: {why}")]
-    Damaged { offset: u64, why: &'static str },
+    Corrupt { offset: u64, why: &'static str },
 }
 
-fn damaged<T>(offset: u64, why: &'static str) -> Result<T, Error> {
-    Err(Error::Damaged { offset, why })
+fn corrupt<T>(offset: u64, why: &'static str) -> Result<T, Error> {
+    Err(Error::Corrupt { offset, why })
 }
 
 /// A bbolt file in memory, mapped or read.
@@ -96,7 +96,7 @@ pub struct Database<'a> {
 
 impl<'a> Database<'a> {
     /// Returns whether `bytes` looks like a bbolt file. It may still be corrupt.
-    pub fn is_one(bytes: &[u8]) -> bool {
+    pub fn has_magic(bytes: &[u8]) -> bool {
         let magic = |at: u64| {
             let at = usize::try_from(at).ok()? + PAGE_HEADER_BYTES;
             Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?) == MAGIC)
@@ -107,7 +107,7 @@ impl<'a> Database<'a> {
     /// Reads only the meta pages. O(1).
     ///
     /// # Errors
-    /// [`Error::Foreign`] if there is no valid meta page, [`Error::Damaged`] if the file is
+    /// [`Error::NoMetaPage`] if there is no valid meta page, [`Error::Corrupt`] if the file is
     /// truncated.
     pub fn open(bytes: &'a [u8]) -> Result<Database<'a>, Error> {
         let first = Database::from_meta(bytes, 0);
@@ -118,11 +118,11 @@ impl<'a> Database<'a> {
             None => second_meta_offsets()
                 .find_map(|at| Database::from_meta(bytes, at).filter(|meta| meta.page_bytes == at)),
         };
-        let newest = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
-        let database = newest.ok_or(Error::Foreign)?;
+        let latest = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
+        let database = latest.ok_or(Error::NoMetaPage)?;
         let size = database.pages.checked_mul(database.page_bytes);
         if size.is_none_or(|size| size > bytes.len() as u64) {
-            return damaged(bytes.len() as u64, "the file is truncated");
+            return corrupt(bytes.len() as u64, "the file is truncated");
         }
         Ok(database)
     }
@@ -178,16 +178,16 @@ impl<'a> Database<'a> {
 
     fn page(&self, id: u64) -> Result<Page<'a>, Error> {
         if id < 2 || id >= self.pages {
-            return damaged(0, "page ID out of range");
+            return corrupt(0, "page ID out of range");
         }
         let at = id * self.page_bytes;
         let header = &self.bytes[at as usize..][..PAGE_HEADER_BYTES];
         let overflow = u64::from(u32_at(header, 12).unwrap_or(0));
         if u64_at(header, 0) != Some(id) {
-            return damaged(at, "page ID does not match its offset");
+            return corrupt(at, "page ID does not match its offset");
         }
         if overflow >= self.pages - id {
-            return damaged(at + 12, "page extends past the end of the file");
+            return corrupt(at + 12, "page extends past the end of the file");
         }
         let len = (overflow + 1) * self.page_bytes;
         Page::new(at, &self.bytes[at as usize..(at + len) as usize])
@@ -217,7 +217,7 @@ impl<'a> Bucket<'a> {
             path: Vec::new(),
             previous: None,
             pages: 0,
-            fresh: None,
+            visited: None,
         }
     }
 
@@ -231,7 +231,7 @@ impl<'a> Bucket<'a> {
                 Kind::Branch => page = self.database.page(page.branch(last)?.1)?,
             }
         }
-        damaged(page.at, "the tree is too deep")
+        corrupt(page.at, "the tree is too deep")
     }
 }
 
@@ -241,7 +241,7 @@ impl<'a> Root<'a> {
             Root::Page(id) => database.page(id),
             Root::Inline(at, bytes) => match Page::new(at, bytes)? {
                 page if page.kind == Kind::Leaf => Ok(page),
-                page => damaged(page.at, "inline page is not a leaf"),
+                page => corrupt(page.at, "inline page is not a leaf"),
             },
         }
     }
@@ -263,13 +263,13 @@ impl<'a> Entry<'a> {
     pub fn bucket(&self, database: &Database<'a>) -> Result<Bucket<'a>, Error> {
         let at = self.at + self.key.len() as u64;
         let root = match u64_at(self.value, 0) {
-            _ if !self.is_bucket => return damaged(at, "expected a bucket, found a value"),
+            _ if !self.is_bucket => return corrupt(at, "expected a bucket, found a value"),
             Some(0) if self.value.len() >= BUCKET_HEADER_BYTES => {
                 let inline = &self.value[BUCKET_HEADER_BYTES..];
                 Root::Inline(at + BUCKET_HEADER_BYTES as u64, inline)
             }
             Some(root) if self.value.len() >= BUCKET_HEADER_BYTES => Root::Page(root),
-            _ => return damaged(at, "a bucket is shorter than its header"),
+            _ => return corrupt(at, "a bucket is shorter than its header"),
         };
         Ok(Bucket { database: *database, root })
     }
@@ -287,7 +287,7 @@ pub struct Entries<'a> {
     /// Number of visited pages. If it exceeds the pages of the file, the pages form a cycle.
     pages: u64,
     /// Pages visited since the list was last drained. Only used by [`Database::check`].
-    fresh: Option<Vec<Page<'a>>>,
+    visited: Option<Vec<Page<'a>>>,
 }
 
 impl<'a> Iterator for Entries<'a> {
@@ -324,17 +324,17 @@ impl<'a> Entries<'a> {
             match page.kind {
                 Kind::Leaf => {
                     let entry = page.leaf(index)?;
-                    self.pass(entry.key, entry.at)?;
+                    self.check_order(entry.key, entry.at)?;
                     return Ok(Some(entry));
                 }
                 Kind::Branch => {
                     let (key, child) = page.branch(index)?;
                     if self.previous.is_some_and(|previous| previous >= key) {
-                        return damaged(page.at, "keys are out of order");
+                        return corrupt(page.at, "keys are out of order");
                     }
                     let child = self.database.page(child)?;
                     if child.first_key()?.is_some_and(|first| first < key) {
-                        return damaged(child.at, "page's first key is below its branch key");
+                        return corrupt(child.at, "page's first key is below its branch key");
                     }
                     self.descend(child)?;
                 }
@@ -346,18 +346,18 @@ impl<'a> Entries<'a> {
     fn descend(&mut self, page: Page<'a>) -> Result<(), Error> {
         self.pages += 1;
         if self.pages > self.database.pages || self.path.len() >= DEPTH_MAX {
-            return damaged(page.at, "the pages form a cycle");
+            return corrupt(page.at, "the pages form a cycle");
         }
-        if let Some(fresh) = &mut self.fresh {
-            fresh.push(page);
+        if let Some(visited) = &mut self.visited {
+            visited.push(page);
         }
         self.path.push((page, 0));
         Ok(())
     }
 
-    fn pass(&mut self, key: &'a [u8], at: u64) -> Result<(), Error> {
+    fn check_order(&mut self, key: &'a [u8], at: u64) -> Result<(), Error> {
         if self.previous.is_some_and(|previous| previous >= key) {
-            return damaged(at, "keys are out of order");
+            return corrupt(at, "keys are out of order");
         }
         self.previous = Some(key);
         Ok(())
@@ -382,18 +382,18 @@ struct Page<'a> {
 impl<'a> Page<'a> {
     fn new(at: u64, bytes: &'a [u8]) -> Result<Page<'a>, Error> {
         let (Some(kind), Some(count)) = (u16_at(bytes, 8), u16_at(bytes, 10)) else {
-            return damaged(at, "a page is shorter than its header");
+            return corrupt(at, "a page is shorter than its header");
         };
         let kind = match kind {
             BRANCH => Kind::Branch,
             LEAF => Kind::Leaf,
-            _ => return damaged(at + 8, "the page is neither branch nor leaf"),
+            _ => return corrupt(at + 8, "the page is neither branch nor leaf"),
         };
         if bytes.len() < PAGE_HEADER_BYTES + usize::from(count) * ELEMENT_BYTES {
-            return damaged(at + 10, "the page has more elements than fit");
+            return corrupt(at + 10, "the page has more elements than fit");
         }
         if kind == Kind::Branch && count == 0 {
-            return damaged(at + 10, "branch page has no children");
+            return corrupt(at + 10, "branch page has no children");
         }
         Ok(Page { at, bytes, kind, count })
     }
@@ -438,7 +438,7 @@ impl<'a> Page<'a> {
         let middle = begin + key as usize;
         let end = middle + value as usize;
         if key == 0 || begin < elements || end > self.bytes.len() {
-            return damaged(self.at + at as u64, "a key or value lies outside of its page");
+            return corrupt(self.at + at as u64, "a key or value lies outside of its page");
         }
         Ok((&self.bytes[begin..middle], &self.bytes[middle..end]))
     }

@@ -41,7 +41,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use cored_engine::control_state::{Alarms, ControlState};
 use cored_proto::etcdserverpb::{AlarmMember, Member};
-use cored_store::lease::{self, Logged};
+use cored_store::lease::{self, LoggedLease};
 use cored_store::mvcc::{Position, TOMBSTONE, VersionRef};
 use cored_store::redo::{Auth, Changes, Control};
 use cored_store::types::{LeaseId, Revision};
@@ -97,7 +97,7 @@ impl<'a> Snapshot<'a> {
                 // A scheduled compaction applies even if it never finished.
                 b"scheduledCompactRev" | b"finishedCompactRev" => {
                     let (position, _) = position(entry.value)
-                        .ok_or_else(|| wrong("meta", &entry, "not a revision"))?;
+                        .ok_or_else(|| invalid("meta", &entry, "not a revision"))?;
                     compacted = compacted.max(position.0);
                 }
                 b"storageVersion" => {
@@ -113,7 +113,7 @@ impl<'a> Snapshot<'a> {
         control.change(&Control::Auth(auth));
         let backup = Backup { revision, control };
         let mut snapshot = Snapshot { database, keys, backup, version };
-        snapshot.backup.revision = revision.max(snapshot.newest()?);
+        snapshot.backup.revision = revision.max(snapshot.latest()?);
         Ok(snapshot)
     }
 
@@ -160,9 +160,9 @@ impl<'a> Snapshot<'a> {
 
     /// The revision of the last entry, or 0 if there is none. The store revision is higher if a
     /// compaction has removed later entries.
-    pub fn newest(&self) -> Result<Revision, Error> {
-        let newest = self.keys.last()?.as_ref().map(key_position).transpose()?;
-        Ok(newest.map_or(Revision::ZERO, |(position, _)| position.0))
+    pub fn latest(&self) -> Result<Revision, Error> {
+        let latest = self.keys.last()?.as_ref().map(key_position).transpose()?;
+        Ok(latest.map_or(Revision::ZERO, |(position, _)| position.0))
     }
 
     /// The index of the last Raft entry that etcd applied to the file, or 0 if none is recorded.
@@ -170,16 +170,16 @@ impl<'a> Snapshot<'a> {
         let index = |entry: &Entry<'_>| match entry.key {
             b"consistent_index" => <[u8; 8]>::try_from(entry.value)
                 .map(u64::from_be_bytes)
-                .map_err(|_| wrong("meta", entry, "not a number")),
+                .map_err(|_| invalid("meta", entry, "not a number")),
             _ => Ok(0),
         };
-        Ok(each(&self.database, b"meta", index)?.into_iter().max().unwrap_or(0))
+        Ok(map_entries(&self.database, b"meta", index)?.into_iter().max().unwrap_or(0))
     }
 
     /// The membership, including learners.
     pub fn members(&self) -> Result<Vec<Member>, Error> {
-        each(&self.database, b"members", |entry| {
-            parse_member(entry.value).ok_or_else(|| wrong("members", entry, "not a member"))
+        map_entries(&self.database, b"members", |entry| {
+            parse_member(entry.value).ok_or_else(|| invalid("members", entry, "not a member"))
         })
     }
 
@@ -203,7 +203,7 @@ impl<'a> Versions<'a> {
                 Ok(entry) => entry,
                 Err(error) => return Some(Err(error.into())),
             };
-            let found = version(&entry).and_then(|found| self.pass(&entry, found));
+            let found = version(&entry).and_then(|found| self.check_order(&entry, found));
             match found {
                 Ok(None) => {}
                 Ok(Some(version)) => return Some(Ok((entry, version))),
@@ -217,7 +217,7 @@ impl<'a> Versions<'a> {
 
     /// Checks that positions strictly ascend. Entry order does not guarantee this: a put and a
     /// tombstone at the same position have different revision keys.
-    fn pass(
+    fn check_order(
         &mut self,
         entry: &Entry<'_>,
         found: Option<VersionRef<'a>>,
@@ -225,7 +225,7 @@ impl<'a> Versions<'a> {
         if let Some(version) = &found {
             let previous = std::mem::replace(&mut self.previous, version.position());
             if previous >= self.previous {
-                return Err(wrong("key", entry, "a put and a delete have the same position"));
+                return Err(invalid("key", entry, "a put and a delete have the same position"));
             }
         }
         Ok(found)
@@ -253,7 +253,7 @@ pub fn parse_member(json: &[u8]) -> Option<Member> {
     })
 }
 
-fn wrong(bucket: &'static str, entry: &Entry<'_>, why: &'static str) -> Error {
+fn invalid(bucket: &'static str, entry: &Entry<'_>, why: &'static str) -> Error {
     Error::Entry { bucket, at: entry.at, why }
 }
 
@@ -274,7 +274,7 @@ fn position(key: &[u8]) -> Option<(Position, bool)> {
 fn key_position(entry: &Entry<'_>) -> Result<(Position, bool), Error> {
     match position(entry.key) {
         Some((position, tombstone)) if position.0 > Revision::ZERO => Ok((position, tombstone)),
-        _ => Err(wrong("key", entry, "not a revision")),
+        _ => Err(invalid("key", entry, "not a revision")),
     }
 }
 
@@ -285,19 +285,19 @@ fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
         return Ok(None);
     }
     let found = key_value::decode(entry.value)
-        .ok_or_else(|| wrong("key", entry, "the value is not an mvccpb.KeyValue"))?;
+        .ok_or_else(|| invalid("key", entry, "the value is not an mvccpb.KeyValue"))?;
     let version = VersionRef { modified, sub, ..found };
     if version.key.is_empty() {
-        return Err(wrong("key", entry, "a version without a key"));
+        return Err(invalid("key", entry, "a version without a key"));
     }
     if tombstone {
         return Ok(Some(self::tombstone(&version)));
     }
     if found.modified != modified {
-        return Err(wrong("key", entry, "key and value disagree on the revision"));
+        return Err(invalid("key", entry, "key and value disagree on the revision"));
     }
     if version.version < 1 || version.create < Revision::FIRST || version.create > modified {
-        return Err(wrong("key", entry, "invalid version or create revision"));
+        return Err(invalid("key", entry, "invalid version or create revision"));
     }
     Ok(Some(version))
 }
@@ -321,17 +321,17 @@ struct LeaseRecord {
 
 fn leases(database: &Database<'_>) -> Result<lease::Table, Error> {
     let mut leases = lease::Table::default();
-    each(database, b"lease", |entry| {
+    map_entries(database, b"lease", |entry| {
         let record = LeaseRecord::decode(entry.value).ok();
         let record = record.filter(|record| {
             let named = record.id != 0 && entry.key == record.id.to_be_bytes();
             named && record.ttl <= TTL_MAX
         });
         let LeaseRecord { id, ttl, remaining } =
-            record.ok_or_else(|| wrong("lease", entry, "invalid lease record"))?;
+            record.ok_or_else(|| invalid("lease", entry, "invalid lease record"))?;
         // As in etcd, the TTL is at least one second.
         let ttl_s = ttl.max(1);
-        leases.insert(LeaseId(id), Logged { ttl_s, left_s: remaining.clamp(0, ttl_s) });
+        leases.insert(LeaseId(id), LoggedLease { ttl_s, left_s: remaining.clamp(0, ttl_s) });
         Ok(())
     })?;
     Ok(leases)
@@ -339,9 +339,9 @@ fn leases(database: &Database<'_>) -> Result<lease::Table, Error> {
 
 fn alarms(database: &Database<'_>) -> Result<Alarms, Error> {
     let mut alarms = Alarms::default();
-    each(database, b"alarm", |entry| {
+    map_entries(database, b"alarm", |entry| {
         let record =
-            AlarmMember::decode(entry.key).map_err(|_| wrong("alarm", entry, "not an alarm"))?;
+            AlarmMember::decode(entry.key).map_err(|_| invalid("alarm", entry, "not an alarm"))?;
         // etcd stores arbitrary alarm types. Skip those that cored uses internally.
         if !cored_store::redo::is_internal_alarm(record.alarm) {
             alarms.set(record.alarm, record.member_id, true);
@@ -353,35 +353,35 @@ fn alarms(database: &Database<'_>) -> Result<Alarms, Error> {
 
 fn auth(database: &Database<'_>) -> Result<Auth, Error> {
     let mut auth = Auth::default();
-    each(database, b"auth", |entry| {
+    map_entries(database, b"auth", |entry| {
         match (entry.key, entry.value) {
             (b"authEnabled", [enabled]) => auth.enabled = *enabled == 1,
             (b"authRevision", revision) => {
                 let revision = revision.try_into().map(u64::from_be_bytes);
-                auth.revision = revision.map_err(|_| wrong("auth", entry, "not a number"))?;
+                auth.revision = revision.map_err(|_| invalid("auth", entry, "not a number"))?;
             }
             _ => {}
         }
         Ok(())
     })?;
-    auth.users = named(database, "authUsers")?;
-    auth.roles = named(database, "authRoles")?;
+    auth.users = read_named_records(database, "authUsers")?;
+    auth.roles = read_named_records(database, "authRoles")?;
     Ok(auth)
 }
 
 /// Decodes a bucket of users or roles.
-fn named<T: Message + Default>(
+fn read_named_records<T: Message + Default>(
     database: &Database<'_>,
     bucket: &'static str,
 ) -> Result<Changes<T>, Error> {
-    each(database, bucket.as_bytes(), |entry| {
-        let record = T::decode(entry.value).map_err(|_| wrong(bucket, entry, "not a record"))?;
+    map_entries(database, bucket.as_bytes(), |entry| {
+        let record = T::decode(entry.value).map_err(|_| invalid(bucket, entry, "not a record"))?;
         Ok((Bytes::copy_from_slice(entry.key), Some(record)))
     })
 }
 
 /// Maps `read` over a bucket's entries. A missing bucket counts as empty.
-fn each<'a, T>(
+fn map_entries<'a, T>(
     database: &Database<'a>,
     bucket: &[u8],
     mut read: impl FnMut(&Entry<'a>) -> Result<T, Error>,

@@ -2,17 +2,17 @@
 //! its membership.
 //!
 //! A [`Backup`] holds everything except the keys, which may not fit in memory and are streamed in
-//! revision or key order. [`own`] reads cored backups. [`etcd`] reads and writes etcd snapshots on
+//! revision or key order. [`native`] reads cored backups. [`etcd`] reads and writes etcd snapshots on
 //! top of [`bbolt`]. [`key_value`] decodes a single key version.
 
 pub mod bbolt;
 pub mod etcd;
 pub mod key_value;
-pub mod own;
+pub mod native;
 
 use cored_engine::control_state::ControlState;
 use cored_store::format_version::Release;
-use cored_store::redo::{self, Control, Malformed, Reader, Record, Seen};
+use cored_store::redo::{self, Control, DecodeError, Reader, Record, RecordRef};
 use cored_store::types::Revision;
 
 /// The contents of a backup, except for the keys.
@@ -31,12 +31,12 @@ impl Backup {
         control: &[u8],
         revision: Revision,
         compacted: Revision,
-    ) -> Result<Backup, Malformed> {
+    ) -> Result<Backup, DecodeError> {
         let mut backup = Backup { revision, control: ControlState::default() };
         backup.control.compacted = compacted;
         let mut records = Reader::new(control);
         while let Some(record) = records.record()? {
-            let Seen::Other(Record::Control { control, .. }) = record else { continue };
+            let RecordRef::Other(Record::Control { control, .. }) = record else { continue };
             match control {
                 // These belong to the old cluster.
                 Control::Map { .. } | Control::Member(_) | Control::Version(_) => {}

@@ -12,7 +12,7 @@ use cored_engine::checkpoint_format::ALIGN_BYTES;
 use cored_store::mvcc::build::Sink;
 use cored_wal::Buffer;
 
-use super::{BuildError, PAUSE, WRITE_BYTES, failed_in};
+use super::{BuildError, PAUSE_FACTOR, WRITE_BYTES, failed_in};
 use crate::files::{self, FILE_MODE};
 
 /// A block file that is being written, with `O_DIRECT`.
@@ -23,7 +23,7 @@ pub(super) struct BlockFile {
     buffer: Buffer,
     /// File offset of the start of `buffer`.
     offset: u64,
-    pace: Pace,
+    pace: Throttle,
     /// The previous checkpoint's size, which is roughly what gets written if every block changes.
     base_bytes: u64,
     /// The memory that this process may use.
@@ -31,17 +31,17 @@ pub(super) struct BlockFile {
 }
 
 /// Throttles background work.
-pub(super) struct Pace {
+pub(super) struct Throttle {
     pub(super) began: Instant,
-    pub(super) hurry: Hurry,
+    pub(super) hurry: ThrottleOverride,
 }
 
-impl Pace {
+impl Throttle {
     /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
     /// disabled. `percent` is the build's progress, below 100.
     pub(super) fn pause(&mut self, percent: u8) {
         if !self.hurry.is_on(percent) {
-            thread::sleep(self.began.elapsed() * PAUSE);
+            thread::sleep(self.began.elapsed() * PAUSE_FACTOR);
         }
         self.began = Instant::now();
     }
@@ -50,7 +50,7 @@ impl Pace {
 /// Overrides throttling: permanently at shutdown, while a build is behind its target progress, and
 /// while a peer is waiting for a checkpoint.
 #[derive(Clone, Debug, Default)]
-pub struct Hurry(Arc<Reasons>);
+pub struct ThrottleOverride(Arc<Reasons>);
 
 #[derive(Debug, Default)]
 struct Reasons {
@@ -62,11 +62,11 @@ struct Reasons {
 }
 
 /// A guard that disables throttling while a peer waits for a checkpoint.
-pub struct WaiterGuard(Hurry);
+pub struct WaiterGuard(ThrottleOverride);
 
-impl Hurry {
+impl ThrottleOverride {
     /// Disables throttling permanently.
-    pub fn begin_for_good(&self) {
+    pub fn disable_permanently(&self) {
         self.0.stops.store(true, Relaxed);
     }
 
@@ -105,7 +105,7 @@ impl BlockFile {
     pub(super) fn create(
         number: u64,
         path: PathBuf,
-        pace: Pace,
+        pace: Throttle,
         base_bytes: u64,
     ) -> Result<BlockFile, BuildError> {
         let mut options = OpenOptions::new();

@@ -3,18 +3,18 @@
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use super::Found;
+use super::MappedCheckpoint;
 
 /// Counts as a reader of the checkpoint until it is dropped.
-pub type Slot = Weak<(Mutex<Option<Found>>, Condvar)>;
+pub type Slot = Weak<(Mutex<Option<MappedCheckpoint>>, Condvar)>;
 
 /// The latest checkpoint, published by the background thread. Each backup in progress holds a weak
 /// reference, used only to count them.
 #[derive(Clone, Debug, Default)]
-pub struct Newest(Arc<(Mutex<Option<Found>>, Condvar)>);
+pub struct LatestCheckpoint(Arc<(Mutex<Option<MappedCheckpoint>>, Condvar)>);
 
-impl Newest {
-    pub fn set(&self, found: Option<Found>) {
+impl LatestCheckpoint {
+    pub fn set(&self, found: Option<MappedCheckpoint>) {
         *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = found;
         self.0.1.notify_all();
     }
@@ -25,7 +25,7 @@ impl Newest {
         (Arc::weak_count(&self.0) <= readers_max).then_some(slot)
     }
 
-    pub fn get(&self) -> Option<Found> {
+    pub fn get(&self) -> Option<MappedCheckpoint> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -34,11 +34,11 @@ impl Newest {
     pub fn wait_for(
         &self,
         within: Duration,
-        is_enough: impl Fn(Option<&Found>) -> bool,
-    ) -> Option<Found> {
-        let (newest, changed) = &*self.0;
+        is_enough: impl Fn(Option<&MappedCheckpoint>) -> bool,
+    ) -> Option<MappedCheckpoint> {
+        let (latest, changed) = &*self.0;
         let deadline = Instant::now() + within;
-        let mut found = newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut found = latest.lock().unwrap_or_else(PoisonError::into_inner);
         while !is_enough(found.as_ref()) {
             let left = deadline.checked_duration_since(Instant::now())?;
             found = changed.wait_timeout(found, left).unwrap_or_else(PoisonError::into_inner).0;

@@ -32,7 +32,7 @@ impl Checkpoints {
     }
 
     /// Removes the repair marker, once the alarm has been cleared.
-    pub fn forget_repair(&self) {
+    pub fn clear_repair_marker(&self) {
         let removed = remove(&self.path.join(REPAIRED)).and_then(|()| sync_directory(&self.path));
         if let Err(error) = removed {
             tracing::warn!(%error, "cannot remove the checkpoint repair marker");
@@ -51,8 +51,8 @@ impl Checkpoints {
         let Some((offset, path)) = text.split_once(' ') else { return };
         let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
         let file = name.split('.').next().and_then(|number| number.parse().ok());
-        if let (Some(found), Some(file), Ok(offset)) = (&self.newest, file, offset.parse()) {
-            found.base.avoid(file, offset);
+        if let (Some(found), Some(file), Ok(offset)) = (&self.latest, file, offset.parse()) {
+            found.base.mark_unreadable(file, offset);
         }
     }
 }
@@ -66,13 +66,13 @@ fn remove(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{block_file, tests::Disk};
+    use super::super::{block_file, tests::TestDirectory};
     use super::*;
 
     #[test]
     fn an_unreadable_page_is_treated_as_corrupt_until_repaired() {
-        let (disk, checkpoints) = Disk::with(3000);
-        let block = checkpoints.newest().expect("made").manifest.blocks[1].clone();
+        let (disk, checkpoints) = TestDirectory::with(3000);
+        let block = checkpoints.latest().expect("made").manifest.blocks[1].clone();
         let path = block_file(&checkpoints.path, block.file);
         let text = format!("{} {}", block.offset + 5, path.display());
         fs::write(checkpoints.unreadable(), text).expect("writable");
@@ -80,13 +80,13 @@ mod tests {
 
         let checkpoints = disk.open();
         checkpoints.avoid_unreadable();
-        let base = &checkpoints.newest().expect("still there").base;
+        let base = &checkpoints.latest().expect("still there").base;
         let fault = base.fault().expect("the block was not read, but is marked corrupt");
         assert_eq!((fault.file, fault.offset, base.bad_reads()), (block.file, block.offset, 1));
 
         checkpoints.note_repair();
         assert!(checkpoints.is_repaired() && !checkpoints.unreadable().exists());
-        checkpoints.forget_repair();
+        checkpoints.clear_repair_marker();
         assert!(!checkpoints.is_repaired());
     }
 }

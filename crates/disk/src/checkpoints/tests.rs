@@ -19,21 +19,21 @@ const LANES: u16 = 2;
 const VALUE_BYTES: usize = 256;
 
 /// A data directory next to the test binary, because `/tmp` may be a tmpfs.
-pub(super) struct Disk {
+pub(super) struct TestDirectory {
     directory: tempfile::TempDir,
     identity: Identity,
 }
 
-impl Disk {
-    fn new() -> Disk {
+impl TestDirectory {
+    fn new() -> TestDirectory {
         let binary = std::env::current_exe().expect("the test binary");
         let beside = binary.parent().expect("it is in a directory");
-        Disk {
+        TestDirectory {
             directory: tempfile::tempdir_in(beside).expect("a temporary directory"),
             identity: Identity {
                 cluster: 7,
                 member: 9,
-                mark: 1,
+                directory_id: 1,
                 lanes: LANES,
                 checkpoint: false,
                 logs: 1,
@@ -52,8 +52,8 @@ impl Disk {
     }
 
     /// A directory with one checkpoint of keys 0 to `keys`.
-    pub(super) fn with(keys: usize) -> (Disk, Checkpoints) {
-        let disk = Disk::new();
+    pub(super) fn with(keys: usize) -> (TestDirectory, Checkpoints) {
+        let disk = TestDirectory::new();
         let mut checkpoints = disk.open();
         write(&mut checkpoints, 0..keys, 1).expect("a checkpoint");
         (disk, checkpoints)
@@ -88,7 +88,7 @@ impl Disk {
     }
 
     /// Returns the exit code and message of a failing open.
-    fn refusal(&self) -> (u8, String) {
+    fn open_error(&self) -> (u8, String) {
         match self.try_open() {
             Err(failure) => (failure.code(), failure.to_string()),
             Ok(_) => panic!("expected the open to fail"),
@@ -96,7 +96,7 @@ impl Disk {
     }
 
     fn assert_open_fails(&self, code: u8, parts: &[&str]) {
-        let (found, message) = self.refusal();
+        let (found, message) = self.open_error();
         assert_eq!(found, code, "{message}");
         for part in parts {
             assert!(message.contains(part), "{part:?} is not in: {message}");
@@ -118,8 +118,8 @@ fn changes(
     value: u8,
     compact: bool,
 ) -> CheckpointBuild {
-    let newest = checkpoints.newest();
-    let mut at = newest.map_or(Revision(1), |found| found.manifest.at);
+    let latest = checkpoints.latest();
+    let mut at = latest.map_or(Revision(1), |found| found.manifest.at);
     let mut store = Store::new();
     for number in keys {
         at = at.next();
@@ -132,7 +132,7 @@ fn changes(
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
         control: Vec::new(),
         layers: store.frozen().cloned().into_iter().collect(),
-        base: newest.map(|found| Arc::clone(&found.base)),
+        base: latest.map(|found| Arc::clone(&found.base)),
     }
 }
 
@@ -142,7 +142,7 @@ fn write(
     checkpoints: &mut Checkpoints,
     keys: impl IntoIterator<Item = usize>,
     value: u8,
-) -> Result<Found, BuildError> {
+) -> Result<MappedCheckpoint, BuildError> {
     let build = changes(checkpoints, keys, value, true);
     let found = checkpoints.build(&build);
     drop(build);
@@ -150,20 +150,20 @@ fn write(
     found
 }
 
-fn value(found: &Found, number: usize) -> Option<u8> {
-    let newest = found.base.newest(key(number).as_bytes()).expect("a whole block");
-    newest.map(|version| version.value[0])
+fn value(found: &MappedCheckpoint, number: usize) -> Option<u8> {
+    let latest = found.base.latest(key(number).as_bytes()).expect("a whole block");
+    latest.map(|version| version.value[0])
 }
 
-fn newest(checkpoints: &Checkpoints) -> &Found {
-    checkpoints.newest().expect("a checkpoint")
+fn latest(checkpoints: &Checkpoints) -> &MappedCheckpoint {
+    checkpoints.latest().expect("a checkpoint")
 }
 
 #[test]
 fn a_built_checkpoint_can_be_reopened() {
-    let disk = Disk::new();
+    let disk = TestDirectory::new();
     let mut checkpoints = disk.open();
-    assert!(checkpoints.newest().is_none());
+    assert!(checkpoints.latest().is_none());
     assert_eq!(checkpoints.state().expect("nothing"), CheckpointState::default());
     let built = write(&mut checkpoints, 0..5_000, 1).expect("a checkpoint");
     assert_eq!(disk.names(), [BLOCKS_1, MANIFEST_1]);
@@ -174,25 +174,25 @@ fn a_built_checkpoint_can_be_reopened() {
     drop(checkpoints);
 
     let again = disk.open();
-    assert_eq!(newest(&again).manifest, built.manifest);
+    assert_eq!(latest(&again).manifest, built.manifest);
     let checkpoint = again.state().expect("valid");
     assert_eq!((checkpoint.at, checkpoint.lanes), (Revision(5_001), built.manifest.cuts.clone()));
-    assert_eq!(newest(&again).base.touch(&KeyRange::all()), Ok(()));
-    assert_eq!((value(newest(&again), 0), value(newest(&again), 4_999)), (Some(1), Some(1)));
-    assert_eq!(value(newest(&again), 5_000), None);
+    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!((value(latest(&again), 0), value(latest(&again), 4_999)), (Some(1), Some(1)));
+    assert_eq!(value(latest(&again), 5_000), None);
 }
 
 #[test]
 fn an_empty_store_can_be_checkpointed() {
-    let (disk, checkpoints) = Disk::with(0);
-    assert_eq!(newest(&checkpoints).base.keys(), 0);
+    let (disk, checkpoints) = TestDirectory::with(0);
+    assert_eq!(latest(&checkpoints).base.keys(), 0);
     assert_eq!(disk.names(), [MANIFEST_1], "an empty block file is removed");
-    assert_eq!(newest(&disk.open()).manifest, newest(&checkpoints).manifest);
+    assert_eq!(latest(&disk.open()).manifest, latest(&checkpoints).manifest);
 }
 
 #[test]
 fn a_corrupt_manifest_is_never_skipped() {
-    let (disk, _) = Disk::with(2_000);
+    let (disk, _) = TestDirectory::with(2_000);
     let whole = fs::read(disk.file(MANIFEST_1)).expect("readable");
     for len in (0..whole.len()).step_by(7) {
         disk.change(MANIFEST_1, |bytes| bytes.truncate(len));
@@ -212,7 +212,7 @@ fn a_corrupt_manifest_is_never_skipped() {
 
 #[test]
 fn a_foreign_or_newer_manifest_is_rejected() {
-    let (disk, _) = Disk::with(100);
+    let (disk, _) = TestDirectory::with(100);
     let whole = fs::read(disk.file(MANIFEST_1)).expect("readable");
     let back = || fs::write(disk.file(MANIFEST_1), &whole).expect("written");
 
@@ -243,7 +243,7 @@ fn a_foreign_or_newer_manifest_is_rejected() {
 
 #[test]
 fn a_missing_or_truncated_block_file_fails_on_open() {
-    let (disk, _) = Disk::with(5_000);
+    let (disk, _) = TestDirectory::with(5_000);
     let whole = fs::read(disk.file(BLOCKS_1)).expect("readable");
     disk.change(BLOCKS_1, |bytes| bytes.truncate(bytes.len() / 2));
     disk.assert_open_fails(19, &[MANIFEST_1, "of file 1: it extends past the end of the file"]);
@@ -252,30 +252,30 @@ fn a_missing_or_truncated_block_file_fails_on_open() {
     fs::remove_file(disk.file(BLOCKS_1)).expect("removed");
     disk.assert_open_fails(19, &[MANIFEST_1, "No such file"]);
     fs::write(disk.file(BLOCKS_1), whole).expect("written");
-    assert_eq!(newest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
 fn a_corrupt_block_fails_reads_and_builds_that_need_it() {
-    let (disk, _) = Disk::with(5_000);
+    let (disk, _) = TestDirectory::with(5_000);
     disk.change(BLOCKS_1, |bytes| bytes[1_000] ^= 1);
     let mut checkpoints = disk.open();
-    let base = Arc::clone(&newest(&checkpoints).base);
-    assert_eq!(value(newest(&checkpoints), 4_999), Some(1));
-    let corrupt = base.newest(key(0).as_bytes()).expect_err("a flipped bit");
+    let base = Arc::clone(&latest(&checkpoints).base);
+    assert_eq!(value(latest(&checkpoints), 4_999), Some(1));
+    let corrupt = base.latest(key(0).as_bytes()).expect_err("a flipped bit");
     assert_eq!((corrupt.file, corrupt.block, corrupt.offset), (1, 0, 0));
     let error = write(&mut checkpoints, [0], 2).expect_err("it has to be read");
     assert!(matches!(&error, BuildError::Corrupt(found) if *found == corrupt), "{error}");
     // Unchanged blocks are not read.
     let found = write(&mut checkpoints, [4_999], 2).expect("other blocks");
     assert_eq!(value(&found, 4_999), Some(2));
-    assert_eq!(found.base.newest(key(0).as_bytes()).expect_err("still").offset, 0);
+    assert_eq!(found.base.latest(key(0).as_bytes()).expect_err("still").offset, 0);
 }
 
 #[test]
 fn leftovers_of_an_interrupted_build_are_removed_at_startup() {
-    let (disk, checkpoints) = Disk::with(100);
-    let before = newest(&checkpoints).manifest.clone();
+    let (disk, checkpoints) = TestDirectory::with(100);
+    let before = latest(&checkpoints).manifest.clone();
     drop(checkpoints);
     let whole = fs::read(disk.file(MANIFEST_1)).expect("readable");
     fs::write(disk.file("000000000002.blocks"), vec![7; 10_000]).expect("written");
@@ -283,21 +283,21 @@ fn leftovers_of_an_interrupted_build_are_removed_at_startup() {
     fs::write(disk.file("000000000000.manifest"), "older, and not read").expect("written");
     fs::write(disk.file("notes.txt"), "somebody's").expect("written");
     let reading = Checkpoints::read(disk.directory.path(), &disk.identity).expect("no error");
-    assert_eq!((newest(&reading).manifest.clone(), disk.names().len()), (before.clone(), 6));
+    assert_eq!((latest(&reading).manifest.clone(), disk.names().len()), (before.clone(), 6));
 
     let mut again = disk.open();
-    assert_eq!(newest(&again).manifest, before);
+    assert_eq!(latest(&again).manifest, before);
     again.tidy_up();
     assert_eq!(disk.names(), [BLOCKS_1, MANIFEST_1, "notes.txt"]);
     // The incomplete checkpoint's number is not reused.
     write(&mut again, [5], 2).expect("a checkpoint");
-    assert_eq!(newest(&disk.open()).manifest.number, 3);
+    assert_eq!(latest(&disk.open()).manifest.number, 3);
 }
 
 #[test]
 fn unchanged_blocks_are_referenced_instead_of_copied() {
-    let (disk, mut checkpoints) = Disk::with(10_000);
-    let first = newest(&checkpoints).manifest.clone();
+    let (disk, mut checkpoints) = TestDirectory::with(10_000);
+    let first = latest(&checkpoints).manifest.clone();
     let found = write(&mut checkpoints, [5_000], 2).expect("a checkpoint");
     let reused = found.manifest.blocks.iter().filter(|row| first.blocks.contains(row)).count();
     let new = found.manifest.blocks.iter().filter(|row| row.file == 2).count();
@@ -311,11 +311,11 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     );
     drop(checkpoints);
     let again = disk.open();
-    assert_eq!(newest(&again).base.touch(&KeyRange::all()), Ok(()));
-    assert_eq!((value(newest(&again), 5_000), value(newest(&again), 5_001)), (Some(2), Some(1)));
+    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!((value(latest(&again), 5_000), value(latest(&again), 5_001)), (Some(2), Some(1)));
     // All keys have changed, so no block of the first file is needed any more.
     let mut checkpoints = again;
-    let reader = Arc::clone(&newest(&checkpoints).base);
+    let reader = Arc::clone(&latest(&checkpoints).base);
     write(&mut checkpoints, 0..10_000, 3).expect("a checkpoint");
     assert_eq!(reader.touch(&KeyRange::all()), Ok(()), "a file in use is not truncated");
     drop(reader);
@@ -325,8 +325,8 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
 
 #[test]
 fn a_verified_block_stays_verified_in_the_next_checkpoint() {
-    let (disk, mut checkpoints) = Disk::with(3_000);
-    let before = newest(&checkpoints).clone();
+    let (disk, mut checkpoints) = TestDirectory::with(3_000);
+    let before = latest(&checkpoints).clone();
     assert_eq!(before.base.touch(&KeyRange::all()), Ok(()));
     // Only corruption reveals whether a block is checked. This byte is inside a value.
     let last = before.manifest.blocks.last().expect("some").offset as usize;
@@ -334,14 +334,14 @@ fn a_verified_block_stays_verified_in_the_next_checkpoint() {
     let found = write(&mut checkpoints, [0], 2).expect("the last block is reused");
     assert_eq!(found.base.touch(&KeyRange::all()), Ok(()));
     drop((before, found, checkpoints));
-    disk.open().newest().expect("made").base.touch(&KeyRange::all()).expect_err("a flipped bit");
+    disk.open().latest().expect("made").base.touch(&KeyRange::all()).expect_err("a flipped bit");
 }
 
 /// Makes two builds fail by placing a directory where the file of this `kind` belongs. Startup must
 /// still find the old checkpoint, and the next build must succeed.
 fn assert_survives(kind: &str) {
-    let (disk, mut checkpoints) = Disk::with(3_000);
-    let before = newest(&checkpoints).manifest.clone();
+    let (disk, mut checkpoints) = TestDirectory::with(3_000);
+    let before = latest(&checkpoints).manifest.clone();
     let build = changes(&checkpoints, [0, 2_999, 3_000], 2, true);
     for number in 2..4 {
         let name = format!("{number:012}.{kind}");
@@ -349,17 +349,17 @@ fn assert_survives(kind: &str) {
         let error = checkpoints.build(&build).expect_err("it cannot be built");
         let message = error.to_string();
         assert!(message.contains(&format!("{number:012}.")), "the file is not in: {message}");
-        assert_eq!(newest(&checkpoints).manifest, before);
+        assert_eq!(latest(&checkpoints).manifest, before);
         let found = Checkpoints::read(disk.directory.path(), &disk.identity).expect("the old one");
-        assert_eq!(newest(&found).manifest, before);
-        assert_eq!(newest(&found).base.touch(&KeyRange::all()), Ok(()));
+        assert_eq!(latest(&found).manifest, before);
+        assert_eq!(latest(&found).base.touch(&KeyRange::all()), Ok(()));
         fs::remove_dir(disk.file(&name)).expect("empty");
     }
     let found = checkpoints.build(&build).expect("nothing is in the way now");
     assert_eq!((found.manifest.number, value(&found, 3_000)), (4, Some(2)));
     let again = disk.open();
-    assert_eq!(newest(&again).manifest, found.manifest);
-    assert_eq!(newest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&again).manifest, found.manifest);
+    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
@@ -370,7 +370,7 @@ fn a_failed_build_keeps_the_old_checkpoint() {
 
 #[test]
 fn builds_succeed_even_if_leftovers_cannot_be_removed() {
-    let (disk, mut checkpoints) = Disk::with(3_000);
+    let (disk, mut checkpoints) = TestDirectory::with(3_000);
     let stays = disk.file("000000000000.manifest.new");
     fs::create_dir(&stays).expect("a directory where a file should be");
     write(&mut checkpoints, 0..3_000, 2).expect("it is durable");
@@ -378,51 +378,51 @@ fn builds_succeed_even_if_leftovers_cannot_be_removed() {
     fs::remove_dir(&stays).expect("empty");
     let found = write(&mut checkpoints, 0..3_000, 4).expect("a checkpoint");
     assert_eq!(disk.names(), ["000000000004.blocks", "000000000004.manifest"]);
-    assert_eq!(newest(&disk.open()).manifest, found.manifest);
+    assert_eq!(latest(&disk.open()).manifest, found.manifest);
 }
 
 /// Allocated disk space of a file.
-fn taken(disk: &Disk, name: &str) -> u64 {
+fn allocated_bytes(disk: &TestDirectory, name: &str) -> u64 {
     fs::metadata(disk.file(name)).expect("a file").blocks() * 512
 }
 
 #[test]
 fn dead_blocks_become_holes_once_no_reader_uses_them() {
-    let (disk, mut checkpoints) = Disk::with(20_000);
+    let (disk, mut checkpoints) = TestDirectory::with(20_000);
     let len = fs::metadata(disk.file(BLOCKS_1)).expect("a file").len();
-    let whole = taken(&disk, BLOCKS_1);
+    let whole = allocated_bytes(&disk, BLOCKS_1);
     assert!(whole >= len / 2, "{whole} of {len}");
-    let reader = Arc::clone(&newest(&checkpoints).base);
+    let reader = Arc::clone(&latest(&checkpoints).base);
     write(&mut checkpoints, 0..10_000, 2).expect("a checkpoint");
-    assert_eq!(taken(&disk, BLOCKS_1), whole, "the older image is still in use");
+    assert_eq!(allocated_bytes(&disk, BLOCKS_1), whole, "the older image is still in use");
     assert_eq!(reader.touch(&KeyRange::all()), Ok(()));
 
     drop(reader);
     write(&mut checkpoints, [1], 3).expect("a checkpoint");
-    let left = taken(&disk, BLOCKS_1);
+    let left = allocated_bytes(&disk, BLOCKS_1);
     assert!(left < whole * 2 / 3, "{left} of {whole} bytes are left");
     assert_eq!(fs::metadata(disk.file(BLOCKS_1)).expect("a file").len(), len);
     drop(checkpoints);
     let again = disk.open();
-    assert_eq!(newest(&again).base.touch(&KeyRange::all()), Ok(()));
-    assert_eq!((value(newest(&again), 1), value(newest(&again), 2)), (Some(3), Some(2)));
-    assert_eq!(value(newest(&again), 19_999), Some(1));
+    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!((value(latest(&again), 1), value(latest(&again), 2)), (Some(3), Some(2)));
+    assert_eq!(value(latest(&again), 19_999), Some(1));
 }
 
 #[test]
 fn startup_punches_the_holes_that_a_reader_prevented() {
-    let (disk, mut checkpoints) = Disk::with(20_000);
-    let whole = taken(&disk, BLOCKS_1);
-    let reader = Arc::clone(&newest(&checkpoints).base);
+    let (disk, mut checkpoints) = TestDirectory::with(20_000);
+    let whole = allocated_bytes(&disk, BLOCKS_1);
+    let reader = Arc::clone(&latest(&checkpoints).base);
     write(&mut checkpoints, 0..10_000, 2).expect("a checkpoint");
     drop((checkpoints, reader));
     disk.open().tidy_up();
-    assert!(taken(&disk, BLOCKS_1) < whole * 2 / 3);
+    assert!(allocated_bytes(&disk, BLOCKS_1) < whole * 2 / 3);
 }
 
 #[test]
 fn the_number_of_block_files_is_bounded() {
-    let (disk, mut checkpoints) = Disk::with(60_000);
+    let (disk, mut checkpoints) = TestDirectory::with(60_000);
     // Each checkpoint writes one or two blocks that no later one changes.
     for round in 0..FILES_MAX + 8 {
         write(&mut checkpoints, [round * 1_400], 2).expect("a checkpoint");
@@ -433,16 +433,16 @@ fn the_number_of_block_files_is_bounded() {
     assert!(files > FILES_MAX / 2, "{files} files: the test never approached the limit");
     drop(checkpoints);
     let again = disk.open();
-    assert_eq!(newest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
     for round in 0..FILES_MAX + 8 {
-        assert_eq!(value(newest(&again), round * 1_400), Some(2));
-        assert_eq!(value(newest(&again), round * 1_400 + 1), Some(1));
+        assert_eq!(value(latest(&again), round * 1_400), Some(2));
+        assert_eq!(value(latest(&again), round * 1_400 + 1), Some(1));
     }
 }
 
 #[test]
 fn merging_files_detects_a_corrupt_block() {
-    let (disk, mut checkpoints) = Disk::with(60_000);
+    let (disk, mut checkpoints) = TestDirectory::with(60_000);
     for round in 0..FILES_MAX {
         write(&mut checkpoints, [round * 1_400], 2).expect("a checkpoint");
     }
@@ -453,21 +453,21 @@ fn merging_files_detects_a_corrupt_block() {
         disk.change(name, |bytes| bytes[100] ^= 1);
     }
     let mut checkpoints = disk.open();
-    let before = newest(&checkpoints).manifest.clone();
+    let before = latest(&checkpoints).manifest.clone();
     let failed = (0..8).find_map(|n| write(&mut checkpoints, [45_000 + n * 1_400], 2).err());
     assert!(matches!(failed, Some(BuildError::Corrupt(_))), "{failed:?} after {}", before.number);
-    assert!(newest(&disk.open()).manifest.number >= before.number);
+    assert!(latest(&disk.open()).manifest.number >= before.number);
 }
 
 #[test]
 fn scrubbing_detects_bit_rot() {
-    let (disk, checkpoints) = Disk::with(3_000);
-    let blocks = newest(&checkpoints).manifest.blocks.clone();
+    let (disk, checkpoints) = TestDirectory::with(3_000);
+    let blocks = latest(&checkpoints).manifest.blocks.clone();
     for number in 0..blocks.len() {
         assert!(checkpoints.scrub(number).expect("no error"));
     }
     assert!(!checkpoints.scrub(blocks.len()).expect("no such block"));
-    assert_eq!(newest(&checkpoints).base.fault(), None);
+    assert_eq!(latest(&checkpoints).base.fault(), None);
 
     let at = blocks[1].offset as usize + 100;
     let mut bytes = fs::read(disk.file(BLOCKS_1)).expect("readable");
@@ -476,21 +476,21 @@ fn scrubbing_detects_bit_rot() {
     assert!(checkpoints.scrub(0).expect("no error"));
     let error = checkpoints.scrub(1).expect_err("a bit has flipped").to_string();
     assert!(error.contains(BLOCKS_1) && error.contains(&blocks[1].offset.to_string()), "{error}");
-    assert!(newest(&checkpoints).base.fault().is_some());
-    assert_eq!(newest(&checkpoints).base.bad_reads(), 1);
+    assert!(latest(&checkpoints).base.fault().is_some());
+    assert_eq!(latest(&checkpoints).base.bad_reads(), 1);
 
     fs::remove_file(disk.file(BLOCKS_1)).expect("it was there");
     checkpoints.scrub(0).expect_err("the file is missing");
-    assert_eq!(newest(&checkpoints).base.bad_reads(), 2);
+    assert_eq!(latest(&checkpoints).base.bad_reads(), 2);
     for (code, expected) in [(libc::EIO, true), (libc::ENODATA, true), (libc::EMFILE, false)] {
-        assert_eq!(is_damage(&io::Error::from_raw_os_error(code)), expected, "{code}");
+        assert_eq!(is_corruption(&io::Error::from_raw_os_error(code)), expected, "{code}");
     }
 }
 
 #[test]
 fn a_read_back_mismatch_is_an_error() {
-    let (disk, checkpoints) = Disk::with(3_000);
-    let Found { manifest, base } = newest(&checkpoints);
+    let (disk, checkpoints) = TestDirectory::with(3_000);
+    let MappedCheckpoint { manifest, base } = latest(&checkpoints);
     checkpoints.read_back(manifest.number, base).expect("as it was written");
     let last = manifest.blocks.last().expect("some");
     disk.change(BLOCKS_1, |bytes| bytes[last.offset as usize] ^= 1);

@@ -108,7 +108,7 @@ impl Source {
             cluster_id = restored_cluster_id(cluster_id, snapshot).map_err(corrupt)?;
         }
         let configuration = Configuration { members, ..Configuration::default() };
-        Ok(Members { cluster_id, own_id, mark: 0, configuration })
+        Ok(Members { cluster_id, own_id, directory_id: 0, configuration })
     }
 }
 

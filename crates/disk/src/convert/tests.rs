@@ -10,7 +10,7 @@ use cored_wal::disk::direct::FileLock;
 use super::*;
 use crate::DB_PLACEHOLDER;
 use crate::data_dir::DataDirectory;
-use crate::files::steps::{self, Happens};
+use crate::files::steps::{self, Fault};
 use crate::verify::verify;
 
 const VERSIONS: [&str; 2] = ["3.4", "3.7"];
@@ -84,8 +84,8 @@ impl Fixture {
         assert_eq!(self.files(), before, "{reason}");
     }
 
-    fn go_back(&self) {
-        let status = Command::new("sh").arg("-c").arg(way_back(&self.config)).status();
+    fn roll_back(&self) {
+        let status = Command::new("sh").arg("-c").arg(rollback_commands(&self.config)).status();
         assert!(status.expect("there is a shell").success());
     }
 }
@@ -131,7 +131,7 @@ fn rollback_works_after_a_second_conversion() {
     let original = fixture.files();
     for _ in 0..2 {
         convert(&fixture.config).expect("etcd's directory");
-        fixture.go_back();
+        fixture.roll_back();
         assert!(fixture.has(&original));
     }
 }
@@ -204,13 +204,13 @@ fn nothing_is_converted_while_etcd_holds_one_of_its_locks() {
 fn child_that_is_killed_at_a_step() {
     let Ok(argument) = std::env::var(CHILD) else { return };
     let (step, top) = argument.split_once(' ').expect("a step and a directory");
-    steps::plan(Some((step.parse().expect("a number"), Happens::Killed)));
+    steps::plan(Some((step.parse().expect("a number"), Fault::Killed)));
     convert(&config(Path::new(top))).expect("converted");
 }
 
 /// Runs a conversion with a fault injected at `step`. Returns whether that step was reached.
-fn interrupt(fixture: &Fixture, step: u64, happens: Happens) -> bool {
-    if happens == Happens::Full {
+fn interrupt(fixture: &Fixture, step: u64, happens: Fault) -> bool {
+    if happens == Fault::Full {
         steps::plan(Some((step, happens)));
         let result = convert(&fixture.config);
         steps::plan(None);
@@ -226,11 +226,11 @@ fn interrupt(fixture: &Fixture, step: u64, happens: Happens) -> bool {
 
 #[test]
 fn after_a_crash_at_any_step_etcd_has_all_its_data_or_cannot_start_and_cored_continues() {
-    for happens in [Happens::Killed, Happens::Full] {
+    for happens in [Fault::Killed, Fault::Full] {
         let mut commits = [0; 2];
         for step in 0.. {
             let mut fixture = Fixture::new("restored", "3.7");
-            if happens == Happens::Full {
+            if happens == Fault::Full {
                 fixture = fixture.with_wal_dir();
             }
             let original = fixture.files();
@@ -240,7 +240,7 @@ fn after_a_crash_at_any_step_etcd_has_all_its_data_or_cannot_start_and_cored_con
             commits[usize::from(is_committed)] += 1;
             convert(&fixture.config).unwrap_or_else(|error| panic!("step {step}: {error}"));
             fixture.assert_converted();
-            fixture.go_back();
+            fixture.roll_back();
             assert!(fixture.has(&original), "step {step}");
             convert(&fixture.config).expect("etcd's directory again");
             if !is_interrupted {

@@ -45,14 +45,16 @@ fn the_membership_persists_without_the_flags() {
     let flags = ["--initial-advertise-peer-urls", urls, "--initial-cluster", cluster];
     let data_dir = open(directory.path(), &flags).expect("new");
     assert!(!data_dir.was_created_single());
-    assert_eq!(data_dir.identity().lanes, LANES_OF_CLUSTER, "regardless of the core count");
+    assert_eq!(data_dir.identity().lanes, CLUSTER_LANES_DEFAULT, "regardless of the core count");
     let clients = ["--advertise-client-urls=http://c:1"];
-    let before =
-        data_dir.members(&config(directory.path(), &clients), &Start::default()).expect("a member");
+    let before = data_dir
+        .members(&config(directory.path(), &clients), &InitialState::default())
+        .expect("a member");
     drop(data_dir);
     let data_dir = open(directory.path(), &clients).expect("ours");
-    let members =
-        data_dir.members(&config(directory.path(), &clients), &Start::default()).expect("a member");
+    let members = data_dir
+        .members(&config(directory.path(), &clients), &InitialState::default())
+        .expect("a member");
     assert_eq!(members, before);
     let own = members.own().expect("itself");
     assert_eq!(

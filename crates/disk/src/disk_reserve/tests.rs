@@ -21,10 +21,10 @@ fn a_reserve_allocates_real_blocks_and_is_released_once() {
     let file = fs::metadata(path.join(RESERVE)).expect("a reserve");
     assert_eq!(file.len(), RESERVE_BYTES_MIN);
     assert!(file.blocks() * 512 >= file.len(), "it has no holes");
-    assert!(reserve.give_back() && !path.join(RESERVE).exists());
+    assert!(reserve.release() && !path.join(RESERVE).exists());
     assert!(reserve.state.short.load(SeqCst));
-    assert!(!reserve.give_back(), "it is released only once");
-    reserve.state.look();
+    assert!(!reserve.release(), "it is released only once");
+    reserve.state.poll();
     assert!(!reserve.state.short.load(SeqCst) && path.join(RESERVE).exists(), "there is space");
 }
 
@@ -66,17 +66,17 @@ fn a_reserve_scales_with_segments_and_store_until_released() {
     core.end_cycle(&mut log).expect("nothing fails");
     core.set_store_bytes(0);
     assert_eq!(mib(), 32, "it shrinks after a checkpoint");
-    assert!(reserve.give_back());
+    assert!(reserve.release());
     assert_eq!(mib(), 0);
 }
 
 /// Returns a log whose disk has room for only one segment and has failed to allocate the next.
-fn refused(reserve_of_log: &mut LogReserve) -> (MemoryDisk, Log<MemoryDisk>) {
+fn log_on_full_disk(reserve_of_log: &mut LogReserve) -> (MemoryDisk, Log<MemoryDisk>) {
     let options = Options { segment_bytes: 1 << 20, ..Options::default() };
     let disk = MemoryDisk::new(1);
     disk.set_capacity(Some(1 << 20));
     let mut log = Log::open(disk.clone(), options, |_| ()).expect("an empty log").0;
-    while !log.is_refused() {
+    while !log.is_prepare_blocked() {
         log.append(0, 0, &[&[7; 100_000]]);
         log.flush().expect("there is space for it");
         log.complete().expect("nothing fails");
@@ -98,11 +98,11 @@ fn fill(log: &mut Log<MemoryDisk>) {
 fn a_log_on_a_full_disk_releases_the_reserve_and_retries() {
     let (reserve, reserve_thread) = DiskReserve::of(Vec::new(), Path::new(""));
     let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
-    let (disk, mut log) = refused(&mut reserve_of_log);
+    let (disk, mut log) = log_on_full_disk(&mut reserve_of_log);
     assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread is woken");
     assert!(reserve.state.wanted.load(SeqCst));
     assert_eq!(reserve_of_log.take_change(), None);
-    assert!(!reserve.give_back(), "there is none");
+    assert!(!reserve.release(), "there is none");
     assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread must start polling for space");
     assert_eq!(reserve_of_log.take_change(), Some(true));
     assert_eq!(reserve_of_log.take_change(), None, "reported only once");
@@ -110,11 +110,11 @@ fn a_log_on_a_full_disk_releases_the_reserve_and_retries() {
     disk.set_capacity(None);
     reserve_of_log.turn(&mut log, 0).expect("nothing fails");
     assert!(log.is_stuck(), "free space has not been reported yet");
-    reserve.state.look();
+    reserve.state.poll();
     assert_eq!(reserve_of_log.take_change(), Some(false));
     reserve_of_log.turn(&mut log, STUCK_MS - 1).expect("there is space");
     log.flush().expect("there is space");
-    assert!(!log.is_refused());
+    assert!(!log.is_prepare_blocked());
     reserve_of_log.turn(&mut log, 2 * STUCK_MS).expect("it is not stuck any more");
 }
 
@@ -122,12 +122,12 @@ fn a_log_on_a_full_disk_releases_the_reserve_and_retries() {
 fn a_log_stuck_past_the_timeout_fails_with_the_disk_error() {
     let reserve = DiskReserve::without_reserve();
     let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
-    let (_disk, mut log) = refused(&mut reserve_of_log);
+    let (_disk, mut log) = log_on_full_disk(&mut reserve_of_log);
     reserve_of_log.turn(&mut log, 0).expect("it has space in its segment");
     reserve_of_log.turn(&mut log, 2 * STUCK_MS).expect("it has space in its segment");
     fill(&mut log);
     reserve_of_log.turn(&mut log, 100_000).expect("it waits");
-    reserve.state.again.fetch_add(1, SeqCst);
+    reserve.state.space_generation.fetch_add(1, SeqCst);
     reserve_of_log.turn(&mut log, 100_000 + STUCK_MS - 1).expect("it tries again");
     log.complete().expect("nothing fails");
     let error =
@@ -148,13 +148,13 @@ fn the_thread_recreates_the_reserve_after_any_release() {
     let path = directory.path().join(RESERVE);
     let wait_for_one = || {
         while !path.exists() {
-            rings.recv_timeout(10 * LOOK).expect("the thread polls");
+            rings.recv_timeout(10 * POLL_INTERVAL).expect("the thread polls");
         }
     };
     wait_for_one();
-    assert!(reserve.give_back() && !path.exists());
+    assert!(reserve.release() && !path.exists());
     wait_for_one();
     reserve.found_full();
-    rings.recv_timeout(10 * LOOK).expect("the thread is woken");
+    rings.recv_timeout(10 * POLL_INTERVAL).expect("the thread is woken");
     wait_for_one();
 }

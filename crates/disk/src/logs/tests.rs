@@ -9,7 +9,7 @@ fn config(path: &Path, cores: &str) -> Config {
 }
 
 fn start(data_dir: &mut DataDirectory, config: &Config) -> Result<Logs, Error> {
-    open(data_dir, config, Way::Threads, &CheckpointState::default(), None)
+    open(data_dir, config, IoBackend::Threads, &CheckpointState::default(), None)
 }
 
 /// A data directory that records no logs may come from an interrupted startup, or may be new next

@@ -5,7 +5,7 @@ use bytes::{Buf, BufMut};
 /// The input is truncated or invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed at byte {offset_bytes}")]
-pub struct Malformed {
+pub struct DecodeError {
     pub offset_bytes: usize,
 }
 
@@ -25,22 +25,22 @@ impl<'a> Reader<'a> {
         Reader { rest: bytes, len: bytes.len() }
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, Malformed> {
+    pub(super) fn u32(&mut self) -> Result<u32, DecodeError> {
         self.need(4)?;
         Ok(self.rest.get_u32_le())
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, Malformed> {
+    pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
         self.need(8)?;
         Ok(self.rest.get_u64_le())
     }
 
-    pub(super) fn i64(&mut self) -> Result<i64, Malformed> {
+    pub(super) fn i64(&mut self) -> Result<i64, DecodeError> {
         self.need(8)?;
         Ok(self.rest.get_i64_le())
     }
 
-    pub(super) fn string(&mut self) -> Result<&'a [u8], Malformed> {
+    pub(super) fn string(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.u32()? as usize;
         self.need(len)?;
         let (string, rest) = self.rest.split_at(len);
@@ -53,23 +53,23 @@ impl<'a> Reader<'a> {
     pub(super) fn many<T>(
         &mut self,
         least_bytes: usize,
-        mut one: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
-    ) -> Result<Vec<T>, Malformed> {
+        mut one: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
         let count = self.u32()? as usize;
         self.need(count.saturating_mul(least_bytes))?;
         (0..count).map(|_| one(self)).collect()
     }
 
     /// Fails if there are trailing bytes.
-    pub(super) fn end(&self) -> Result<(), Malformed> {
+    pub(super) fn end(&self) -> Result<(), DecodeError> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.malformed()) }
     }
 
-    pub(super) fn malformed(&self) -> Malformed {
-        Malformed { offset_bytes: self.len - self.rest.len() }
+    pub(super) fn malformed(&self) -> DecodeError {
+        DecodeError { offset_bytes: self.len - self.rest.len() }
     }
 
-    fn need(&self, bytes: usize) -> Result<(), Malformed> {
+    fn need(&self, bytes: usize) -> Result<(), DecodeError> {
         if self.rest.len() < bytes { Err(self.malformed()) } else { Ok(()) }
     }
 }

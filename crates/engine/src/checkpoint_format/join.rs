@@ -9,7 +9,7 @@
 //! joined         8            9               6         revision 4     keys: own; leases and alarms: theirs
 //! ```
 
-use cored_store::redo::{Control, FOLLOWS, Record, Seen};
+use cored_store::redo::{Control, FOLLOWS, Record, RecordRef};
 use cored_store::types::{LaneId, Revision};
 
 use super::Manifest;
@@ -88,7 +88,8 @@ impl Manifest {
         newer.retain(|part| other.version_of(*part) > self.version_of(*part));
         // The auth revision of another cluster can fall, if that is restored.
         newer.retain(|part| *part != Part::Users || !other.follows());
-        let is_newer = |record: &Seen| Part::of(record).is_some_and(|(it, _)| newer.contains(&it));
+        let is_newer =
+            |record: &RecordRef| Part::of(record).is_some_and(|(it, _)| newer.contains(&it));
         let kept = self.records().filter(|(record, _)| !is_newer(record));
         let taken = other.records().filter(|(record, _)| is_newer(record));
         kept.chain(taken).flat_map(|(_, bytes)| bytes).copied().collect()
@@ -97,7 +98,7 @@ impl Manifest {
     /// Whether the cluster followed another one.
     fn follows(&self) -> bool {
         self.records().any(|(record, _)| match record {
-            Seen::Other(Record::Control { control, .. }) => {
+            RecordRef::Other(Record::Control { control, .. }) => {
                 matches!(control, Control::Alarm { alarm: FOLLOWS, on: true, .. })
             }
             _ => false,
@@ -126,8 +127,8 @@ enum Part {
 
 impl Part {
     /// The part that a record belongs to, and a number that is higher in each newer record of this part.
-    fn of(record: &Seen) -> Option<(Part, i128)> {
-        let Seen::Other(record) = record else { return None };
+    fn of(record: &RecordRef) -> Option<(Part, i128)> {
+        let RecordRef::Other(record) = record else { return None };
         match record {
             Record::Epoch { epoch, .. } => Some((Part::Epochs, (*epoch).into())),
             Record::Members(list) => Some((Part::Members, list.version.into())),

@@ -24,10 +24,10 @@
 use bytes::BufMut;
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
 use cored_store::mvcc::base::BlockRef;
-use cored_store::redo::{Control, Reader, Record, Seen};
+use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::Revision;
 
-use super::coding::{self, Malformed, put_string};
+use super::coding::{self, DecodeError, put_string};
 use crate::lane::Cut;
 
 const MAGIC: &[u8; 8] = b"coredman";
@@ -70,18 +70,18 @@ pub enum ManifestError {
     Newer { found: u32 },
     /// The checksum or the length is wrong.
     #[error("it is corrupt: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// The checksum matches, but the content is invalid.
     #[error("its content is not valid: {0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] DecodeError),
 }
 
 impl Manifest {
     /// The latest format this release supports.
-    pub const VERSION: u32 = Release::OWN.newest(MANIFESTS) as u32;
+    pub const VERSION: u32 = Release::OWN.latest(MANIFESTS) as u32;
 
     /// Iterates over the control state's records, each with its encoded bytes.
-    pub(super) fn records(&self) -> impl Iterator<Item = (Seen<'_>, &[u8])> {
+    pub(super) fn records(&self) -> impl Iterator<Item = (RecordRef<'_>, &[u8])> {
         let mut records = Reader::new(&self.control);
         std::iter::from_fn(move || {
             let begin = records.at();
@@ -93,7 +93,7 @@ impl Manifest {
     /// The oldest release that can read this checkpoint: the cluster version when it was taken.
     pub fn release(&self) -> Release {
         let versions = self.records().filter_map(|(record, _)| match record {
-            Seen::Other(Record::Control { control: Control::Version(version), .. }) => {
+            RecordRef::Other(Record::Control { control: Control::Version(version), .. }) => {
                 Some(version)
             }
             _ => None,
@@ -109,7 +109,7 @@ impl Manifest {
         let mut out = Vec::with_capacity(HEAD_BYTES + 256 + self.blocks.len() * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
-        let format = self.release().newest(MANIFESTS);
+        let format = self.release().latest(MANIFESTS);
         out.put_u32_le(format.into());
         out.put_u64_le(0);
         out.put_u64_le(self.number);
@@ -118,9 +118,9 @@ impl Manifest {
         out.put_i64_le(self.at.0);
         out.put_i64_le(self.compacted.0);
         out.put_u32_le(count(self.cuts.len()));
-        for cut in &self.cuts {
-            out.put_u64_le(cut.index);
-            out.put_u64_le(cut.term);
+        for is_truncated in &self.cuts {
+            out.put_u64_le(is_truncated.index);
+            out.put_u64_le(is_truncated.term);
         }
         put_string(&mut out, &self.control);
         out.put_u32_le(count(self.blocks.len()));
@@ -144,20 +144,20 @@ impl Manifest {
             return Err(ManifestError::Foreign);
         }
         if bytes.len() < HEAD_BYTES {
-            return Err(ManifestError::Damaged("it is truncated"));
+            return Err(ManifestError::Corrupt("it is truncated"));
         }
         let mut head = coding::Reader::new(&bytes[CRC_AT..HEAD_BYTES]);
         let (crc, version, len) = (head.u32()?, head.u32()?, head.u64()?);
         if crc32c::crc32c(&bytes[COVERED_FROM..]) != crc {
-            let cut = len > bytes.len() as u64;
-            let why = if cut { "it is truncated" } else { "its checksum is wrong" };
-            return Err(ManifestError::Damaged(why));
+            let is_truncated = len > bytes.len() as u64;
+            let why = if is_truncated { "it is truncated" } else { "its checksum is wrong" };
+            return Err(ManifestError::Corrupt(why));
         }
-        if version > Release::own().newest(MANIFESTS).into() {
+        if version > Release::own().latest(MANIFESTS).into() {
             return Err(ManifestError::Newer { found: version });
         }
         if len != bytes.len() as u64 {
-            return Err(ManifestError::Damaged("its length is wrong"));
+            return Err(ManifestError::Corrupt("its length is wrong"));
         }
         let mut reader = coding::Reader::new(&bytes[HEAD_BYTES..]);
         let manifest = Manifest {
@@ -189,13 +189,13 @@ fn put_block(out: &mut Vec<u8>, block: &BlockRef) {
         out.put_u32_le(number);
     }
     out.put_u64_le(block.bytes);
-    for revision in [block.oldest, block.newest, block.garbage_from] {
+    for revision in [block.oldest, block.latest, block.garbage_from] {
         out.put_i64_le(revision.0);
     }
     put_string(out, &block.first_key);
 }
 
-fn block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, Malformed> {
+fn block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, DecodeError> {
     Ok(BlockRef {
         file: reader.u64()?,
         offset: reader.u64()?,
@@ -207,7 +207,7 @@ fn block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, Malformed> {
         leased: reader.u32()?,
         bytes: reader.u64()?,
         oldest: Revision(reader.i64()?),
-        newest: Revision(reader.i64()?),
+        latest: Revision(reader.i64()?),
         garbage_from: Revision(reader.i64()?),
         first_key: reader.string()?.into(),
     })

@@ -10,7 +10,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
-pub use coding::Malformed;
+pub use coding::DecodeError;
 pub use join::Needs;
 pub use manifest::{Manifest, ManifestError};
 pub use snapshot::{ALIGN_BYTES, HEAD, Snapshot};

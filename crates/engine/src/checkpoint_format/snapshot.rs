@@ -29,7 +29,7 @@ pub const ALIGN_BYTES: u64 = 4096;
 
 const HEAD_BYTES: usize = 4096;
 
-/// The number of leading bytes that [`Snapshot::is_one`] and [`Snapshot::manifest_bytes`] need.
+/// The number of leading bytes that [`Snapshot::has_magic`] and [`Snapshot::manifest_bytes`] need.
 pub const HEAD: usize = HEAD_BYTES;
 
 /// The layout of a backup stream.
@@ -73,7 +73,7 @@ impl Snapshot {
     }
 
     /// Whether `head` starts with the backup magic number.
-    pub fn is_one(head: &[u8]) -> bool {
+    pub fn has_magic(head: &[u8]) -> bool {
         head.starts_with(MAGIC)
     }
 
@@ -87,25 +87,25 @@ impl Snapshot {
     pub fn decode(bytes: &[u8]) -> Result<Snapshot, ManifestError> {
         let (at, len, total) = read_head(bytes)?;
         let end = at.checked_add(len).filter(|end| *end <= bytes.len());
-        let end = end.ok_or(ManifestError::Damaged("it is truncated"))?;
+        let end = end.ok_or(ManifestError::Corrupt("it is truncated"))?;
         let manifest = Manifest::decode(&bytes[at..end])?;
         let snapshot = Snapshot { manifest, bytes: total };
         if Snapshot::of(&snapshot.manifest) != snapshot {
-            return Err(ManifestError::Damaged("its blocks have wrong offsets"));
+            return Err(ManifestError::Corrupt("its blocks have wrong offsets"));
         }
         Ok(snapshot)
     }
 }
 
 fn read_head(bytes: &[u8]) -> Result<(usize, usize, u64), ManifestError> {
-    if !Snapshot::is_one(bytes) {
+    if !Snapshot::has_magic(bytes) {
         return Err(ManifestError::Foreign);
     }
-    let head = bytes.get(..HEAD_BYTES).ok_or(ManifestError::Damaged("it is truncated"))?;
+    let head = bytes.get(..HEAD_BYTES).ok_or(ManifestError::Corrupt("it is truncated"))?;
     let mut reader = Reader::new(&head[8..32]);
     let (crc, version) = (reader.u32()?, reader.u32()?);
     if crc32c::crc32c(&head[12..]) != crc {
-        return Err(ManifestError::Damaged("its checksum is wrong"));
+        return Err(ManifestError::Corrupt("its checksum is wrong"));
     }
     if version > VERSION {
         return Err(ManifestError::Newer { found: version });

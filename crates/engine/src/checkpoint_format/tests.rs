@@ -20,7 +20,7 @@ fn manifest() -> Manifest {
         leased: 1,
         bytes: 65_000,
         oldest: Revision(2),
-        newest: Revision(40),
+        latest: Revision(40),
         garbage_from: Revision::MAX,
     };
     Manifest {
@@ -124,7 +124,7 @@ fn joining_never_rolls_back_users_members_epochs_or_compactions() {
     let state = |manifest: Manifest, [epoch, version, revision, compacted]: [u64; 4], lease| {
         let control = |control| Record::Control { stamp: manifest.at, control };
         let records = [
-            Record::Epoch { epoch, cut: Revision(1), barriers: vec![(1, 1); 3] },
+            Record::Epoch { epoch, resume_revision: Revision(1), barriers: vec![(1, 1); 3] },
             Record::Members(Configuration { version, ..Configuration::single(1) }),
             control(Control::Compact(Revision(compacted as i64))),
             control(Control::Grant { lease: LeaseId(lease), ttl_s: 60 }),
@@ -141,9 +141,9 @@ fn joining_never_rolls_back_users_members_epochs_or_compactions() {
         for (own_at, their_at) in [(8, 5), (8, 8), (5, 8)] {
             let own = state(with(own_at, [7, 0, 0]), one, 1);
             let theirs = state(with(their_at, [9, 0, 0]), other, 2);
-            let newest = CheckpointState::of(&state(with(8, [9, 0, 0]), [4; 4], 2));
-            assert_eq!(joined(own.clone(), theirs.clone()), newest);
-            assert_eq!(joined(theirs, own), newest);
+            let latest = CheckpointState::of(&state(with(8, [9, 0, 0]), [4; 4], 2));
+            assert_eq!(joined(own.clone(), theirs.clone()), latest);
+            assert_eq!(joined(theirs, own), latest);
         }
     }
     // On a standby, however, the auth revision may decrease.

@@ -18,26 +18,26 @@ mod raft;
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_store::format_version::{ERRORS, MESSAGES, REPLIES, REQUESTS, Release};
 use cored_store::redo::fields::{Field, Tagged};
-use cored_store::redo::{Malformed, Reader};
+use cored_store::redo::{DecodeError, Reader};
 use cored_store::{fields, variants};
 
-use crate::engine::{Asker, Frontier, PeerMessage};
-use crate::lane::{Committed, Cut, RaftMessage};
+use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
+use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::validate;
 use crate::request::{
-    Answer, Error, MemberChange, MemberError, RangeReply, Reply, Request, RequestId, StatusReply,
+    Error, MemberChange, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId, StatusReply,
 };
 
 variants! { PeerMessage {
     1 Raft(lane, message as raft),
-    2 AskEntries { lane, term, commit, last },
+    2 FetchEntries { lane, term, commit, last },
     3 SendEntries { lane, term, previous, entries, last },
     4 Frontier(frontier),
-    5 Forward { asker, request },
-    6 Answered { asker, answer as outcome },
+    5 Forward { requester, request },
+    6 Reply { requester, reply as outcome },
     7 NeedsCheckpoint { lane, kept },
     8 Members(members),
-    9 Login(login),
+    9 Token(credentials),
     10 Ping(number),
     11 Pong(number),
     12 Disk { is_full },
@@ -81,7 +81,7 @@ variants! { MemberChange {
     21 Update(member),
 } }
 
-variants! { Reply {
+variants! { ReplyBody {
     1 Range(range),
     2 Put(put),
     3 DeleteRange(delete),
@@ -95,7 +95,7 @@ variants! { Reply {
     11 Alarms(alarms),
     12 Status(status),
     13 Members(members),
-    never LongRange Slice,
+    never LargeRange Slice,
 } }
 
 // Tag 0 is reserved for successful responses.
@@ -108,7 +108,7 @@ variants! { Error {
     10 LeaderChanged,
     11 Stopped,
     12 Timeout,
-    flat Refused Member Auth,
+    flat Rejected Member Auth,
 } }
 
 variants! { MemberError {
@@ -123,11 +123,11 @@ variants! { MemberError {
 
 fields! {
     Cut { index, term }
-    Committed { index, term, data }
+    CommittedEntry { index, term, data }
     Frontier { epoch, at, commits, replicated }
-    Asker { session, core, id }
+    RemoteOrigin { session, core, id }
     RequestId { number, permit }
-    Answer { revision, reply }
+    Reply { revision, body }
     RangeReply { kvs, more, count }
     StatusReply {
         db_bytes, db_in_use_bytes, raft_term, raft_index, raft_applied_index, leader, is_disk_full, has_newer_formats,
@@ -136,21 +136,21 @@ fields! {
 }
 
 mod outcome {
-    use super::{Answer, Error, Field, Malformed, Reader, Tagged};
+    use super::{DecodeError, Error, Field, Reader, Reply, Tagged};
 
-    pub fn put(outcome: &Result<Answer, Error>, out: &mut Vec<u8>) {
+    pub fn put(outcome: &Result<Reply, Error>, out: &mut Vec<u8>) {
         match outcome {
-            Ok(answer) => {
+            Ok(reply) => {
                 out.push(0);
-                answer.put(out);
+                reply.put(out);
             }
             Err(error) => error.put(out),
         }
     }
 
-    pub fn get(from: &mut Reader<'_>) -> Result<Result<Answer, Error>, Malformed> {
+    pub fn get(from: &mut Reader<'_>) -> Result<Result<Reply, Error>, DecodeError> {
         match from.byte()? {
-            0 => Answer::get(from).map(Ok),
+            0 => Reply::get(from).map(Ok),
             number => Error::get_fields(number, from).map(Err),
         }
     }
@@ -173,17 +173,17 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     release.check(MESSAGES, out[from]);
     match message {
         PeerMessage::Forward { request, .. } => release.check(REQUESTS, request.tag()),
-        PeerMessage::Answered { answer: Ok(answer), .. } => {
-            release.check(REPLIES, answer.reply.tag());
+        PeerMessage::Reply { reply: Ok(reply), .. } => {
+            release.check(REPLIES, reply.body.tag());
         }
-        PeerMessage::Answered { answer: Err(error), .. } => release.check(ERRORS, error.tag()),
+        PeerMessage::Reply { reply: Err(error), .. } => release.check(ERRORS, error.tag()),
         _ => {}
     }
 }
 
 /// Decodes a frame sent by member `from` to member `to`, and calls `visit` for each message. Stops
 /// at the first message that is malformed or that `visit` rejects.
-pub fn decode<E: From<Malformed>>(
+pub fn decode<E: From<DecodeError>>(
     frame: &[u8],
     from: u64,
     to: u64,
@@ -204,7 +204,7 @@ pub fn decode<E: From<Malformed>>(
     Ok(())
 }
 
-fn decode_one(reader: &mut Reader<'_>) -> Result<PeerMessage, Malformed> {
+fn decode_one(reader: &mut Reader<'_>) -> Result<PeerMessage, DecodeError> {
     #[cfg(feature = "next-release")]
     if reader.clone().byte()? == FRONTIERS[1] {
         reader.byte()?;

@@ -2,10 +2,10 @@
 //! are present.
 
 use cored_store::redo::fields::{Field, number, string};
-use cored_store::redo::{Malformed, Reader};
+use cored_store::redo::{DecodeError, Reader};
 use raft::eraftpb::{Entry, MessageType};
 
-use crate::lane::{Committed, RaftMessage};
+use crate::lane::{CommittedEntry, RaftMessage};
 
 /// The Raft message types sent between members. A type is encoded as its index here, so the order
 /// must never change.
@@ -68,7 +68,7 @@ pub(super) fn put(message: &RaftMessage, out: &mut Vec<u8>) {
     }
 }
 
-pub(super) fn get(from: &mut Reader<'_>) -> Result<RaftMessage, Malformed> {
+pub(super) fn get(from: &mut Reader<'_>) -> Result<RaftMessage, DecodeError> {
     let kind = KINDS.get(usize::from(from.byte()?)).ok_or_else(|| from.malformed())?;
     let mask = from.number()?;
     if mask >= 2 * ENTRIES {
@@ -94,8 +94,8 @@ pub(super) fn get(from: &mut Reader<'_>) -> Result<RaftMessage, Malformed> {
     }
     if mask & ENTRIES != 0 {
         // Copy the data, so that a long-lived entry does not keep its whole frame in memory.
-        let entries = Vec::<Committed>::get(from)?.into_iter();
-        let entries = entries.map(|Committed { index, term, data }| Entry {
+        let entries = Vec::<CommittedEntry>::get(from)?.into_iter();
+        let entries = entries.map(|CommittedEntry { index, term, data }| Entry {
             index,
             term,
             data,

@@ -6,11 +6,9 @@ use cored_proto::authpb::{Permission, UserAddOptions};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use cored_random::Random;
-use cored_store::auth::{
-    Command, Forbidden, Hash, Login, Permit, Principal, Refusal as AuthRefusal,
-};
+use cored_store::auth::{AuthError, Command, ForbiddenKeys, Hash, IssuedToken, Permit, Principal};
 use cored_store::redo::Configuration;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
 
 use super::raft::KINDS;
@@ -20,9 +18,9 @@ const FROM: u64 = 7;
 const TO: u64 = u64::MAX;
 
 /// Generates random messages.
-struct Any(Random);
+struct Generator(Random);
 
-impl Any {
+impl Generator {
     /// A random number of random bit length.
     fn number(&mut self) -> u64 {
         let bits = self.0.below(64);
@@ -47,7 +45,7 @@ impl Any {
         self.0.number().to_le_bytes().to_vec().into()
     }
 
-    fn many<T>(&mut self, mut one: impl FnMut(&mut Any) -> T) -> Vec<T> {
+    fn many<T>(&mut self, mut one: impl FnMut(&mut Generator) -> T) -> Vec<T> {
         (0..self.0.below(4)).map(|_| one(self)).collect()
     }
 
@@ -55,13 +53,13 @@ impl Any {
         Cut { index: self.number(), term: self.number() }
     }
 
-    fn committed(&mut self) -> Committed {
-        Committed { index: self.number(), term: self.number(), data: self.bytes() }
+    fn committed(&mut self) -> CommittedEntry {
+        CommittedEntry { index: self.number(), term: self.number(), data: self.bytes() }
     }
 
     fn raft(&mut self) -> RaftMessage {
-        let entry = |any: &mut Any| {
-            let Committed { index, term, data } = any.committed();
+        let entry = |any: &mut Generator| {
+            let CommittedEntry { index, term, data } = any.committed();
             Entry { index, term, data, ..Entry::default() }
         };
         RaftMessage {
@@ -98,7 +96,7 @@ impl Any {
                 Request::DeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: true })
             }
             3 => {
-                let put = |any: &mut Any| {
+                let put = |any: &mut Generator| {
                     let put = pb::request_op::Request::RequestPut(any.put());
                     pb::RequestOp { request: Some(put) }
                 };
@@ -144,12 +142,12 @@ impl Any {
         }
     }
 
-    fn forbidden(&mut self) -> Arc<Forbidden> {
-        let range = |any: &mut Any| {
+    fn forbidden(&mut self) -> Arc<ForbiddenKeys> {
+        let range = |any: &mut Generator| {
             let (start, end) = (any.bytes().to_vec(), any.bytes().to_vec());
             KeyRange { start, end: any.flag().then_some(end) }
         };
-        Arc::new(Forbidden { ranges: self.many(range), why: AuthRefusal::UserEmpty })
+        Arc::new(ForbiddenKeys { ranges: self.many(range), why: AuthError::UserEmpty })
     }
 
     fn command(&mut self) -> Command {
@@ -179,7 +177,7 @@ impl Any {
     }
 
     fn member(&mut self) -> pb::Member {
-        let url = |any: &mut Any| format!("http://m{}:2380", any.number());
+        let url = |any: &mut Generator| format!("http://m{}:2380", any.number());
         let (id, peer_ur_ls) = (self.number() | 1, self.many(url));
         pb::Member { id, peer_ur_ls, is_learner: self.flag(), ..Default::default() }
     }
@@ -188,39 +186,39 @@ impl Any {
         self.many(|any| pb::AlarmMember { member_id: any.number(), alarm: 1 })
     }
 
-    fn reply(&mut self) -> Reply {
+    fn reply(&mut self) -> ReplyBody {
         match self.0.below(13) {
-            0 => Reply::Range(RangeReply {
+            0 => ReplyBody::Range(RangeReply {
                 kvs: BytesMut::from(&self.bytes()[..]),
                 more: self.flag(),
                 count: self.signed(),
             }),
             1 => {
                 let prev_kv = KeyValue { key: self.bytes(), ..Default::default() };
-                Reply::Put(pb::PutResponse { prev_kv: Some(prev_kv), ..Default::default() })
+                ReplyBody::Put(pb::PutResponse { prev_kv: Some(prev_kv), ..Default::default() })
             }
             2 => {
                 let deleted = self.signed();
-                Reply::DeleteRange(pb::DeleteRangeResponse { deleted, ..Default::default() })
+                ReplyBody::DeleteRange(pb::DeleteRangeResponse { deleted, ..Default::default() })
             }
-            3 => Reply::Txn(pb::TxnResponse { succeeded: self.flag(), ..Default::default() }),
-            4 => Reply::Done,
-            5 => Reply::Ttl(self.signed()),
-            6 => Reply::Ttls(self.many(Any::signed)),
-            7 => Reply::TimeToLive {
+            3 => ReplyBody::Txn(pb::TxnResponse { succeeded: self.flag(), ..Default::default() }),
+            4 => ReplyBody::Done,
+            5 => ReplyBody::Ttl(self.signed()),
+            6 => ReplyBody::Ttls(self.many(Generator::signed)),
+            7 => ReplyBody::TimeToLive {
                 ttl_s: self.signed(),
                 granted_s: -1,
-                keys: self.many(Any::bytes),
+                keys: self.many(Generator::bytes),
             },
-            8 => Reply::Leases(self.many(|any| LeaseId(any.signed()))),
-            9 => Reply::Hash {
+            8 => ReplyBody::Leases(self.many(|any| LeaseId(any.signed()))),
+            9 => ReplyBody::Hash {
                 hash: self.number() as u32,
                 compact_revision: -1,
                 hash_revision: self.signed(),
             },
-            10 => Reply::Alarms(self.alarms()),
-            11 => Reply::Members(self.many(Any::member)),
-            _ => Reply::Status(StatusReply {
+            10 => ReplyBody::Alarms(self.alarms()),
+            11 => ReplyBody::Members(self.many(Generator::member)),
+            _ => ReplyBody::Status(StatusReply {
                 db_bytes: self.signed(),
                 db_in_use_bytes: self.signed(),
                 raft_term: self.number(),
@@ -230,23 +228,23 @@ impl Any {
                 has_newer_formats: self.flag(),
                 is_disk_full: self.flag(),
                 alarms: self.alarms(),
-                members: self.many(Any::member),
+                members: self.many(Generator::member),
             }),
         }
     }
 
-    fn answer(&mut self) -> Result<Answer, Error> {
+    fn reply_or_error(&mut self) -> Result<Reply, Error> {
         match self.0.below(8) {
-            0 => Err(Error::Refused(Refusal::Compacted)),
+            0 => Err(Error::Rejected(TxnError::Compacted)),
             1 => Err(Error::LeaseExists),
             2 => Err(Error::Timeout),
-            _ => Ok(Answer { revision: Revision(self.signed()), reply: self.reply() }),
+            _ => Ok(Reply { revision: Revision(self.signed()), body: self.reply() }),
         }
     }
 
     fn message(&mut self) -> PeerMessage {
         let lane = LaneId(self.0.number() as u16);
-        let asker = Asker {
+        let requester = RemoteOrigin {
             session: self.0.number(),
             core: CoreId(self.0.number() as u16),
             id: RequestId { number: self.number(), permit: Permit::from_number(self.number()) },
@@ -255,20 +253,20 @@ impl Any {
             0 => PeerMessage::Raft(lane, self.raft()),
             1 => {
                 let (term, commit, last) = (self.number(), self.number(), self.cut());
-                PeerMessage::AskEntries { lane, term, commit, last }
+                PeerMessage::FetchEntries { lane, term, commit, last }
             }
             2 => PeerMessage::SendEntries {
                 lane,
                 term: self.number(),
                 previous: self.cut(),
-                entries: self.many(Any::committed),
+                entries: self.many(Generator::committed),
                 last: self.cut(),
             },
             3 => PeerMessage::Frontier(Frontier {
                 epoch: self.number(),
                 at: Revision(self.signed()),
-                commits: self.many(Any::number).into(),
-                replicated: self.many(Any::number).into(),
+                commits: self.many(Generator::number).into(),
+                replicated: self.many(Generator::number).into(),
             }),
             4 => PeerMessage::NeedsCheckpoint { lane, kept: self.number() },
             6 => PeerMessage::Members(Arc::new(Configuration {
@@ -276,10 +274,10 @@ impl Any {
                 members: vec![pb::Member { is_learner: false, ..self.member() }],
                 joining: self.many(|any| any.number() & !1),
                 marks: self.many(|any| (any.number(), any.number())).into_iter().collect(),
-                birth: 7,
+                incarnation: 7,
             })),
-            5 => PeerMessage::Forward { asker, request: self.request() },
-            7 => PeerMessage::Login(Login {
+            5 => PeerMessage::Forward { requester, request: self.request() },
+            7 => PeerMessage::Token(IssuedToken {
                 token: self.number().to_string(),
                 user: self.number().to_string().into(),
                 since: self.number(),
@@ -287,12 +285,12 @@ impl Any {
             8 => PeerMessage::Ping(self.number()),
             9 => PeerMessage::Pong(self.number()),
             10 => PeerMessage::Disk { is_full: self.flag() },
-            _ => PeerMessage::Answered { asker, answer: self.answer() },
+            _ => PeerMessage::Reply { requester, reply: self.reply_or_error() },
         }
     }
 }
 
-fn decoded(frame: &[u8]) -> Result<Vec<PeerMessage>, Malformed> {
+fn decoded(frame: &[u8]) -> Result<Vec<PeerMessage>, DecodeError> {
     let mut messages = Vec::new();
     let keep = |message| {
         messages.push(message);
@@ -304,8 +302,8 @@ fn decoded(frame: &[u8]) -> Result<Vec<PeerMessage>, Malformed> {
 #[test]
 fn messages_round_trip() {
     for seed in 0..3000 {
-        let mut any = Any(Random::new(seed));
-        let sent = any.many(Any::message);
+        let mut any = Generator(Random::new(seed));
+        let sent = any.many(Generator::message);
         let mut frame = Vec::new();
         sent.iter().for_each(|message| encode(&mut frame, message, Release::OWN));
         let arrived = decoded(&frame).expect("well-formed");
@@ -329,9 +327,9 @@ fn messages_round_trip() {
 
 #[test]
 fn every_error_round_trips() {
-    for number in 1..=Release::OWN.newest(ERRORS) {
-        let answer = outcome::get(&mut Reader::new(&[number]));
-        let error = answer.expect("all numbers are used").expect_err("an error code");
+    for number in 1..=Release::OWN.latest(ERRORS) {
+        let reply = outcome::get(&mut Reader::new(&[number]));
+        let error = reply.expect("all numbers are used").expect_err("an error code");
         let mut bytes = Vec::new();
         outcome::put(&Err(error), &mut bytes);
         assert_eq!(bytes, [number], "{error}");
@@ -349,7 +347,7 @@ fn local_raft_messages_are_not_sent() {
 #[test]
 fn requests_that_the_api_rejects_are_malformed() {
     let alarm = pb::AlarmRequest { action: 77, ..Default::default() };
-    let twice = pb::request_op::Request::RequestPut(Any(Random::new(1)).put());
+    let twice = pb::request_op::Request::RequestPut(Generator(Random::new(1)).put());
     let success = vec![pb::RequestOp { request: Some(twice) }; 2];
     for request in [
         Request::Put(pb::PutRequest::default()),
@@ -361,8 +359,10 @@ fn requests_that_the_api_rejects_are_malformed() {
     ] {
         let mut frame = Vec::new();
         let id = RequestId::of_member(1);
-        let forward =
-            PeerMessage::Forward { asker: Asker { session: 1, core: CoreId(0), id }, request };
+        let forward = PeerMessage::Forward {
+            requester: RemoteOrigin { session: 1, core: CoreId(0), id },
+            request,
+        };
         encode(&mut frame, &forward, Release::OWN);
         assert!(decoded(&frame).is_err(), "{forward:?}");
     }
@@ -371,7 +371,7 @@ fn requests_that_the_api_rejects_are_malformed() {
 #[test]
 fn a_truncated_message_is_malformed() {
     for seed in 0..500 {
-        let message = Any(Random::new(seed)).message();
+        let message = Generator(Random::new(seed)).message();
         let mut frame = Vec::new();
         encode(&mut frame, &message, Release::OWN);
         for len in 1..frame.len() {
@@ -383,7 +383,7 @@ fn a_truncated_message_is_malformed() {
 #[test]
 fn decoding_garbage_never_panics() {
     for seed in 0..20_000 {
-        let mut any = Any(Random::new(seed));
+        let mut any = Generator(Random::new(seed));
         let mut frame = Vec::new();
         if seed % 2 == 0 {
             frame.extend_from_slice(&any.bytes());

@@ -45,14 +45,14 @@ impl Alarms {
     }
 
     /// Whether this cluster is a standby.
-    pub fn follows(&self) -> bool {
+    pub fn is_standby(&self) -> bool {
         self.0.contains(&(FOLLOWS, 0))
     }
 
     /// Whether lease expiry is suspended. A corrupt store must not change on its own, and a
     /// standby's leases expire at the source.
-    pub fn keep_leases(&self) -> bool {
-        self.is_raised(AlarmType::Corrupt) || self.follows()
+    pub fn suspends_lease_expiry(&self) -> bool {
+        self.is_raised(AlarmType::Corrupt) || self.is_standby()
     }
 
     /// The alarms of one kind as clients see them. Kind 0 (`NONE`) selects all.
@@ -70,12 +70,12 @@ impl Alarms {
     /// Returns the error for `request` if an alarm forbids it. As in etcd, `CORRUPT` forbids all
     /// writes, `NOSPACE` forbids those that grow the store, and reads are always allowed. A standby
     /// accepts key changes only from its source.
-    pub fn refuse(&self, request: &Request) -> Option<Error> {
+    pub fn rejection(&self, request: &Request) -> Option<Error> {
         if self.0.is_empty() {
             return None;
         }
         let cost_bytes = cost_bytes(request)?;
-        if self.follows()
+        if self.is_standby()
             && matches!(request, Request::Put(_) | Request::Txn(_) | Request::DeleteRange(_))
         {
             return Some(Error::NoLeader);
@@ -94,7 +94,7 @@ impl Alarms {
 pub fn cost_bytes(request: &Request) -> Option<u64> {
     match request {
         Request::Put(put) => Some(cost::put(put)),
-        Request::Txn(txn) if cost::only_reads(txn) => None,
+        Request::Txn(txn) if cost::is_read_only(txn) => None,
         Request::Txn(txn) => Some(cost::txn(txn)),
         Request::LeaseGrant { .. } => Some(cost::LEASE_BYTES),
         Request::DeleteRange(_) | Request::Compact { .. } | Request::LeaseRevoke { .. } => Some(0),

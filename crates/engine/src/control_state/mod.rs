@@ -14,7 +14,7 @@ pub use alarms::{Alarms, cost_bytes};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
-use cored_store::lease::{self, Logged};
+use cored_store::lease::{self, LoggedLease};
 use cored_store::redo::{Configuration, Control, Record};
 use cored_store::types::{LeaseId, Revision};
 
@@ -37,7 +37,7 @@ pub struct ControlState {
     /// Leases revoked together with their keys, by revision. They leave `leases` when that revision
     /// is applied, before the watermark reaches it, but still belong to the state at lower
     /// revisions.
-    ended: BTreeMap<Revision, (LeaseId, Logged)>,
+    ended: BTreeMap<Revision, (LeaseId, LoggedLease)>,
 }
 
 impl Default for ControlState {
@@ -97,7 +97,7 @@ impl ControlState {
             }
             // A checkpoint may hold newer users than the records replayed after it, which must not
             // roll them back. On a standby the auth revision is the source's, and may decrease.
-            Control::Auth(change) if self.auth.is_after(change) && !self.alarms.follows() => {}
+            Control::Auth(change) if self.auth.is_after(change) && !self.alarms.is_standby() => {}
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
             Control::Member(member) => {
                 self.published.insert(member.id, member.clone());
@@ -110,7 +110,7 @@ impl ControlState {
     }
 
     /// Revokes a lease whose keys are deleted at revision `at`, which is still above the watermark.
-    pub fn end_lease(&mut self, lease: LeaseId, at: Revision) {
+    pub fn revoke_lease_at(&mut self, lease: LeaseId, at: Revision) {
         if let Some(logged) = self.leases.revoke(lease) {
             self.ended.insert(at, (lease, logged));
         }
@@ -123,9 +123,9 @@ impl ControlState {
         }
     }
 
-    /// The highest revision passed to [`ControlState::end_lease`], or zero if
+    /// The highest revision passed to [`ControlState::revoke_lease_at`], or zero if
     /// [`ControlState::forget_ended`] has discarded them all.
-    pub fn newest_lease_end(&self) -> Revision {
+    pub fn latest_revocation(&self) -> Revision {
         self.ended.last_key_value().map_or(Revision::ZERO, |(at, _)| *at)
     }
 
@@ -141,7 +141,7 @@ impl ControlState {
     pub fn controls(&self, at: Revision) -> Vec<Control> {
         let (version, ranges) = (self.map.version(), self.map.starts().to_vec());
         let later = self.ended.range(at.next()..).map(|(_, lease)| *lease);
-        let leases: BTreeMap<LeaseId, Logged> = self.leases.iter().chain(later).collect();
+        let leases: BTreeMap<LeaseId, LoggedLease> = self.leases.iter().chain(later).collect();
         let left = leases.iter().filter(|(_, logged)| logged.left_s > 0);
         let left = left.map(|(lease, logged)| (*lease, logged.left_s)).collect();
         let mut controls = vec![Control::Map { version, ranges }, Control::Compact(self.compacted)];
@@ -223,10 +223,10 @@ mod tests {
     #[test]
     fn a_revoked_lease_is_still_part_of_earlier_states() {
         let mut state = ControlState::default();
-        state.leases.insert(LeaseId(1), Logged { ttl_s: 60, left_s: 20 });
+        state.leases.insert(LeaseId(1), LoggedLease { ttl_s: 60, left_s: 20 });
         let before = state.controls(Revision(4));
-        state.end_lease(LeaseId(1), Revision(5));
-        assert_eq!((state.leases.len(), state.newest_lease_end()), (0, Revision(5)));
+        state.revoke_lease_at(LeaseId(1), Revision(5));
+        assert_eq!((state.leases.len(), state.latest_revocation()), (0, Revision(5)));
         assert_eq!(state.controls(Revision(4)), before);
         assert!(
             !state.controls(Revision(5)).contains(&Control::Grant { lease: LeaseId(1), ttl_s: 60 })
@@ -234,6 +234,6 @@ mod tests {
         state.forget_ended(Revision(4));
         assert_eq!(state.controls(Revision(4)), before);
         state.forget_ended(Revision(5));
-        assert_eq!(state.newest_lease_end(), Revision::ZERO);
+        assert_eq!(state.latest_revocation(), Revision::ZERO);
     }
 }

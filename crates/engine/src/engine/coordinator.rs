@@ -5,20 +5,20 @@
 
 use std::sync::Arc;
 
-use cored_store::mvcc::Replaced;
+use cored_store::mvcc::ReplacedLayers;
 use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 
-use crate::engine::checkpoint::director::Checkpointing;
+use crate::engine::checkpoint::director::CheckpointDirector;
 use crate::engine::confirmation::rounds::ConfirmationRounds;
 use crate::engine::control::cluster_version::VersionChanges;
 use crate::engine::control::compaction::Compaction;
-use crate::engine::control::damage::Damage;
+use crate::engine::control::corruption::CorruptionHandler;
 use crate::engine::control::full_disks::{FullDisks, OwnDisk};
 use crate::engine::control::import::Imports;
-use crate::engine::control::lease_end::Revoker;
 use crate::engine::control::leases::Leases;
-use crate::engine::control::proposed::{ProposedState, publish_member};
+use crate::engine::control::proposed_state::{ProposedState, publish_member};
 use crate::engine::control::records::{ControlRecords, OnEffect};
+use crate::engine::control::revocation::Revoker;
 use crate::engine::core::Core;
 use crate::engine::epoch::change::{EpochEnd, EpochStart};
 use crate::engine::epoch::frontier::FrontierSender;
@@ -29,13 +29,13 @@ use crate::engine::moves::director::{Balance, RangeMoves};
 use crate::engine::operations::ClaimResult;
 use crate::engine::reads::all_shards::{OperationProgress, ShardsOperation, ShardsOperations};
 use crate::engine::reads::queries::{LeasedSearch, ShardsReply};
-use crate::engine::reports::leader::LeaderNotes;
+use crate::engine::reports::leader::LeaderEvents;
 use crate::engine::transfer::director::LeaderTransfer;
-use crate::engine::transfer::silent_cores::SilentCores;
+use crate::engine::transfer::stall_detector::StallDetector;
 use crate::engine::turn::Effects;
-use crate::engine::waiting::Then;
+use crate::engine::wait_queue::WaitAction;
 use crate::order::Epochs;
-use crate::request::{Answer, Error, Reply, Request};
+use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::ClaimId;
 
 /// State that exists only on the leader. It is dropped as a whole when the epoch ends.
@@ -61,14 +61,14 @@ pub(super) struct Coordinator {
     pub(super) operations: ShardsOperations,
     pub(super) imports: Imports,
     pub(super) moves: RangeMoves,
-    pub(super) checkpoint: Checkpointing,
-    pub(super) damage: Damage,
+    pub(super) checkpoint: CheckpointDirector,
+    pub(super) corruption: CorruptionHandler,
     pub(super) disk: OwnDisk,
-    pub(super) silent_cores: SilentCores,
+    pub(super) silent_cores: StallDetector,
     pub(super) epoch_start: EpochStart,
     pub(super) epoch_end: EpochEnd,
     pub(super) replacement: LeaderReplacement,
-    pub(super) leader_notes: LeaderNotes,
+    pub(super) leader_events: LeaderEvents,
     /// The large revision that operations or a checkpoint are waiting for.
     awaited_large: Option<Revision>,
 }
@@ -79,7 +79,7 @@ impl Coordinator {
         member_id: u64,
         compaction: Compaction,
         leases: Leases,
-        checkpoint: Checkpointing,
+        checkpoint: CheckpointDirector,
     ) -> Coordinator {
         Coordinator {
             member_id,
@@ -90,13 +90,13 @@ impl Coordinator {
             imports: Imports::default(),
             moves: RangeMoves::new(core.core_count, core.lane_count),
             checkpoint,
-            damage: Damage::default(),
+            corruption: CorruptionHandler::default(),
             disk: OwnDisk::default(),
-            silent_cores: SilentCores::new(core.core_count),
+            silent_cores: StallDetector::new(core.core_count),
             epoch_start: EpochStart::default(),
             epoch_end: EpochEnd::default(),
             replacement: LeaderReplacement::new(core),
-            leader_notes: LeaderNotes::default(),
+            leader_events: LeaderEvents::default(),
             awaited_large: None,
         }
     }
@@ -139,8 +139,8 @@ impl Coordinator {
         request: Request,
         fx: &mut Effects,
     ) {
-        if let Some(error) = core.control.alarms.refuse(&request) {
-            return core.answer_state(origin, Err(error));
+        if let Some(error) = core.control.alarms.rejection(&request) {
+            return core.reply_state(origin, Err(error));
         }
         let records = &mut self.leading.records;
         let operation = match request {
@@ -159,9 +159,9 @@ impl Coordinator {
                 return self.leases.keep_alive(core, records, origin, &ids);
             }
             Request::LeaseLeases => {
-                let leases: Vec<_> = self.leases.ends.clock.by_end().collect();
+                let leases: Vec<_> = self.leases.ends.clock.by_expiry().collect();
                 debug_assert_eq!(leases.len(), core.control.leases.len());
-                return core.answer_state(origin, Ok(Reply::Leases(leases)));
+                return core.reply_state(origin, Ok(ReplyBody::Leases(leases)));
             }
             Request::Members(change) => {
                 return self.leading.members.change(core, origin, change, fx);
@@ -182,7 +182,7 @@ impl Coordinator {
                     &command,
                 );
             }
-            Request::Checkpoint => return self.checkpoint.ask(core, origin, fx),
+            Request::Checkpoint => return self.checkpoint.request(core, origin, fx),
             Request::LeaseTimeToLive { id, keys } => {
                 self.leases.time_to_live(core, origin, id, keys)
             }
@@ -202,17 +202,17 @@ impl Coordinator {
 
     /// Handles a core's acknowledgement of a control record.
     pub(super) fn control_done(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
-        if !core.leads() {
+        if !core.is_leading() {
             // The record belongs to the epoch that just ended, so no client is waiting for it.
             return;
         }
         let Some(then) = self.leading.records.done(core, number) else { return };
         let revision = core.order.watermark();
-        let done = |reply| Ok(Answer { revision, reply });
+        let done = |body| Ok(Reply { revision, body });
         match then {
             OnEffect::Nothing => {}
             OnEffect::Compacted(at, true, origin) => {
-                self.compaction.answer_when_collected(core, at, origin, fx);
+                self.compaction.reply_when_collected(core, at, origin, fx);
             }
             OnEffect::AutoCompacted(at, began_ms) => {
                 self.compaction.auto_compacted(core, at, began_ms, fx);
@@ -220,31 +220,32 @@ impl Coordinator {
             OnEffect::Compacted(_, false, origin)
             | OnEffect::Published(origin)
             | OnEffect::FollowingEnded(origin) => {
-                core.respond(origin, done(Reply::Done), fx);
+                core.respond(origin, done(ReplyBody::Done), fx);
             }
             OnEffect::Granted(lease, ttl_s, origin) => {
                 self.leases.granted(lease);
-                core.respond(origin, done(Reply::Ttl(ttl_s)), fx);
+                core.respond(origin, done(ReplyBody::Ttl(ttl_s)), fx);
             }
             OnEffect::Auth(outcome, origin) => {
-                let answer = outcome.map_err(Error::from).and_then(|()| done(Reply::Done));
-                core.respond(origin, answer, fx);
+                let reply = outcome.map_err(Error::from).and_then(|()| done(ReplyBody::Done));
+                core.respond(origin, reply, fx);
             }
-            OnEffect::Alarm(told, origin) => {
-                let reply = Reply::Alarms(told.into_iter().collect());
+            OnEffect::Alarm(reported, origin) => {
+                let body = ReplyBody::Alarms(reported.into_iter().collect());
                 // Wait for previously accepted writes, so that whoever raised `CORRUPT` reads the
                 // final state.
-                core.respond_at(core.order.counter(), origin, done(reply));
+                core.respond_at(core.order.counter(), origin, done(body));
             }
             OnEffect::Renewed(ttls_s, revision, origin) => {
-                core.respond(origin, Ok(Answer { revision, reply: Reply::Ttls(ttls_s) }), fx);
+                core.respond(origin, Ok(Reply { revision, body: ReplyBody::Ttls(ttls_s) }), fx);
             }
             OnEffect::Version(version, origin) => {
                 self.leading.version.done(version);
-                origin.into_iter().for_each(|it| core.respond(it, done(Reply::Done), fx));
+                origin.into_iter().for_each(|it| core.respond(it, done(ReplyBody::Done), fx));
             }
             OnEffect::LeasesEnded => {
-                let progress = self.leases.ends.keyless_ended(core, &mut self.leading.records, fx);
+                let progress =
+                    self.leases.ends.keyless_revoked(core, &mut self.leading.records, fx);
                 self.check_ended(core, progress, fx);
             }
         }
@@ -295,7 +296,7 @@ impl Coordinator {
     }
 
     /// Starts revoking expired and client-revoked leases, unless that is already under way.
-    pub(super) fn end_leases(&mut self, core: &mut Core, fx: &mut Effects) {
+    pub(super) fn revoke_leases(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.leases.ends.take_expired(core) {
             self.begin_operation(core, ShardsOperation::EndLeases, fx);
         }
@@ -306,7 +307,7 @@ impl Coordinator {
     fn await_large_revision(&mut self, core: &mut Core) -> bool {
         let Some(at) = core.order.applying(core.now_ms()) else { return false };
         if self.awaited_large.replace(at) != Some(at) {
-            core.waiting.push(at, Then::Turn);
+            core.waiting.push(at, WaitAction::Turn);
         }
         true
     }
@@ -322,7 +323,7 @@ impl Coordinator {
     }
 
     /// Whether `op` belongs to the coordinator rather than to a transaction.
-    pub(super) fn directs(&self, op: ClaimId) -> bool {
+    pub(super) fn owns_operation(&self, op: ClaimId) -> bool {
         self.moves.is_operation(op)
             || self.leases.ends.is_operation(op)
             || self.imports.is_operation(op)
@@ -344,16 +345,16 @@ impl Coordinator {
     }
 
     /// Called when a shard has applied lease revocations or imported revisions.
-    pub(super) fn installed(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+    pub(super) fn on_applied(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let progress = match self.imports.is_operation(op) {
-            true => self.imports.installed(core),
-            false => self.leases.ends.installed(core, fx),
+            true => self.imports.on_applied(core),
+            false => self.leases.ends.on_applied(core, fx),
         };
         self.check_ended(core, progress, fx);
     }
 
     /// Handles a core's reply to a query.
-    pub(super) fn query_answered(
+    pub(super) fn on_query_reply(
         &mut self,
         core: &mut Core,
         from: CoreId,
@@ -373,7 +374,7 @@ impl Coordinator {
         to: LaneId,
         fx: &mut Effects,
     ) {
-        if !self.moves.has_move() && core.leads() && self.moves.plan(core, range, to) {
+        if !self.moves.has_move() && core.is_leading() && self.moves.plan(core, range, to) {
             self.begin_waiting_move(core, fx);
         }
     }
@@ -412,7 +413,12 @@ impl Coordinator {
     }
 
     /// Called when a core has switched to the new checkpoint.
-    pub(super) fn swapped(&mut self, core: &mut Core, dropped: Vec<Replaced>, fx: &mut Effects) {
+    pub(super) fn swapped(
+        &mut self,
+        core: &mut Core,
+        dropped: Vec<ReplacedLayers>,
+        fx: &mut Effects,
+    ) {
         let Some(has_waiting_clients) = self.checkpoint.swapped(core, dropped, fx) else { return };
         // A waiting move takes priority over the next checkpoint.
         self.begin_waiting_move(core, fx);
@@ -428,21 +434,21 @@ impl Coordinator {
         }
         self.silent_cores.tick(core, fx);
         // Let other members win an election first.
-        let should_follow = lags || self.disk.is_full || self.silent_cores.are_any();
-        core.lanes[0].group.stand_late(should_follow);
-        self.check_damage(core, fx);
+        let should_follow = lags || self.disk.is_full || self.silent_cores.has_stalled_core();
+        core.lanes[0].group.set_campaigns_late(should_follow);
+        self.check_corruption(core, fx);
         self.check_disks(core, fx);
-        if !core.leads() {
+        if !core.is_leading() {
             self.compaction.watch(core);
             return self.checkpoint.tick(core, fx);
         }
-        if !core.control.alarms.keep_leases() {
+        if !core.control.alarms.suspends_lease_expiry() {
             self.leases.log_remaining(core, &mut self.leading.records);
         }
         self.leading.version.tick(core, &mut self.leading.records);
         self.compaction.tick(core, &mut self.leading.records, fx);
         if !self.checkpoint.excludes_moves() {
-            match self.moves.balance(core, self.checkpoint.lacks_much()) {
+            match self.moves.balance(core, self.checkpoint.has_large_backlog()) {
                 Balance::Nothing => {}
                 Balance::Move => self.begin_waiting_move(core, fx),
                 Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
@@ -452,19 +458,19 @@ impl Coordinator {
         if core.order.applying(core.now_ms()).is_some() {
             self.moves.restart_timer(core.now_ms());
         }
-        self.end_deadlock(core, fx);
+        self.break_deadlock(core, fx);
     }
 
     /// Breaks this deadlock: a checkpoint waits for a move, the move for a quorum, and the quorum
     /// for a member that needs the checkpoint. The range map may already be in the log, so only
     /// ending the epoch can cancel the move.
-    fn end_deadlock(&self, core: &mut Core, fx: &mut Effects) {
+    fn break_deadlock(&self, core: &mut Core, fx: &mut Effects) {
         let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
         if self.checkpoint.awaits().is_some()
             && self.moves.waits_for_quorum(core.now_ms())
             && core.members.others().any(is_behind)
         {
-            core.give_up_lead(
+            core.step_down_as_leader(
                 None,
                 "the other members cannot proceed without a new checkpoint",
                 fx,
@@ -474,7 +480,7 @@ impl Coordinator {
 
     /// Starts shutdown.
     pub(super) fn stop(&mut self, core: &mut Core) {
-        if core.leads() {
+        if core.is_leading() {
             self.leases.log_all_remaining(core, &mut self.leading.records);
             // A leadership transfer was already requested, but this member may have been elected
             // since.

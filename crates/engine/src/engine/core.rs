@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use cored_store::cluster::Named;
+use cored_store::cluster::MemberLabel;
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
 use cored_store::redo::{self, Record};
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use super::requests::{self, answers::Answers};
-use super::waiting::{Then, Waiting};
+use super::requests::{self, replies::Replies};
+use super::wait_queue::{WaitAction, WaitQueue};
 use crate::control_state::ControlState;
 use crate::engine::lanes::proposals::TrackedRecord;
 use crate::engine::lanes::state::LaneState;
@@ -20,8 +20,8 @@ use crate::engine::message::{CoreMessage, Message, Origin};
 use crate::engine::peer_message::PeerMessage;
 use crate::engine::turn::Effects;
 use crate::order::Order;
-use crate::request::{Answer, Error, Reply, RequestId};
-use crate::shard::{Context, Outgoing};
+use crate::request::{Error, Reply, ReplyBody, RequestId};
+use crate::shard::{Context, OutgoingEvents};
 
 /// The core's role, which determines what it does with committed entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,7 +68,7 @@ pub(super) struct Core {
     pub(super) order: Arc<Order>,
     pub(super) members: Membership,
     /// Coordinator only: the directory IDs of this member and its connected peers.
-    pub(super) marks: BTreeMap<u64, u64>,
+    pub(super) directory_ids: BTreeMap<u64, u64>,
     /// Coordinator only: the releases of this member and of every peer it has connected to.
     pub(super) releases: BTreeMap<u64, Release>,
     /// Leader only: for each core, the members that lag far behind in its lanes. The coordinator
@@ -81,17 +81,17 @@ pub(super) struct Core {
     pub(super) control: ControlState,
     /// This core's lanes and their shards, in ascending order.
     pub(super) lanes: Vec<LaneState>,
-    pub(super) answers: Answers,
-    pub(super) waiting: Waiting,
+    pub(super) replies: Replies,
+    pub(super) waiting: WaitQueue,
     mailbox: Mailbox,
     /// This turn's events, for the cores whose clients watch the keys.
-    pub(super) outgoing: Outgoing,
+    pub(super) outgoing: OutgoingEvents,
     next_operation: u64,
     now_ms: u64,
     readiness: Readiness,
     is_stopping: bool,
     /// Why this member just stepped down or stopped following its leader, for logging.
-    lead_ends: Option<&'static str>,
+    step_down_reason: Option<&'static str>,
     wants_turn: bool,
     turn_watermark: Revision,
 }
@@ -113,22 +113,22 @@ impl Core {
             limits,
             order,
             members,
-            marks: BTreeMap::new(),
+            directory_ids: BTreeMap::new(),
             releases: BTreeMap::new(),
             behind: BTreeMap::new(),
             role: EpochRole::Following,
             ended: 0,
             control,
             lanes,
-            answers: Answers::new(),
-            waiting: Waiting::default(),
+            replies: Replies::new(),
+            waiting: WaitQueue::default(),
             mailbox: Mailbox::default(),
-            outgoing: Outgoing::default(),
+            outgoing: OutgoingEvents::default(),
             next_operation: 1,
             now_ms: 0,
             readiness: Readiness::Starting,
             is_stopping: false,
-            lead_ends: None,
+            step_down_reason: None,
             wants_turn: true,
             turn_watermark: Revision::ZERO,
         }
@@ -150,10 +150,10 @@ impl Core {
     }
 
     /// A member's ID and name, for logging.
-    pub(super) fn named(&self, member: u64) -> Named {
+    pub(super) fn named(&self, member: u64) -> MemberLabel {
         let known = self.control.known_members(&self.members.configuration);
         let known = known.members.iter().find(|known| known.id == member);
-        known.map_or_else(|| Named { id: member, name: String::new() }, Named::of)
+        known.map_or_else(|| MemberLabel { id: member, name: String::new() }, MemberLabel::of)
     }
 
     /// Loads the watermark for a new turn.
@@ -212,7 +212,7 @@ impl Core {
 
     /// Steps down in lane 0, which ends the epoch (R6). The `successor`, if any, campaigns
     /// immediately. `reason` is logged. Coordinator only.
-    pub(super) fn give_up_lead(
+    pub(super) fn step_down_as_leader(
         &mut self,
         successor: Option<u64>,
         reason: &'static str,
@@ -220,20 +220,20 @@ impl Core {
     ) {
         let group = &mut self.lanes[0].group;
         match successor {
-            Some(to) => fx.peers.push((to, PeerMessage::Raft(LaneId(0), group.hand_to(to)))),
+            Some(to) => fx.peers.push((to, PeerMessage::Raft(LaneId(0), group.transfer_to(to)))),
             None => group.step_down(),
         }
-        self.lead_ends = Some(reason);
+        self.step_down_reason = Some(reason);
         self.want_turn();
     }
 
     /// Records, for logging, why this member just stepped down or stopped following its leader.
-    pub(super) fn note_why_lead_ends(&mut self, reason: &'static str) {
-        self.lead_ends = Some(reason);
+    pub(super) fn set_step_down_reason(&mut self, reason: &'static str) {
+        self.step_down_reason = Some(reason);
     }
 
-    pub(super) fn take_why_lead_ends(&mut self) -> Option<&'static str> {
-        self.lead_ends.take()
+    pub(super) fn take_step_down_reason(&mut self) -> Option<&'static str> {
+        self.step_down_reason.take()
     }
 
     /// Records the members that lag far behind in the lanes of `core`. Returns whether the set
@@ -262,13 +262,13 @@ impl Core {
     /// Leaves `epoch` and drops its requests and messages (R6).
     pub(super) fn leave(&mut self, epoch: u64) {
         self.role = EpochRole::Leaving(epoch);
-        self.answers.leave();
+        self.replies.leave();
         self.waiting.leave();
         self.behind.clear();
         let Mailbox { local, after_events, awaiting_map, early: _ } = &mut self.mailbox;
-        awaiting_map.retain(|(_, message)| !message.is_of_epoch());
-        local.retain(|message| !message.is_of_epoch());
-        after_events.retain(|(_, message)| !message.is_of_epoch());
+        awaiting_map.retain(|(_, message)| !message.is_epoch_scoped());
+        local.retain(|message| !message.is_epoch_scoped());
+        after_events.retain(|(_, message)| !message.is_epoch_scoped());
         self.lanes.iter_mut().for_each(LaneState::leave);
     }
 
@@ -293,12 +293,12 @@ impl Core {
     }
 
     /// Whether this member is the leader and this core is serving.
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leading(&self) -> bool {
         matches!(self.role, EpochRole::Leading(_))
     }
 
     /// Whether this core has left an epoch and is not following yet.
-    pub(super) fn leaves(&self) -> bool {
+    pub(super) fn is_leaving(&self) -> bool {
         matches!(self.role, EpochRole::Leaving(_))
     }
 
@@ -415,7 +415,7 @@ impl Core {
     /// dropped if that epoch has ended, or kept for [`Core::take_early`] if it has not started here
     /// yet.
     pub(super) fn accept(&mut self, from: CoreId, message: CoreMessage) -> Option<Message> {
-        if !message.message.is_of_epoch() || message.epoch == self.epoch() {
+        if !message.message.is_epoch_scoped() || message.epoch == self.epoch() {
             return Some(message.message);
         }
         if message.epoch > self.epoch() && !self.has_ended(message.epoch) {
@@ -429,7 +429,7 @@ impl Core {
     }
 
     /// Requeues `message` once this core's range map has reached `version`.
-    pub(super) fn when_map(&mut self, version: u64, message: impl Into<Message>) {
+    pub(super) fn defer_until_map(&mut self, version: u64, message: impl Into<Message>) {
         let message = message.into();
         if self.control.map.version() < version {
             self.mailbox.awaiting_map.push((version, message));
@@ -441,31 +441,26 @@ impl Core {
     /// Requeues the messages that were waiting for the current range map.
     pub(super) fn release_awaiting_map(&mut self) {
         for (version, message) in std::mem::take(&mut self.mailbox.awaiting_map) {
-            self.when_map(version, message);
+            self.defer_until_map(version, message);
         }
     }
 
-    /// Replies to a request from one of this core's clients; see [`Answers::answer`].
-    pub(super) fn answer(
-        &mut self,
-        id: RequestId,
-        answer: Result<Answer, Error>,
-        fx: &mut Effects,
-    ) {
-        self.answers.answer(id, answer, fx);
+    /// Replies to a request from one of this core's clients; see [`Replies::reply`].
+    pub(super) fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
+        self.replies.reply(id, reply, fx);
     }
 
     /// Replies to a request, on whichever core received it.
     pub(super) fn respond(
         &mut self,
         origin: Origin,
-        answer: Result<Answer, Error>,
+        reply: Result<Reply, Error>,
         fx: &mut Effects,
     ) {
         if origin.core == self.id {
-            self.answer(origin.id, answer, fx);
+            self.reply(origin.id, reply, fx);
         } else {
-            self.post(origin.core, requests::Message::Answer { id: origin.id, answer }, fx);
+            self.post(origin.core, requests::Message::Reply { id: origin.id, reply }, fx);
         }
     }
 
@@ -474,15 +469,15 @@ impl Core {
         &mut self,
         gate: Revision,
         origin: Origin,
-        answer: Result<Answer, Error>,
+        reply: Result<Reply, Error>,
     ) {
-        self.waiting.push(gate, Then::Answer(origin, answer));
+        self.waiting.push(gate, WaitAction::Reply(origin, reply));
     }
 
     /// Replies with control state, once W has reached every revision that the reply may depend on.
-    pub(super) fn answer_state(&mut self, origin: Origin, reply: Result<Reply, Error>) {
-        let revision = self.order.watermark().max(self.control.newest_lease_end());
-        self.respond_at(revision, origin, reply.map(|reply| Answer { revision, reply }));
+    pub(super) fn reply_state(&mut self, origin: Origin, body: Result<ReplyBody, Error>) {
+        let revision = self.order.watermark().max(self.control.latest_revocation());
+        self.respond_at(revision, origin, body.map(|body| Reply { revision, body }));
     }
 
     /// Appends a record that takes no revision to one of this core's lanes.

@@ -33,10 +33,10 @@ impl CoreMessage {
     /// The approximate memory size of a message that came from another member; 0 for all others.
     pub fn peer_bytes(&self) -> usize {
         /// The size of a message without entries.
-        const LEAST: usize = 256;
+        const BASE_BYTES: usize = 256;
         match &self.message {
-            Message::Peer { message, .. } => LEAST + message.entry_bytes(),
-            Message::Epoch(epoch::Message::Frontier { by: Some(_), .. }) => LEAST,
+            Message::Peer { message, .. } => BASE_BYTES + message.entry_bytes(),
+            Message::Epoch(epoch::Message::Frontier { by: Some(_), .. }) => BASE_BYTES,
             _ => 0,
         }
     }
@@ -66,7 +66,7 @@ pub(super) enum Message {
 }
 
 /// Lets each protocol send its own message type without wrapping it.
-macro_rules! from_subjects {
+macro_rules! from_protocols {
     ($($variant:ident($subject:ident)),*) => {$(
         impl From<$subject::Message> for Message {
             fn from(message: $subject::Message) -> Message {
@@ -76,7 +76,7 @@ macro_rules! from_subjects {
     )*};
 }
 
-from_subjects!(
+from_protocols!(
     Requests(requests),
     Operations(operations),
     Reads(reads),
@@ -95,13 +95,13 @@ impl Message {
     /// Whether the message is valid only in the epoch in which it was sent. When an epoch ends,
     /// each core fails its pending requests, and a reply that arrives later can no longer be
     /// confirmed (R7).
-    pub(super) fn is_of_epoch(&self) -> bool {
+    pub(super) fn is_epoch_scoped(&self) -> bool {
         match self {
             Message::Requests(_) | Message::Operations(_) | Message::Confirmation(_) => true,
-            Message::Transfer(message) => message.is_of_epoch(),
-            Message::Members(message) => message.is_of_epoch(),
-            Message::Control(message) => message.is_of_epoch(),
-            Message::Moves(message) => message.is_of_epoch(),
+            Message::Transfer(message) => message.is_epoch_scoped(),
+            Message::Members(message) => message.is_epoch_scoped(),
+            Message::Control(message) => message.is_epoch_scoped(),
+            Message::Moves(message) => message.is_epoch_scoped(),
             Message::Reads(_)
             | Message::Watches(_)
             | Message::Forwarding(_)

@@ -51,7 +51,7 @@ mod reports;
 mod requests;
 mod transfer;
 mod turn;
-mod waiting;
+mod wait_queue;
 mod watches;
 
 use std::sync::Arc;
@@ -61,8 +61,8 @@ use cored_proto::etcdserverpb as pb;
 pub use checkpoint::build::CheckpointBuild;
 pub use checkpoint::director::STOP_MS;
 pub use message::CoreMessage;
-pub use peer_message::{Asker, Frontier, Impossible, NeedsCheckpoint, PeerMessage};
-pub use reports::note::{Decision, ListChange, Note, Step};
+pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
+pub use reports::log_event::{Decision, LogEvent, MembershipChange, Step};
 pub use reports::stats::CoreStats;
 pub use turn::{Effects, Input, Setup};
 
@@ -74,12 +74,12 @@ use cored_store::watch::{Counts, Hub};
 use self::core::{Core, EpochRole};
 use crate::lane::Group;
 use crate::order::Order;
-use crate::replay::{LanePast, Merge, Start};
+use crate::replay::{InitialState, LaneRecovery, Merge};
 use crate::shard::Shard;
-use checkpoint::director::Checkpointing;
+use checkpoint::director::CheckpointDirector;
 use checkpoint::growth::{Growth, GrowthMeter};
 use control::compaction::Compaction;
-use control::garbage::GarbageCollection;
+use control::gc::GarbageCollection;
 use control::leases::Leases;
 use coordinator::Coordinator;
 use epoch::follower::Follower;
@@ -94,7 +94,7 @@ use reads::sharded::ShardedReads;
 use reports::Reports;
 use requests::backpressure::Backpressure;
 use requests::shard::ShardRequests;
-use waiting::Then;
+use wait_queue::WaitAction;
 use watches::Watches;
 
 /// The state of one core.
@@ -114,7 +114,7 @@ pub struct Engine {
     log: LogWriter,
     growth: GrowthMeter,
     reports: Reports,
-    piece_bytes: usize,
+    chunk_bytes: usize,
     raft_tick_ms: u64,
     raft_tick_due_ms: u64,
     /// See [`CoreStats::late_heartbeats`].
@@ -128,19 +128,20 @@ pub struct Engine {
 impl Engine {
     /// Creates a core's engine, which does not serve clients yet.
     pub fn new(setup: Setup) -> Engine {
-        let Start { at, control, epochs, cuts, has_void, members: known, proven } = setup.start;
+        let InitialState { at, control, epochs, cuts, has_void, members: known, proven } =
+            setup.start;
         let members = known.filter(|known| known.replaces(&setup.members));
         let members = Membership::new(setup.member, Arc::new(members.unwrap_or(setup.members)));
         let base = setup.base;
         let mut are_keys_known = true;
-        let lanes = setup.groups.into_iter().map(|(lane, LanePast { group, draft })| {
+        let lanes = setup.groups.into_iter().map(|(lane, LaneRecovery { group, draft })| {
             let mut shard = Shard::new(setup.limits);
             let owned = control.map.of_lane(lane).collect();
             // The base records any corrupt block, and the leader raises the alarm from there. Every
             // core reads all blocks with leased keys, so all cores compute the same value.
             are_keys_known &= match draft {
                 Some(draft) => {
-                    assert!(draft.knows(&control.map), "the draft has a different range map");
+                    assert!(draft.matches_map(&control.map), "the draft has a different range map");
                     draft.begin(&mut shard, owned)
                 }
                 None => shard.begin(owned, base.as_ref()),
@@ -164,7 +165,7 @@ impl Engine {
             let compaction = Compaction::new(setup.cores, setup.auto_compaction);
             let due =
                 Growth { log_bytes: setup.checkpoint_bytes, memory_bytes: setup.memory_bytes_max };
-            let checkpoint = Checkpointing::new(base, has_void, due, setup.logs_scale);
+            let checkpoint = CheckpointDirector::new(base, has_void, due, setup.scales_wal_limit);
             let leases = Leases::new(are_keys_known);
             let member_id = setup.hub.member_id;
             Box::new(Coordinator::new(&core, member_id, compaction, leases, checkpoint))
@@ -183,7 +184,7 @@ impl Engine {
             log: LogWriter::new(members_version),
             growth: GrowthMeter::new(if is_coordinator { setup.log_bytes } else { 0 }),
             reports: Reports::default(),
-            piece_bytes: setup.piece_bytes,
+            chunk_bytes: setup.chunk_bytes,
             raft_tick_ms: setup.raft_tick_ms,
             raft_tick_due_ms: 0,
             late_heartbeats: 0,
@@ -213,9 +214,9 @@ impl Engine {
             Input::Mesh(from, message) => self.core_message(from, message, fx),
             Input::Peer(from, message) => self.peer_message(from, message, fx),
             Input::PeerGone(member) => self.peer_gone(member, fx),
-            Input::Mark { member, mark } => {
-                core.marks.insert(member, mark);
-                self.coordinate(|it, core| it.leading.members.log_marks(core));
+            Input::DirectoryId { member, mark } => {
+                core.directory_ids.insert(member, mark);
+                self.coordinate(|it, core| it.leading.members.log_directory_ids(core));
             }
             Input::Release { member, release } => {
                 core.releases.insert(member, release);
@@ -245,9 +246,9 @@ impl Engine {
         self.core.advance(now_ms);
         self.log.compare_disks(&self.core);
         self.continue_transfer(fx);
-        self.check_lead(fx);
+        self.check_leadership(fx);
         self.take_lanes(fx);
-        if self.follower.install_committed(&mut self.core, fx) {
+        if self.follower.apply_committed(&mut self.core, fx) {
             self.take_effect(fx);
         }
         if let Some(coordinator) = &mut self.coordinator {
@@ -271,7 +272,7 @@ impl Engine {
                 continue;
             }
             self.watches.send_events(&mut self.core, fx);
-            self.ask_others(fx);
+            self.send_to_peers(fx);
             let is_settled = self.update_awaited();
             if is_settled {
                 break;
@@ -300,12 +301,12 @@ impl Engine {
 
     /// The number of replies on this core that are waiting for the watermark.
     pub fn waiting(&self) -> usize {
-        self.core.waiting.answers()
+        self.core.waiting.replies()
     }
 
     /// Whether this member is the leader and this core is serving clients.
-    pub fn serves(&self) -> bool {
-        self.core.leads()
+    pub fn is_serving(&self) -> bool {
+        self.core.is_leading()
     }
 
     /// The Raft term of this core's first lane, for response headers.
@@ -335,8 +336,8 @@ impl Engine {
     }
 
     /// The revision of this core's latest unacknowledged write.
-    pub fn newest_write(&self) -> Option<Revision> {
-        self.core.waiting.newest_answer()
+    pub fn latest_write(&self) -> Option<Revision> {
+        self.core.waiting.latest_reply()
     }
 
     /// Watch hub statistics. O(watchers).
@@ -345,7 +346,7 @@ impl Engine {
     }
 
     /// Whether this core has finished all work after [`Input::Stop`].
-    pub fn drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.log.has_ended() && self.is_finished()
     }
 
@@ -354,11 +355,11 @@ impl Engine {
         self.core.is_stopping()
             && self.core.lanes.iter().all(LaneState::is_quiet)
             && self.transactions.is_empty()
-            && self.core.waiting.answers() == 0
+            && self.core.waiting.replies() == 0
             && self.log.is_idle()
             && self.backpressure.is_empty()
             && self.requests.is_empty()
-            && self.forwarding.may_end(&self.core)
+            && self.forwarding.can_exit(&self.core)
             && self.coordinator.as_ref().is_none_or(|it| it.is_quiet(&self.core))
     }
 
@@ -389,7 +390,7 @@ impl Engine {
         for state in &core.lanes {
             state.proposals.check(watermark);
             let is_quiet = state.proposals.oldest().is_none();
-            assert!(core.leads() || is_quiet, "only a leader takes revisions");
+            assert!(core.is_leading() || is_quiet, "only a leader takes revisions");
         }
         core.waiting.check();
         assert!(core.has_sent_all());
@@ -423,7 +424,7 @@ impl Engine {
     fn publish(&mut self, fx: &mut Effects) -> Revision {
         let watermark = match self.core.role() {
             EpochRole::Leaving(_) => return self.core.order.watermark(),
-            EpochRole::Following => self.publish_installed(fx),
+            EpochRole::Following => self.publish_applied(fx),
             EpochRole::Leading(_) => {
                 for state in &mut self.core.lanes {
                     if state.proposals.retire() {
@@ -443,7 +444,7 @@ impl Engine {
 
     /// Sends the frontier to followers (R8) and requests the leadership confirmations that pending
     /// requests need (R7).
-    fn ask_others(&mut self, fx: &mut Effects) {
+    fn send_to_peers(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         if core.members.is_alone {
             return;
@@ -451,9 +452,9 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.leading.frontier.send(core, fx);
         }
-        self.forwarding.ask_read_index(core, fx);
+        self.forwarding.request_read_index(core, fx);
         self.forwarding.send_stop_notices(core, fx);
-        if let Some(upto) = core.answers.confirming.ask(core.leads()) {
+        if let Some(upto) = core.replies.confirming.request(core.is_leading()) {
             core.send(CoreId(0), confirmation::Message::Confirm { upto }, fx);
         }
         self.run_local(fx);
@@ -464,16 +465,16 @@ impl Engine {
 
     /// Advances long-running work by one bounded step, so that turns stay short.
     fn continue_long_work(&mut self, fx: &mut Effects) {
-        self.core.send_pieces(self.piece_bytes, fx);
+        self.core.send_chunks(self.chunk_bytes, fx);
         self.requests.process_waiting(&mut self.core, fx);
         let effective = self.effective_index();
-        checkpoint::steps::forget_entries(&mut self.core, &self.follower, effective);
-        members::changes::tell_caught_up(&mut self.core, fx);
-        self.start_held_back(fx);
+        checkpoint::steps::evict_entries(&mut self.core, &self.follower, effective);
+        members::changes::report_caught_up(&mut self.core, fx);
+        self.start_throttled(fx);
         self.transactions.proceed(&mut self.core, fx);
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.continue_large_revisions(&mut self.core, fx);
-            coordinator.end_leases(&mut self.core, fx);
+            coordinator.revoke_leases(&mut self.core, fx);
             coordinator.leading.members.proceed(&mut self.core, fx);
             coordinator.checkpoint.begin_if_requested(&mut self.core, fx);
         }
@@ -487,7 +488,7 @@ impl Engine {
         if core.now_ms() >= self.raft_tick_due_ms {
             // As in etcd, a heartbeat is late after twice its interval.
             let is_late = core.now_ms() > self.raft_tick_due_ms + self.raft_tick_ms;
-            let sends = core.is_coordinator() && core.leads() && !core.members.is_alone;
+            let sends = core.is_coordinator() && core.is_leading() && !core.members.is_alone;
             self.late_heartbeats += u64::from(is_late && sends);
             self.raft_tick_due_ms = core.now_ms() + self.raft_tick_ms;
             // Only lane 0 starts an election after a timeout (R4).
@@ -495,16 +496,16 @@ impl Engine {
                 |state: &&mut LaneState| state.lane() == LaneId(0) || state.group.is_leader();
             core.lanes.iter_mut().filter(ticks).for_each(|state| state.group.tick());
             self.log.raft_tick(core, self.raft_tick_ms, fx);
-            members::changes::ask_whether_removed(core, fx);
+            members::changes::check_if_removed(core, fx);
             if let Some(coordinator) = &mut self.coordinator {
                 coordinator.replacement.tick(core);
-                coordinator.leading.members.log_marks(core);
+                coordinator.leading.members.log_directory_ids(core);
             }
-            if !core.members.is_alone && core.leads() {
+            if !core.members.is_alone && core.is_leading() {
                 let is_copied = core.order.is_copied(core.now_ms());
                 let most = if is_copied { self.copied_bytes_max } else { self.kept_bytes_max };
                 epoch::frontier::publish_replicated(core, most);
-                transfer::tell_behind(core, fx);
+                transfer::report_lagging(core, fx);
                 if let Some(coordinator) = &mut self.coordinator {
                     coordinator.leading.frontier.repeat();
                 }
@@ -512,9 +513,9 @@ impl Engine {
         }
         self.log.tick(core, fx);
         let is_all_proven = self.follower.is_all_proven();
-        let serves_alone = self.forwarding.begin_to_answer_alone(core, is_all_proven);
-        if self.log.hangs(core.now_ms(), self.raft_tick_ms) {
-            core.order.note_hang(core.now_ms());
+        let serves_alone = self.forwarding.start_serving_alone(core, is_all_proven);
+        if self.log.is_stalled(core.now_ms(), self.raft_tick_ms) {
+            core.order.note_stall(core.now_ms());
         }
         if self.forwarding.tick(core, self.follower.last_part_ms(), self.raft_tick_ms, fx)
             || serves_alone
@@ -528,7 +529,7 @@ impl Engine {
             self.growth.report_if_large(&mut self.core, fx);
         }
         if let Some(coordinator) = &mut self.coordinator {
-            let lags = self.follower.lags(&self.core);
+            let lags = self.follower.is_lagging(&self.core);
             coordinator.tick(&mut self.core, lags, fx);
         }
     }

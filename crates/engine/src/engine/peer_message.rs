@@ -1,30 +1,30 @@
 //! Messages between members. They can be lost, delayed or duplicated, except that forwarded
 //! requests and their responses are never duplicated.
 
-mod impossible;
+mod validate;
 
 use std::sync::Arc;
 
-pub use impossible::Impossible;
+pub use validate::InvalidMessage;
 
-use cored_store::auth::Login;
+use cored_store::auth::IssuedToken;
 use cored_store::mvcc::VERSION_BYTES;
-use cored_store::redo::{Configuration, Reader, Seen};
+use cored_store::redo::{Configuration, Reader, RecordRef};
 use cored_store::types::{CoreId, LaneId, Revision};
 
 use super::lanes::state::LaneState;
 use super::message::Message;
 use super::turn::Effects;
 use super::{Engine, checkpoint, epoch, members};
-use crate::lane::{Committed, Cut, RaftMessage};
-use crate::request::{Answer, Error, Request, RequestId};
+use crate::lane::{CommittedEntry, Cut, RaftMessage};
+use crate::request::{Error, Reply, Request, RequestId};
 
 #[derive(Clone, Debug)]
 pub enum PeerMessage {
     Raft(LaneId, RaftMessage),
     /// The sender has won lane 0 in `term`, and requests the entries that it is missing in another
     /// lane (R4).
-    AskEntries {
+    FetchEntries {
         lane: LaneId,
         term: u64,
         /// The sender's commit index.
@@ -32,7 +32,7 @@ pub enum PeerMessage {
         /// The sender's last entry.
         last: Cut,
     },
-    /// The response to [`PeerMessage::AskEntries`].
+    /// The response to [`PeerMessage::FetchEntries`].
     SendEntries {
         lane: LaneId,
         /// The term from the request.
@@ -40,7 +40,7 @@ pub enum PeerMessage {
         /// The entry that precedes `entries`.
         previous: Cut,
         /// The sender's entries after it; empty if the receiver is missing none.
-        entries: Vec<Committed>,
+        entries: Vec<CommittedEntry>,
         /// The sender's last entry.
         last: Cut,
     },
@@ -56,20 +56,20 @@ pub enum PeerMessage {
     Frontier(Frontier),
     /// A client request that only the leader can serve.
     Forward {
-        asker: Asker,
+        requester: RemoteOrigin,
         request: Request,
     },
     /// The response to [`PeerMessage::Forward`].
-    Answered {
-        asker: Asker,
-        answer: Result<Answer, Error>,
+    Reply {
+        requester: RemoteOrigin,
+        reply: Result<Reply, Error>,
     },
     /// Whether the sender's disk is full. Sent to the leader periodically.
     Disk {
         is_full: bool,
     },
     /// A simple token issued by the sender. Handled outside the engine.
-    Login(Login),
+    Token(IssuedToken),
     /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. Both
     /// are handled outside the engine.
     Ping(u64),
@@ -87,7 +87,7 @@ impl PeerMessage {
         self.sum_of_entries(|data| {
             let (mut reader, mut versions) = (Reader::new(data), 0);
             while let Ok(Some(seen)) = reader.record() {
-                if let Seen::Write { writes, .. } | Seen::Revoke { writes, .. } = seen {
+                if let RecordRef::Write { writes, .. } | RecordRef::Revoke { writes, .. } = seen {
                     versions += writes.count();
                 }
             }
@@ -117,7 +117,7 @@ pub struct NeedsCheckpoint {
 
 /// Identifies a request sent to another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Asker {
+pub struct RemoteOrigin {
     /// Changes on every restart, so that responses to requests from an earlier run are ignored.
     pub session: u64,
     pub core: CoreId,
@@ -143,28 +143,28 @@ impl Engine {
         let core = &mut self.core;
         let to = match &message {
             PeerMessage::Raft(lane, _)
-            | PeerMessage::AskEntries { lane, .. }
+            | PeerMessage::FetchEntries { lane, .. }
             | PeerMessage::SendEntries { lane, .. }
             | PeerMessage::NeedsCheckpoint { lane, .. } => core.core_of(*lane),
-            PeerMessage::Answered { asker, .. } if asker.core.0 >= core.core_count => return,
-            PeerMessage::Answered { asker, .. } => asker.core,
+            PeerMessage::Reply { requester, .. } if requester.core.0 >= core.core_count => return,
+            PeerMessage::Reply { requester, .. } => requester.core,
             PeerMessage::Members(_) | PeerMessage::Disk { .. } => CoreId(0),
             PeerMessage::Frontier(_) | PeerMessage::Forward { .. } => core.id,
-            PeerMessage::Login(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => return,
+            PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => return,
         };
         if to != core.id {
             return core.post(to, Message::Peer { from, message: Box::new(message) }, fx);
         }
-        self.log.tell_if_removed(core, from, fx);
+        self.log.notify_if_removed(core, from, fx);
         match message {
-            PeerMessage::Login(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
+            PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
             PeerMessage::Members(theirs) => members::changes::receive_members(core, &theirs, fx),
             PeerMessage::Disk { is_full } => {
-                self.coordinate(|it, core| it.disk_told(core, from, is_full, fx));
+                self.coordinate(|it, core| it.on_disk_report(core, from, is_full, fx));
             }
             PeerMessage::Raft(..)
-                if self.log.refuses(core, &message)
-                    || self.backpressure.refuses(core, &message) => {}
+                if self.log.rejects(core, &message)
+                    || self.backpressure.rejects(core, &message) => {}
             PeerMessage::Raft(lane, message) => {
                 if let (LaneId(0), Some(coordinator)) = (lane, &mut self.coordinator) {
                     coordinator.replacement.raft_message(core, &message);
@@ -174,7 +174,7 @@ impl Engine {
                 }
                 core.want_turn();
             }
-            PeerMessage::AskEntries { lane, term, commit, last } => {
+            PeerMessage::FetchEntries { lane, term, commit, last } => {
                 let (limits, group) = (core.limits, &core.lane(lane).group);
                 let entries = epoch::lane_election::entries_for(group, term, commit, last, limits);
                 fx.peers.push((from, entries));
@@ -185,7 +185,7 @@ impl Engine {
                 core.want_turn();
             }
             PeerMessage::NeedsCheckpoint { lane, kept } => {
-                checkpoint::steps::check_need(core, from, lane, kept, fx);
+                checkpoint::steps::on_truncation(core, from, lane, kept, fx);
             }
             PeerMessage::Frontier(frontier) => {
                 let by = Some(from);
@@ -194,14 +194,14 @@ impl Engine {
                     fx,
                 );
             }
-            PeerMessage::Forward { asker, request } => {
-                let accepted = self.forwarding.receive_request(core, from, asker, &request, fx);
+            PeerMessage::Forward { requester, request } => {
+                let accepted = self.forwarding.receive_request(core, from, requester, &request, fx);
                 if let Some(id) = accepted {
                     self.request(id, request, fx);
                 }
             }
-            PeerMessage::Answered { asker, answer } => {
-                if let Some(id) = self.forwarding.receive_answer(core, asker, answer, fx) {
+            PeerMessage::Reply { requester, reply } => {
+                if let Some(id) = self.forwarding.receive_reply(core, requester, reply, fx) {
                     self.restart(id, fx);
                 }
             }

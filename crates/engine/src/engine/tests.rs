@@ -14,17 +14,17 @@ mod auth;
 mod auto_compact;
 mod balance;
 mod checkpointing;
+mod corruption;
 mod cross_shard;
 mod follower;
-mod image;
 mod imports;
-mod large;
+mod large_ranges;
+mod large_revisions;
 mod leases;
-mod long;
 mod members;
 
-use cored_store::mvcc::base::{Base, BlockRef, Mapped};
-use cored_store::mvcc::build::Memory;
+use cored_store::mvcc::base::{Base, BlockRef, MappedBlocks};
+use cored_store::mvcc::build::MemorySink;
 use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId};
 use cored_store::watch::{HubConfig, StreamId, WatchInput};
@@ -32,7 +32,7 @@ use cored_store::watch::{HubConfig, StreamId, WatchInput};
 use super::*;
 use crate::order::Order;
 use crate::replay::{CheckpointState, recover};
-use crate::request::{Answer, Error, Reply, Request, RequestId};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 
 struct Node {
     order: Arc<Order>,
@@ -42,14 +42,14 @@ struct Node {
     log: Vec<Vec<(u8, Bytes)>>,
     /// For each core, the turns whose records are written but not yet reported as durable.
     written: Vec<VecDeque<u64>>,
-    answers: BTreeMap<(u16, u64), Result<Answer, Error>>,
+    replies: BTreeMap<(u16, u64), Result<Reply, Error>>,
     watch: Vec<(StreamId, pb::WatchResponse)>,
-    notes: Vec<Note>,
+    log_events: Vec<LogEvent>,
     build: Option<Box<CheckpointBuild>>,
     /// The number of checkpoint builds requested. The harness runs none by itself.
     builds: usize,
     /// How often the engine asked to speed up a build.
-    hurried: usize,
+    speedups: usize,
     /// How often the engine asked to raise `CORRUPT`, and the members whose checkpoints it
     /// requested.
     corrupt: usize,
@@ -59,7 +59,7 @@ struct Node {
     /// Requests, responses and memberships sent to other members.
     sent: Vec<(u64, PeerMessage)>,
     /// Whether this member has requested a pre-vote.
-    has_stood: bool,
+    has_campaigned: bool,
     next: u64,
     now_ms: u64,
 }
@@ -71,7 +71,7 @@ impl Node {
 
     fn start(cores: u16, lanes: u16, log: Vec<Vec<(u8, Bytes)>>, base: Option<Arc<Base>>) -> Node {
         let node = Node::start_among(Configuration::single(1), cores, lanes, log, base);
-        assert!(node.engines.iter().all(Engine::serves));
+        assert!(node.engines.iter().all(Engine::is_serving));
         node
     }
 
@@ -103,9 +103,9 @@ impl Node {
                 base: base.clone(),
                 log_bytes: 0,
                 checkpoint_bytes: u64::MAX,
-                logs_scale: true,
+                scales_wal_limit: true,
                 memory_bytes_max: u64::MAX,
-                piece_bytes: usize::MAX,
+                chunk_bytes: usize::MAX,
                 raft_tick_ms: 100,
                 hub: HubConfig::default(),
                 auto_compaction: None,
@@ -119,17 +119,17 @@ impl Node {
             mesh: (0..cores).map(|_| VecDeque::new()).collect(),
             log,
             written: vec![VecDeque::new(); usize::from(cores)],
-            answers: BTreeMap::new(),
+            replies: BTreeMap::new(),
             watch: Vec::new(),
-            notes: Vec::new(),
+            log_events: Vec::new(),
             build: None,
             builds: 0,
-            hurried: 0,
+            speedups: 0,
             corrupt: 0,
             repairs: Vec::new(),
             is_removed: false,
             sent: Vec::new(),
-            has_stood: false,
+            has_campaigned: false,
             next: 1,
             now_ms: 0,
         };
@@ -158,17 +158,17 @@ impl Node {
             self.log[usize::from(lane.0)].push((stored.kind as u8, bytes.into()));
         }
         self.written[core].extend(fx.turn);
-        self.notes.extend(fx.notes);
+        self.log_events.extend(fx.log_events);
         self.builds += usize::from(fx.build.is_some());
-        self.hurried += usize::from(fx.build_percent > 0);
+        self.speedups += usize::from(fx.build_percent > 0);
         self.corrupt += usize::from(fx.raise_corrupt);
         self.repairs.extend(fx.repair_from);
         self.is_removed |= fx.removed;
         let is_seen = |message: &PeerMessage| {
-            use PeerMessage::{Answered, Forward, Members};
-            matches!(message, Forward { .. } | Answered { .. } | Members(_))
+            use PeerMessage::{Forward, Members, Reply};
+            matches!(message, Forward { .. } | Reply { .. } | Members(_))
         };
-        self.has_stood |= fx.peers.iter().any(|(_, message)| {
+        self.has_campaigned |= fx.peers.iter().any(|(_, message)| {
             let pre_vote = raft::eraftpb::MessageType::MsgRequestPreVote;
             matches!(message, PeerMessage::Raft(_, message) if message.msg_type == pre_vote)
         });
@@ -177,8 +177,8 @@ impl Node {
         for (to, message) in fx.mesh {
             self.mesh[usize::from(to.0)].push_back((CoreId(core as u16), message));
         }
-        for (id, answer) in fx.answers {
-            let before = self.answers.insert((core as u16, id.number), answer);
+        for (id, reply) in fx.replies {
+            let before = self.replies.insert((core as u16, id.number), reply);
             assert!(before.is_none(), "replied twice");
         }
         for (stream, bytes) in fx.watch {
@@ -188,7 +188,7 @@ impl Node {
     }
 
     /// Runs a turn in which everything that the core has written becomes durable.
-    fn turn_of_disk(&mut self, core: usize) {
+    fn persist_and_turn(&mut self, core: usize) {
         let persisted = self.written[core].drain(..).map(Input::Persisted).collect();
         self.turn(core, persisted);
     }
@@ -197,7 +197,7 @@ impl Node {
         for _ in 0..100_000 {
             let before = self.order.watermark();
             for core in 0..self.engines.len() {
-                self.turn_of_disk(core);
+                self.persist_and_turn(core);
             }
             // A core that advances the watermark wakes the cores waiting for it.
             let quiet = self.order.watermark() == before
@@ -218,10 +218,10 @@ impl Node {
         (core as u16, id)
     }
 
-    fn ask(&mut self, core: usize, request: Request) -> Result<Answer, Error> {
+    fn call(&mut self, core: usize, request: Request) -> Result<Reply, Error> {
         let id = self.send(core, request);
         self.settle();
-        self.answers.remove(&id).expect("a reply")
+        self.replies.remove(&id).expect("a reply")
     }
 
     fn put(&mut self, core: usize, key: &str, value: &str) -> i64 {
@@ -237,7 +237,7 @@ impl Node {
     ) -> Result<i64, Error> {
         let (key, value) = (key.to_owned().into(), value.to_owned().into());
         let put = pb::PutRequest { key, value, lease, ..Default::default() };
-        self.ask(core, Request::Put(put)).map(|answer| answer.revision.0)
+        self.call(core, Request::Put(put)).map(|reply| reply.revision.0)
     }
 
     fn range(
@@ -245,8 +245,8 @@ impl Node {
         core: usize,
         request: pb::RangeRequest,
     ) -> Result<pb::RangeResponse, Error> {
-        let answer = self.ask(core, Request::Range(request))?;
-        let Reply::Range(reply) = answer.reply else { panic!("not a range reply") };
+        let response = self.call(core, Request::Range(request))?;
+        let ReplyBody::Range(reply) = response.body else { panic!("not a range reply") };
         let mut response = pb::RangeResponse::decode(reply.kvs.freeze()).expect("well encoded");
         response.count = reply.count;
         response.more = reply.more;
@@ -288,12 +288,15 @@ fn put_op(key: &str, lease: i64) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
-/// Builds the requested checkpoint. `spoil` may corrupt its file.
-fn image_of(build: &CheckpointBuild, spoil: impl FnOnce(&mut [u8], &[BlockRef])) -> Arc<Base> {
-    let mut file = Memory::new(1);
+/// Builds the requested checkpoint. `corrupt_file` may corrupt its file.
+fn build_checkpoint(
+    build: &CheckpointBuild,
+    corrupt_file: impl FnOnce(&mut [u8], &[BlockRef]),
+) -> Arc<Base> {
+    let mut file = MemorySink::new(1);
     let rows = build.image(&mut file).expect("memory has no errors");
-    spoil(&mut file.bytes, &rows);
-    let files = BTreeMap::from([(1, Arc::new(file.bytes) as Mapped)]);
+    corrupt_file(&mut file.bytes, &rows);
+    let files = BTreeMap::from([(1, Arc::new(file.bytes) as MappedBlocks)]);
     Arc::new(Base::open(build.at, rows, files).expect("valid rows"))
 }
 
@@ -342,12 +345,12 @@ fn a_transaction_across_shards_is_one_revision() {
     node.put(0, "x", "0");
     let success = vec![put_op("a", 0), put_op("x", 0)];
     let txn = pb::TxnRequest { success, ..Default::default() };
-    let answer = node.ask(1, Request::Txn(txn)).expect("a transaction");
-    assert_eq!(answer.revision, Revision(3));
+    let response = node.call(1, Request::Txn(txn)).expect("a transaction");
+    assert_eq!(response.revision, Revision(3));
     assert_eq!(node.all(0), "a=t@3 x=t@3");
     let delete = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: true };
-    let answer = node.ask(0, Request::DeleteRange(delete)).expect("a delete");
-    let Reply::DeleteRange(reply) = answer.reply else { panic!("a delete") };
+    let response = node.call(0, Request::DeleteRange(delete)).expect("a delete");
+    let ReplyBody::DeleteRange(reply) = response.body else { panic!("a delete") };
     assert_eq!((reply.deleted, reply.prev_kvs.len()), (2, 2));
     assert_eq!(node.all(1), "");
     let mut node = node.restart();
@@ -379,11 +382,11 @@ fn compaction_hides_history_immediately_and_survives_a_restart() {
         node.put(0, "a", &n.to_string());
     }
     let compact = |revision| Request::Compact { revision, physical: true };
-    node.ask(1, compact(4)).expect("compacted");
-    let refused = |node: &mut Node, revision| node.ask(0, compact(revision)).err();
-    use cored_store::txn::Refusal;
-    assert_eq!(refused(&mut node, 4), Some(Error::Refused(Refusal::Compacted)));
-    assert_eq!(refused(&mut node, 99), Some(Error::Refused(Refusal::FutureRevision)));
+    node.call(1, compact(4)).expect("compacted");
+    let rejected = |node: &mut Node, revision| node.call(0, compact(revision)).err();
+    use cored_store::txn::TxnError;
+    assert_eq!(rejected(&mut node, 4), Some(Error::Rejected(TxnError::Compacted)));
+    assert_eq!(rejected(&mut node, 99), Some(Error::Rejected(TxnError::FutureRevision)));
     let old = pb::RangeRequest { revision: 3, ..everything() };
     assert!(node.range(0, old.clone()).is_err());
     assert_eq!(node.range(0, pb::RangeRequest { revision: 4, ..old.clone() }).unwrap().count, 1);
@@ -428,7 +431,7 @@ fn requests_follow_their_keys_while_a_range_moves() {
             ids.push(node.send(ids.len() % 2, Request::Put(put)));
         }
         node.settle();
-        ids.iter().for_each(|id| assert!(node.answers.remove(id).expect("a reply").is_ok()));
+        ids.iter().for_each(|id| assert!(node.replies.remove(id).expect("a reply").is_ok()));
         expected.values_mut().for_each(|value| *value = round);
         let response = node.range(1, everything()).expect("a range");
         assert_eq!(response.count as usize, expected.len());
@@ -455,22 +458,22 @@ fn a_rerouted_write_is_not_throttled_twice() {
     let put = pb::PutRequest { key: "a".into(), value, ..Default::default() };
     let put = node.send(0, Request::Put(put));
     node.settle();
-    node.answers.remove(&put).expect("an immediate reply").expect("written");
+    node.replies.remove(&put).expect("an immediate reply").expect("written");
 }
 
 #[test]
 fn the_digest_matches_etcd() {
     let mut node = two();
     let hash = |node: &mut Node| {
-        let answer = node.ask(1, Request::HashKv { revision: 0 }).expect("a digest");
-        let Reply::Hash { hash, compact_revision, .. } = answer.reply else { panic!("a digest") };
+        let reply = node.call(1, Request::HashKv { revision: 0 }).expect("a digest");
+        let ReplyBody::Hash { hash, compact_revision, .. } = reply.body else { panic!("a digest") };
         (hash, compact_revision)
     };
     assert_eq!(hash(&mut node), (1_084_519_789, -1));
     node.put(0, "a", "1");
     assert_eq!(hash(&mut node), (2_587_454_935, -1));
     let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
-    node.ask(0, Request::DeleteRange(delete)).expect("a delete");
+    node.call(0, Request::DeleteRange(delete)).expect("a delete");
     assert_eq!(hash(&mut node), (3_520_211_144, -1));
 }
 
@@ -483,10 +486,10 @@ fn a_large_digest_does_not_block_other_requests() {
     let digest = node.send(0, Request::HashKv { revision: 0 });
     let put = pb::PutRequest { key: "a".into(), ..Default::default() };
     let put = node.send(0, Request::Put(put));
-    node.turn_of_disk(0);
-    assert!(node.answers.contains_key(&put) && !node.answers.contains_key(&digest));
+    node.persist_and_turn(0);
+    assert!(node.replies.contains_key(&put) && !node.replies.contains_key(&digest));
     node.settle();
-    assert!(node.answers[&digest].is_ok());
+    assert!(node.replies[&digest].is_ok());
 }
 
 #[test]

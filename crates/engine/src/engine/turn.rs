@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
-use cored_store::mvcc::Replaced;
+use cored_store::mvcc::ReplacedLayers;
 use cored_store::mvcc::base::Base;
 use cored_store::redo::Configuration;
 use cored_store::types::Retention;
@@ -16,11 +16,11 @@ use cored_store::watch::{HubConfig, StreamId, WatchInput};
 use crate::engine::checkpoint::build::CheckpointBuild;
 use crate::engine::message::CoreMessage;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
-use crate::engine::reports::note::Note;
-use crate::lane::{Contradiction, Cut, Stored};
+use crate::engine::reports::log_event::LogEvent;
+use crate::lane::{Contradiction, Cut, LogRecord};
 use crate::order::Order;
-use crate::replay::{LanePast, Start};
-use crate::request::{Answer, Error, Request, RequestId};
+use crate::replay::{InitialState, LaneRecovery};
+use crate::request::{Error, Reply, Request, RequestId};
 
 #[derive(Debug)]
 pub struct Setup {
@@ -37,9 +37,9 @@ pub struct Setup {
     /// The revision counter and watermark, shared by all cores.
     pub order: Arc<Order>,
     /// The recovered state that all cores start from.
-    pub start: Start,
+    pub start: InitialState,
     /// This core's recovered lanes, in ascending order.
-    pub groups: Vec<(LaneId, LanePast)>,
+    pub groups: Vec<(LaneId, LaneRecovery)>,
     /// The checkpoint that belongs to `start`.
     pub base: Option<Arc<Base>>,
     /// The size of the logs with records after that checkpoint, including padding.
@@ -49,11 +49,11 @@ pub struct Setup {
     /// Whether that threshold scales with the store size. It is raised to half the last
     /// checkpoint's size, so that a large checkpoint is not rewritten for every small log, and a
     /// small store checkpoints early to save disk space.
-    pub logs_scale: bool,
+    pub scales_wal_limit: bool,
     /// A checkpoint is also due when the versions written since the last one use this much memory.
     pub memory_bytes_max: u64,
     /// Approximate chunk size for range moves.
-    pub piece_bytes: usize,
+    pub chunk_bytes: usize,
     /// The Raft tick interval, a tenth of the election timeout. Must be at least the
     /// [`Input::Tick`] interval.
     pub raft_tick_ms: u64,
@@ -76,7 +76,7 @@ pub enum Input {
     /// A message from the member with this Raft ID. It has passed [`PeerMessage::check`].
     Peer(u64, PeerMessage),
     /// To the coordinator: a member's directory ID. This member's own comes first.
-    Mark {
+    DirectoryId {
         member: u64,
         mark: u64,
     },
@@ -114,7 +114,7 @@ pub enum Input {
 pub struct Effects {
     /// Records to append to the log, in order. Each new log segment must repeat every lane's latest
     /// hard state, so that recycling an old segment loses no vote.
-    pub records: Vec<(LaneId, Stored)>,
+    pub records: Vec<(LaneId, LogRecord)>,
     /// Once all `records` are durable, the drive loop must send [`Input::Persisted`] with this
     /// number. `None` if there are no records.
     pub turn: Option<u64>,
@@ -143,8 +143,8 @@ pub struct Effects {
     /// Cores to wake because the watermark has reached the revision that they wait for.
     pub wake: Vec<CoreId>,
     /// Replies to this core's clients.
-    pub answers: Vec<(RequestId, Result<Answer, Error>)>,
-    /// After `answers`, the drive loop must fail all remaining requests up to this one with this
+    pub replies: Vec<(RequestId, Result<Reply, Error>)>,
+    /// After `replies`, the drive loop must fail all remaining requests up to this one with this
     /// error.
     pub failed: Option<(RequestId, Error)>,
     /// Encoded `WatchResponse`s for this core's streams, in order.
@@ -152,7 +152,7 @@ pub struct Effects {
     /// Set once, when this core can serve clients.
     pub serves: bool,
     /// Events for the server log.
-    pub notes: Vec<Note>,
+    pub log_events: Vec<LogEvent>,
     /// A checkpoint to build in the background. The drive loop must then send [`Input::Built`].
     pub build: Option<Box<CheckpointBuild>>,
     /// The build's target progress, up to which it runs unthrottled. 100 if clients are waiting for
@@ -161,5 +161,5 @@ pub struct Effects {
     /// For each lane, the latest entry that this core's log no longer needs.
     pub recycle: Option<Arc<[Cut]>>,
     /// Replaced data. Freeing it is slow, so the drive loop does that on another thread.
-    pub dropped: Vec<Replaced>,
+    pub dropped: Vec<ReplacedLayers>,
 }

@@ -4,7 +4,7 @@
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
 use cored_store::types::{CoreId, KeyRange, Revision};
-use cored_store::watch::{Action, Counts, Hub, Matched, Now, StreamId, WatchInput, WatcherId};
+use cored_store::watch::{Action, Counts, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId};
 use pb::watch_request::RequestUnion;
 
 use super::Engine;
@@ -17,7 +17,7 @@ use crate::engine::turn::Effects;
 #[derive(Debug)]
 pub enum Message {
     /// Events for the receiver's watchers.
-    Events(Vec<Matched>),
+    Events(Vec<MatchedEvent>),
     /// Removes a watcher from all of the receiver's shards.
     Unregister { watcher: WatcherId },
 }
@@ -55,7 +55,7 @@ impl Watches {
     }
 
     /// Passes events from the shards to the hub.
-    fn matched(&mut self, core: &Core, events: Vec<Matched>) {
+    fn matched(&mut self, core: &Core, events: Vec<MatchedEvent>) {
         let large = events.iter().filter(|matched| matched.event.is_placeholder());
         let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
         pins.for_each(|pin| self.hub.pin(pin));
@@ -99,13 +99,16 @@ impl Watches {
             WatchInput::Request(pb::WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(create))
             }) if create.start_revision >= 0
-        ) || self.hub.has_later(stream);
+        ) || self.hub.has_deferred(stream);
         let mut actions = Vec::new();
         self.hub.input(stream, input, now, &mut actions);
-        self.carry_out(core, reads, actions, fx);
+        self.run_actions(core, reads, actions, fx);
         // Users and roles may have changed since the permission check.
         let auth = &core.control.auth;
-        if creates && auth.is_enabled() && self.hub.identified_at(stream) != Some(auth.revision()) {
+        if creates
+            && auth.is_enabled()
+            && self.hub.authenticated_at(stream) != Some(auth.revision())
+        {
             self.check_permissions(core, reads, fx);
         }
     }
@@ -120,9 +123,10 @@ impl Watches {
     ) {
         let auth = &core.control.auth;
         let mut actions = Vec::new();
-        let may_go_on = |by: Option<&Principal>, range: &KeyRange| auth.may_go_on(by, range);
+        let may_go_on =
+            |by: Option<&Principal>, range: &KeyRange| auth.may_keep_watching(by, range);
         self.hub.cancel_forbidden(may_go_on, DENIED, &mut actions);
-        self.carry_out(core, reads, actions, fx);
+        self.run_actions(core, reads, actions, fx);
     }
 
     /// Starts serving clients and processes the deferred stream inputs. Idempotent.
@@ -146,7 +150,7 @@ impl Watches {
         let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
         self.hub.advance(now, &mut actions);
-        self.carry_out(core, reads, actions, fx);
+        self.run_actions(core, reads, actions, fx);
     }
 
     /// Passes the result of a read to the hub.
@@ -168,10 +172,10 @@ impl Watches {
             WatcherRead::Compacted(at) => self.hub.compacted(watcher, at, &mut actions),
             WatcherRead::Corrupt => self.hub.unreadable(watcher, CORRUPT, &mut actions),
         }
-        self.carry_out(core, reads, actions, fx);
+        self.run_actions(core, reads, actions, fx);
     }
 
-    fn carry_out(
+    fn run_actions(
         &mut self,
         core: &mut Core,
         reads: &mut ShardedReads,
@@ -205,7 +209,7 @@ impl Watches {
 
     /// Sends the events of applied writes to the cores whose clients watch the keys.
     pub(super) fn send_events(&mut self, core: &mut Core, fx: &mut Effects) {
-        let mut per_core: Vec<Vec<Matched>> = Vec::new();
+        let mut per_core: Vec<Vec<MatchedEvent>> = Vec::new();
         for (to, matched) in core.outgoing.events.drain(..) {
             let at = usize::from(to.0);
             if per_core.len() <= at {

@@ -10,7 +10,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum StoredKind {
+pub enum LogRecordKind {
     /// One Raft entry.
     Entry = 1,
     /// Term, vote and commit index.
@@ -20,12 +20,12 @@ pub enum StoredKind {
     Reset = 3,
 }
 
-impl StoredKind {
-    pub fn from_number(number: u8) -> Option<StoredKind> {
+impl LogRecordKind {
+    pub fn from_number(number: u8) -> Option<LogRecordKind> {
         match number {
-            1 => Some(StoredKind::Entry),
-            2 => Some(StoredKind::HardState),
-            3 => Some(StoredKind::Reset),
+            1 => Some(LogRecordKind::Entry),
+            2 => Some(LogRecordKind::HardState),
+            3 => Some(LogRecordKind::Reset),
             _ => None,
         }
     }
@@ -43,15 +43,15 @@ impl StoredKind {
 ///     32   len  the entry's data
 /// ```
 #[derive(Clone, Debug)]
-pub struct Stored {
-    pub kind: StoredKind,
+pub struct LogRecord {
+    pub kind: LogRecordKind,
     pub head: [u8; HEAD_BYTES],
     pub body: Bytes,
 }
 
-impl Stored {
+impl LogRecord {
     pub fn is_hard_state(&self) -> bool {
-        self.kind == StoredKind::HardState
+        self.kind == LogRecordKind::HardState
     }
 }
 
@@ -59,20 +59,20 @@ impl Stored {
 /// that the previous record was written, even if its segment has been recycled.
 const REPEATED: u64 = 1 << 63;
 
-/// Size of the fixed fields of a [`Stored`] record.
+/// Size of the fixed fields of a [`LogRecord`] record.
 pub const HEAD_BYTES: usize = 32;
 
 /// The entry index in an encoded record, or `None` if the record is not an entry.
 pub fn entry_index(kind: u8, record: &[u8]) -> Option<u64> {
     let mut fixed = record.get(16..HEAD_BYTES)?;
-    (kind == StoredKind::Entry as u8).then(|| fixed.get_u64_le())
+    (kind == LogRecordKind::Entry as u8).then(|| fixed.get_u64_le())
 }
 
 pub fn record_sequence(record: &[u8]) -> Option<u64> {
     (record.len() >= HEAD_BYTES).then(|| (&record[..]).get_u64_le())
 }
 
-impl Stored {
+impl LogRecord {
     pub fn entry_index(&self) -> Option<u64> {
         entry_index(self.kind as u8, &self.head)
     }
@@ -90,32 +90,32 @@ fn head(sequence: u64, term: u64, index: u64, vote: u64) -> [u8; HEAD_BYTES] {
 
 /// Encodes an entry along with the current commit index, so that recovery knows what is committed
 /// and other members need not resend it.
-pub(super) fn entry(sequence: &mut u64, entry: &Entry, commit: u64) -> Stored {
+pub(super) fn entry(sequence: &mut u64, entry: &Entry, commit: u64) -> LogRecord {
     *sequence += 1;
-    Stored {
-        kind: StoredKind::Entry,
+    LogRecord {
+        kind: LogRecordKind::Entry,
         head: head(*sequence, entry.term, entry.index, commit),
         body: entry.data.clone(),
     }
 }
 
-pub(super) fn hard_state(sequence: u64, state: &HardState) -> Stored {
-    Stored {
-        kind: StoredKind::HardState,
+pub(super) fn hard_state(sequence: u64, state: &HardState) -> LogRecord {
+    LogRecord {
+        kind: LogRecordKind::HardState,
         head: head(sequence | REPEATED, state.term, state.commit, state.vote),
         body: Bytes::new(),
     }
 }
 
-fn reset(sequence: &mut u64, cut: Cut) -> Stored {
+fn reset(sequence: &mut u64, cut: Cut) -> LogRecord {
     *sequence += 1;
     let head = head(*sequence, cut.term, cut.index, 0);
-    Stored { kind: StoredKind::Reset, head, body: Bytes::new() }
+    LogRecord { kind: LogRecordKind::Reset, head, body: Bytes::new() }
 }
 
 /// An inconsistency among a lane's records, although each passed its checksum.
 #[derive(Debug, thiserror::Error)]
-pub enum Damaged {
+pub enum CorruptLane {
     #[error("record of unknown kind {0}")]
     Kind(u8),
     #[error("record of {0} bytes is too short")]
@@ -157,7 +157,7 @@ impl Cut {
 
 /// The state of a lane, rebuilt from its records in all logs.
 #[derive(Default, Debug)]
-pub struct Recovered {
+pub struct RecoveredLane {
     /// Sequence number of the latest record.
     pub sequence: u64,
     state: HardState,
@@ -165,12 +165,12 @@ pub struct Recovered {
     commit: u64,
     cut: Cut,
     /// Set if the log and the checkpoint disagree about the entry at the cut.
-    conflict: Option<Damaged>,
+    conflict: Option<CorruptLane>,
     /// All entries after the cut.
     entries: VecDeque<Entry>,
 }
 
-impl Recovered {
+impl RecoveredLane {
     /// Rebuilds a lane from its records, given in any order. Entries up to the cut are ignored and
     /// may be missing, since segments are recycled after a checkpoint.
     ///
@@ -179,15 +179,15 @@ impl Recovered {
     /// (R14).
     ///
     /// # Errors
-    /// [`Damaged`] if a record is unknown or too short, or if entries after the cut are missing.
-    pub fn assemble(mut records: Vec<(u8, Bytes)>, cut: Cut) -> Result<Recovered, Damaged> {
+    /// [`CorruptLane`] if a record is unknown or too short, or if entries after the cut are missing.
+    pub fn assemble(mut records: Vec<(u8, Bytes)>, cut: Cut) -> Result<RecoveredLane, CorruptLane> {
         if let Some((_, short)) = records.iter().find(|(_, bytes)| bytes.len() < HEAD_BYTES) {
-            return Err(Damaged::Short(short.len()));
+            return Err(CorruptLane::Short(short.len()));
         }
         // Sequence numbers restore the order even if a restart moved the lane to another core's
         // log. A hard state sorts after the record whose number it repeats.
         records.sort_by_key(|(_, bytes)| (&bytes[..]).get_u64_le().rotate_left(1));
-        let mut recovered = Recovered { cut, ..Recovered::default() };
+        let mut recovered = RecoveredLane { cut, ..RecoveredLane::default() };
         // Scan backwards. A later leader may have overwritten uncommitted entries, so an entry is
         // valid only if every later entry has a higher index. A forward scan could hit gaps among
         // overwritten entries whose segments were recycled.
@@ -208,17 +208,17 @@ impl Recovered {
         }
         match recovered.entries.front() {
             Some(first) if first.index - 1 != cut.index => {
-                Err(Damaged::Gap { index: first.index, last: cut.index })
+                Err(CorruptLane::Gap { index: first.index, last: cut.index })
             }
             _ => Ok(recovered),
         }
     }
 
-    fn add(&mut self, kind: u8, mut bytes: Bytes, above: &mut u64) -> Result<(), Damaged> {
+    fn add(&mut self, kind: u8, mut bytes: Bytes, above: &mut u64) -> Result<(), CorruptLane> {
         self.sequence = self.sequence.max(bytes.get_u64_le() & !REPEATED);
         let (term, index, vote) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u64_le());
-        match StoredKind::from_number(kind).ok_or(Damaged::Kind(kind))? {
-            StoredKind::HardState => {
+        match LogRecordKind::from_number(kind).ok_or(CorruptLane::Kind(kind))? {
+            LogRecordKind::HardState => {
                 self.commit = self.commit.max(index);
                 // Several hard states can share a sequence number, but a member votes only once per
                 // term.
@@ -226,23 +226,24 @@ impl Recovered {
                     self.state = HardState { term, vote, ..Default::default() };
                 }
             }
-            StoredKind::Reset => *above = 0,
-            StoredKind::Entry if index == 0 => return Err(Damaged::Gap { index, last: 0 }),
+            LogRecordKind::Reset => *above = 0,
+            LogRecordKind::Entry if index == 0 => return Err(CorruptLane::Gap { index, last: 0 }),
             // `vote` is the commit index here.
-            StoredKind::Entry if index >= *above => self.commit = self.commit.max(vote),
-            StoredKind::Entry => {
+            LogRecordKind::Entry if index >= *above => self.commit = self.commit.max(vote),
+            LogRecordKind::Entry => {
                 self.commit = self.commit.max(vote);
                 *above = index;
                 if index > self.cut.index {
                     if let Some(next) = self.entries.front()
                         && next.index - 1 != index
                     {
-                        return Err(Damaged::Gap { index: next.index, last: index });
+                        return Err(CorruptLane::Gap { index: next.index, last: index });
                     }
                     let entry = Entry { term, index, data: bytes, ..Default::default() };
                     self.entries.push_front(entry);
                 } else if index == self.cut.index && term != self.cut.term {
-                    self.conflict = Some(Damaged::Term { index, term, expected: self.cut.term });
+                    self.conflict =
+                        Some(CorruptLane::Term { index, term, expected: self.cut.term });
                     self.entries.clear();
                     *above = 0;
                 }
@@ -253,7 +254,7 @@ impl Recovered {
 
     /// Drops the entries because they have already been applied. Valid only for a sole voter, whose
     /// entries are all committed and needed by no other member.
-    pub fn installed(mut self) -> Recovered {
+    pub fn without_applied_entries(mut self) -> RecoveredLane {
         if let Some(Entry { index, term, .. }) = self.entries.back() {
             self.cut = Cut { index: *index, term: *term };
             self.entries.clear();
@@ -262,8 +263,8 @@ impl Recovered {
     }
 
     /// Returns the records that replace all entries from `index` on with one committed entry
-    /// holding `data`. `term` must be above [`Recovered::term`].
-    pub fn replace_from(&self, index: u64, term: u64, data: Vec<u8>) -> Vec<Stored> {
+    /// holding `data`. `term` must be above [`RecoveredLane::term`].
+    pub fn replace_from(&self, index: u64, term: u64, data: Vec<u8>) -> Vec<LogRecord> {
         let mut sequence = self.sequence;
         let state = HardState { term, commit: index - 1, ..Default::default() };
         let entry = Entry { term, index, data: data.into(), ..Default::default() };
@@ -295,19 +296,19 @@ impl Recovered {
 
     /// Takes the conflict between log and checkpoint at the cut, if any. In a single-member
     /// cluster, a conflict means corruption.
-    pub fn take_conflict(&mut self) -> Option<Damaged> {
+    pub fn take_conflict(&mut self) -> Option<CorruptLane> {
         self.conflict.take()
     }
 
     /// Whether all logged entries are void, so that the lane restarts after the cut.
-    pub fn begins_anew(&self) -> bool {
+    pub fn needs_reset(&self) -> bool {
         self.conflict.is_some()
     }
 
     /// Returns the reset record if the lane restarts after the cut. It must be durable before the
     /// lane writes anything else, and before recycling can remove the entry that reveals the
     /// conflict.
-    pub fn take_reset(&mut self) -> Option<Stored> {
+    pub fn take_reset(&mut self) -> Option<LogRecord> {
         self.conflict.take().map(|_| reset(&mut self.sequence, self.cut))
     }
 
@@ -320,7 +321,7 @@ impl Recovered {
         self.entries.back().map_or(self.cut.index, |last| last.index)
     }
 
-    /// The entry before the first of [`Recovered::entries`].
+    /// The entry before the first of [`RecoveredLane::entries`].
     pub fn cut(&self) -> Cut {
         self.cut
     }
@@ -332,7 +333,7 @@ pub(super) struct Storage {
     voters: ConfState,
     /// Entries up to this index have been evicted from memory.
     forgotten: u64,
-    forgotten_term: u64,
+    evicted_term: u64,
     entries: VecDeque<Entry>,
     /// Total size of `entries`.
     bytes: usize,
@@ -341,16 +342,16 @@ pub(super) struct Storage {
 }
 
 impl Storage {
-    pub(super) fn new(voters: ConfState, recovered: Recovered) -> Storage {
+    pub(super) fn new(voters: ConfState, recovered: RecoveredLane) -> Storage {
         let committed = recovered.committed();
-        let Recovered { mut state, cut, entries, .. } = recovered;
+        let RecoveredLane { mut state, cut, entries, .. } = recovered;
         state.commit = committed;
         if state.term < cut.term {
             (state.term, state.vote) = (cut.term, 0);
         }
-        let (forgotten, forgotten_term) = (cut.index, cut.term);
+        let (forgotten, evicted_term) = (cut.index, cut.term);
         let (bytes, behind) = (entries.iter().map(|it| it.data.len()).sum(), RefCell::default());
-        Storage { state, voters, forgotten, forgotten_term, entries, bytes, behind }
+        Storage { state, voters, forgotten, evicted_term, entries, bytes, behind }
     }
 
     /// Returns the members that needed evicted entries, and hence a checkpoint, since the last
@@ -405,7 +406,7 @@ impl Storage {
         while let Some(entry) = self.entries.front()
             && entry.index <= index
         {
-            (self.forgotten, self.forgotten_term) = (entry.index, entry.term);
+            (self.forgotten, self.evicted_term) = (entry.index, entry.term);
             self.bytes -= entry.data.len();
             self.entries.pop_front();
         }
@@ -445,7 +446,7 @@ impl raft::Storage for Storage {
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         if index == self.forgotten {
-            return Ok(self.forgotten_term);
+            return Ok(self.evicted_term);
         }
         if index < self.forgotten {
             return Err(raft::Error::Store(StorageError::Compacted));

@@ -1,6 +1,6 @@
 //! A lane: a raft-rs group whose `Ready` is translated into plain effects.
 //!
-//! The group never blocks. It returns [`Stored`] records for the caller to write to the log, and
+//! The group never blocks. It returns [`LogRecord`] records for the caller to write to the log, and
 //! the caller reports them durable with [`Group::persisted`]. Entry contents are opaque to it.
 //!
 //! All lanes of a cluster share the same voters, leader and term (R4). Lane 0 holds ordinary Raft
@@ -8,10 +8,10 @@
 //! missing in the other lanes ([`Group::append_missing`]) and campaigns there in the same term
 //! ([`Group::campaign_in`]).
 
-mod doubt;
 mod log;
-mod retain;
+mod retention;
 mod text;
+mod validate;
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -23,15 +23,16 @@ use raft::eraftpb::{
 };
 use raft::{CAMPAIGN_TRANSFER, Config, INVALID_ID, RawNode, StateRole};
 
-use doubt::Checked;
 pub use raft::eraftpb::Message as RaftMessage;
+use validate::Validation;
 
-pub use doubt::Contradiction;
 pub use log::{
-    Cut, Damaged, HEAD_BYTES, Recovered, Stored, StoredKind, entry_index, record_sequence,
+    CorruptLane, Cut, HEAD_BYTES, LogRecord, LogRecordKind, RecoveredLane, entry_index,
+    record_sequence,
 };
-pub use retain::Retained;
+pub use retention::SegmentRetention;
 pub use text::describe;
+pub use validate::Contradiction;
 
 /// Minimum number of ticks without a leader before a voter campaigns.
 pub const ELECTION_TICKS: usize = 10;
@@ -51,7 +52,7 @@ impl Voters {
         Voters { voters: vec![member], learners: Vec::new() }
     }
 
-    pub fn is_without(&self, member: u64) -> bool {
+    pub fn excludes(&self, member: u64) -> bool {
         !self.voters.contains(&member) && !self.learners.contains(&member)
     }
 }
@@ -68,7 +69,7 @@ impl From<&Configuration> for Voters {
 }
 
 #[derive(Clone, Debug)]
-pub struct Committed {
+pub struct CommittedEntry {
     pub index: u64,
     pub term: u64,
     /// A batch of redo records; empty for the entry that opens a term.
@@ -80,11 +81,11 @@ pub struct Committed {
 pub struct Output {
     /// Records to append to the log, in order. Once all are durable, call [`Group::persisted`] with
     /// `ready`.
-    pub stored: Vec<Stored>,
+    pub stored: Vec<LogRecord>,
     /// The number of the latest `Ready` included in this output.
     pub ready: Option<u64>,
     /// Newly committed entries, in index order.
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntry>,
     /// Messages that can be sent immediately.
     pub messages: Vec<Message>,
     /// Messages that must wait until `ready` is durable.
@@ -98,7 +99,7 @@ pub struct Output {
 /// A proposal was rejected, and nothing was appended.
 #[derive(Debug, thiserror::Error)]
 #[error("proposal rejected: this member does not lead the lane")]
-pub struct Refused;
+pub struct ProposalRejected;
 
 /// This member's replica in a lane's Raft group.
 pub struct Group {
@@ -111,8 +112,8 @@ pub struct Group {
     has_stored: bool,
     /// The latest commit index written to the log.
     logged_commit: u64,
-    /// See [`Group::stand_late`].
-    stands_late: bool,
+    /// See [`Group::set_campaigns_late`].
+    campaigns_late: bool,
 }
 
 impl Group {
@@ -121,10 +122,10 @@ impl Group {
     ///
     /// # Panics
     /// If the recovered log is inconsistent (its checksums matched, so this is a bug rather than
-    /// disk corruption), or if the caller skipped [`Recovered::take_reset`].
-    pub fn new(lane: LaneId, id: u64, voters: &Voters, recovered: Recovered) -> Group {
+    /// disk corruption), or if the caller skipped [`RecoveredLane::take_reset`].
+    pub fn new(lane: LaneId, id: u64, voters: &Voters, recovered: RecoveredLane) -> Group {
         let (sequence, logged_commit) = (recovered.sequence, recovered.committed());
-        assert!(!recovered.begins_anew(), "recovery has logged the reset");
+        assert!(!recovered.needs_reset(), "recovery has logged the reset");
         let config = Config {
             id,
             election_tick: ELECTION_TICKS,
@@ -149,7 +150,7 @@ impl Group {
         let quiet = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, storage, &quiet)
             .expect("the configuration is valid and the log has been checked");
-        Group { lane, node, sequence, has_stored: false, logged_commit, stands_late: false }
+        Group { lane, node, sequence, has_stored: false, logged_commit, campaigns_late: false }
     }
 
     pub fn lane(&self) -> LaneId {
@@ -165,7 +166,7 @@ impl Group {
             let raft = &mut self.node.raft;
             let mixed = (raft.term ^ raft.id.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let later = (mixed >> 32) as usize % ELECTION_TICKS
-                + if self.stands_late { ELECTION_TICKS } else { 0 };
+                + if self.campaigns_late { ELECTION_TICKS } else { 0 };
             raft.set_randomized_election_timeout(ELECTION_TICKS + later);
             self.node.tick();
         }
@@ -173,12 +174,12 @@ impl Group {
 
     /// If `late`, this member should not lead, and campaigns only after all others have had the
     /// chance.
-    pub fn stand_late(&mut self, late: bool) {
-        self.stands_late = late;
+    pub fn set_campaigns_late(&mut self, late: bool) {
+        self.campaigns_late = late;
     }
 
-    pub fn stands_late(&self) -> bool {
-        self.stands_late
+    pub fn campaigns_late(&self) -> bool {
+        self.campaigns_late
     }
 
     /// Whether another election timeout has just elapsed without hearing from a leader.
@@ -209,7 +210,7 @@ impl Group {
     }
 
     /// The term this member is campaigning for, as a candidate or pre-candidate.
-    pub fn stands_for(&self) -> Option<u64> {
+    pub fn campaign_term(&self) -> Option<u64> {
         match self.node.raft.state {
             StateRole::PreCandidate => Some(self.term() + 1),
             StateRole::Candidate => Some(self.term()),
@@ -240,7 +241,7 @@ impl Group {
 
     /// Steps down and returns the message that makes `member` campaign immediately. `member` should
     /// be fully caught up.
-    pub fn hand_to(&mut self, member: u64) -> Message {
+    pub fn transfer_to(&mut self, member: u64) -> Message {
         let message = Message {
             msg_type: MessageType::MsgTimeoutNow,
             from: self.node.raft.id,
@@ -274,9 +275,9 @@ impl Group {
         }
         match self.check(&message) {
             // raft-rs fails only for senders outside the configuration.
-            Checked::Sound => drop(self.node.step(message)),
-            Checked::Ignored => {}
-            Checked::Contradicts(contradiction) => return Err(contradiction),
+            Validation::Valid => drop(self.node.step(message)),
+            Validation::Ignored => {}
+            Validation::Contradicts(contradiction) => return Err(contradiction),
         }
         Ok(())
     }
@@ -289,14 +290,18 @@ impl Group {
 
     /// Returns up to about `bytes_max` of entries after `index`, or `None` if they are no longer in
     /// memory.
-    pub fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<Committed>> {
+    pub fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<CommittedEntry>> {
         // New entries appear here only after the next `drain` has moved them into the storage.
         let entries = self.node.store().above(index, bytes_max)?;
         Some(entries.into_iter().map(committed).collect())
     }
 
     /// Like [`Group::above`], but also returns the index and term of entry `index`.
-    pub fn entries_behind(&self, index: u64, bytes_max: usize) -> Option<(Cut, Vec<Committed>)> {
+    pub fn entries_after(
+        &self,
+        index: u64,
+        bytes_max: usize,
+    ) -> Option<(Cut, Vec<CommittedEntry>)> {
         let term = self.node.raft.raft_log.term(index).ok()?;
         Some((Cut { index, term }, self.above(index, bytes_max)?))
     }
@@ -310,7 +315,7 @@ impl Group {
         &mut self,
         term: u64,
         previous: Cut,
-        entries: Vec<Committed>,
+        entries: Vec<CommittedEntry>,
         theirs: Cut,
     ) -> bool {
         if self.is_leader() || self.term() > term || !theirs.is_ahead_of(self.last()) {
@@ -322,7 +327,7 @@ impl Group {
         let log = &mut self.node.raft.raft_log;
         // raft-rs panics if asked to replace a committed entry.
         let replaced = log.find_conflict(&entries);
-        if !doubt::follow(previous, &entries) || (1..=log.committed).contains(&replaced) {
+        if !validate::follow(previous, &entries) || (1..=log.committed).contains(&replaced) {
             return false;
         }
         log.maybe_append(previous.index, previous.term, 0, &entries).is_some()
@@ -369,12 +374,12 @@ impl Group {
 
     /// Appends an entry and returns its index. Fails without effect unless this member leads the
     /// lane.
-    pub fn propose(&mut self, data: Vec<u8>) -> Result<u64, Refused> {
+    pub fn propose(&mut self, data: Vec<u8>) -> Result<u64, ProposalRejected> {
         // On a follower, raft-rs would forward the proposal and return no error.
         if !self.is_leader() {
-            return Err(Refused);
+            return Err(ProposalRejected);
         }
-        self.node.propose(Vec::new(), data).map_err(|_| Refused)?;
+        self.node.propose(Vec::new(), data).map_err(|_| ProposalRejected)?;
         Ok(self.last_index())
     }
 
@@ -395,13 +400,13 @@ impl Group {
     }
 
     /// Evicts entries up to `index` from memory, as far as they were [applied](Group::applied).
-    pub fn forget(&mut self, index: u64) {
+    pub fn evict(&mut self, index: u64) {
         let applied = self.node.raft.raft_log.applied;
         self.node.mut_store().forget(index.min(applied));
     }
 
     /// The index before the oldest entry in memory.
-    pub fn forgotten(&self) -> u64 {
+    pub fn evicted_index(&self) -> u64 {
         self.node.store().first().map_or(self.last_index(), |first| first.index - 1)
     }
 
@@ -425,7 +430,7 @@ impl Group {
     /// Whether `member` has at least 90% of the entries (etcd's threshold), and the rest are still
     /// in memory. Meaningful only on the leader.
     pub fn has_caught_up(&self, member: u64) -> bool {
-        self.matched(member) >= self.forgotten().max(self.last_index() / 10 * 9)
+        self.matched(member) >= self.evicted_index().max(self.last_index() / 10 * 9)
     }
 
     /// Whether `member` has responded recently. Meaningful only on the leader.
@@ -477,7 +482,7 @@ impl Group {
             let mut ready = self.node.ready();
             out.ready = Some(ready.number());
             let mut messages = ready.take_messages();
-            self.name_acknowledged(&mut messages);
+            self.attach_match_index(&mut messages);
             out.messages.append(&mut messages);
             out.after_persist.append(&mut ready.take_persisted_messages());
             out.committed.extend(ready.take_committed_entries().into_iter().map(committed));
@@ -512,13 +517,13 @@ impl Group {
     /// Logs the hard state again with the next output. Checkpoints call this for idle lanes: once
     /// all of the lane's segments are recycled, the hard state's sequence number tells recovery
     /// which records in other logs are stale.
-    pub fn repeat_hard_state(&mut self) {
+    pub fn relog_hard_state(&mut self) {
         self.has_stored = false;
     }
 
     /// Returns a record that logs the last [applied](Group::applied) index as committed, unless the
     /// log already shows that. Without it, the commit index is logged only with the next entry.
-    pub fn commit_record(&mut self) -> Option<Stored> {
+    pub fn commit_record(&mut self) -> Option<LogRecord> {
         // Do not use raft-rs's commit index, which may cover entries that are not durable here.
         let commit = self.node.raft.raft_log.applied;
         if commit <= self.logged_commit {
@@ -537,11 +542,11 @@ impl Group {
     }
 }
 
-fn committed(entry: Entry) -> Committed {
-    Committed { index: entry.index, term: entry.term, data: entry.data }
+fn committed(entry: Entry) -> CommittedEntry {
+    CommittedEntry { index: entry.index, term: entry.term, data: entry.data }
 }
 
-fn entry(of: Committed) -> Entry {
+fn entry(of: CommittedEntry) -> Entry {
     Entry { index: of.index, term: of.term, data: of.data, ..Default::default() }
 }
 

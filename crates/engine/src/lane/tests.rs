@@ -3,7 +3,7 @@ use raft::GetEntriesContext;
 use super::*;
 
 /// Runs a group until it is idle, on a disk where writes are durable immediately.
-fn settle(group: &mut Group, disk: &mut Vec<(u8, Bytes)>) -> Vec<Committed> {
+fn settle(group: &mut Group, disk: &mut Vec<(u8, Bytes)>) -> Vec<CommittedEntry> {
     let mut committed = Vec::new();
     loop {
         let mut out = Output::default();
@@ -21,7 +21,7 @@ fn settle(group: &mut Group, disk: &mut Vec<(u8, Bytes)>) -> Vec<Committed> {
 #[test]
 fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
     let mut disk = Vec::new();
-    let mut group = Group::new(LaneId(3), 7, &Voters::single(7), Recovered::default());
+    let mut group = Group::new(LaneId(3), 7, &Voters::single(7), RecoveredLane::default());
     group.propose(b"too early".to_vec()).expect_err("nobody leads yet");
     group.campaign();
     settle(&mut group, &mut disk);
@@ -36,7 +36,7 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
         LaneId(3),
         7,
         &Voters::single(7),
-        Recovered::assemble(disk.clone(), Cut::default()).expect("valid log"),
+        RecoveredLane::assemble(disk.clone(), Cut::default()).expect("valid log"),
     );
     again.campaign();
     let committed = settle(&mut again, &mut disk);
@@ -47,7 +47,7 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
 #[test]
 fn recovery_knows_which_entries_were_committed() {
     let mut disk = Vec::new();
-    let mut group = Group::new(LaneId(0), 1, &Voters::single(1), Recovered::default());
+    let mut group = Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
     group.campaign();
     settle(&mut group, &mut disk);
     for _ in 0..5 {
@@ -55,7 +55,7 @@ fn recovery_knows_which_entries_were_committed() {
         settle(&mut group, &mut disk);
     }
     let commit = group.commit_index();
-    let recovered = Recovered::assemble(disk, Cut::default()).expect("valid log");
+    let recovered = RecoveredLane::assemble(disk, Cut::default()).expect("valid log");
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
     let again = Group::new(LaneId(0), 1, &voters, recovered);
     assert_eq!(
@@ -68,7 +68,7 @@ fn recovery_knows_which_entries_were_committed() {
 #[test]
 fn nothing_is_committed_before_it_is_durable() {
     let mut disk = Vec::new();
-    let mut group = Group::new(LaneId(0), 1, &Voters::single(1), Recovered::default());
+    let mut group = Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
     group.campaign();
     settle(&mut group, &mut disk);
     group.propose(b"x".to_vec()).expect("leads");
@@ -84,7 +84,7 @@ fn nothing_is_committed_before_it_is_durable() {
 #[test]
 fn a_torn_write_does_not_commit_overwritten_entries() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
-    let mut group = Group::new(LaneId(0), 1, &voters, Recovered::default());
+    let mut group = Group::new(LaneId(0), 1, &voters, RecoveredLane::default());
     let entry = |index, term| Entry { index, term, ..Entry::default() };
     let append = |term, commit, entries: Vec<Entry>| Message {
         msg_type: MessageType::MsgAppend,
@@ -104,7 +104,7 @@ fn a_torn_write_does_not_commit_overwritten_entries() {
     settle(&mut group, &mut disk);
     for end in before..=disk.len() {
         let recovered =
-            Recovered::assemble(disk[..end].to_vec(), Cut::default()).expect("valid log");
+            RecoveredLane::assemble(disk[..end].to_vec(), Cut::default()).expect("valid log");
         let again = Group::new(LaneId(0), 1, &voters, recovered);
         let committed = again.node.raft.raft_log.slice(
             1,
@@ -118,7 +118,7 @@ fn a_torn_write_does_not_commit_overwritten_entries() {
 }
 
 /// Encodes a log record.
-fn stored(kind: StoredKind, sequence: u64, term: u64, index: u64) -> (u8, Bytes) {
+fn stored(kind: LogRecordKind, sequence: u64, term: u64, index: u64) -> (u8, Bytes) {
     let mut bytes: Vec<u8> =
         [sequence, term, index, 0].into_iter().flat_map(u64::to_le_bytes).collect();
     bytes.extend_from_slice(format!("{index}@{term}").as_bytes());
@@ -126,13 +126,13 @@ fn stored(kind: StoredKind, sequence: u64, term: u64, index: u64) -> (u8, Bytes)
 }
 
 fn entries(of: &[(u64, u64, u64)]) -> Vec<(u8, Bytes)> {
-    of.iter().map(|&(s, term, index)| stored(StoredKind::Entry, s, term, index)).collect()
+    of.iter().map(|&(s, term, index)| stored(LogRecordKind::Entry, s, term, index)).collect()
 }
 
 fn kept(records: &[(u64, u64, u64)], index: u64, term: u64) -> Result<String, String> {
-    let recovered = Recovered::assemble(entries(records), Cut { index, term });
-    let recovered = recovered.map_err(|damaged| damaged.to_string())?;
-    if recovered.begins_anew() {
+    let recovered = RecoveredLane::assemble(entries(records), Cut { index, term });
+    let recovered = recovered.map_err(|corrupt| corrupt.to_string())?;
+    if recovered.needs_reset() {
         assert_eq!(recovered.entries().count(), 0);
         return Ok("reset".to_owned());
     }
@@ -176,13 +176,13 @@ fn old_entries_in_another_log_do_not_come_back() {
     let cut = Cut { index: 6, term: 3 };
     for last in [4, 10] {
         let idle = [entries(&old[2..]), vec![hard_state(last, 3)]].concat();
-        let recovered = Recovered::assemble(idle, cut).expect("valid log");
+        let recovered = RecoveredLane::assemble(idle, cut).expect("valid log");
         assert_eq!(recovered.entries().count(), 0, "entry 7 was never committed");
     }
     // A quiet lane has one hard state and one entry per term. Only entry 6 of term 3 was recycled.
     let quiet = [entries(&old), vec![hard_state(3, 3), hard_state(4, 4)], entries(&[(5, 4, 7)])];
-    let recovered = Recovered::assemble(quiet.concat(), cut).expect("valid log");
-    assert!(!recovered.begins_anew());
+    let recovered = RecoveredLane::assemble(quiet.concat(), cut).expect("valid log");
+    assert!(!recovered.needs_reset());
     assert_eq!(
         recovered.entries().map(|(index, term, _)| (index, term)).collect::<Vec<_>>(),
         [(7, 4)]
@@ -208,25 +208,25 @@ fn an_idle_lane_logs_its_sequence_number_for_a_checkpoint() {
         ..Message::default()
     };
     let entry = |index, term| Entry { index, term, ..Entry::default() };
-    let mut group = Group::new(LaneId(0), 1, &voters, Recovered::default());
+    let mut group = Group::new(LaneId(0), 1, &voters, RecoveredLane::default());
     let mut old = Vec::new();
     group.step(message(MessageType::MsgAppend, 1, vec![entry(1, 1), entry(2, 1)])).expect("valid");
     settle(&mut group, &mut old);
 
     // After a restart with a different core count, a new leader replaces both entries.
-    let recovered = Recovered::assemble(old.clone(), Cut::default()).expect("valid log");
+    let recovered = RecoveredLane::assemble(old.clone(), Cut::default()).expect("valid log");
     let mut group = Group::new(LaneId(0), 1, &voters, recovered);
     let mut new = Vec::new();
     group.step(message(MessageType::MsgAppend, 2, vec![entry(1, 2)])).expect("valid");
     settle(&mut group, &mut new);
-    group.repeat_hard_state();
+    group.relog_hard_state();
     group.step(message(MessageType::MsgHeartbeat, 2, Vec::new())).expect("valid");
     settle(&mut group, &mut new);
 
     // The checkpoint covers the new entry, so the new log keeps only the last hard state.
     old.extend(new.pop());
-    let recovered = Recovered::assemble(old, Cut { index: 1, term: 2 }).expect("valid log");
-    assert!(!recovered.begins_anew());
+    let recovered = RecoveredLane::assemble(old, Cut { index: 1, term: 2 }).expect("valid log");
+    assert!(!recovered.needs_reset());
     assert_eq!((recovered.entries().count(), recovered.term()), (0, 2));
 }
 
@@ -243,8 +243,8 @@ fn an_overwritten_tail_stays_overwritten_after_recycling() {
 #[test]
 fn a_lane_resumes_from_a_checkpoint() {
     let cut = Cut { index: 10, term: 4 };
-    for log in [vec![], vec![stored(StoredKind::HardState, 1, 3, 2)], entries(&[(7, 4, 11)])] {
-        let recovered = Recovered::assemble(log, cut).expect("valid");
+    for log in [vec![], vec![stored(LogRecordKind::HardState, 1, 3, 2)], entries(&[(7, 4, 11)])] {
+        let recovered = RecoveredLane::assemble(log, cut).expect("valid");
         let sequence = recovered.sequence;
         let last = cut.index + recovered.entries().count() as u64;
         let mut group = Group::new(LaneId(0), 1, &Voters::single(1), recovered);
@@ -267,8 +267,8 @@ fn a_lane_resumes_from_a_checkpoint() {
 #[test]
 fn late_entries_of_another_voter_replace_nothing_newer() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
-    let mut group = Group::new(LaneId(1), 1, &voters, Recovered::default());
-    let entry = |index, term| Committed { index, term, data: Bytes::new() };
+    let mut group = Group::new(LaneId(1), 1, &voters, RecoveredLane::default());
+    let entry = |index, term| CommittedEntry { index, term, data: Bytes::new() };
     let (newer, longer) = (Cut { index: 1, term: 3 }, Cut { index: 2, term: 2 });
     assert!(group.append_missing(4, Cut::default(), vec![entry(1, 3)], newer));
     assert!(!group.append_missing(4, Cut::default(), vec![entry(1, 2), entry(2, 2)], longer));
@@ -292,7 +292,7 @@ fn contradicting_the_leader_is_an_error_not_a_panic() {
         ..Message::default()
     };
     use MessageType::{MsgAppend, MsgHeartbeat};
-    let mut group = Group::new(LaneId(4), 1, &voters, Recovered::default());
+    let mut group = Group::new(LaneId(4), 1, &voters, RecoveredLane::default());
     let three = [entry(1, 1), entry(2, 2), entry(3, 2)];
     group.step(message(MsgAppend, 2, (0, 0), 2, &three)).expect("valid");
     settle(&mut group, &mut Vec::new());
@@ -328,8 +328,8 @@ fn contradicting_the_leader_is_an_error_not_a_panic() {
 #[test]
 fn heartbeats_carry_the_last_acknowledged_entry() {
     let voters = Voters { voters: vec![1, 2], learners: Vec::new() };
-    let mut leader = Group::new(LaneId(0), 1, &voters, Recovered::default());
-    let answer = |msg_type, term, index, reject| Message {
+    let mut leader = Group::new(LaneId(0), 1, &voters, RecoveredLane::default());
+    let reply = |msg_type, term, index, reject| Message {
         msg_type,
         from: 2,
         to: 1,
@@ -341,17 +341,17 @@ fn heartbeats_carry_the_last_acknowledged_entry() {
     leader.campaign();
     settle(&mut leader, &mut Vec::new());
     for vote in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
-        leader.step(answer(vote, 1, 0, false)).expect("valid");
+        leader.step(reply(vote, 1, 0, false)).expect("valid");
         settle(&mut leader, &mut Vec::new());
     }
     assert!(leader.is_leader());
     leader.propose(Vec::new()).expect("leads");
     settle(&mut leader, &mut Vec::new());
     let response = MessageType::MsgAppendResponse;
-    leader.step(answer(response, 1, 7, false)).expect("an impossible response is ignored");
+    leader.step(reply(response, 1, 7, false)).expect("an impossible response is ignored");
     assert_eq!(leader.matched(2), 0);
-    leader.step(answer(response, 1, 2, false)).expect("valid");
-    leader.step(answer(response, 1, 2, true)).expect("ignored");
+    leader.step(reply(response, 1, 2, false)).expect("valid");
+    leader.step(reply(response, 1, 2, true)).expect("ignored");
     leader.tick();
     let mut out = Output::default();
     leader.drain(&mut out);

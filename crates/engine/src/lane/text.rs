@@ -4,7 +4,7 @@ use bytes::Buf as _;
 use cored_store::redo::Reader;
 use cored_store::types::{LaneId, Revision};
 
-use super::{HEAD_BYTES, StoredKind};
+use super::{HEAD_BYTES, LogRecordKind};
 
 /// Renders a log record, one line per redo record. Calls `show` with each line and its revision or
 /// stamp, if any.
@@ -27,16 +27,16 @@ pub fn describe(
     };
     let _sequence = head.get_u64_le();
     let (term, index, vote) = (head.get_u64_le(), head.get_u64_le(), head.get_u64_le());
-    match StoredKind::from_number(kind) {
+    match LogRecordKind::from_number(kind) {
         None => show(None, &format!("lane {lane}: a record of the unknown kind {kind}")),
-        Some(StoredKind::HardState) => {
+        Some(LogRecordKind::HardState) => {
             let vote = if vote == 0 { "no vote".into() } else { format!("vote for {vote:x}") };
             show(None, &format!("lane {lane} term {term}: {vote}, committed up to entry {index}"));
         }
-        Some(StoredKind::Reset) => {
+        Some(LogRecordKind::Reset) => {
             show(None, &format!("lane {lane} begins again after entry {index} of term {term}"));
         }
-        Some(StoredKind::Entry) => {
+        Some(LogRecordKind::Entry) => {
             let entry = format!("lane {lane} entry {index} term {term}");
             if data.is_empty() {
                 return show(None, &format!("{entry}: begins the term"));

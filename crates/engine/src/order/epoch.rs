@@ -1,7 +1,7 @@
 //! Computes the revision from which a new epoch resumes (R5), and which records of earlier epochs
 //! it voids. This is only arithmetic; the protocol is in `engine::epoch`.
 //!
-//! That resume revision, P, is called the epoch's `cut` in the code. It is unrelated to a
+//! That resume revision, P, is called the epoch's `resume_revision` in the code. It is unrelated to a
 //! checkpoint's [`Cut`], which is an entry in a lane.
 
 use cored_store::types::{LaneId, Revision};
@@ -16,7 +16,7 @@ pub type Epoch = u64;
 pub struct EpochRecord {
     pub epoch: Epoch,
     /// P: the highest revision such that all revisions up to it are committed.
-    pub cut: Revision,
+    pub resume_revision: Revision,
     /// For each lane, the index and term of the entry that opens the epoch. Entries with a lower
     /// term belong to earlier epochs.
     pub barriers: Vec<(u64, u64)>,
@@ -42,7 +42,9 @@ impl Epochs {
     pub fn push(&mut self, epoch: EpochRecord) -> Result<(), OutOfOrder> {
         match self.0.last() {
             Some(last) if *last == epoch => return Ok(()),
-            Some(last) if last.epoch >= epoch.epoch || last.cut > epoch.cut => {
+            Some(last)
+                if last.epoch >= epoch.epoch || last.resume_revision > epoch.resume_revision =>
+            {
                 return Err(OutOfOrder { epoch: epoch.epoch, last: last.epoch });
             }
             _ => self.0.push(epoch),
@@ -62,7 +64,7 @@ impl Epochs {
         let behind = self.0.partition_point(|epoch| {
             epoch.barriers.get(lane_at).is_none_or(|&(_, barrier)| barrier <= term)
         });
-        self.0.get(behind).map(|epoch| epoch.cut)
+        self.0.get(behind).map(|epoch| epoch.resume_revision)
     }
 
     /// Removes the epochs that cannot void anything after a checkpoint's `cuts`, because no lane
@@ -126,7 +128,7 @@ impl Runs {
 
 /// Computes P (R5): the end of the gap-free sequence of revisions that the lanes hold after `base`.
 /// O(runs · lanes).
-pub fn cut(base: Revision, lanes: &[Runs]) -> Revision {
+pub fn resume_revision(base: Revision, lanes: &[Runs]) -> Revision {
     let mut rest: Vec<&[(Revision, Revision)]> = lanes.iter().map(|lane| &lane.0[..]).collect();
     let mut held = base;
     loop {
@@ -157,17 +159,17 @@ mod tests {
 
     #[test]
     fn the_resume_revision_ends_the_longest_gap_free_prefix() {
-        assert_eq!(cut(Revision(1), &[runs(&[]), runs(&[])]), Revision(1));
-        assert_eq!(cut(Revision(1), &[runs(&[2, 4]), runs(&[3, 6])]), Revision(4));
-        assert_eq!(cut(Revision(1), &[runs(&[3, 4])]), Revision(1));
-        assert_eq!(cut(Revision(5), &[runs(&[2, 3, 6])]), Revision(6));
+        assert_eq!(resume_revision(Revision(1), &[runs(&[]), runs(&[])]), Revision(1));
+        assert_eq!(resume_revision(Revision(1), &[runs(&[2, 4]), runs(&[3, 6])]), Revision(4));
+        assert_eq!(resume_revision(Revision(1), &[runs(&[3, 4])]), Revision(1));
+        assert_eq!(resume_revision(Revision(5), &[runs(&[2, 3, 6])]), Revision(6));
     }
 
     #[test]
     fn a_lanes_revisions_only_grow() {
         let mut runs = runs(&[2, 3, 7]);
         assert!(!runs.push(Revision(7)) && !runs.push(Revision(2)) && runs.push(Revision(8)));
-        assert_eq!(cut(Revision(6), &[runs]), Revision(8));
+        assert_eq!(resume_revision(Revision(6), &[runs]), Revision(8));
     }
 
     #[test]
@@ -183,14 +185,18 @@ mod tests {
 
     #[test]
     fn epochs_ascend_and_never_lower_the_resume_revision() {
-        let epoch = |epoch, cut| EpochRecord { epoch, cut: Revision(cut), barriers: vec![] };
+        let epoch = |epoch, resume_revision| EpochRecord {
+            epoch,
+            resume_revision: Revision(resume_revision),
+            barriers: vec![],
+        };
         let mut epochs = Epochs::default();
         assert_eq!(epochs.push(epoch(3, 10)), Ok(()));
         assert_eq!(epochs.push(epoch(3, 10)), Ok(()), "known");
-        let refused = |epoch| Err(OutOfOrder { epoch, last: 3 });
-        assert_eq!(epochs.push(epoch(3, 11)), refused(3));
-        assert_eq!(epochs.push(epoch(2, 10)), refused(2));
-        assert_eq!(epochs.push(epoch(4, 9)), refused(4));
+        let rejected = |epoch| Err(OutOfOrder { epoch, last: 3 });
+        assert_eq!(epochs.push(epoch(3, 11)), rejected(3));
+        assert_eq!(epochs.push(epoch(2, 10)), rejected(2));
+        assert_eq!(epochs.push(epoch(4, 9)), rejected(4));
         assert_eq!(epochs.push(epoch(5, 10)), Ok(()));
         assert_eq!(epochs.last(), Some(&epoch(5, 10)));
     }
@@ -199,7 +205,7 @@ mod tests {
     fn an_epoch_stays_while_any_lane_has_older_entries_above_the_cut() {
         let epoch = |epoch| {
             let barriers = vec![(7, epoch), (9, epoch)];
-            EpochRecord { epoch, cut: Revision(10), barriers }
+            EpochRecord { epoch, resume_revision: Revision(10), barriers }
         };
         let cut = |term| Cut { index: 20, term };
         let mut epochs = Epochs(vec![epoch(3), epoch(4), epoch(5)]);
@@ -211,7 +217,8 @@ mod tests {
 
     #[test]
     fn only_older_records_above_the_resume_revision_are_void() {
-        let record = EpochRecord { epoch: 3, cut: Revision(10), barriers: vec![(7, 3), (9, 4)] };
+        let record =
+            EpochRecord { epoch: 3, resume_revision: Revision(10), barriers: vec![(7, 3), (9, 4)] };
         let mut epochs = Epochs::default();
         epochs.push(record).expect("the first");
         assert_eq!(epochs.limit(LaneId(0), 2), Some(Revision(10)));

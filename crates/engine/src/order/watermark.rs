@@ -21,7 +21,7 @@ use super::usage::Usage;
 #[derive(Debug)]
 struct CachePadded<T>(T);
 
-/// How long an [`Order::note_hang`] report stays valid: a few ticks.
+/// How long an [`Order::note_stall`] report stays valid: a few ticks.
 const STALL_REPORT_MS: u64 = 500;
 
 /// State shared by all of a member's cores. The proof of R2 needs a total order over the counter,
@@ -39,7 +39,7 @@ pub struct Order {
     /// For each core, the lowest revision that it is waiting for; `i64::MAX` if there is none.
     awaited: Box<[CachePadded<AtomicI64>]>,
     /// Followers only: for each core, the revision up to which it has applied everything.
-    installed: Box<[CachePadded<AtomicI64>]>,
+    applied: Box<[CachePadded<AtomicI64>]>,
     /// Leader only: for each lane, the commit index and the index that every member has replicated.
     committed: Box<[CachePadded<AtomicU64>]>,
     replicated: Box<[CachePadded<AtomicU64>]>,
@@ -51,7 +51,7 @@ pub struct Order {
     /// it.
     copied_until_ms: AtomicU64,
     /// Until this time, one of this member's logs counts as stalled.
-    hangs_until_ms: AtomicU64,
+    stalled_until_ms: AtomicU64,
     /// The large revision that a core last applied a part of, and when that report expires.
     applying: (AtomicI64, AtomicU64),
     usage: Arc<Usage>,
@@ -73,10 +73,10 @@ impl Order {
             epoch: CachePadded(AtomicU64::new(0)),
             oldest_inflight: line(lanes),
             awaited: line(cores),
-            installed: line(cores),
+            applied: line(cores),
             wants_checkpoint: AtomicBool::new(false),
             copied_until_ms: AtomicU64::new(0),
-            hangs_until_ms: AtomicU64::new(0),
+            stalled_until_ms: AtomicU64::new(0),
             applying: Default::default(),
             usage: Arc::default(),
             leader: Arc::default(),
@@ -163,8 +163,8 @@ impl Order {
 
     /// Starts following, with everything up to `at` applied on all cores.
     pub fn follow_from(&self, at: Revision) {
-        for installed in &self.installed {
-            installed.0.store(at.0, SeqCst);
+        for applied in &self.applied {
+            applied.0.store(at.0, SeqCst);
         }
         self.counter.0.store(at.0, SeqCst);
         self.watermark.0.store(at.0, SeqCst);
@@ -172,25 +172,25 @@ impl Order {
 
     /// Records that a follower's `core` has applied everything up to `upto` and queued its events.
     /// Advances the watermark to what all cores have applied, and returns it.
-    pub fn install(&self, core: CoreId, upto: Revision) -> Revision {
-        self.installed[usize::from(core.0)].0.store(upto.0, SeqCst);
-        let all = self.installed.iter().map(|installed| installed.0.load(SeqCst)).min();
+    pub fn apply(&self, core: CoreId, upto: Revision) -> Revision {
+        self.applied[usize::from(core.0)].0.store(upto.0, SeqCst);
+        let all = self.applied.iter().map(|applied| applied.0.load(SeqCst)).min();
         let all = all.expect("at least one core");
         Revision(self.watermark.0.fetch_max(all, SeqCst).max(all))
     }
 
-    /// Starts serving `epoch` at revision `cut`, with nothing in flight (R5, last step).
-    pub fn serve(&self, epoch: u64, cut: Revision) {
+    /// Starts serving `epoch` at revision `resume_revision`, with nothing in flight (R5, last step).
+    pub fn serve(&self, epoch: u64, resume_revision: Revision) {
         for bound in &self.oldest_inflight {
             bound.0.store(i64::MAX, SeqCst);
         }
-        self.counter.0.store(cut.0, SeqCst);
-        self.watermark.0.store(cut.0, SeqCst);
+        self.counter.0.store(resume_revision.0, SeqCst);
+        self.watermark.0.store(resume_revision.0, SeqCst);
         self.epoch.0.store(epoch, SeqCst);
     }
 
     /// Sets the index up to which the entries of `lane` were evicted from memory.
-    pub fn set_forgotten(&self, lane: LaneId, index: u64) {
+    pub fn set_evicted(&self, lane: LaneId, index: u64) {
         let forgotten = &self.forgotten[usize::from(lane.0)].0;
         // Called for every lane in every turn but rarely changes, so avoid the store.
         if forgotten.load(Relaxed) != index {
@@ -201,11 +201,14 @@ impl Order {
     /// Whether all entries after `cuts` (one index per lane) are still in memory, so that another
     /// member can continue from a checkpoint with these cuts.
     pub fn has_all_after(&self, cuts: impl IntoIterator<Item = u64>) -> bool {
-        self.forgotten.iter().zip(cuts).all(|(forgotten, cut)| forgotten.0.load(SeqCst) <= cut)
+        self.forgotten
+            .iter()
+            .zip(cuts)
+            .all(|(forgotten, resume_revision)| forgotten.0.load(SeqCst) <= resume_revision)
     }
 
     /// Asks the coordinator for a new checkpoint.
-    pub fn ask_checkpoint(&self) {
+    pub fn request_checkpoint(&self) {
         self.wants_checkpoint.store(true, SeqCst);
     }
 
@@ -226,13 +229,13 @@ impl Order {
     }
 
     /// Reports a stalled log write. The core must repeat this on every tick.
-    pub fn note_hang(&self, now_ms: u64) {
-        self.hangs_until_ms.fetch_max(now_ms + STALL_REPORT_MS, SeqCst);
+    pub fn note_stall(&self, now_ms: u64) {
+        self.stalled_until_ms.fetch_max(now_ms + STALL_REPORT_MS, SeqCst);
     }
 
     /// Whether any core's log write has stalled.
-    pub fn hangs(&self, now_ms: u64) -> bool {
-        now_ms < self.hangs_until_ms.load(Relaxed)
+    pub fn is_stalled(&self, now_ms: u64) -> bool {
+        now_ms < self.stalled_until_ms.load(Relaxed)
     }
 
     /// Records that a core has applied a part of the large revision `at`.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use cored_store::mvcc::base::Base;
 use cored_store::mvcc::{Batch, Position, Store};
-use cored_store::redo::{SeenChange, Writes};
+use cored_store::redo::{ChangeRef, Writes};
 use cored_store::types::{KeyRange, Revision};
 
 use crate::route::RangeMap;
@@ -30,7 +30,7 @@ const BATCH_BYTES: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Collector {
     /// The revision and the first sub-revision of the last record.
-    newest: Position,
+    latest: Position,
     batch: Option<Batch>,
 }
 
@@ -38,20 +38,20 @@ impl Collector {
     /// Adds one record's writes. Returns false if drafting is impossible.
     pub(super) fn write(&mut self, at: Revision, writes: Writes<'_>) -> bool {
         let first = (at, writes.part.map_or(0, |part| part.first_sub));
-        if first <= self.newest {
+        if first <= self.latest {
             // The revision was reused, so the earlier records with it are void.
             return false;
         }
-        self.newest = first;
+        self.latest = first;
         // Reserve an extra eighth for headers and for the last record, which can overshoot.
         let batch = self.batch.get_or_insert_with(|| Batch::with_capacity(BATCH_BYTES / 8 * 9));
         for (sub, (key, change)) in writes.numbered() {
             let at = (at, sub);
             match change {
-                SeenChange::Put { value, create, version, lease } => {
+                ChangeRef::Put { value, create, version, lease } => {
                     batch.put(at, key, value, (create, version), lease);
                 }
-                SeenChange::Delete => batch.delete(at, key),
+                ChangeRef::Delete => batch.delete(at, key),
             }
         }
         true
@@ -67,7 +67,7 @@ impl Collector {
 pub struct Draft {
     store: Store,
     /// Whether any version has a lease.
-    binds: bool,
+    has_leases: bool,
     /// The range map version used by [`Draft::settle`].
     map_version: u64,
 }
@@ -81,40 +81,40 @@ impl Draft {
         if let Some(base) = base {
             store.set_base(Arc::clone(base));
         }
-        Draft { store, binds: false, map_version: 0 }
+        Draft { store, has_leases: false, map_version: 0 }
     }
 
     /// Applies the lane's next writes.
-    pub fn install(&mut self, writes: Batch) {
-        self.binds |= writes.binds();
-        self.store.install_all(writes);
+    pub fn apply(&mut self, writes: Batch) {
+        self.has_leases |= writes.has_leases();
+        self.store.apply_batch(writes);
     }
 
-    /// Removes versions above `cut`, and moves each key to the draft of its owner in `map`.
-    pub(super) fn settle(drafts: &mut [Draft], cut: Revision, map: &RangeMap) {
+    /// Removes versions above `resume_revision`, and moves each key to the draft of its owner in `map`.
+    pub(super) fn settle(drafts: &mut [Draft], resume_revision: Revision, map: &RangeMap) {
         for draft in &mut *drafts {
             draft.map_version = map.version();
-            if draft.store.highest() > cut {
-                draft.store.drop_above(cut);
+            if draft.store.highest() > resume_revision {
+                draft.store.drop_above(resume_revision);
             }
         }
-        let owners = map.pieces(&KeyRange::all()).into_iter();
+        let owners = map.split(&KeyRange::all()).into_iter();
         let owners: Vec<_> = owners.map(|(range, lane)| (range, lane.0)).collect();
         let mut stores: Vec<_> = drafts.iter_mut().map(|draft| &mut draft.store).collect();
         let got = Store::redistribute(&mut stores, &owners);
-        let binds = drafts.iter().any(|draft| draft.binds);
-        drafts.iter_mut().zip(got).for_each(|(draft, got)| draft.binds |= got && binds);
+        let has_leases = drafts.iter().any(|draft| draft.has_leases);
+        drafts.iter_mut().zip(got).for_each(|(draft, got)| draft.has_leases |= got && has_leases);
     }
 
     /// Whether the draft was settled with this version of the map.
-    pub fn knows(&self, map: &RangeMap) -> bool {
+    pub fn matches_map(&self, map: &RangeMap) -> bool {
         self.map_version == map.version()
     }
 
     /// Makes this the store of `shard`, which owns the ranges `owned`. Returns whether all leased
     /// keys are known; see [`Shard::begin`].
     pub fn begin(self, shard: &mut Shard, owned: Vec<KeyRange>) -> bool {
-        shard.begin_with(self.store, owned, self.binds)
+        shard.init_with(self.store, owned, self.has_leases)
     }
 }
 

@@ -2,12 +2,12 @@
 
 use bytes::{Buf, Bytes};
 use cored_store::mvcc::Batch;
-use cored_store::redo::{Configuration, Reader, Record, Seen};
+use cored_store::redo::{Configuration, Reader, Record, RecordRef};
 use cored_store::types::{LaneId, Revision};
 
 use super::draft::Collector;
-use super::start::{CheckpointState, RecoverError};
-use crate::lane::{Cut, HEAD_BYTES, Recovered, StoredKind, entry_index, record_sequence};
+use super::recovery::{CheckpointState, RecoverError};
+use crate::lane::{Cut, HEAD_BYTES, LogRecordKind, RecoveredLane, entry_index, record_sequence};
 use crate::order::{EpochRecord, Epochs, Runs};
 
 /// Consumes one lane's records in any order. Different lanes can be read in parallel.
@@ -22,7 +22,7 @@ pub struct LaneReader<'a> {
     /// Whether the writes go to a draft, in which case entry data is not kept.
     is_drafting: bool,
     /// The last record's sequence number, and the index of the last entry or the cut.
-    newest: (u64, u64),
+    latest: (u64, u64),
     is_in_order: bool,
     read: LaneRead,
     failed: Option<RecoverError>,
@@ -31,7 +31,7 @@ pub struct LaneReader<'a> {
 /// The result of a [`LaneReader`].
 #[derive(Debug, Default)]
 pub struct LaneRead {
-    pub(super) recovered: Recovered,
+    pub(super) recovered: RecoveredLane,
     sections: Vec<Section>,
     /// Lane 0 only: control records, with their entry index.
     pub(super) control: Vec<(u64, Record)>,
@@ -54,7 +54,7 @@ struct Section {
     /// The complete revisions.
     runs: Runs,
     /// The highest revision, even if its last part is missing.
-    newest: Revision,
+    latest: Revision,
 }
 
 /// How a record relates to the preceding ones.
@@ -76,7 +76,7 @@ impl<'a> LaneReader<'a> {
             cut,
             records: Vec::new(),
             is_drafting: false,
-            newest: (0, cut.index),
+            latest: (0, cut.index),
             is_in_order: true,
             read: LaneRead::default(),
             failed: None,
@@ -122,22 +122,22 @@ impl<'a> LaneReader<'a> {
     }
 
     fn classify(&mut self, kind: u8, bytes: &[u8]) -> RecordOrder {
-        let (sequence, newest) = self.newest;
+        let (sequence, latest) = self.latest;
         match (record_sequence(bytes), entry_index(kind, bytes)) {
-            (Some(_), None) if kind == StoredKind::Reset as u8 => RecordOrder::OutOfOrder,
+            (Some(_), None) if kind == LogRecordKind::Reset as u8 => RecordOrder::OutOfOrder,
             (Some(_), None) => RecordOrder::NotNeeded,
             (Some(number), Some(index)) if number > sequence && index <= self.cut.index => {
                 // The log may start anywhere up to the cut, but must not go back below the cut once
                 // it has passed it.
-                self.newest.0 = number;
-                if newest > self.cut.index {
+                self.latest.0 = number;
+                if latest > self.cut.index {
                     RecordOrder::OutOfOrder
                 } else {
                     RecordOrder::NotNeeded
                 }
             }
-            (Some(number), Some(index)) if number > sequence && index == newest + 1 => {
-                self.newest = (number, index);
+            (Some(number), Some(index)) if number > sequence && index == latest + 1 => {
+                self.latest = (number, index);
                 RecordOrder::Next(index)
             }
             _ => RecordOrder::OutOfOrder,
@@ -147,17 +147,17 @@ impl<'a> LaneReader<'a> {
     /// Call after the last record. Fails if the records contradict each other or the checkpoint.
     pub fn finish(self) -> Result<LaneRead, RecoverError> {
         let LaneReader { lane, checkpoint, cut, mut read, .. } = self;
-        let recovered = Recovered::assemble(self.records, cut)
+        let recovered = RecoveredLane::assemble(self.records, cut)
             .map_err(|source| RecoverError::Lane { lane: lane.0, source })?;
         // The last entries read may be void, superseded by records in another log that have been
         // recycled.
-        let is_in_order = self.is_in_order && recovered.last_index() == self.newest.1;
+        let is_in_order = self.is_in_order && recovered.last_index() == self.latest.1;
         if self.is_drafting {
             read.collector.take_if(|_| !is_in_order);
-            let recovered = recovered.installed();
+            let recovered = recovered.without_applied_entries();
             return self.failed.map_or(Ok(LaneRead { recovered, ..read }), Err);
         }
-        if !is_in_order || recovered.begins_anew() {
+        if !is_in_order || recovered.needs_reset() {
             read = LaneRead::default();
             for (index, term, data) in recovered.entries() {
                 read.entry(lane, (index, term), data, checkpoint.at)?;
@@ -186,24 +186,24 @@ impl LaneRead {
         let malformed = |source| RecoverError::Entry { lane: lane.0, index, source };
         while let Some(seen) = reader.record().map_err(malformed)? {
             let (revision, writes) = match seen {
-                Seen::Write { revision, writes } => (revision, writes),
-                Seen::Revoke { at, lease, writes } => {
+                RecordRef::Write { revision, writes } => (revision, writes),
+                RecordRef::Revoke { at, lease, writes } => {
                     self.control.push((index, Record::Revoke { at, lease, writes: Vec::new() }));
                     if writes.is_empty() {
                         continue;
                     }
                     (at, writes)
                 }
-                Seen::Other(Record::Epoch { epoch, cut, barriers }) => {
-                    self.epochs.push(EpochRecord { epoch, cut, barriers });
+                RecordRef::Other(Record::Epoch { epoch, resume_revision, barriers }) => {
+                    self.epochs.push(EpochRecord { epoch, resume_revision, barriers });
                     continue;
                 }
-                Seen::Other(Record::NoOp { .. }) => continue,
-                Seen::Other(Record::Members(members)) => {
+                RecordRef::Other(Record::NoOp { .. }) => continue,
+                RecordRef::Other(Record::Members(members)) => {
                     self.members.push((index, members));
                     continue;
                 }
-                Seen::Other(record) => {
+                RecordRef::Other(record) => {
                     self.control.push((index, record));
                     continue;
                 }
@@ -212,8 +212,8 @@ impl LaneRead {
                 continue;
             }
             let section = self.sections.last_mut().expect("one for each term");
-            section.newest = revision;
-            if writes.completes() && !section.runs.push(revision) {
+            section.latest = revision;
+            if writes.is_last_part() && !section.runs.push(revision) {
                 return Err(RecoverError::Order { lane: lane.0, index, revision });
             }
             if let Some(collector) = &mut self.collector
@@ -232,9 +232,9 @@ impl LaneRead {
 
     /// Whether `epochs` void none of the lane's records. The next epoch may still void some, but
     /// those can be removed from a draft.
-    pub(super) fn is_kept(&self, lane: LaneId, epochs: &Epochs) -> bool {
+    pub(super) fn has_no_void(&self, lane: LaneId, epochs: &Epochs) -> bool {
         let limit = |term| epochs.limit(lane, term).unwrap_or(Revision::MAX);
-        let is_kept = |section: &Section| section.newest <= limit(section.term);
+        let is_kept = |section: &Section| section.latest <= limit(section.term);
         // A control record is void if its stamp is above the limit.
         let takes_effect = |(index, record): &(u64, Record)| {
             let section = self.sections.iter().rev().find(|section| section.from <= *index);
@@ -245,9 +245,9 @@ impl LaneRead {
     }
 
     /// The highest revision in the lane, void or not.
-    pub(super) fn newest(&self) -> Revision {
-        let newest = self.sections.iter().map(|section| section.newest);
-        newest.max().unwrap_or(Revision::ZERO)
+    pub(super) fn latest(&self) -> Revision {
+        let latest = self.sections.iter().map(|section| section.latest);
+        latest.max().unwrap_or(Revision::ZERO)
     }
 
     /// The lane's revisions that are not void.

@@ -15,31 +15,31 @@
 //! stamp. A large revision spans consecutive records in one lane, and is complete only with the
 //! last (R16).
 
-pub mod alone;
+mod committed;
 mod draft;
 mod lane;
-mod proven;
-mod start;
+pub mod new_cluster;
+mod recovery;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+pub use committed::CommittedState;
 pub use draft::Draft;
 pub use lane::{LaneRead, LaneReader};
-pub use proven::Proven;
-pub use start::{
-    CheckpointState, LanePast, RecoverError, Recovery, Start, join, join_drafts, recover,
-    recover_drafted,
+pub use recovery::{
+    CheckpointState, InitialState, LaneRecovery, RecoverError, Recovery, join, join_drafts,
+    recover, recover_drafted,
 };
 
-use cored_store::redo::{self, Reader, Record, Seen, Writes};
+use cored_store::redo::{self, Reader, Record, RecordRef, Writes};
 use cored_store::types::{LaneId, LeaseId, Revision};
 
-use crate::lane::{Committed, Cut};
+use crate::lane::{CommittedEntry, Cut};
 use crate::order::{EpochRecord, Epochs, Runs, epoch};
 
 /// A batch of consecutive committed entries of one lane, shared by all cores.
-pub type CommittedEntries = Arc<Vec<Committed>>;
+pub type CommittedEntries = Arc<Vec<CommittedEntry>>;
 
 /// The next record in revision order.
 #[derive(Debug)]
@@ -67,20 +67,20 @@ pub struct Merge {
 
 #[derive(Debug, Default)]
 struct Lane {
-    pieces: VecDeque<CommittedEntries>,
+    chunks: VecDeque<CommittedEntries>,
     position: RecordPosition,
     /// The index of the last entry received.
-    newest: u64,
+    latest: u64,
     /// All records up to and including this entry are applied or void.
     passed: Cut,
     /// The term and revision of the latest large revision whose last part was received.
     completed: Option<(u64, Revision)>,
 }
 
-/// The position of a record in a lane's `pieces`.
+/// The position of a record in a lane's `chunks`.
 #[derive(Clone, Copy, Debug, Default)]
 struct RecordPosition {
-    piece: usize,
+    chunk: usize,
     entry: usize,
     /// Offset in the entry's data.
     at: usize,
@@ -89,7 +89,7 @@ struct RecordPosition {
 impl Merge {
     /// Resumes from a state at revision `at` that contains each lane's entries up to `cuts`.
     pub fn new(at: Revision, cuts: &[Cut], epochs: Epochs) -> Merge {
-        let lane = |cut: &Cut| Lane { newest: cut.index, passed: *cut, ..Lane::default() };
+        let lane = |cut: &Cut| Lane { latest: cut.index, passed: *cut, ..Lane::default() };
         Merge { at, epochs, lanes: cuts.iter().map(lane).collect(), ..Merge::default() }
     }
 
@@ -109,8 +109,8 @@ impl Merge {
     }
 
     /// The index of the last entry received for `lane`.
-    pub fn newest(&self, lane: LaneId) -> u64 {
-        self.lanes[usize::from(lane.0)].newest
+    pub fn latest(&self, lane: LaneId) -> u64 {
+        self.lanes[usize::from(lane.0)].latest
     }
 
     /// The last entry of `lane` up to which all records are applied or void.
@@ -119,25 +119,25 @@ impl Merge {
     }
 
     /// Adds a lane's next committed entries, ignoring duplicates.
-    pub fn push(&mut self, lane: LaneId, piece: CommittedEntries) {
+    pub fn push(&mut self, lane: LaneId, chunk: CommittedEntries) {
         let lane = &mut self.lanes[usize::from(lane.0)];
-        let ends = piece.first().zip(piece.last());
+        let ends = chunk.first().zip(chunk.last());
         let Some((first, last)) = ends.map(|(first, last)| (first.index, last.index)) else {
             return;
         };
-        if last <= lane.newest {
+        if last <= lane.latest {
             return;
         }
-        assert!(first <= lane.newest + 1, "entries of a lane come without a gap");
-        let known = (lane.newest + 1 - first) as usize;
-        let piece = if known > 0 { Arc::new(piece[known..].to_vec()) } else { piece };
-        lane.newest = last;
-        let completed = |entry: &Committed| {
+        assert!(first <= lane.latest + 1, "entries of a lane come without a gap");
+        let known = (lane.latest + 1 - first) as usize;
+        let chunk = if known > 0 { Arc::new(chunk[known..].to_vec()) } else { chunk };
+        lane.latest = last;
+        let completed = |entry: &CommittedEntry| {
             let (revision, part) = redo::part_in(&entry.data)?;
             part.is_last.then_some((entry.term, revision))
         };
-        lane.completed = piece.iter().rev().find_map(completed).or(lane.completed);
-        lane.pieces.push_back(piece);
+        lane.completed = chunk.iter().rev().find_map(completed).or(lane.completed);
+        lane.chunks.push_back(chunk);
     }
 
     /// Adds an epoch recorded in lane 0, so that the records it voids are skipped from now on. An
@@ -146,26 +146,26 @@ impl Merge {
     /// # Errors
     /// If its resume revision is below the previous epoch's, which clients may have seen, or if it
     /// differs from the latest epoch with the same number and so belongs to another history.
-    pub fn learn(&mut self, epoch: EpochRecord) -> Result<(), epoch::OutOfOrder> {
+    pub fn add_epoch(&mut self, epoch: EpochRecord) -> Result<(), epoch::OutOfOrder> {
         let is_new = self.epochs.last().is_none_or(|last| last.epoch <= epoch.epoch);
         if is_new { self.epochs.push(epoch) } else { Ok(()) }
     }
 
     /// The resume revision P (R5): the highest revision up to which none is missing. Panics if a
     /// lane's revisions do not ascend.
-    pub fn cut(&self) -> Revision {
-        self.cut_up_to(u64::MAX)
+    pub fn resume_revision(&self) -> Revision {
+        self.resume_revision_up_to(u64::MAX)
     }
 
     /// The highest revision up to which none is missing or can still become void (R12). An epoch's
     /// entries count only once its record has arrived, because that record may void earlier
     /// entries.
     pub fn proven(&self) -> Revision {
-        self.cut_up_to(self.epochs.last().map_or(0, |last| last.epoch))
+        self.resume_revision_up_to(self.epochs.last().map_or(0, |last| last.epoch))
     }
 
-    /// [`Merge::cut`], considering only entries up to `term_max`.
-    fn cut_up_to(&self, term_max: u64) -> Revision {
+    /// [`Merge::resume_revision`], considering only entries up to `term_max`.
+    fn resume_revision_up_to(&self, term_max: u64) -> Revision {
         let runs = (0..).map(LaneId).zip(&self.lanes).map(|(number, lane)| {
             let mut runs = Runs::default();
             let mut cursor = LaneCursor::new(number, lane);
@@ -173,7 +173,7 @@ impl Merge {
                 && cursor.term() <= term_max
             {
                 if let Next::Writes(revision, _, writes) = next
-                    && writes.completes()
+                    && writes.is_last_part()
                 {
                     assert!(
                         runs.push(revision),
@@ -183,7 +183,7 @@ impl Merge {
             }
             runs
         });
-        epoch::cut(self.at.max(self.visited), &runs.collect::<Vec<_>>())
+        epoch::resume_revision(self.at.max(self.visited), &runs.collect::<Vec<_>>())
     }
 
     /// Visits about `bytes_max` of the next records up to revision `upto`, all of which must have
@@ -216,7 +216,7 @@ impl Merge {
             let (revision, is_control) = next.as_ref().map(Next::order).expect("just filtered");
             let is_after_gap = !is_control && revision > self.at.max(self.visited).next();
             let is_early = revision == upto.next()
-                && matches!(next, Some(Next::Writes(.., writes)) if !writes.completes())
+                && matches!(next, Some(Next::Writes(.., writes)) if !writes.is_last_part())
                 && cursor.completed == Some((cursor.term(), revision));
             if revision > upto && !is_early || is_after_gap {
                 break true;
@@ -226,7 +226,7 @@ impl Merge {
             }
             match next.take().expect("just seen") {
                 Next::Writes(revision, ended, writes) => {
-                    if writes.completes() {
+                    if writes.is_last_part() {
                         bytes += writes.len_bytes();
                         self.visited = revision;
                     } else {
@@ -241,8 +241,8 @@ impl Merge {
         let reached: Vec<_> =
             heads.into_iter().map(|(cursor, _)| (cursor.position, cursor.passed)).collect();
         for (lane, (position, passed)) in self.lanes.iter_mut().zip(reached) {
-            lane.pieces.drain(..position.piece);
-            lane.position = RecordPosition { piece: 0, ..position };
+            lane.chunks.drain(..position.chunk);
+            lane.position = RecordPosition { chunk: 0, ..position };
             lane.passed = passed;
         }
         self.missing = Some(self.at.max(self.visited).next()).filter(|next| done && *next <= upto);
@@ -273,7 +273,7 @@ impl Next<'_> {
 /// Reads the records of one lane.
 struct LaneCursor<'a> {
     number: LaneId,
-    pieces: &'a VecDeque<CommittedEntries>,
+    chunks: &'a VecDeque<CommittedEntries>,
     /// The position of the last record returned.
     position: RecordPosition,
     /// Reads the remaining records of the current entry.
@@ -291,7 +291,7 @@ impl<'a> LaneCursor<'a> {
     fn new(number: LaneId, lane: &'a Lane) -> LaneCursor<'a> {
         LaneCursor {
             number,
-            pieces: &lane.pieces,
+            chunks: &lane.chunks,
             position: lane.position,
             reader: None,
             limit: Revision::MAX,
@@ -303,17 +303,17 @@ impl<'a> LaneCursor<'a> {
 
     /// The term of the last record returned.
     fn term(&self) -> u64 {
-        self.pieces[self.position.piece][self.position.entry].term
+        self.chunks[self.position.chunk][self.position.entry].term
     }
 
     /// Returns the next record that is neither void nor already part of the state at revision `at`.
     fn step(&mut self, at: Revision, epochs: &Epochs) -> Option<Next<'a>> {
         loop {
             let Some(reader) = &mut self.reader else {
-                let piece = self.pieces.get(self.position.piece)?;
-                let Some(entry) = piece.get(self.position.entry) else {
+                let chunk = self.chunks.get(self.position.chunk)?;
+                let Some(entry) = chunk.get(self.position.entry) else {
                     self.position = RecordPosition {
-                        piece: self.position.piece + 1,
+                        chunk: self.position.chunk + 1,
                         ..RecordPosition::default()
                     };
                     continue;
@@ -325,7 +325,7 @@ impl<'a> LaneCursor<'a> {
             self.position.at = reader.at();
             // Entries were validated when they were received or read from the log.
             let Some(seen) = reader.record().expect("a batch of redo records") else {
-                let entry = &self.pieces[self.position.piece][self.position.entry];
+                let entry = &self.chunks[self.position.chunk][self.position.entry];
                 if !std::mem::take(&mut self.is_within_revision) {
                     self.passed = Cut { index: entry.index, term: entry.term };
                 }
@@ -335,33 +335,35 @@ impl<'a> LaneCursor<'a> {
                 continue;
             };
             match seen {
-                Seen::Write { revision, writes } if revision > at && revision <= self.limit => {
-                    self.is_within_revision = !writes.completes();
+                RecordRef::Write { revision, writes }
+                    if revision > at && revision <= self.limit =>
+                {
+                    self.is_within_revision = !writes.is_last_part();
                     return Some(Next::Writes(revision, None, writes));
                 }
-                Seen::Write { .. } => {}
-                Seen::Revoke { at: end, .. } if end > self.limit => {}
-                Seen::Revoke { at: end, lease, writes } if !writes.is_empty() && end > at => {
+                RecordRef::Write { .. } => {}
+                RecordRef::Revoke { at: end, .. } if end > self.limit => {}
+                RecordRef::Revoke { at: end, lease, writes } if !writes.is_empty() && end > at => {
                     return Some(Next::Writes(end, Some(lease), writes));
                 }
-                Seen::Revoke { at: end, lease, .. } => {
+                RecordRef::Revoke { at: end, lease, .. } => {
                     let record = Record::Revoke { at: end, lease, writes: Vec::new() };
                     return Some(Next::Control(end, record));
                 }
-                Seen::Other(record @ Record::Control { stamp, .. }) if stamp <= self.limit => {
+                RecordRef::Other(record @ Record::Control { stamp, .. }) if stamp <= self.limit => {
                     return Some(Next::Control(stamp, record));
                 }
-                Seen::Other(_) => {}
+                RecordRef::Other(_) => {}
             }
         }
     }
 }
 
 /// The epochs recorded in lane 0's `entries`. An epoch record always comes first in its entry.
-pub fn epochs_in(entries: &[Committed]) -> impl Iterator<Item = EpochRecord> {
+pub fn epochs_in(entries: &[CommittedEntry]) -> impl Iterator<Item = EpochRecord> {
     entries.iter().filter_map(|entry| match Reader::new(&entry.data).record() {
-        Ok(Some(Seen::Other(Record::Epoch { epoch, cut, barriers }))) => {
-            Some(EpochRecord { epoch, cut, barriers })
+        Ok(Some(RecordRef::Other(Record::Epoch { epoch, resume_revision, barriers }))) => {
+            Some(EpochRecord { epoch, resume_revision, barriers })
         }
         _ => None,
     })

@@ -1,13 +1,13 @@
 use bytes::Bytes;
 use cored_store::format_version::Release;
-use cored_store::lease::Logged;
+use cored_store::lease::LoggedLease;
 use cored_store::limits::Limits;
 use cored_store::redo::{self, Change, Configuration, Control, Write};
 use cored_store::types::KeyRange;
 
 use super::*;
 use crate::control_state::ControlState;
-use crate::lane::StoredKind;
+use crate::lane::LogRecordKind;
 use crate::route::RangeMap;
 use crate::shard::Shard;
 
@@ -35,7 +35,7 @@ impl Lane {
         let fields = [self.records.len() as u64 + 1, self.term, self.index, 0];
         let mut bytes: Vec<u8> = fields.into_iter().flat_map(u64::to_le_bytes).collect();
         records.iter().for_each(|record| redo::encode(&mut bytes, record, Release::OWN));
-        self.records.push((StoredKind::Entry as u8, bytes.into()));
+        self.records.push((LogRecordKind::Entry as u8, bytes.into()));
         self
     }
 
@@ -66,13 +66,13 @@ fn grant(stamp: i64, lease: i64) -> Record {
 }
 
 /// An epoch record whose barriers are at the indexes `opened`.
-fn epoch(epoch: u64, cut: i64, opened: &[u64]) -> EpochRecord {
+fn epoch(epoch: u64, resume_revision: i64, opened: &[u64]) -> EpochRecord {
     let barriers = opened.iter().map(|&index| (index, epoch)).collect();
-    EpochRecord { epoch, cut: Revision(cut), barriers }
+    EpochRecord { epoch, resume_revision: Revision(resume_revision), barriers }
 }
 
 fn recorded(of: EpochRecord) -> Record {
-    Record::Epoch { epoch: of.epoch, cut: of.cut, barriers: of.barriers }
+    Record::Epoch { epoch: of.epoch, resume_revision: of.resume_revision, barriers: of.barriers }
 }
 
 /// A checkpoint at revision `at` that contains each lane up to an entry (index, term).
@@ -84,7 +84,7 @@ fn checkpoint(at: i64, cuts: &[(u64, u64)], epoch: Option<EpochRecord>) -> Check
 }
 
 fn read(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Result<Recovery, RecoverError> {
-    recover(lanes.into_iter().map(|lane| lane.records).collect(), checkpoint)?.whole()
+    recover(lanes.into_iter().map(|lane| lane.records).collect(), checkpoint)?.check_complete()
 }
 
 /// Returns the writes that the next epoch applies, its initial control state, and P.
@@ -92,7 +92,7 @@ fn replayed(recovery: &Recovery) -> (String, ControlState, Revision) {
     let stepwise = |bytes_max| {
         let mut merge = recovery.merge(u64::MAX);
         let (mut seen, mut state) = (Vec::new(), recovery.start.control.clone());
-        let cut = merge.cut();
+        let resume_revision = merge.resume_revision();
         let mut show = |item: Item<'_>| match item {
             Item::Writes(revision, ended, writes) => {
                 for (key, _) in writes {
@@ -104,11 +104,11 @@ fn replayed(recovery: &Recovery) -> (String, ControlState, Revision) {
             }
             Item::Control(record) => state.apply(record),
         };
-        while !merge.step(cut, bytes_max, &mut show) {
-            assert_eq!(merge.cut(), cut, "P does not change during replay");
+        while !merge.step(resume_revision, bytes_max, &mut show) {
+            assert_eq!(merge.resume_revision(), resume_revision, "P does not change during replay");
         }
-        assert_eq!(merge.at(), cut);
-        (seen.join(" "), state, cut)
+        assert_eq!(merge.at(), resume_revision);
+        (seen.join(" "), state, resume_revision)
     };
     let in_one_step = stepwise(usize::MAX);
     assert_eq!(stepwise(1), in_one_step);
@@ -128,8 +128,8 @@ fn two_lanes() -> Vec<Lane> {
 #[test]
 fn lanes_merge_in_order_up_to_the_first_gap() {
     let recovery = read(two_lanes(), &CheckpointState::default()).expect("valid logs");
-    let (seen, _, cut) = replayed(&recovery);
-    assert_eq!((cut, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
+    let (seen, _, resume_revision) = replayed(&recovery);
+    assert_eq!((resume_revision, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
     assert!(recovery.start.has_void, "8 is above the gap");
 }
 
@@ -139,14 +139,14 @@ fn checkpointed_revisions_are_not_applied_again() {
     for (at, expected) in (2..).zip(all) {
         for cuts in [[(0, 0), (0, 0)], [(2, 1), (1, 1)]] {
             let recovery = read(two_lanes(), &checkpoint(at, &cuts, None)).expect("valid logs");
-            let (seen, _, cut) = replayed(&recovery);
-            assert_eq!((cut, seen.as_str()), (Revision(6), expected), "{at}");
+            let (seen, _, resume_revision) = replayed(&recovery);
+            assert_eq!((resume_revision, seen.as_str()), (Revision(6), expected), "{at}");
         }
     }
     // The missing revision is in the checkpoint.
     let recovery = read(two_lanes(), &checkpoint(7, &[(4, 1), (2, 1)], None)).expect("valid logs");
-    let (seen, _, cut) = replayed(&recovery);
-    assert_eq!((cut, seen.as_str()), (Revision(8), "z@8"));
+    let (seen, _, resume_revision) = replayed(&recovery);
+    assert_eq!((resume_revision, seen.as_str()), (Revision(8), "z@8"));
 }
 
 #[test]
@@ -160,8 +160,8 @@ fn replay_starts_from_the_checkpoints_epoch() {
     };
     let (first, second) = lanes();
     let recovery = read(vec![first, second], &base).expect("valid logs");
-    let (seen, _, cut) = replayed(&recovery);
-    assert_eq!((seen.as_str(), cut), ("u@7 v@8", Revision(8)));
+    let (seen, _, resume_revision) = replayed(&recovery);
+    assert_eq!((seen.as_str(), resume_revision), ("u@7 v@8", Revision(8)));
     // The epoch's record may also be in the lane, after the cut.
     let (first, second) = lanes();
     let first = first.entry(&[recorded(epoch(7, 6, &[6, 4]))]);
@@ -187,7 +187,10 @@ fn replaying_control_records_after_the_cut_is_idempotent() {
     assert_eq!(whole.compacted, Revision(2));
     assert_eq!(whole.leases.iter().map(|(lease, _)| lease.0).collect::<Vec<_>>(), [1, 3]);
     assert!(
-        whole.leases.iter().any(|lease| lease == (LeaseId(1), Logged { ttl_s: 101, left_s: 3 }))
+        whole
+            .leases
+            .iter()
+            .any(|lease| lease == (LeaseId(1), LoggedLease { ttl_s: 101, left_s: 3 }))
     );
     // Try every cut, with every number of later records already in the checkpoint.
     for cut in 0..=5_u64 {
@@ -201,11 +204,11 @@ fn replaying_control_records_after_the_cut_is_idempotent() {
             let mut reader = Reader::new(&bytes[crate::lane::HEAD_BYTES..]);
             while let Some(seen) = reader.record().expect("well-formed") {
                 match seen {
-                    Seen::Other(record) => upto.apply(&record),
-                    Seen::Revoke { at, lease, .. } => {
+                    RecordRef::Other(record) => upto.apply(&record),
+                    RecordRef::Revoke { at, lease, .. } => {
                         upto.apply(&Record::Revoke { at, lease, writes: vec![] });
                     }
-                    Seen::Write { .. } => {}
+                    RecordRef::Write { .. } => {}
                 }
             }
         }
@@ -216,22 +219,25 @@ fn replaying_control_records_after_the_cut_is_idempotent() {
 
 #[test]
 fn mismatched_files_are_rejected() {
-    let refused = |lanes, checkpoint: &CheckpointState| match read(lanes, checkpoint) {
+    let error_text = |lanes, checkpoint: &CheckpointState| match read(lanes, checkpoint) {
         Ok(_) => String::new(),
         Err(error) => error.to_string(),
     };
     let old = checkpoint(3, &[(3, 1), (1, 1)], Some(epoch(4, 5, &[9, 9])));
     let lanes = vec![Lane::from(4), Lane::from(2)];
-    assert!(refused(lanes, &old).starts_with("revisions up to 5 were served"));
+    assert!(error_text(lanes, &old).starts_with("revisions up to 5 were served"));
     let newer = checkpoint(6, &[(1, 1), (1, 1)], Some(epoch(1, 6, &[2, 2])));
-    assert_eq!(refused(two_lanes(), &newer), "epoch 1 cannot follow epoch 1");
+    assert_eq!(error_text(two_lanes(), &newer), "epoch 1 cannot follow epoch 1");
     let lanes = vec![Lane::from(4).entry(&[put(9, "a")]).entry(&[put(7, "b")])];
     assert_eq!(
-        refused(lanes, &checkpoint(6, &[(3, 1)], None)),
+        error_text(lanes, &checkpoint(6, &[(3, 1)], None)),
         "lane 0, entry 5: revision 7 is not above those before it"
     );
     let lanes = vec![Lane::from(5).entry(&[put(7, "a")])];
-    assert_eq!(refused(lanes, &checkpoint(6, &[(3, 1)], None)), "lane 0: entry 5 follows entry 3");
+    assert_eq!(
+        error_text(lanes, &checkpoint(6, &[(3, 1)], None)),
+        "lane 0: entry 5 follows entry 3"
+    );
 }
 
 /// A follower can have an epoch's entries but not its record. Those entries reuse revisions that
@@ -271,7 +277,7 @@ fn drafted(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Option<(String, Ve
     let (mut seen, mut held) = (Vec::new(), Vec::new());
     for (lane, past) in (0..).map(LaneId).zip(recovery.lanes) {
         let (draft, mut shard) = (past.draft.expect("all have one"), Shard::new(Limits::SMALL));
-        assert!(draft.knows(&map));
+        assert!(draft.matches_map(&map));
         assert!(draft.begin(&mut shard, map.of_lane(lane).collect()));
         let mut of_lane = Vec::new();
         shard.store().history(&KeyRange::all(), Revision::ZERO, Revision::MAX, &mut |version| {
@@ -358,18 +364,19 @@ fn there_are_no_drafts_where_an_epoch_voided_something() {
     }
 }
 
-/// Recovers after appending the records from [`alone::leave_others`].
+/// Recovers after appending the records from [`new_cluster::force_new_cluster`].
 fn without_others(mut lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Recovery {
     let own = Configuration { version: 9, ..Configuration::single(1) };
     let recover = |lanes: &[Lane]| {
         let records = lanes.iter().map(|lane| lane.records.clone()).collect();
         recover(records, checkpoint).expect("valid logs")
     };
-    let records = alone::leave_others(&recover(&lanes), &own).expect("a state without gaps");
+    let records =
+        new_cluster::force_new_cluster(&recover(&lanes), &own).expect("a state without gaps");
     assert!(records.iter().rev().map_while(|(lane, _)| (lane.0 == 0).then_some(())).count() > 0);
     // The operation can be redone after a crash that kept only some of the records.
     for (lane, record) in records {
-        let again = alone::leave_others(&recover(&lanes), &own).expect("as before");
+        let again = new_cluster::force_new_cluster(&recover(&lanes), &own).expect("as before");
         assert!(!again.is_empty());
         let bytes = [&record.head[..], &record.body].concat();
         lanes[usize::from(lane.0)].records.push((record.kind as u8, bytes.into()));
@@ -383,16 +390,16 @@ fn without_others(mut lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Recover
 fn continuing_alone_keeps_everything_up_to_the_first_gap() {
     let none = CheckpointState::default();
     let recovery = without_others(two_lanes(), &none);
-    let (seen, _, cut) = replayed(&recovery);
-    assert_eq!((cut, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
+    let (seen, _, resume_revision) = replayed(&recovery);
+    assert_eq!((resume_revision, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
 
     // Epoch 2 resumes above revision 7, which never arrived here, so its writes are unusable.
     let [first, second] = two_lanes().try_into().unwrap_or_else(|_| panic!("two lanes"));
     let first = first.opens(2).entry(&[recorded(epoch(2, 8, &[5, 4]))]).entry(&[put(10, "a")]);
     let second = second.opens(2).entry(&[put(9, "x")]);
     let recovery = without_others(vec![first, second], &none);
-    let (seen, _, cut) = replayed(&recovery);
-    assert_eq!((cut, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
+    let (seen, _, resume_revision) = replayed(&recovery);
+    assert_eq!((resume_revision, seen.as_str()), (Revision(6), "a@2 b@3 x@4 c@5 y@6"));
 
     // The record of epoch 2 never arrived here. It voids revision 8, which was reused.
     let [first, second] = two_lanes().try_into().unwrap_or_else(|_| panic!("two lanes"));
@@ -407,7 +414,7 @@ fn nothing_after_a_missing_revision_is_applied() {
         let mut data = Vec::new();
         revisions.iter().for_each(|it| redo::encode(&mut data, &put(*it, "a"), Release::OWN));
         let mut merge = Merge::new(Revision::FIRST, &[Cut::default()], Epochs::default());
-        merge.push(LaneId(0), vec![Committed { index: 1, term: 1, data: data.into() }].into());
+        merge.push(LaneId(0), vec![CommittedEntry { index: 1, term: 1, data: data.into() }].into());
         let mut visited = 0;
         assert!(!merge.step(Revision(4), usize::MAX, |_| visited += 1));
         assert_eq!((visited, merge.at(), merge.missing()), (1, Revision::FIRST, Some(Revision(3))));

@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{self, Forbidden, Permit, Principal};
+use cored_store::auth::{self, ForbiddenKeys, Permit, Principal};
 use cored_store::format_version::Release;
 use cored_store::redo::Chunks;
-use cored_store::txn::{Refusal, cost};
+use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
 use crate::order::Epoch;
 
-pub use slice::{Between, LongRange, ReadLimits, Slice, SliceOutput, Sliced};
+pub use slice::{LargeRange, ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
 
 /// Identifies a request on its connection's core, and carries its permit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -62,7 +62,7 @@ pub enum Request {
     LeaseRevoke {
         id: LeaseId,
         /// The request is rejected if the lease has any of these keys.
-        forbidden: Arc<Forbidden>,
+        forbidden: Arc<ForbiddenKeys>,
     },
     /// Renew leases to their full TTL.
     LeaseKeepAlive {
@@ -81,7 +81,7 @@ pub enum Request {
     CheckLeaseKeys {
         /// `None` checks all leases.
         leases: Option<Vec<LeaseId>>,
-        forbidden: Arc<Forbidden>,
+        forbidden: Arc<ForbiddenKeys>,
     },
     /// Compute etcd's HashKV digest.
     HashKv {
@@ -146,15 +146,15 @@ impl Request {
     /// The approximate memory for the request and its reply.
     pub fn memory_bytes(&self) -> usize {
         /// The size of a request without keys and values.
-        const LEAST: usize = 256;
+        const BASE_BYTES: usize = 256;
         let more = match self {
-            Request::Put(put) => put.key.len() + put.value.len() + cost::put_answer(put),
-            Request::DeleteRange(delete) => cost::delete_answer(delete),
-            Request::Txn(txn) => cost::txn(txn) as usize + cost::txn_answer(txn),
+            Request::Put(put) => put.key.len() + put.value.len() + cost::put_response(put),
+            Request::DeleteRange(delete) => cost::delete_response(delete),
+            Request::Txn(txn) => cost::txn(txn) as usize + cost::txn_response(txn),
             Request::LeaseTimeToLive { keys: true, .. } => ReadLimits::RANGE.bytes,
             _ => 0,
         };
-        LEAST + more
+        BASE_BYTES + more
     }
 }
 
@@ -190,20 +190,20 @@ pub enum MemberError {
 
 /// A successful reply with its revision.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Reply {
     /// `header.revision`: the revision at which the reply is exact.
     pub revision: Revision,
-    pub reply: Reply,
+    pub body: ReplyBody,
 }
 
 /// The result of a request. The messages have no headers yet, except for operations inside a
 /// transaction, whose headers contain only the revision.
 #[derive(Clone, Debug)]
-pub enum Reply {
+pub enum ReplyBody {
     Range(RangeReply),
     /// For a [`Request::Range`] that must be read in slices.
-    LongRange(LongRange),
-    Slice(Sliced),
+    LargeRange(LargeRange),
+    Slice(SliceReply),
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
@@ -241,29 +241,29 @@ pub enum Reply {
     Members(Vec<pb::Member>),
 }
 
-impl Reply {
+impl ReplyBody {
     /// Whether this is the kind of reply that the leader gives to `request`.
-    pub fn answers(&self, request: &Request) -> bool {
+    pub fn matches(&self, request: &Request) -> bool {
         match request {
             Request::LeaseKeepAlive { ids } => {
-                matches!(self, Reply::Ttls(all) if all.len() == ids.len())
+                matches!(self, ReplyBody::Ttls(all) if all.len() == ids.len())
             }
-            Request::Put(_) => matches!(self, Reply::Put(_)),
-            Request::DeleteRange(_) => matches!(self, Reply::DeleteRange(_)),
-            Request::Txn(_) => matches!(self, Reply::Txn(_)),
-            Request::LeaseGrant { .. } => matches!(self, Reply::Ttl(_)),
-            Request::LeaseTimeToLive { .. } => matches!(self, Reply::TimeToLive { .. }),
-            Request::LeaseLeases => matches!(self, Reply::Leases(_)),
-            Request::HashKv { .. } => matches!(self, Reply::Hash { .. }),
-            Request::Alarm(_) => matches!(self, Reply::Alarms(_)),
-            Request::Members(_) => matches!(self, Reply::Members(_)),
+            Request::Put(_) => matches!(self, ReplyBody::Put(_)),
+            Request::DeleteRange(_) => matches!(self, ReplyBody::DeleteRange(_)),
+            Request::Txn(_) => matches!(self, ReplyBody::Txn(_)),
+            Request::LeaseGrant { .. } => matches!(self, ReplyBody::Ttl(_)),
+            Request::LeaseTimeToLive { .. } => matches!(self, ReplyBody::TimeToLive { .. }),
+            Request::LeaseLeases => matches!(self, ReplyBody::Leases(_)),
+            Request::HashKv { .. } => matches!(self, ReplyBody::Hash { .. }),
+            Request::Alarm(_) => matches!(self, ReplyBody::Alarms(_)),
+            Request::Members(_) => matches!(self, ReplyBody::Members(_)),
             Request::Compact { .. }
             | Request::LeaseRevoke { .. }
             | Request::CheckLeaseKeys { .. }
             | Request::Auth { .. }
             | Request::Import(_)
             | Request::Publish(_)
-            | Request::Downgrade { .. } => matches!(self, Reply::Done),
+            | Request::Downgrade { .. } => matches!(self, ReplyBody::Done),
             // These are never forwarded, or only the reply's revision is used.
             Request::Range(_)
             | Request::Slice(_)
@@ -320,13 +320,13 @@ pub struct StatusReply {
 pub enum Error {
     /// The state of the store does not allow the request.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] TxnError),
     /// The membership change is invalid.
     #[error(transparent)]
     Member(#[from] MemberError),
     /// The caller lacks permission, or the change to users and roles is invalid.
     #[error(transparent)]
-    Auth(#[from] auth::Refusal),
+    Auth(#[from] auth::AuthError),
     #[error("lease already exists")]
     LeaseExists,
     /// The `NOSPACE` alarm is raised.

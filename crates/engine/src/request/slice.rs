@@ -31,14 +31,14 @@ impl ReadLimits {
 
 /// A range that is too large to read in one step, and the revision to read it at.
 #[derive(Clone, Debug)]
-pub struct LongRange {
+pub struct LargeRange {
     pub request: Arc<pb::RangeRequest>,
     pub pin: Pin,
     /// The number of keys in the range, or `None` if counting requires reading them all.
     pub count: Option<i64>,
 }
 
-impl LongRange {
+impl LargeRange {
     /// A slice for the encoded rows of `keys`, with no limit on their number or size.
     pub fn slice(&self, keys: KeyRange) -> Slice {
         Slice {
@@ -52,7 +52,7 @@ impl LongRange {
     }
 }
 
-/// A request for the next part of a [`LongRange`].
+/// A request for the next part of a [`LargeRange`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Slice {
     /// The client's request. Its filters apply, but its limit does not.
@@ -63,7 +63,7 @@ pub struct Slice {
     pub keys: KeyRange,
     pub rows_max: usize,
     pub output: SliceOutput,
-    /// Whether the caller has reserved memory for rows above 4 MiB; see [`Sliced::has_large_row`].
+    /// Whether the caller has reserved memory for rows above 4 MiB; see [`SliceReply::has_large_row`].
     pub allows_large_rows: bool,
 }
 
@@ -72,22 +72,22 @@ pub struct Slice {
 pub enum SliceOutput {
     /// Only their encoded length.
     Length,
-    /// [`Sliced::kvs`], in key order.
+    /// [`SliceReply::kvs`], in key order.
     Encoded,
-    /// [`Sliced::sorted`]: the first rows within the bounds, in the request's sort order.
-    Sorted(Between),
+    /// [`SliceReply::sorted`]: the first rows within the bounds, in the request's sort order.
+    Sorted(SortBounds),
 }
 
 /// Exclusive bounds in a request's sort order; `None` is unbounded.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Between {
+pub struct SortBounds {
     pub after: Option<KeyValue>,
     pub before: Option<KeyValue>,
 }
 
 /// The reply to a [`Slice`].
 #[derive(Clone, Debug, Default)]
-pub struct Sliced {
+pub struct SliceReply {
     /// The number of live keys.
     pub keys: usize,
     /// The number of rows that pass the filters. Except with encoded output, this includes rows

@@ -8,7 +8,7 @@ use pb::request_op::Request;
 
 /// Why a request is malformed. Each variant maps to the etcd error of the same name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Invalid {
+pub enum InvalidRequest {
     DuplicateKey,
     EmptyKey,
     InvalidSortOption,
@@ -26,40 +26,44 @@ pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 pub const TXN_LEVELS_MAX: usize = 49;
 
 /// Checks a range.
-pub fn range(request: &pb::RangeRequest) -> Result<(), Invalid> {
-    reject_if(request.key.is_empty(), Invalid::EmptyKey)?;
+pub fn range(request: &pb::RangeRequest) -> Result<(), InvalidRequest> {
+    reject_if(request.key.is_empty(), InvalidRequest::EmptyKey)?;
     let known = SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok();
-    reject_if(!known, Invalid::InvalidSortOption)
+    reject_if(!known, InvalidRequest::InvalidSortOption)
 }
 
 /// Checks a put.
-pub fn put(request: &pb::PutRequest) -> Result<(), Invalid> {
-    reject_if(request.key.is_empty(), Invalid::EmptyKey)?;
-    reject_if(request.ignore_value && !request.value.is_empty(), Invalid::ValueProvided)?;
-    reject_if(request.ignore_lease && request.lease != 0, Invalid::LeaseProvided)
+pub fn put(request: &pb::PutRequest) -> Result<(), InvalidRequest> {
+    reject_if(request.key.is_empty(), InvalidRequest::EmptyKey)?;
+    reject_if(request.ignore_value && !request.value.is_empty(), InvalidRequest::ValueProvided)?;
+    reject_if(request.ignore_lease && request.lease != 0, InvalidRequest::LeaseProvided)
 }
 
 /// Checks a deletion.
-pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Invalid> {
-    reject_if(request.key.is_empty(), Invalid::EmptyKey)
+pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), InvalidRequest> {
+    reject_if(request.key.is_empty(), InvalidRequest::EmptyKey)
 }
 
 /// Checks a transaction: the number of operations and levels, each operation, and then whether a key is written twice.
-pub fn txn(request: &pb::TxnRequest, max_txn_ops: usize) -> Result<(), Invalid> {
+pub fn txn(request: &pb::TxnRequest, max_txn_ops: usize) -> Result<(), InvalidRequest> {
     operations(request, max_txn_ops, TXN_LEVELS_MAX)?;
-    reject_if(txn::has_duplicates(request), Invalid::DuplicateKey)
+    reject_if(txn::has_duplicates(request), InvalidRequest::DuplicateKey)
 }
 
-fn operations(request: &pb::TxnRequest, max_txn_ops: usize, levels: usize) -> Result<(), Invalid> {
+fn operations(
+    request: &pb::TxnRequest,
+    max_txn_ops: usize,
+    levels: usize,
+) -> Result<(), InvalidRequest> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     // A nested transaction gets whatever its parent leaves of the operation limit.
     let left = max_txn_ops.checked_sub(longest);
     let Some((left, levels)) = left.zip(levels.checked_sub(1)) else {
-        return Err(Invalid::TooManyOps);
+        return Err(InvalidRequest::TooManyOps);
     };
     for compare in &request.compare {
-        reject_if(compare.key.is_empty(), Invalid::EmptyKey)?;
+        reject_if(compare.key.is_empty(), InvalidRequest::EmptyKey)?;
     }
     for op in request.success.iter().chain(&request.failure) {
         match &op.request {
@@ -67,12 +71,12 @@ fn operations(request: &pb::TxnRequest, max_txn_ops: usize, levels: usize) -> Re
             Some(Request::RequestPut(nested)) => put(nested)?,
             Some(Request::RequestDeleteRange(nested)) => delete_range(nested)?,
             Some(Request::RequestTxn(nested)) => operations(nested, left, levels)?,
-            None => return Err(Invalid::KeyNotFound),
+            None => return Err(InvalidRequest::KeyNotFound),
         }
     }
     Ok(())
 }
 
-fn reject_if(is_invalid: bool, why: Invalid) -> Result<(), Invalid> {
+fn reject_if(is_invalid: bool, why: InvalidRequest) -> Result<(), InvalidRequest> {
     if is_invalid { Err(why) } else { Ok(()) }
 }

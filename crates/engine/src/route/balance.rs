@@ -93,7 +93,7 @@ pub struct Move {
 impl Sampler {
     /// Counts an operation on `key`, or on a range that starts there.
     #[inline]
-    pub fn note(&mut self, key: &[u8]) {
+    pub fn record(&mut self, key: &[u8]) {
         self.operations += 1;
         self.until_next -= 1;
         if self.until_next == 0 {
@@ -152,7 +152,7 @@ pub struct Balancer {
     /// Each lane's recent reports, latest first.
     reports: Vec<VecDeque<LaneLoad>>,
     /// Each core's client requests in recent seconds, latest first.
-    asked: Vec<VecDeque<u64>>,
+    requests: Vec<VecDeque<u64>>,
 }
 
 impl Balancer {
@@ -160,15 +160,15 @@ impl Balancer {
     pub fn new(lanes: u16, cores: u16) -> Balancer {
         Balancer {
             reports: vec![VecDeque::new(); usize::from(lanes)],
-            asked: vec![VecDeque::new(); usize::from(cores)],
+            requests: vec![VecDeque::new(); usize::from(cores)],
         }
     }
 
     /// Records how many client requests a core received in the last second.
-    pub fn asked(&mut self, core: CoreId, requests: u64) {
-        let Some(asked) = self.asked.get_mut(usize::from(core.0)) else { return };
-        asked.truncate(LOW_LOAD_SECONDS - 1);
-        asked.push_front(requests);
+    pub fn record_requests(&mut self, core: CoreId, requests: u64) {
+        let Some(pending) = self.requests.get_mut(usize::from(core.0)) else { return };
+        pending.truncate(LOW_LOAD_SECONDS - 1);
+        pending.push_front(requests);
     }
 
     /// Records a lane's load in the last second.
@@ -195,7 +195,7 @@ impl Balancer {
             return None;
         }
         let average = total / averages.len() as f64;
-        let may_cut = map.starts().len() < RANGES_PER_LANE_MAX * averages.len();
+        let may_split = map.starts().len() < RANGES_PER_LANE_MAX * averages.len();
         let mut lanes: Vec<usize> = (0..averages.len()).collect();
         // The sort is stable, so equally loaded lanes keep their order.
         lanes.sort_by(|a, b| averages[*b].total_cmp(&averages[*a]));
@@ -208,7 +208,7 @@ impl Balancer {
                 pair: (&loads[from], &loads[to]),
                 seconds,
                 average,
-                may_cut,
+                may_split,
             };
             let range = search.best_range(map, std::mem::take(&mut samples[from]))?;
             Some(Move { range, to: search.to })
@@ -218,10 +218,12 @@ impl Balancer {
 
     /// The core that receives nearly all requests, if there is one and it has a lane.
     fn home(&self) -> Option<CoreId> {
-        let asked = |core: &VecDeque<u64>| core.iter().sum::<u64>();
-        let total: u64 = self.asked.iter().map(asked).sum();
-        let core =
-            self.asked.iter().position(|core| asked(core) as f64 > HOME_SHARE * total as f64)?;
+        let requests = |core: &VecDeque<u64>| core.iter().sum::<u64>();
+        let total: u64 = self.requests.iter().map(requests).sum();
+        let core = self
+            .requests
+            .iter()
+            .position(|core| requests(core) as f64 > HOME_SHARE * total as f64)?;
         (core < self.reports.len()).then_some(CoreId(core as u16))
     }
 
@@ -232,7 +234,7 @@ impl Balancer {
         let total: f64 = samples.iter().flatten().filter(recent).map(weight).sum();
         let mut best: Option<(f64, KeyRange)> = None;
         for (lane, samples) in samples.iter().enumerate() {
-            if lane % self.asked.len() == usize::from(home.0) {
+            if lane % self.requests.len() == usize::from(home.0) {
                 continue;
             }
             for range in map.of_lane(LaneId(lane as u16)) {
@@ -297,7 +299,7 @@ struct MoveSearch<'a> {
     /// The average load of all lanes.
     average: f64,
     /// Whether the move may add a range to the map.
-    may_cut: bool,
+    may_split: bool,
 }
 
 impl MoveSearch<'_> {
@@ -309,7 +311,7 @@ impl MoveSearch<'_> {
             let gain = gain(self.pair, moving, self.seconds) / self.average;
             let (least, bonus) = if cuts { (GAIN_MIN, 0.0) } else { (WHOLE_GAIN_MIN, WHOLE_BONUS) };
             if gain >= least
-                && (self.may_cut || !cuts)
+                && (self.may_split || !cuts)
                 && best.as_ref().is_none_or(|(most, _)| gain + bonus > *most)
             {
                 best = Some((gain + bonus, range()));

@@ -40,7 +40,7 @@ pub struct Claim {
 
 /// When a claim is granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Granted {
+pub enum Grant {
     /// The operation holds the claim.
     Now,
     /// The claim is queued, and [`Latches::next_granted`] will return its waiter.
@@ -123,12 +123,12 @@ impl<W> Latches<W> {
         claim: Claim,
         kind: ClaimKind,
         waiter: impl FnOnce() -> W,
-    ) -> Granted {
+    ) -> Grant {
         let is_free =
             self.is_idle() || self.index.blocker(&claim, Some(id), kind, u64::MAX).is_none();
         let waiter = (!is_free).then(waiter);
         self.add(ClaimEntry { id: Some(id), claim, kind, waiter, blocks: Vec::new() });
-        if is_free { Granted::Now } else { Granted::Later }
+        if is_free { Grant::Now } else { Grant::Later }
     }
 
     /// Whether a single-shard write may run now.
@@ -292,14 +292,14 @@ mod tests {
     #[test]
     fn claims_wait_only_for_conflicts_and_in_order() {
         let mut latches = Latches::default();
-        assert_eq!(latches.claim(id(1), keys(&["a", "b"]), ClaimKind::First, || 1), Granted::Now);
-        assert_eq!(latches.claim(id(2), keys(&["b", "c"]), ClaimKind::First, || 2), Granted::Later);
+        assert_eq!(latches.claim(id(1), keys(&["a", "b"]), ClaimKind::First, || 1), Grant::Now);
+        assert_eq!(latches.claim(id(2), keys(&["b", "c"]), ClaimKind::First, || 2), Grant::Later);
         assert_eq!(
             latches.claim(id(3), keys(&["c"]), ClaimKind::First, || 3),
-            Granted::Later,
+            Grant::Later,
             "2 came first"
         );
-        assert_eq!(latches.claim(id(4), keys(&["d"]), ClaimKind::First, || 4), Granted::Now);
+        assert_eq!(latches.claim(id(4), keys(&["d"]), ClaimKind::First, || 4), Grant::Now);
         assert!(!latches.may_pass(&keys(&["c"])));
         assert_eq!(latches.next_granted(), None);
         latches.release(id(1));
@@ -314,8 +314,8 @@ mod tests {
         let mut latches = Latches::default();
         latches.claim(id(1), keys(&["a"]), ClaimKind::First, || 1);
         latches.claim(id(2), keys(&["a", "n"]), ClaimKind::First, || 2);
-        assert_eq!(latches.claim(id(1), keys(&["n"]), ClaimKind::Later, || 1), Granted::Now);
-        assert_eq!(latches.claim(id(3), keys(&["n"]), ClaimKind::First, || 3), Granted::Later);
+        assert_eq!(latches.claim(id(1), keys(&["n"]), ClaimKind::Later, || 1), Grant::Now);
+        assert_eq!(latches.claim(id(3), keys(&["n"]), ClaimKind::First, || 3), Grant::Later);
         latches.release(id(1));
         assert_eq!(latches.next_granted(), Some((Some(id(2)), 2)));
     }
@@ -336,9 +336,9 @@ mod tests {
         let revoke = Claim { revokes: vec![LeaseId(3), lease], ..Claim::default() };
         let bind = Claim { binds: vec![lease], ..Claim::default() };
         let mut latches = Latches::default();
-        assert_eq!(latches.claim(id(1), bind.clone(), ClaimKind::First, || ()), Granted::Now);
+        assert_eq!(latches.claim(id(1), bind.clone(), ClaimKind::First, || ()), Grant::Now);
         assert!(latches.may_pass(&bind), "two may bind");
-        assert_eq!(latches.claim(id(2), revoke, ClaimKind::First, || ()), Granted::Later);
+        assert_eq!(latches.claim(id(2), revoke, ClaimKind::First, || ()), Grant::Later);
         assert!(!latches.may_pass(&bind));
         latches.release(id(1));
         assert_eq!(latches.next_granted(), Some((Some(id(2)), ())));
@@ -361,7 +361,8 @@ mod tests {
         ) -> bool {
             let earlier = if kind == ClaimKind::First { &self.waiting[..before] } else { &[] };
             let mut held = self.held.iter().filter(|(holder, _)| Some(*holder) != id);
-            !held.any(|(_, held)| meet(held, claim)) && !earlier.iter().any(|w| meet(&w.1, claim))
+            !held.any(|(_, held)| conflict(held, claim))
+                && !earlier.iter().any(|w| conflict(&w.1, claim))
         }
 
         fn next_granted(&mut self) -> Option<(Option<ClaimId>, u64)> {
@@ -375,7 +376,7 @@ mod tests {
         }
     }
 
-    fn meet(a: &Claim, b: &Claim) -> bool {
+    fn conflict(a: &Claim, b: &Claim) -> bool {
         let revoke = |a: &Claim, b: &Claim| {
             a.revokes.iter().any(|lease| b.binds.contains(lease) || b.revokes.contains(lease))
         };
@@ -421,7 +422,7 @@ mod tests {
                 let kind = if holds { ClaimKind::Later } else { ClaimKind::First };
                 let is_free = model.is_free(&claim, Some(id), kind, model.waiting.len());
                 let granted = latches.claim(id, claim.clone(), kind, || step);
-                assert_eq!(granted == Granted::Now, is_free, "step {step}");
+                assert_eq!(granted == Grant::Now, is_free, "step {step}");
                 if is_free {
                     model.held.push((id, claim));
                 } else {

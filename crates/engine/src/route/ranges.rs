@@ -57,7 +57,7 @@ impl RangeMap {
 
     /// Splits `range` at the map's boundaries. Returns the subranges in key order, each with its
     /// owner.
-    pub fn pieces(&self, range: &KeyRange) -> Vec<(KeyRange, LaneId)> {
+    pub fn split(&self, range: &KeyRange) -> Vec<(KeyRange, LaneId)> {
         if range.is_empty() {
             return Vec::new();
         }
@@ -66,8 +66,8 @@ impl RangeMap {
             .collect()
     }
 
-    /// The first [subrange](RangeMap::pieces) of `range`, which may be empty. O(log ranges).
-    pub fn first_piece(&self, range: &KeyRange) -> KeyRange {
+    /// The first [subrange](RangeMap::split) of `range`, which may be empty. O(log ranges).
+    pub fn first_subrange(&self, range: &KeyRange) -> KeyRange {
         let slot = self.slot(self.slot_of(&range.start));
         slot.intersect(range).unwrap_or_else(|| range.clone())
     }
@@ -132,7 +132,7 @@ mod tests {
     fn a_fresh_map_is_one_range_of_lane_0() {
         let map = RangeMap::default();
         assert_eq!(map.sole_owner(&KeyRange::all()), Some(LaneId(0)));
-        assert_eq!(map.pieces(&range("b", "a")), vec![]);
+        assert_eq!(map.split(&range("b", "a")), vec![]);
     }
 
     #[test]
@@ -141,8 +141,8 @@ mod tests {
         assert_eq!(map.lane_of(b"f"), LaneId(0));
         assert_eq!(map.lane_of(b"g"), LaneId(1));
         assert_eq!(map.lane_of(b"m"), LaneId(0));
-        let pieces = map.pieces(&range("a", "h"));
-        assert_eq!(pieces, vec![(range("a", "g"), LaneId(0)), (range("g", "h"), LaneId(1))]);
+        let chunks = map.split(&range("a", "h"));
+        assert_eq!(chunks, vec![(range("a", "g"), LaneId(0)), (range("g", "h"), LaneId(1))]);
         assert_eq!(map.sole_owner(&range("a", "h")), None);
 
         let joined = map.moved(&range("m", ""), LaneId(1));
@@ -170,8 +170,8 @@ mod tests {
             for (at, owner) in model.iter().enumerate() {
                 assert_eq!(map.lane_of(&key(at as u64)), *owner);
             }
-            let pieces = map.pieces(&KeyRange::all());
-            assert!(pieces.windows(2).all(|two| two[0].0.end.as_ref() == Some(&two[1].0.start)));
+            let chunks = map.split(&KeyRange::all());
+            assert!(chunks.windows(2).all(|two| two[0].0.end.as_ref() == Some(&two[1].0.start)));
         }
     }
 }

@@ -8,12 +8,12 @@ use cored_store::limits::Limits;
 use cored_store::mvcc::VersionRef;
 use cored_store::redo;
 use cored_store::txn::reads::Budget;
-use cored_store::txn::{self, Footprint, Refusal, State};
+use cored_store::txn::{self, Footprint, State, TxnError};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use pb::request_op::Request as Op;
 
-use super::{Outgoing, Shard};
-use crate::request::{Reply, Request};
+use super::{OutgoingEvents, Shard};
+use crate::request::{ReplyBody, Request};
 
 /// What evaluation needs besides the shard's keys.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub struct Context<'a> {
 
 #[derive(Debug)]
 pub struct Outcome {
-    pub reply: Reply,
+    pub reply: ReplyBody,
     /// The request's revision, if it wrote anything.
     pub revision: Option<Revision>,
 }
@@ -42,9 +42,9 @@ impl Shard {
         context: Context<'_>,
         take: &mut dyn FnMut() -> Revision,
         batch: &mut Vec<u8>,
-        outgoing: &mut Outgoing,
-    ) -> Result<Outcome, Refusal> {
-        self.sampler.note(&put.key);
+        outgoing: &mut OutgoingEvents,
+    ) -> Result<Outcome, TxnError> {
+        self.sampler.record(&put.key);
         if put.lease != 0 || put.ignore_value || put.ignore_lease {
             txn::check_put(&ShardState::new(self, context), put)?;
         }
@@ -52,7 +52,7 @@ impl Shard {
         let mut kept = None;
         let mut lease = LeaseId(put.lease);
         if put.prev_kv || put.ignore_value || put.ignore_lease {
-            let before = self.store.newest(&put.key);
+            let before = self.store.latest(&put.key);
             reply.prev_kv = before.filter(|_| put.prev_kv).map(|version| version.to_kv());
             kept = before.filter(|_| put.ignore_value).map(|v| Bytes::copy_from_slice(v.value));
             if let Some(before) = before.filter(|_| put.ignore_lease) {
@@ -65,12 +65,12 @@ impl Shard {
         redo::begin_write(batch, at, 1);
         redo::put(batch, &put.key, value, create, version, lease);
         self.changed((at, 0), &put.key, lease, outgoing);
-        Ok(Outcome { reply: Reply::Put(reply), revision: Some(at) })
+        Ok(Outcome { reply: ReplyBody::Put(reply), revision: Some(at) })
     }
 
     /// Whether a request's deletions, across all branches, can exceed one chunk. Reads at most one
     /// chunk of keys.
-    pub fn deletes_much(&self, request: &Request) -> bool {
+    pub fn has_large_delete(&self, request: &Request) -> bool {
         let mut budget = Budget::new(&self.limits);
         let mut exceeds = |delete: &pb::DeleteRangeRequest| {
             !delete.range_end.is_empty() && {
@@ -92,12 +92,12 @@ impl Shard {
         context: Context<'_>,
         take: &mut dyn FnMut() -> Revision,
         batch: &mut Vec<u8>,
-        outgoing: &mut Outgoing,
-    ) -> Result<Outcome, Refusal> {
+        outgoing: &mut OutgoingEvents,
+    ) -> Result<Outcome, TxnError> {
         let repeated_keys =
             Footprint::of(request).repeated_keys(&self.store, &[KeyRange::all()], &self.limits);
         if repeated_keys > self.limits.txn_repeated_keys {
-            return Err(Refusal::ReadsTooMuch);
+            return Err(TxnError::TooManyRepeatedReads);
         }
         let mut view = ShardState::new(self, context);
         let plan = txn::plan(&view, request)?;
@@ -107,12 +107,12 @@ impl Shard {
         let Some(at) = executed.revision else {
             let gate = context.current.max(self.highest());
             txn::fill_headers(&mut executed.response, gate);
-            return Ok(Outcome { reply: Reply::Txn(executed.response), revision: None });
+            return Ok(Outcome { reply: ReplyBody::Txn(executed.response), revision: None });
         };
         txn::fill_headers(&mut executed.response, at.prev());
         redo::begin_write(batch, at, changed.len());
         for (sub, change) in (0_u32..).zip(&changed) {
-            self.sampler.note(&change.key);
+            self.sampler.record(&change.key);
             match &change.put {
                 Some(put) => {
                     redo::put(batch, &change.key, &put.value, put.create, put.version, put.lease)
@@ -122,7 +122,7 @@ impl Shard {
             let lease = change.put.as_ref().map_or(LeaseId::NONE, |put| put.lease);
             self.changed((at, sub), &change.key, lease, outgoing);
         }
-        Ok(Outcome { reply: Reply::Txn(executed.response), revision: Some(at) })
+        Ok(Outcome { reply: ReplyBody::Txn(executed.response), revision: Some(at) })
     }
 
     /// Samples an executed transaction's reads, so that ranges read mostly in transactions are
@@ -131,7 +131,7 @@ impl Shard {
         let ops = if succeeded { &request.success } else { &request.failure };
         for op in ops {
             if let Some(Op::RequestRange(range)) = &op.request {
-                self.sampler.note(&range.key);
+                self.sampler.record(&range.key);
             }
         }
     }
@@ -177,7 +177,7 @@ impl State for ShardState<'_, '_> {
     }
 
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>> {
-        self.shard.store.newest(key)
+        self.shard.store.latest(key)
     }
 
     fn scan<'a>(

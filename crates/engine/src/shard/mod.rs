@@ -1,25 +1,25 @@
 //! A shard: one lane's keys on this member, with their leases and watchers.
 //!
-//! It evaluates requests against the latest versions (`evaluate`), applies redo records (`install`)
+//! It evaluates requests against the latest versions (`evaluate`), applies redo records (`apply`)
 //! and serves reads (`reads`). The [engine](crate::engine) drives it, and handles revisions,
 //! commits and cross-shard operations.
 
+mod apply;
 mod evaluate;
-mod install;
 mod reads;
 
+pub use apply::OutgoingEvents;
 pub use evaluate::{Context, Outcome};
-pub use install::Outgoing;
-pub use reads::{Coverage, HistoryReply, Rows, SLICE_BYTES, TooLong, encode_kvs};
+pub use reads::{Coverage, HistoryReply, RangeTooLarge, Rows, SLICE_BYTES, encode_kvs};
 
 use std::sync::Arc;
 
 use cored_store::lease;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, Corrupt};
-use cored_store::mvcc::{Piece, Replaced, Store};
+use cored_store::mvcc::base::{Base, CorruptBlock};
+use cored_store::mvcc::{KeyChunk, ReplacedLayers, Store};
 use cored_store::types::{KeyRange, LeaseId, Revision};
-use cored_store::watch::{Registry, WatcherPiece};
+use cored_store::watch::{Registry, WatcherRange};
 
 use crate::route::balance::Sampler;
 
@@ -40,13 +40,13 @@ pub struct Shard {
 
 /// A bounded chunk of a range that is moving to another shard.
 #[derive(Debug)]
-pub struct Moving {
+pub struct MoveChunk {
     /// Keys with all their in-memory versions.
-    pub piece: Piece,
+    pub chunk: KeyChunk,
     /// Keys and their leases, including keys whose versions are in the checkpoint.
     pub leases: Vec<lease::Binding>,
     /// The range's watchers, in the first chunk only.
-    pub watchers: Vec<WatcherPiece>,
+    pub watchers: Vec<WatcherRange>,
 }
 
 impl Shard {
@@ -120,32 +120,32 @@ impl Shard {
     /// Removes a chunk of `range` and all its watchers, to move them to another shard. Also returns
     /// whether this was the last chunk. Checkpointed versions do not move, since the new owner
     /// reads them in place.
-    pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> (Moving, bool) {
-        let piece = self.store.export(range, max_bytes);
+    pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> (MoveChunk, bool) {
+        let chunk = self.store.export(range, max_bytes);
         let (leases, all) = self.attached.take(range, LEASES_MAX);
         let watchers = self.registry.export(range);
         let last = all && self.store.first_key(range).is_none();
-        (Moving { piece, leases, watchers }, last)
+        (MoveChunk { chunk, leases, watchers }, last)
     }
 
     /// Adds a chunk exported by another shard.
-    pub fn import(&mut self, moving: Moving) {
+    pub fn import(&mut self, moving: MoveChunk) {
         for (key, lease) in &moving.leases {
             self.attached.bind(key, *lease);
         }
-        self.store.import(moving.piece);
+        self.store.import(moving.chunk);
         self.registry.import(moving.watchers);
     }
 
     /// Initializes an empty shard from a checkpoint, and loads the leases of the keys in `owned`.
     ///
     /// # Errors
-    /// [`Corrupt`] for the first corrupt block with leased keys, in which case some leased keys are
+    /// [`CorruptBlock`] for the first corrupt block with leased keys, in which case some leased keys are
     /// unknown.
     ///
     /// # Panics
     /// If anything was applied before.
-    pub fn set_base(&mut self, base: Arc<Base>, owned: Vec<KeyRange>) -> Result<(), Corrupt> {
+    pub fn set_base(&mut self, base: Arc<Base>, owned: Vec<KeyRange>) -> Result<(), CorruptBlock> {
         self.store.own(owned);
         self.store.set_base(base);
         self.store.leased(&mut |key, lease| self.attached.bind(key, lease))
@@ -168,7 +168,7 @@ impl Shard {
 
     /// Like [`Shard::begin`], with a store that holds the checkpoint plus newer versions. `binds`
     /// tells whether any of those has a lease.
-    pub fn begin_with(&mut self, store: Store, owned: Vec<KeyRange>, binds: bool) -> bool {
+    pub fn init_with(&mut self, store: Store, owned: Vec<KeyRange>, binds: bool) -> bool {
         self.store = store;
         self.store.own(owned);
         let known = self.store.leased(&mut |key, lease| self.attached.bind(key, lease)).is_ok();
@@ -193,7 +193,7 @@ impl Shard {
     }
 
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
-    pub fn swap(&mut self, base: Arc<Base>) -> Replaced {
+    pub fn swap(&mut self, base: Arc<Base>) -> ReplacedLayers {
         self.store.swap(base)
     }
 }

@@ -14,7 +14,7 @@ use prost::encoding::encoded_len_varint;
 
 use super::Shard;
 use super::evaluate::Context;
-use crate::request::{Between, ReadLimits, Slice, SliceOutput, Sliced};
+use crate::request::{ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
 
 /// Approximate size of the rows in one slice.
 pub const SLICE_BYTES: usize = 256 << 10;
@@ -43,7 +43,7 @@ pub struct Rows {
 
 /// The range is too large to read in one step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct TooLong {
+pub struct RangeTooLarge {
     /// The number of keys in the range, or `None` if counting would require reading them all.
     pub count: Option<i64>,
 }
@@ -75,17 +75,17 @@ impl Shard {
         at: Revision,
         coverage: Coverage,
         limits: ReadLimits,
-    ) -> Result<Rows, TooLong> {
-        self.sampler.note(&keys.start);
+    ) -> Result<Rows, RangeTooLarge> {
+        self.sampler.record(&keys.start);
         let Some(found) = self.store.count_within(keys, at, limits.keys) else {
-            return Err(TooLong { count: None });
+            return Err(RangeTooLarge { count: None });
         };
         let count = found as i64;
         let mut rows = Rows { count, ..Rows::default() };
         if request.count_only {
             return Ok(rows);
         }
-        let is_arranged = txn::is_arranged(request);
+        let is_arranged = txn::is_sorted_or_filtered(request);
         let limit = usize::try_from(request.limit).unwrap_or(0);
         rows.more = !is_arranged && limit > 0 && found > limit;
         let wanted = if rows.more { limit } else { found.min(txn::read_max(request)) };
@@ -95,7 +95,7 @@ impl Shard {
                 false => self.first(request, keys, at, wanted, limits, &mut rows),
             };
         self.sampler.read(rows.rows);
-        if fits { Ok(rows) } else { Err(TooLong { count: Some(count) }) }
+        if fits { Ok(rows) } else { Err(RangeTooLarge { count: Some(count) }) }
     }
 
     /// Adds the first `wanted` rows. Returns whether they are within `limits`.
@@ -110,7 +110,7 @@ impl Shard {
     ) -> bool {
         let mut fits = true;
         let mut add = |version: VersionRef<'_>| {
-            let version = txn::shown(request, version);
+            let version = txn::visible_row(request, version);
             let len = version.kv_len();
             fits = rows.kvs.len() + len <= limits.bytes;
             if !fits {
@@ -149,7 +149,7 @@ impl Shard {
         let most = txn::read_max(request);
         let mut bytes = 0;
         let next = self.store.scan_some(keys, at, 2 * limits.keys, &mut |version| {
-            if txn::passes(request, version.create, version.modified) {
+            if txn::passes_filters(request, version.create, version.modified) {
                 bytes += version.kv_len();
                 response.kvs.push(version.to_kv());
             }
@@ -159,7 +159,7 @@ impl Shard {
             return false;
         }
         if coverage == Coverage::Whole {
-            txn::arrange(request, &mut response);
+            txn::sort_and_limit(request, &mut response);
         }
         rows.more = response.more;
         rows.rows = response.kvs.len();
@@ -168,8 +168,8 @@ impl Shard {
     }
 
     /// Reads the next slice of a large range. This shard must own all its keys.
-    pub fn slice(&mut self, slice: &Slice) -> Sliced {
-        self.sampler.note(&slice.keys.start);
+    pub fn slice(&mut self, slice: &Slice) -> SliceReply {
+        self.sampler.record(&slice.keys.start);
         let mut sliced = match &slice.output {
             SliceOutput::Length => self.slice_by_key(slice, false),
             SliceOutput::Encoded => self.slice_by_key(slice, true),
@@ -180,15 +180,15 @@ impl Shard {
         sliced
     }
 
-    fn slice_by_key(&self, slice: &Slice, encodes: bool) -> Sliced {
-        let mut sliced = Sliced::default();
+    fn slice_by_key(&self, slice: &Slice, encodes: bool) -> SliceReply {
+        let mut sliced = SliceReply::default();
         let keys_max = ReadLimits::RANGE.keys;
         let next = self.store.scan_some(&slice.keys, slice.at, keys_max, &mut |version| {
             sliced.keys += 1;
-            if txn::passes(&slice.request, version.create, version.modified) {
+            if txn::passes_filters(&slice.request, version.create, version.modified) {
                 sliced.rows += 1;
                 if sliced.rows <= slice.rows_max {
-                    let version = txn::shown(&slice.request, version);
+                    let version = txn::visible_row(&slice.request, version);
                     let len = version.kv_len();
                     sliced.bytes += field_bytes(len);
                     if encodes {
@@ -202,20 +202,20 @@ impl Shard {
             }
             !encodes || sliced.rows < slice.rows_max && sliced.kvs.len() < SLICE_BYTES
         });
-        Sliced { next, cost_bytes: sliced.kvs.len(), ..sliced }
+        SliceReply { next, cost_bytes: sliced.kvs.len(), ..sliced }
     }
 
-    fn slice_sorted(&self, slice: &Slice, between: &Between) -> Sliced {
+    fn slice_sorted(&self, slice: &Slice, between: &SortBounds) -> SliceReply {
         let (order, limits) = (RowOrder::of(&slice.request), ReadLimits::RANGE);
         let after = between.after.as_ref().map(txn::version_of);
         let before = between.before.as_ref().map(txn::version_of);
-        let (mut sliced, mut rows) = (Sliced::default(), Vec::new());
+        let (mut sliced, mut rows) = (SliceReply::default(), Vec::new());
         let next = self.store.scan_some(&slice.keys, slice.at, limits.keys, &mut |version| {
             sliced.keys += 1;
-            if !txn::passes(&slice.request, version.create, version.modified) {
+            if !txn::passes_filters(&slice.request, version.create, version.modified) {
                 return true;
             }
-            let shown = txn::shown(&slice.request, version);
+            let shown = txn::visible_row(&slice.request, version);
             let row = if order.needs_values() { version } else { shown };
             if after.is_none_or(|after| order.compare(&after, &row).is_lt()) {
                 sliced.rows += 1;
@@ -232,9 +232,9 @@ impl Shard {
             rows.truncate(slice.rows_max);
         }
         if !slice.allows_large_rows && rows.iter().any(|row| row.kv_len() > LARGE_ROW_BYTES) {
-            return Sliced { has_large_row: true, ..sliced };
+            return SliceReply { has_large_row: true, ..sliced };
         }
-        Sliced { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
+        SliceReply { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
     }
 
     /// Returns about `max_bytes` of the events in `range`, from position `from` through revision
@@ -275,7 +275,7 @@ impl Shard {
         state.highest = state.highest.max(self.highest());
         let leases = footprint.leases.iter();
         state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));
-        reads.ask(&self.store, owned);
+        reads.visit_shard(&self.store, owned);
     }
 }
 

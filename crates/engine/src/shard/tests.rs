@@ -6,16 +6,16 @@ use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::lease::Table;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, Mapped};
-use cored_store::mvcc::build::{Memory, image};
-use cored_store::redo::{Reader, Seen, SeenChange};
+use cored_store::mvcc::base::{Base, MappedBlocks};
+use cored_store::mvcc::build::{MemorySink, image};
+use cored_store::redo::{ChangeRef, Reader, RecordRef};
 use cored_store::txn::reads::TxnReads;
-use cored_store::txn::{self, Footprint, Refusal};
+use cored_store::txn::{self, Footprint, TxnError};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use pb::request_op::Request as Op;
 
-use super::{Context, Outgoing, Shard};
-use crate::request::Reply;
+use super::{Context, OutgoingEvents, Shard};
+use crate::request::ReplyBody;
 
 /// Runs a transaction at revision 2.
 fn txn(shard: &mut Shard, ops: [Op; 2]) {
@@ -24,7 +24,7 @@ fn txn(shard: &mut Shard, ops: [Op; 2]) {
     let success = ops.map(|op| pb::RequestOp { request: Some(op) }).to_vec();
     let txn = pb::TxnRequest { success, ..Default::default() };
     let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision::FIRST };
-    let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
+    let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
     let outcome = shard.txn(&txn, context, &mut || Revision(2), &mut batch, &mut outgoing);
     assert_eq!(outcome.expect("etcd accepts this too").revision, Some(Revision(2)));
 }
@@ -44,7 +44,7 @@ fn delete_from_x() -> Op {
 fn a_key_put_then_deleted_in_one_transaction_has_no_lease() {
     let mut shard = Shard::new(Limits::SMALL);
     txn(&mut shard, [put_leased(), delete_from_x()]);
-    assert_eq!(shard.store().newest(b"x").map(|version| version.modified), None);
+    assert_eq!(shard.store().latest(b"x").map(|version| version.modified), None);
     assert!(shard.keys_of(LeaseId(1)).is_empty(), "a revocation would delete the next x");
 }
 
@@ -53,7 +53,7 @@ fn a_key_deleted_then_put_in_one_transaction_keeps_its_lease() {
     let mut shard = Shard::new(Limits::SMALL);
     put(&mut shard, 1, "x", 1, 1);
     txn(&mut shard, [delete_from_x(), put_leased()]);
-    assert_eq!(shard.store().newest(b"x").map(|version| version.lease), Some(LeaseId(1)));
+    assert_eq!(shard.store().latest(b"x").map(|version| version.lease), Some(LeaseId(1)));
     assert_eq!(shard.keys_of(LeaseId(1)), ["x"]);
 }
 
@@ -85,8 +85,9 @@ fn repeated_reads_in_a_transaction_are_limited() {
     let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision(1001) };
     let most = Limits::SMALL.txn_repeated_keys / 1000 + 1;
     for of in made {
-        for (count, expected) in [(most, Ok(None)), (most + 1, Err(Refusal::ReadsTooMuch))] {
-            let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
+        for (count, expected) in [(most, Ok(None)), (most + 1, Err(TxnError::TooManyRepeatedReads))]
+        {
+            let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
             let take = &mut || Revision(1002);
             let outcome = shard.txn(&of(count), context, take, &mut batch, &mut outgoing);
             assert_eq!(outcome.map(|outcome| outcome.revision), expected);
@@ -136,12 +137,14 @@ fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step
         let mut chunked = txn::execute(&mut gathered, &request, &plan, &mut || at);
         txn::fill_headers(&mut chunked.response, at.prev());
 
-        let (mut batch, mut outgoing) = (Vec::new(), Outgoing::default());
+        let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
         let outcome = shard.txn(&request, context, &mut || at, &mut batch, &mut outgoing);
-        let Reply::Txn(response) = outcome.expect("valid").reply else { panic!("a transaction") };
+        let ReplyBody::Txn(response) = outcome.expect("valid").reply else {
+            panic!("a transaction")
+        };
         assert_eq!(chunked.response, response, "seed {seed}");
         let writes = match Reader::new(&batch).record().expect("valid") {
-            Some(Seen::Write { writes, .. }) => writes.collect(),
+            Some(RecordRef::Write { writes, .. }) => writes.collect(),
             _ => Vec::new(),
         };
         assert_eq!(gathered.writes.writes().collect::<Vec<_>>(), writes, "seed {seed}");
@@ -150,8 +153,8 @@ fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step
 
 fn put(shard: &mut Shard, at: i64, key: &str, version: i64, lease: i64) {
     let (create, lease) = (Revision(at + 1 - version), LeaseId(lease));
-    let change = SeenChange::Put { value: b"v", create, version, lease };
-    shard.install_seen((Revision(at), 0), key.as_bytes(), change, &mut Outgoing::default());
+    let change = ChangeRef::Put { value: b"v", create, version, lease };
+    shard.apply_ref((Revision(at), 0), key.as_bytes(), change, &mut OutgoingEvents::default());
 }
 
 fn to_letter(end: &str) -> KeyRange {
@@ -170,9 +173,9 @@ fn checkpoint() -> Arc<Base> {
     }
     shard.freeze(Revision(7));
     let frozen = shard.store().frozen().expect("just frozen").clone();
-    let mut file = Memory::new(1);
+    let mut file = MemorySink::new(1);
     let blocks = image(&mut file, None, &[&*frozen], Revision::ZERO).expect("one block");
-    let files: BTreeMap<u64, Mapped> = [(1, Arc::new(file.bytes) as Mapped)].into();
+    let files: BTreeMap<u64, MappedBlocks> = [(1, Arc::new(file.bytes) as MappedBlocks)].into();
     let base = Arc::new(Base::open(Revision(7), blocks, files).expect("what was just built"));
     shard.swap(base.clone());
     assert_eq!(shard.keys_of(LeaseId(9)), ["b", "d", "f"], "a checkpoint keeps leases attached");
@@ -199,8 +202,8 @@ fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
     assert_eq!(high.keys_of_at(LeaseId(9), Revision(8)), ["f"]);
     assert_eq!(high.keys_of_at(LeaseId(9), Revision(7)), ["d", "f"]);
 
-    let outgoing = &mut Outgoing::default();
-    high.install_seen((Revision(11), 0), b"e", SeenChange::Delete, outgoing);
+    let outgoing = &mut OutgoingEvents::default();
+    high.apply_ref((Revision(11), 0), b"e", ChangeRef::Delete, outgoing);
     assert!(high.keys_of(LeaseId(9)).is_empty());
 }
 
@@ -221,6 +224,6 @@ fn a_range_move_transfers_the_leases_of_checkpointed_keys() {
     assert_eq!(to.keys_of(LeaseId(9)), ["d", "e", "f"]);
     let keys = |shard: &Shard| shard.store().count(&KeyRange::all(), None);
     assert_eq!((keys(&from), keys(&to)), (3, 3));
-    assert_eq!(to.store().newest(b"e").map(|v| v.version), Some(2));
-    assert_eq!(from.store().newest(b"e"), None);
+    assert_eq!(to.store().latest(b"e").map(|v| v.version), Some(2));
+    assert_eq!(from.store().latest(b"e"), None);
 }

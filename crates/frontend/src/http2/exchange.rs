@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use cored_api::status::Status;
-use cored_http2::{End, Gone, Head, Reason};
+use cored_http2::{End, Head, Reason, StreamReset};
 use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, Uri, Version};
 use http_body::{Body as HttpBody, Frame};
@@ -66,20 +66,21 @@ impl Exchange {
     }
 
     /// Sends a response that is already complete.
-    pub(crate) fn answer(&self, head: &Rc<Head>, chunk: Option<Chunk>, end: End) {
-        self.wire.write(|connection| connection.answer(self.id, head, chunk, end));
+    pub(crate) fn reply(&self, head: &Rc<Head>, chunk: Option<Chunk>, end: End) {
+        self.wire.write(|connection| connection.respond(self.id, head, chunk, end));
     }
 
     /// Sends a response with any kind of body, at the client's pace.
     pub(crate) async fn send(&self, head: &Rc<Head>, mut body: Body) {
         if let Body::Nothing = body {
-            return self.answer(head, None, End::Last);
+            return self.reply(head, None, End::Last);
         }
-        self.answer(head, None, End::Open);
+        self.reply(head, None, End::Open);
         loop {
             let frame = poll_fn(|cx| {
-                if let Err(Gone(_)) = ready!(self.wire.with(|it| it.poll_sent(self.id, cx))) {
-                    return Poll::Ready(Err(Gone(Reason::CANCEL)));
+                if let Err(StreamReset(_)) = ready!(self.wire.with(|it| it.poll_sent(self.id, cx)))
+                {
+                    return Poll::Ready(Err(StreamReset(Reason::CANCEL)));
                 }
                 match Pin::new(&mut body).poll_frame(cx) {
                     Poll::Ready(frame) => Poll::Ready(Ok(frame)),
@@ -87,7 +88,7 @@ impl Exchange {
                 }
             });
             let (chunk, end) = match frame.await {
-                Err(Gone(_)) => return,
+                Err(StreamReset(_)) => return,
                 Ok(Some(Err(_))) => {
                     return self.wire.with(|it| it.reset(self.id, Reason::INTERNAL_ERROR));
                 }
@@ -113,14 +114,14 @@ impl Exchange {
     pub(crate) async fn respond(
         self,
         head: Rc<Head>,
-        answer: impl AsyncFnOnce(Request<RequestBody>) -> Response<Body>,
+        reply: impl AsyncFnOnce(Request<RequestBody>) -> Response<Body>,
     ) {
         let Some(request) = request(&head, self.body(Bytes::new())) else {
             return self.wire.with(|it| it.reset(self.id, Reason::PROTOCOL_ERROR));
         };
         let is_head = request.method() == Verb::HEAD;
-        let answer = async { Ok(answer(request).await) };
-        let Some(Ok(response)) = self.wait(&mut None, pin!(answer)).await else { return };
+        let reply = async { Ok(reply(request).await) };
+        let Some(Ok(response)) = self.wait(&mut None, pin!(reply)).await else { return };
         let (mut parts, body) = response.into_parts();
         if let Some(len) = body.size_hint().exact().filter(|len| *len > 0) {
             parts.headers.entry(CONTENT_LENGTH).or_insert(len.into());
@@ -165,12 +166,12 @@ impl Drop for RequestBody {
 
 impl HttpBody for RequestBody {
     type Data = Bytes;
-    type Error = Gone;
+    type Error = StreamReset;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Gone>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, StreamReset>>> {
         if !self.first.is_empty() {
             let first = std::mem::take(&mut self.first);
             return Poll::Ready(Some(Ok(Frame::data(first))));

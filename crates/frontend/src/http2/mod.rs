@@ -11,17 +11,17 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use cored_api::memory::Held;
+use cored_api::memory::Reservation;
 use cored_api::status::{Code, Status};
-use cored_http2::{Connection, End, Head, Opened};
+use cored_http2::{Connection, End, Head, NewRequest};
 
 use super::body::Chunk;
 use super::clock::Sleep;
-use super::connection::{Ended, HEAD_BYTES_MAX};
-use super::grpc::{self, Asked};
+use super::connection::{CloseReason, HEAD_BYTES_MAX};
+use super::grpc::{self, CallHeaders};
+use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Socket};
-use super::stop::{Stage, Ticket};
-use super::{Calls, Front, Limits, Origin, route};
+use super::{ConnectionInfo, Front, Limits, Service, route};
 
 pub(super) use exchange::{Exchange, fields};
 pub(super) use streams::Streams;
@@ -85,14 +85,14 @@ impl Wire {
 }
 
 /// Serves a connection until it is closed.
-pub(super) async fn serve<C: Calls>(
+pub(super) async fn serve<C: Service>(
     front: &Rc<Front<C>>,
-    origin: &Rc<Origin>,
+    origin: &Rc<ConnectionInfo>,
     socket: &Socket<Front<C>>,
     ticket: &mut Ticket,
-) -> Result<(), Ended> {
+) -> Result<(), CloseReason> {
     let wire = Wire::new(&front.config.limits, &front.buffers);
-    let quiet = Quiet::new(&front.config.limits);
+    let quiet = Keepalive::new(&front.config.limits);
     let mut driver = Driver {
         front,
         origin,
@@ -111,14 +111,14 @@ pub(super) async fn serve<C: Calls>(
 /// The state of a connection's task.
 struct Driver<'a, C> {
     front: &'a Rc<Front<C>>,
-    origin: &'a Rc<Origin>,
+    origin: &'a Rc<ConnectionInfo>,
     socket: &'a Socket<Front<C>>,
     wire: &'a Rc<Wire>,
     /// The last gRPC request headers and their parsed form. Most clients send the same ones again.
-    last: Option<(Rc<Head>, Asked)>,
-    quiet: Option<Quiet>,
+    last: Option<(Rc<Head>, CallHeaders)>,
+    quiet: Option<Keepalive>,
     /// While output is backed up: its size, and a timer since the client last made progress.
-    unread: Option<(usize, Held)>,
+    unread: Option<(usize, Reservation)>,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
     /// How many more it may open before they are counted again.
@@ -139,23 +139,23 @@ impl<C> Drop for Driver<'_, C> {
 
 /// The result of one socket read.
 #[derive(PartialEq)]
-enum Received {
+enum ReadOutcome {
     Nothing,
     Something,
     End,
 }
 
-impl<C: Calls> Driver<'_, C> {
-    fn poll(&mut self, cx: &mut Context<'_>, ticket: &mut Ticket) -> Poll<Result<(), Ended>> {
+impl<C: Service> Driver<'_, C> {
+    fn poll(&mut self, cx: &mut Context<'_>, ticket: &mut Ticket) -> Poll<Result<(), CloseReason>> {
         match ticket.stage(cx) {
             Stage::Serving => {}
             Stage::Draining => self.wire.with(Connection::leave),
-            Stage::Cut => return Poll::Ready(Err(Ended::Cut)),
+            Stage::Closing => return Poll::Ready(Err(CloseReason::Shutdown)),
         }
-        self.socket.begin_turn();
-        let (mut has_answered, mut has_received) = (false, false);
+        self.socket.reset_read_budget();
+        let (mut has_responded, mut has_received) = (false, false);
         loop {
-            has_answered |= self.has_output();
+            has_responded |= self.has_output();
             let is_sent = self.send(cx)?;
             let (is_idle, waiting_bytes, has_left) = {
                 let mut connection = self.wire.connection.borrow_mut();
@@ -163,7 +163,7 @@ impl<C: Calls> Driver<'_, C> {
                 let before = std::mem::replace(&mut self.streams, connection.open_streams());
                 let streams_max = self.front.streams.change(before, self.streams);
                 self.spare_streams = streams_max - self.streams;
-                (self.streams == 0, waiting_bytes, connection.has_left())
+                (self.streams == 0, waiting_bytes, connection.is_shut_down())
             };
             if has_left && is_sent {
                 return Poll::Ready(Ok(()));
@@ -171,22 +171,22 @@ impl<C: Calls> Driver<'_, C> {
             self.track_backlog(waiting_bytes);
             if waiting_bytes < WAITING_BYTES_MAX {
                 match self.receive(cx)? {
-                    Received::Nothing => {}
-                    Received::Something => {
+                    ReadOutcome::Nothing => {}
+                    ReadOutcome::Something => {
                         has_received = true;
                         continue;
                     }
-                    Received::End => return Poll::Ready(Ok(())),
+                    ReadOutcome::End => return Poll::Ready(Ok(())),
                 }
             }
             // A lone client often sends its next request within microseconds, so a short blocking
             // wait is cheaper than parking the executor.
             let is_alone = is_idle && self.front.incoming.is_single();
-            let should_linger = has_answered && is_sent && is_alone;
+            let should_linger = has_responded && is_sent && is_alone;
             if !should_linger || !self.socket.linger(&self.front.config.linger) {
                 break;
             }
-            has_answered = false;
+            has_responded = false;
         }
         if let Some(quiet) = &mut self.quiet {
             quiet.poll(self.front, self.wire, has_received, cx)?;
@@ -202,7 +202,7 @@ impl<C: Calls> Driver<'_, C> {
         if waiting_bytes < WAITING_BYTES_MAX {
             self.unread = None;
         } else if self.unread.as_ref().is_none_or(|(before, _)| waiting_bytes < *before) {
-            self.unread = Some((waiting_bytes, self.origin.memory.sends_events()));
+            self.unread = Some((waiting_bytes, self.origin.memory.start_sending_events()));
         }
     }
 
@@ -211,9 +211,9 @@ impl<C: Calls> Driver<'_, C> {
     }
 
     /// Flushes the output. Returns whether all of it was sent.
-    fn send(&mut self, cx: &mut Context<'_>) -> Result<bool, Ended> {
+    fn send(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         loop {
-            if self.socket.poll_send(cx).map_err(Ended::Socket)?.is_pending() {
+            if self.socket.poll_send(cx).map_err(CloseReason::Socket)?.is_pending() {
                 return Ok(false);
             }
             let mut connection = self.wire.connection.borrow_mut();
@@ -227,37 +227,37 @@ impl<C: Calls> Driver<'_, C> {
     }
 
     /// Reads from the socket once and starts any new requests.
-    fn receive(&mut self, cx: &mut Context<'_>) -> Result<Received, Ended> {
+    fn receive(&mut self, cx: &mut Context<'_>) -> Result<ReadOutcome, CloseReason> {
         let mut inbox = self.front.inbox.borrow_mut();
         let read = self.socket.poll_read_with(cx, |bytes| {
             let now = self.front.received.get();
             self.wire.connection.borrow_mut().receive(now, bytes, &mut inbox)
         });
-        match read.map_err(Ended::Socket)? {
-            Poll::Pending => return Ok(Received::Nothing),
-            Poll::Ready(None) => return Ok(Received::End),
-            Poll::Ready(Some(received)) => received.map_err(Ended::Http2)?,
+        match read.map_err(CloseReason::Socket)? {
+            Poll::Pending => return Ok(ReadOutcome::Nothing),
+            Poll::Ready(None) => return Ok(ReadOutcome::End),
+            Poll::Ready(Some(received)) => received.map_err(CloseReason::Http2)?,
         }
         for opened in inbox.opened.drain(..) {
             self.begin(opened);
         }
-        Ok(Received::Something)
+        Ok(ReadOutcome::Something)
     }
 
-    fn begin(&mut self, opened: Opened) {
+    fn begin(&mut self, opened: NewRequest) {
         let exchange = Exchange::new(self.wire, opened.stream);
         if self.spare_streams == 0 {
             return self.reject(&opened.head, &exchange);
         }
         self.spare_streams -= 1;
-        if let Some((head, asked)) = &self.last
+        if let Some((head, requested)) = &self.last
             && Rc::ptr_eq(head, &opened.head)
         {
-            return grpc::call(self.front, asked.clone(), exchange);
+            return grpc::call(self.front, requested.clone(), exchange);
         }
-        let asked = route::of_http2(self.front, self.origin, &opened.head, exchange);
-        if let Some(asked) = asked {
-            self.last = Some((opened.head, asked));
+        let requested = route::of_http2(self.front, self.origin, &opened.head, exchange);
+        if let Some(requested) = requested {
+            self.last = Some((opened.head, requested));
         }
     }
 
@@ -271,29 +271,29 @@ impl<C: Calls> Driver<'_, C> {
             );
         }
         let response = match request.get("content-type").is_some_and(grpc::is_grpc) {
-            true => grpc::refused("200", &TOO_MANY_STREAMS),
+            true => grpc::rejected("200", &TOO_MANY_STREAMS),
             false => Head::default().with(":status", "429"),
         };
-        exchange.answer(&response.into(), None, End::Last);
+        exchange.reply(&response.into(), None, End::Last);
     }
 }
 
 /// Pings an idle client.
-struct Quiet {
+struct Keepalive {
     /// When to send a ping or, if one is outstanding, when it times out.
     due: Instant,
-    is_asked: bool,
+    is_ping_outstanding: bool,
     /// Wakes the connection's task at `ends`, which may be before `due`. `None` before the first
     /// poll.
     timer: Option<Sleep>,
     ends: Instant,
 }
 
-impl Quiet {
+impl Keepalive {
     /// Returns `None` if keepalive pings are disabled.
-    fn new(limits: &Limits) -> Option<Quiet> {
+    fn new(limits: &Limits) -> Option<Keepalive> {
         let due = Instant::now() + limits.keepalive_interval;
-        let quiet = Quiet { due, is_asked: false, timer: None, ends: due };
+        let quiet = Keepalive { due, is_ping_outstanding: false, timer: None, ends: due };
         (!limits.keepalive_interval.is_zero()).then_some(quiet)
     }
 
@@ -303,21 +303,21 @@ impl Quiet {
         wire: &Wire,
         has_received: bool,
         cx: &mut Context<'_>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), CloseReason> {
         let Limits { keepalive_interval, keepalive_timeout, .. } = front.config.limits;
         let now = if has_received { front.received.get() } else { Instant::now() };
         if has_received {
-            self.is_asked = false;
+            self.is_ping_outstanding = false;
             self.due = now + keepalive_interval;
         }
         if self.timer.is_some() && now < self.ends {
             return Ok(());
         }
         if now >= self.due {
-            if self.is_asked {
-                return Err(Ended::Silent);
+            if self.is_ping_outstanding {
+                return Err(CloseReason::PingTimeout);
             }
-            self.is_asked = true;
+            self.is_ping_outstanding = true;
             self.due = now + keepalive_timeout;
             wire.connection.borrow_mut().ping();
         }

@@ -1,7 +1,7 @@
 //! How bytes fields such as keys and values appear in JSON: as base64 like in etcd, or as text with
 //! `?encoding=utf8`.
 
-use cored_api::pages;
+use cored_api::endpoints;
 use cored_api::status::Status;
 
 use super::invalid;
@@ -16,7 +16,7 @@ pub(crate) enum Encoding {
 impl Encoding {
     /// Parses the `encoding` query parameter.
     pub(super) fn of(query: Option<&str>) -> Result<Encoding, Status> {
-        match pages::values(query.unwrap_or_default(), "encoding").next().as_deref() {
+        match endpoints::values(query.unwrap_or_default(), "encoding").next().as_deref() {
             None | Some("base64") => Ok(Encoding::Base64),
             Some("utf8" | "utf-8") => Ok(Encoding::Utf8),
             Some(other) => {

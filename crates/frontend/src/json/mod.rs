@@ -2,8 +2,8 @@
 //! or one line of JSON per stream message. It behaves like etcd's gateway (grpc-gateway v2 with
 //! etcd's settings). Routes and message fields are table-driven.
 
+mod chunked;
 mod encoding;
-mod long;
 mod read;
 mod routes;
 mod scan;
@@ -31,14 +31,14 @@ use http_body::Body as HttpBody;
 
 use super::body::Body;
 use super::budget::RequestShare;
+use super::chunked::ChunkedBody;
 use super::clock::Sleep;
-use super::long::Long;
-use super::relay::{First, Relay, Writing};
-use super::{Call, Calls, Front, Origin, deadline, grpc};
+use super::relay::{FirstEvent, Relay, StreamEncoder};
+use super::{Call, ConnectionInfo, Front, Service, deadline, grpc};
 use encoding::Encoding;
 use scan::{Found, Scanner};
 
-pub(super) use long::LongJson;
+pub(super) use chunked::ChunkedJson;
 pub(super) use routes::table;
 
 /// A request's JSON may be this many times the maximum message size. base64 adds a third; escapes
@@ -46,15 +46,15 @@ pub(super) use routes::table;
 const JSON_PER_MESSAGE: usize = 2;
 
 /// Serves a request for `/v3/<path>`.
-pub(super) async fn answer<C, B>(
+pub(super) async fn respond<C, B>(
     front: &Rc<Front<C>>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     path: &str,
     parts: Parts,
     body: B,
 ) -> Response<Body>
 where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let Some(&index) = front.routes.get(path) else {
@@ -63,8 +63,8 @@ where
     if parts.method != Verb::POST {
         return failed(&Status::fixed(Code::Unimplemented, "Method Not Allowed"));
     }
-    if let Some(refusal) = refusal(front, origin, &parts) {
-        return failed(&refusal);
+    if let Some(rejection) = check_access(front, origin, &parts) {
+        return failed(&rejection);
     }
     let method = &METHODS[index];
     let encoding = match Encoding::of(parts.uri.query()) {
@@ -78,7 +78,7 @@ where
     let call = Call::begin(&front.config, index);
     let shape = |name| shape::find(name).expect("messages of the API have shapes");
     let forms = JsonSchema { input: shape(method.input), output: shape(method.output), encoding };
-    let values = Values::new(body, front, origin);
+    let values = ValueReader::new(body, front, origin);
     let caller = grpc::caller(&parts.headers, origin);
     match method.kind {
         Kind::Unary => unary(front, call, caller, values, forms, due).await,
@@ -91,10 +91,10 @@ pub(super) const NOT_FOUND: Status = Status::fixed(Code::NotFound, "Not Found");
 
 /// Rejects a cross-site request if the browser presented the user's certificate. Without a
 /// certificate, a website can do no more than its author could.
-fn refusal<C>(front: &Front<C>, origin: &Origin, request: &Parts) -> Option<Status> {
+fn check_access<C>(front: &Front<C>, origin: &ConnectionInfo, request: &Parts) -> Option<Status> {
     let text = "cross-site requests must not use the browser's certificate";
-    let is_refused = origin.has_certificate && front.config.access.is_foreign(request);
-    is_refused.then_some(Status::fixed(Code::PermissionDenied, text))
+    let is_rejected = origin.has_certificate && front.config.access.is_cross_site(request);
+    is_rejected.then_some(Status::fixed(Code::PermissionDenied, text))
 }
 
 /// How a call's messages map to JSON.
@@ -109,12 +109,12 @@ async fn unary<C, B>(
     front: &Rc<Front<C>>,
     mut call: Call,
     mut caller: Caller,
-    mut values: Values<B>,
+    mut values: ValueReader<B>,
     forms: JsonSchema,
     due: Option<Sleep>,
 ) -> Response<Body>
 where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let result = async {
@@ -126,12 +126,13 @@ where
         call.message_received();
         caller.arrived = Some(front.received.get());
         let method = &METHODS[call.method];
-        let (answer, held) = match Rc::clone(&front.calls).unary(method, caller, message).await? {
-            Message::Whole(answer, held) => (answer, held),
-            Message::Long(long) => return Ok(Err(long)),
+        let (response, held) = match Rc::clone(&front.calls).unary(method, caller, message).await? {
+            Message::Whole(response, held) => (response, held),
+            Message::Large(large) => return Ok(Err(large)),
         };
-        let mut json = BytesMut::with_capacity(2 * answer.len() + 256);
-        write::message(&answer, forms.output, forms.encoding, &mut json).map_err(unwritable)?;
+        let mut json = BytesMut::with_capacity(2 * response.len() + 256);
+        write::message(&response, forms.output, forms.encoding, &mut json)
+            .map_err(encoding_status)?;
         Ok::<_, Status>(Ok((json.freeze(), held)))
     };
     let timeout = async {
@@ -144,17 +145,17 @@ where
     // Poll the timeout first: as in etcd, a call whose deadline has already passed never starts.
     match or(timeout, result).await {
         Ok(Ok((json, held))) => {
-            call.ends(Code::Ok);
+            call.finish(Code::Ok);
             call.message_sent();
-            let held = held.sends(json.len());
+            let held = held.start_sending(json.len());
             succeeded(Body::Whole(json, held))
         }
-        Ok(Err(long)) => {
-            let json = LongJson::new(forms.output, forms.encoding);
-            succeeded(Body::Long(Box::new(Long::json(long, json, call))))
+        Ok(Err(large)) => {
+            let json = ChunkedJson::new(forms.output, forms.encoding);
+            succeeded(Body::Chunked(Box::new(ChunkedBody::json(large, json, call))))
         }
         Err(status) => {
-            call.ends(status.code);
+            call.finish(status.code);
             failed(&status)
         }
     }
@@ -164,31 +165,31 @@ async fn streaming<C, B>(
     front: &Rc<Front<C>>,
     call: Call,
     caller: Caller,
-    values: Values<B>,
+    values: ValueReader<B>,
     forms: JsonSchema,
     due: Option<Sleep>,
 ) -> Response<Body>
 where
-    C: Calls,
+    C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let method = &METHODS[call.method];
-    let (responses, answers) = stream::pair();
+    let (responses, replies) = stream::pair();
     let (sender, requests) = stream::pair();
     let handler = Rc::clone(&front.calls).stream(method, caller, requests, responses);
     let pump = pump(values, forms, method.kind, sender);
     let lines = Box::new(Lines(forms));
     let (handler, pump) = (Box::pin(handler), Box::pin(pump));
-    let mut relay = Relay::new(call, handler, pump, answers, lines, &front.stop, due);
+    let mut relay = Relay::new(call, handler, pump, replies, lines, &front.stop, due);
     // Delay the status line until the first message, so that a stream that fails before then gets
     // an HTTP error status.
     match poll_fn(|cx| relay.poll_first(cx)).await {
-        First::Message => succeeded(Body::Stream(Box::new(relay))),
-        First::Nothing => Response::new(Body::Nothing),
-        First::Failed(status) => {
+        FirstEvent::Message => succeeded(Body::Stream(Box::new(relay))),
+        FirstEvent::Nothing => Response::new(Body::Nothing),
+        FirstEvent::Failed(status) => {
             let mut line = BytesMut::new();
             error_line(&status, &mut line);
-            let mut response = json(Body::Whole(line.freeze(), memory::Held::default()));
+            let mut response = json(Body::Whole(line.freeze(), memory::Reservation::default()));
             *response.status_mut() = http_status(status.code);
             response
         }
@@ -197,7 +198,7 @@ where
 
 /// Forwards the client's messages to the handler. Invalid JSON fails the stream. A server-streaming
 /// handler gets only the first message.
-async fn pump<B>(mut values: Values<B>, forms: JsonSchema, kind: Kind, sender: Responses)
+async fn pump<B>(mut values: ValueReader<B>, forms: JsonSchema, kind: Kind, sender: Responses)
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
@@ -252,7 +253,7 @@ const NOT_UTF8: Status = Status::fixed(
     "the request was executed, but its response has bytes that are not UTF-8: use encoding=base64",
 );
 
-fn unwritable(failure: write::Failure) -> Status {
+fn encoding_status(failure: write::Failure) -> Status {
     match failure {
         write::Failure::Malformed => MALFORMED,
         write::Failure::NotUtf8 => NOT_UTF8,
@@ -260,7 +261,7 @@ fn unwritable(failure: write::Failure) -> Status {
 }
 
 /// Splits a request body into its JSON values.
-struct Values<B> {
+struct ValueReader<B> {
     body: B,
     /// Received bytes not yet returned. The scanner has seen the first `scanned` of them.
     have: BytesMut,
@@ -270,12 +271,12 @@ struct Values<B> {
     message_bytes_max: usize,
 }
 
-impl<B> Values<B>
+impl<B> ValueReader<B>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    fn new<C>(body: B, front: &Front<C>, origin: &Origin) -> Values<B> {
-        Values {
+    fn new<C>(body: B, front: &Front<C>, origin: &ConnectionInfo) -> ValueReader<B> {
+        ValueReader {
             body,
             have: BytesMut::new(),
             scanned: 0,
@@ -295,14 +296,14 @@ where
             if self.have.len() > bytes_max {
                 return Err(too_large(self.have.len(), self.message_bytes_max));
             }
-            if let Some(piece) = self.piece().await? {
-                self.held.add(piece.len())?;
-                self.have.extend_from_slice(&piece);
+            if let Some(chunk) = self.chunk().await? {
+                self.held.add(chunk.len())?;
+                self.have.extend_from_slice(&chunk);
                 continue;
             }
             if self.scanner.is_number() {
                 self.scanner = Scanner::default();
-                return Ok(Some(self.cut(self.scanned)));
+                return Ok(Some(self.take_front(self.scanned)));
             }
             if self.scanner.is_between() {
                 return Ok(None);
@@ -315,18 +316,18 @@ where
         while let Some(&byte) = self.have.get(self.scanned) {
             match self.scanner.take(byte).map_err(invalid)? {
                 Found::More => self.scanned += 1,
-                Found::End => return Ok(Some(self.cut(self.scanned + 1))),
-                Found::EndBefore => return Ok(Some(self.cut(self.scanned))),
+                Found::End => return Ok(Some(self.take_front(self.scanned + 1))),
+                Found::EndBefore => return Ok(Some(self.take_front(self.scanned))),
             }
         }
         if self.scanner.is_between() {
             // Drop whitespace between values.
-            self.cut(self.scanned);
+            self.take_front(self.scanned);
         }
         Ok(None)
     }
 
-    fn cut(&mut self, at: usize) -> BytesMut {
+    fn take_front(&mut self, at: usize) -> BytesMut {
         let mut value = self.have.split_to(at);
         self.scanned = 0;
         if self.have.is_empty() {
@@ -342,25 +343,25 @@ where
     async fn skip_rest(&mut self) {
         self.have = BytesMut::new();
         self.held.release();
-        while let Ok(Some(_)) = self.piece().await {}
+        while let Ok(Some(_)) = self.chunk().await {}
     }
 
-    async fn piece(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn chunk(&mut self) -> Result<Option<Bytes>, Status> {
         let broken = Status::fixed(Code::InvalidArgument, "unexpected EOF");
-        self.held.next_piece(&mut self.body, broken).await
+        self.held.next_chunk(&mut self.body, broken).await
     }
 }
 
 /// Writes each message of a stream as one line of JSON.
 struct Lines(JsonSchema);
 
-impl Writing for Lines {
+impl StreamEncoder for Lines {
     fn message(&self, message: Bytes, out: &mut BytesMut) {
         let start = out.len();
         out.extend_from_slice(b"{\"result\":");
         if let Err(failure) = write::message(&message, self.0.output, self.0.encoding, out) {
             out.truncate(start);
-            return error_line(&unwritable(failure), out);
+            return error_line(&encoding_status(failure), out);
         }
         out.extend_from_slice(b"}\n");
     }
@@ -409,7 +410,7 @@ fn succeeded(body: Body) -> Response<Body> {
 pub(super) fn failed(status: &Status) -> Response<Body> {
     let mut out = BytesMut::with_capacity(status.text().len() + 64);
     error_object(status, &mut out);
-    let mut response = json(Body::Whole(out.freeze(), memory::Held::default()));
+    let mut response = json(Body::Whole(out.freeze(), memory::Reservation::default()));
     *response.status_mut() = http_status(status.code);
     if status.code == Code::Unauthenticated
         && let Ok(value) = HeaderValue::from_str(&status.message)

@@ -444,14 +444,14 @@ fn a_chunked_range_yields_the_same_json() {
         let kv = |key: &&str| KeyValue { key: (*key).to_owned().into(), ..Default::default() };
         pb::RangeResponse { kvs: keys.iter().map(kv).collect(), ..Default::default() }
     };
-    for pieces in [vec![], vec![rows(&["a"])], vec![rows(&["a", "b"]), rows(&["c"]), rows(&["d"])]]
+    for chunks in [vec![], vec![rows(&["a"])], vec![rows(&["a", "b"]), rows(&["c"]), rows(&["d"])]]
     {
-        let mut writer = super::LongJson::new(shape, Encoding::Base64);
+        let mut writer = super::ChunkedJson::new(shape, Encoding::Base64);
         let (mut text, mut whole) = (Vec::new(), Vec::new());
-        for piece in std::iter::once(&head).chain(&pieces) {
-            piece.encode(&mut whole).expect("a Vec grows");
-            let piece = piece.encode_to_vec().into();
-            text.extend(writer.write(Some(&piece)).expect("valid"));
+        for chunk in std::iter::once(&head).chain(&chunks) {
+            chunk.encode(&mut whole).expect("a Vec grows");
+            let chunk = chunk.encode_to_vec().into();
+            text.extend(writer.write(Some(&chunk)).expect("valid"));
         }
         text.extend(writer.write(None).expect("valid"));
         let read = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).expect("JSON");
@@ -480,7 +480,7 @@ fn chunks_may_end_inside_embedded_messages() {
     let rows = (0..whole.len()).filter(|&at| whole[at..].starts_with(&row));
     let ends = rows.flat_map(|at| [at - 2, at + row.len()]).chain([whole.len()]);
     let shape = shape_of("TxnResponse");
-    let mut writer = super::LongJson::new(shape, Encoding::Base64);
+    let mut writer = super::ChunkedJson::new(shape, Encoding::Base64);
     let (mut text, mut start) = (Vec::new(), 0);
     for end in ends {
         text.extend(writer.write(Some(&whole[start..end].to_vec().into())).expect("valid"));

@@ -86,7 +86,7 @@ impl Object {
             _ if !field.repeated && field.oneof.is_none() && is_zero(value, field) => {}
             _ => {
                 self.begin_value(at, out);
-                one(value, field, encoding, out)?;
+                write_value(value, field, encoding, out)?;
             }
         }
         Ok(())
@@ -139,11 +139,11 @@ pub(super) fn next_value<'a>(
         }
         _ => return Err(Malformed),
     };
-    Ok(place(shape, key).map(|at| (at, wire)))
+    Ok(field_index(shape, key).map(|at| (at, wire)))
 }
 
 /// Maps a protobuf field key to its index in the shape.
-pub(super) fn place(shape: &Shape, key: u64) -> Option<usize> {
+pub(super) fn field_index(shape: &Shape, key: u64) -> Option<usize> {
     shape.fields.binary_search_by_key(&(key >> 3), |field| u64::from(field.number)).ok()
 }
 
@@ -154,7 +154,7 @@ fn is_zero(value: Wire<'_>, field: &Field) -> bool {
     }
 }
 
-fn one(
+fn write_value(
     value: Wire<'_>,
     field: &'static Field,
     encoding: Encoding,

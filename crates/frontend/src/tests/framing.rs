@@ -16,9 +16,9 @@ use crate::budget::Budget;
 use crate::grpc::{Messages, is_grpc};
 
 /// A request body that arrives in the given chunks.
-struct Pieces(VecDeque<Bytes>);
+struct ChunkedRequest(VecDeque<Bytes>);
 
-impl Body for Pieces {
+impl Body for ChunkedRequest {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -26,13 +26,13 @@ impl Body for Pieces {
         mut self: Pin<&mut Self>,
         _cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
+        Poll::Ready(self.0.pop_front().map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 
-fn read(pieces: &[&[u8]], budget: &Budget) -> (Vec<Bytes>, Option<Status>) {
-    let pieces = pieces.iter().map(|piece| Bytes::copy_from_slice(piece)).collect();
-    let mut messages = Messages::new(Pieces(pieces), 1000, budget);
+fn read(chunks: &[&[u8]], budget: &Budget) -> (Vec<Bytes>, Option<Status>) {
+    let chunks = chunks.iter().map(|chunk| Bytes::copy_from_slice(chunk)).collect();
+    let mut messages = Messages::new(ChunkedRequest(chunks), 1000, budget);
     let mut read = Vec::new();
     loop {
         match block_on(messages.next()) {
@@ -55,8 +55,8 @@ fn messages_are_the_same_wherever_the_body_is_split() {
     let budget = Budget::new(10_000, Duration::MAX);
     for first in 0..=bytes.len() {
         for second in first..=bytes.len().min(first + 12) {
-            let cut = [&bytes[..first], &bytes[first..second], &bytes[second..]];
-            assert_eq!(read(&cut, &budget), (messages.map(Bytes::copy_from_slice).into(), None));
+            let chunks = [&bytes[..first], &bytes[first..second], &bytes[second..]];
+            assert_eq!(read(&chunks, &budget), (messages.map(Bytes::copy_from_slice).into(), None));
         }
     }
     let single: Vec<&[u8]> = bytes.chunks(1).collect();
@@ -79,19 +79,19 @@ fn a_truncated_body_is_an_unexpected_eof() {
 #[test]
 fn invalid_sizes_and_flags_get_grpc_gos_errors() {
     let budget = Budget::new(10_000, Duration::MAX);
-    let refusal = |bytes: &[u8]| {
+    let rejection = |bytes: &[u8]| {
         let (read, status) = read(&[bytes], &budget);
         assert!(read.is_empty());
         let status = status.expect("rejected");
         (status.code as u8, status.message.into_owned())
     };
     let too_large = "grpc: received message larger than max (4294967295 vs. 1000)";
-    assert_eq!(refusal(b"\0\xff\xff\xff\xff"), (8, too_large.into()));
-    assert_eq!(refusal(&frames(&[&[0; 1001]])).0, 8);
+    assert_eq!(rejection(b"\0\xff\xff\xff\xff"), (8, too_large.into()));
+    assert_eq!(rejection(&frames(&[&[0; 1001]])).0, 8);
     let compressed = "grpc: compressed flag set with identity or empty encoding";
-    assert_eq!(refusal(b"\x01\0\0\0\x01x"), (13, compressed.into()));
+    assert_eq!(rejection(b"\x01\0\0\0\x01x"), (13, compressed.into()));
     let unknown = "grpc: received unexpected payload format 2";
-    assert_eq!(refusal(b"\x02\0\0\0\x01x"), (13, unknown.into()));
+    assert_eq!(rejection(b"\x02\0\0\0\x01x"), (13, unknown.into()));
     assert_eq!(read(&[&frames(&[&[0; 1000]])], &budget).0.len(), 1, "the limit is inclusive");
 }
 

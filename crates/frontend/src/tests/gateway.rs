@@ -41,7 +41,7 @@ fn metadata_needs_a_prefix_except_for_authorization() {
 #[test]
 fn errors_have_etcds_statuses_and_bodies() {
     let server = TestServer::open();
-    for (verb, path, body, status, answer) in [
+    for (verb, path, body, status, response) in [
         ("POST", "/v3/nope", "", 404, r#"{"code":5,"message":"Not Found"}"#),
         ("GET", "/v3/kv/put", "", 501, r#"{"code":12,"message":"Method Not Allowed"}"#),
         ("GET", "/v3/nope", "", 404, r#"{"code":5,"message":"Not Found"}"#),
@@ -70,7 +70,7 @@ fn errors_have_etcds_statuses_and_bodies() {
         ),
     ] {
         let (got_status, head, got) = server.http1(verb, path, body);
-        assert_eq!((got_status, got.as_str()), (status, answer), "{verb} {path} {body}");
+        assert_eq!((got_status, got.as_str()), (status, response), "{verb} {path} {body}");
         assert!(head.contains(JSON), "{head}");
     }
 }
@@ -78,20 +78,20 @@ fn errors_have_etcds_statuses_and_bodies() {
 #[test]
 fn a_call_fails_after_its_timeout() {
     let server = TestServer::open();
-    let ask = |timeout: &str, path: &str| {
+    let request = |timeout: &str, path: &str| {
         let header = format!("Grpc-Timeout: {timeout}\r\n");
         let (status, _, body) = server.http1_with(&header, "POST", path, "{}");
         (status, body)
     };
     let error = r#"{"code":4,"message":"context deadline exceeded"}"#;
-    assert_eq!(ask("-1S", "/v3/kv/put"), (504, error.into()));
-    assert_eq!(server.count_heard("Put"), 0, "the deadline expired before the call started");
+    assert_eq!(request("-1S", "/v3/kv/put"), (504, error.into()));
+    assert_eq!(server.count_events("Put"), 0, "the deadline expired before the call started");
     // The service never responds to this call.
-    assert_eq!(ask("1m", "/v3/kv/compaction"), (504, error.into()));
-    assert_eq!(server.count_heard("dropped"), 1);
+    assert_eq!(request("1m", "/v3/kv/compaction"), (504, error.into()));
+    assert_eq!(server.count_events("dropped"), 1);
     let malformed = r#"{"code":3,"message":"invalid grpc-timeout: x"}"#;
     for path in ["/v3/kv/put", "/v3/watch"] {
-        assert_eq!(ask("x", path), (400, malformed.into()));
+        assert_eq!(request("x", path), (400, malformed.into()));
     }
     // A stream whose client sends nothing.
     let mut stream = server.connect();
@@ -126,11 +126,11 @@ fn keys_and_values_are_text_on_request() {
             "{{\"header\":{{\"revision\":\"9\"}},\"kvs\":[{{\"key\":\"{key}\",{rest},{value},\"lease\":\"3\"}}],\"count\":\"1\"}}"
         )
     };
-    let ask = |path, body: &str| server.http1("POST", path, body).2;
+    let request = |path, body: &str| server.http1("POST", path, body).2;
     let path = "/v3/kv/range?encoding=utf8";
-    assert_eq!(ask(path, &format!("{{\"key\":\"{key}\"}}")), kv(r#""value":"<b>""#));
+    assert_eq!(request(path, &format!("{{\"key\":\"{key}\"}}")), kv(r#""value":"<b>""#));
     assert_eq!(
-        ask("/v3/kv/range?encoding=latin1", "{}"),
+        request("/v3/kv/range?encoding=latin1", "{}"),
         r#"{"code":3,"message":"unknown encoding \"latin1\": use \"utf8\" or \"base64\""}"#
     );
 }
@@ -155,40 +155,40 @@ fn a_json_stream_is_bidirectional_and_line_delimited() {
               Transfer-Encoding: chunked\r\n\r\n",
         )
         .expect("sent");
-    let mut answer = String::new();
+    let mut response = String::new();
     // Send no ID: the echoed bytes are decoded as a response, whose field 1 is a header, not a
     // number.
-    for piece in [&b"{}"[..], b" {\"x\":", b"1}\n{}"] {
-        stream.write_all(format!("{:x}\r\n", piece.len()).as_bytes()).expect("sent");
-        stream.write_all(piece).expect("sent");
+    for chunk in [&b"{}"[..], b" {\"x\":", b"1}\n{}"] {
+        stream.write_all(format!("{:x}\r\n", chunk.len()).as_bytes()).expect("sent");
+        stream.write_all(chunk).expect("sent");
         stream.write_all(b"\r\n").expect("sent");
-        if answer.is_empty() {
+        if response.is_empty() {
             // The first response arrives while the request is still open.
             let mut buffer = [0; 4096];
-            while !answer.contains("{\"result\":{}}\n") {
+            while !response.contains("{\"result\":{}}\n") {
                 let count = stream.read(&mut buffer).expect("a response");
-                assert!(count > 0, "closed too early: {answer}");
-                answer.push_str(std::str::from_utf8(&buffer[..count]).expect("text"));
+                assert!(count > 0, "closed too early: {response}");
+                response.push_str(std::str::from_utf8(&buffer[..count]).expect("text"));
             }
         }
     }
     stream.write_all(b"0\r\n\r\n").expect("sent");
-    stream.read_to_string(&mut answer).expect("the rest");
-    assert_eq!(answer.matches("{\"result\":{}}\n").count(), 3, "{answer}");
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("0\r\n\r\n"));
+    stream.read_to_string(&mut response).expect("the rest");
+    assert_eq!(response.matches("{\"result\":{}}\n").count(), 3, "{response}");
+    assert!(response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("0\r\n\r\n"));
 }
 
 #[test]
 fn json_is_served_over_http2_too() {
     let server = TestServer::open();
-    let answer = client(&server, async |client| {
+    let response = client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let request = http::Request::post("http://x/v3/lease/leases").body(()).expect("a request");
         let (response, mut sender) = client.send_request(request, false).expect("sent");
         sender.send_data("{}".into(), true).expect("open");
-        super::test_server::answer(response).await.expect("a response")
+        super::test_server::respond(response).await.expect("a response")
     });
-    assert_eq!((answer.status, &answer.body[..]), (200, &b"{}"[..]));
+    assert_eq!((response.status, &response.body[..]), (200, &b"{}"[..]));
 }
 
 #[test]

@@ -8,14 +8,14 @@ use std::time::Duration;
 use cored_net::testing::connect_from;
 use http::Request;
 
-use super::test_server::{TestServer, answer, call, client, request, wait};
+use super::test_server::{TestServer, call, client, request, respond, wait};
 use super::{ECHOED, PUT};
 use crate::Limits;
 
 /// Checks that the server still serves a well-behaved client.
 fn still_serves(server: &TestServer) {
-    let answer = client(server, async |client| call(&client, request(PUT), &[ECHOED]).await);
-    assert_eq!(answer.expect("a response").body, ECHOED);
+    let response = client(server, async |client| call(&client, request(PUT), &[ECHOED]).await);
+    assert_eq!(response.expect("a response").body, ECHOED);
 }
 
 #[test]
@@ -23,9 +23,9 @@ fn invalid_paths_methods_and_content_types_get_grpc_gos_errors() {
     let server = TestServer::open();
     client(&server, async |client| {
         let end = async |request| {
-            let answer = call(&client, request, &[ECHOED]).await.expect("a response");
-            let (code, text) = answer.end();
-            (answer.status, code, text)
+            let response = call(&client, request, &[ECHOED]).await.expect("a response");
+            let (code, text) = response.end();
+            (response.status, code, text)
         };
         let expected = |status: u16, code: &str, text: &str| (status, code.into(), text.into());
         assert_eq!(
@@ -57,8 +57,9 @@ fn invalid_paths_methods_and_content_types_get_grpc_gos_errors() {
         );
         let empty = call(&client, request(PUT), &[]).await.expect("a response");
         assert_eq!(empty.end(), ("2".into(), "EOF".into()));
-        let cut = call(&client, request(PUT), &[b"\0\0\0\0\x05ab"]).await.expect("a response");
-        assert_eq!(cut.end(), ("2".into(), "unexpected EOF".into()));
+        let truncated =
+            call(&client, request(PUT), &[b"\0\0\0\0\x05ab"]).await.expect("a response");
+        assert_eq!(truncated.end(), ("2".into(), "unexpected EOF".into()));
         let large = call(&client, request(PUT), &[b"\0\x7f\0\0\0"]).await.expect("a response");
         let text = "grpc: received message larger than max (2130706432 vs. 2097152)";
         assert_eq!(large.end(), ("8".into(), text.into()));
@@ -80,7 +81,7 @@ fn gzipped(message: &[u8]) -> Vec<u8> {
 fn compressed_requests_are_size_limited_and_get_compressed_responses() {
     let server = TestServer::open();
     client(&server, async |client| {
-        let ask = async |frame: &[u8]| {
+        let send = async |frame: &[u8]| {
             let request = request(PUT).header("grpc-encoding", "gzip");
             call(&client, request, &[frame]).await.expect("a response")
         };
@@ -91,28 +92,28 @@ fn compressed_requests_are_size_limited_and_get_compressed_responses() {
             (ECHOED.to_vec(), b"abc"),
             (gzipped(&longest), &longest),
         ] {
-            let answer = ask(&frame).await;
+            let response = send(&frame).await;
             assert_eq!(
-                (&answer.headers["grpc-encoding"], answer.body[0]),
+                (&response.headers["grpc-encoding"], response.body[0]),
                 (&"gzip".parse().expect("text"), 1)
             );
             let mut text = Vec::new();
-            let mut decoder = flate2::read::GzDecoder::new(&answer.body[5..]);
+            let mut decoder = flate2::read::GzDecoder::new(&response.body[5..]);
             decoder.read_to_end(&mut text).expect("well-formed");
             assert!(text == message);
         }
-        assert_eq!(ask(b"\0\0\0\0\0").await.body, b"\0\0\0\0\0"[..]);
+        assert_eq!(send(b"\0\0\0\0\0").await.body, b"\0\0\0\0\0"[..]);
         // A few kilobytes that would expand to 10 MB.
         let text = "grpc: received message after decompression larger than max 2097152";
-        assert_eq!(ask(&gzipped(&vec![0; 10 << 20])).await.end(), ("8".into(), text.into()));
+        assert_eq!(send(&gzipped(&vec![0; 10 << 20])).await.end(), ("8".into(), text.into()));
         let text = "grpc: failed to decompress the message: gzip: invalid header";
-        assert_eq!(ask(b"\x01\0\0\0\x0cno gzip data").await.end(), ("13".into(), text.into()));
-        let mut cut = gzipped(&[7; 1000]);
-        let len = cut.len() - 8;
-        cut.truncate(len);
-        cut[4] -= 8;
+        assert_eq!(send(b"\x01\0\0\0\x0cno gzip data").await.end(), ("13".into(), text.into()));
+        let mut truncated = gzipped(&[7; 1000]);
+        let len = truncated.len() - 8;
+        truncated.truncate(len);
+        truncated[4] -= 8;
         let text = "grpc: failed to read decompressed data: gzip: invalid checksum";
-        assert_eq!(ask(&cut).await.end(), ("13".into(), text.into()));
+        assert_eq!(send(&truncated).await.end(), ("13".into(), text.into()));
     });
     still_serves(&server);
 }
@@ -121,8 +122,8 @@ fn compressed_requests_are_size_limited_and_get_compressed_responses() {
 fn an_http2_violation_gets_a_goaway_with_the_reason() {
     let server = TestServer::open();
     // The first frame is DATA on stream 0.
-    let answer = server.raw(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x01\0\0\0\0\0\0x");
-    assert!(answer.ends_with("\0\0\0\x01"), "GOAWAY with PROTOCOL_ERROR: {answer:?}");
+    let response = server.raw(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x01\0\0\0\0\0\0x");
+    assert!(response.ends_with("\0\0\0\x01"), "GOAWAY with PROTOCOL_ERROR: {response:?}");
     still_serves(&server);
 }
 
@@ -133,8 +134,8 @@ fn incomplete_headers_time_out() {
     for half in [&b""[..], b"PRI * HTTP", b"GET /health HTTP/1.1\r\nHost:"] {
         let mut stream = server.connect();
         stream.write_all(half).expect("sent");
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).expect("closed by the server");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).expect("closed by the server");
     }
     still_serves(&server);
 }
@@ -162,7 +163,7 @@ fn unfinished_requests_do_not_block_others() {
         let mut ended = Vec::new();
         for (response, mut sender) in begun {
             let _ = sender.send_data(message[110_000..].to_vec().into(), true);
-            ended.push(answer(response).await.expect("a response").end().0);
+            ended.push(respond(response).await.expect("a response").end().0);
         }
         assert!(ended.contains(&"8".into()), "no request was rejected: {ended:?}");
     });
@@ -179,8 +180,8 @@ fn a_peer_that_ignores_pings_is_disconnected() {
     let mut stream = server.connect();
     // The client opens HTTP/2 correctly and then goes silent.
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
     wait(|| server.open_connections() == 0);
     still_serves(&server);
 }
@@ -197,15 +198,15 @@ fn excess_connections_are_evicted_from_the_busiest_address() {
     };
     let mut other = connect("127.0.0.2");
     let mut busy: Vec<_> = (0..6).map(|_| connect("127.0.0.3")).collect();
-    let answers = |socket: &mut TcpStream| {
+    let responds = |socket: &mut TcpStream| {
         let mut received = String::new();
         // Both fail if the connection was closed.
         let _ = socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         let _ = socket.read_to_string(&mut received);
         received.matches("up 1").count() == 2
     };
-    assert!(answers(&mut other));
-    assert_eq!(busy.iter_mut().map(answers).filter(|answers| *answers).count(), 3);
+    assert!(responds(&mut other));
+    assert_eq!(busy.iter_mut().map(responds).filter(|responds| *responds).count(), 3);
 }
 
 #[test]

@@ -5,8 +5,8 @@ mod gateway;
 mod hostile;
 mod page;
 mod raw;
-mod secure;
 mod test_server;
+mod tls;
 mod websocket;
 
 use std::io::{Read, Write};
@@ -27,14 +27,14 @@ const ECHOED: &[u8] = b"\0\0\0\0\x03abc";
 #[test]
 fn a_unary_call_returns_a_frame_and_a_status() {
     let server = TestServer::open();
-    let answer =
+    let response =
         test_server::client(&server, async |client| call(&client, request(PUT), &[ECHOED]).await);
-    let answer = answer.expect("a response");
-    assert_eq!((answer.status, &answer.body[..]), (200, ECHOED));
-    assert_eq!(answer.headers["content-type"], "application/grpc");
-    assert!(answer.headers.get("content-length").is_none());
-    assert_eq!(answer.end(), ("0".into(), String::new()));
-    assert_eq!(answer.trailers["grpc-status"], "0");
+    let response = response.expect("a response");
+    assert_eq!((response.status, &response.body[..]), (200, ECHOED));
+    assert_eq!(response.headers["content-type"], "application/grpc");
+    assert!(response.headers.get("content-length").is_none());
+    assert_eq!(response.end(), ("0".into(), String::new()));
+    assert_eq!(response.trailers["grpc-status"], "0");
     wait(|| {
         server
             .events
@@ -61,13 +61,13 @@ fn a_unary_call_returns_a_frame_and_a_status() {
 fn an_error_is_sent_in_the_headers_with_an_escaped_message() {
     let server = TestServer::open();
     let path = "/etcdserverpb.KV/DeleteRange";
-    let answer =
+    let response =
         test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
-    let answer = answer.expect("a response");
-    assert_eq!((answer.status, answer.body.len()), (200, 0));
-    assert_eq!(answer.headers["grpc-status"], "5");
-    assert_eq!(answer.headers["grpc-message"], "no such k%C3%A9y: 100%25");
-    assert!(answer.trailers.is_empty());
+    let response = response.expect("a response");
+    assert_eq!((response.status, response.body.len()), (200, 0));
+    assert_eq!(response.headers["grpc-status"], "5");
+    assert_eq!(response.headers["grpc-message"], "no such k%C3%A9y: 100%25");
+    assert!(response.trailers.is_empty());
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn metadata_reaches_the_service() {
 fn the_authority_of_a_request_can_be_anything() {
     let server = TestServer::open();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let answer = async |authority| {
+    let response = async |authority| {
         let socket = tokio::net::TcpStream::connect(server.address).await.expect("it listens");
         let (client, served) = Client::new(socket, 1 << 20, 1 << 20);
         let call = async {
@@ -106,7 +106,7 @@ fn the_authority_of_a_request_can_be_anything() {
     };
     runtime.expect("a runtime").block_on(async {
         for authority in ["", "#initially=[http://a:1;http://b:2]", "%2Frun%2Fcored.sock", "a b"] {
-            assert_eq!(answer(authority).await, &ECHOED[5..], "{authority:?}");
+            assert_eq!(response(authority).await, &ECHOED[5..], "{authority:?}");
         }
     });
 }
@@ -129,16 +129,16 @@ fn a_bidirectional_stream_responds_until_the_client_closes_it() {
         let trailers = body.trailers().await.expect("no error").expect("trailers");
         assert_eq!(trailers["grpc-status"], "0");
     });
-    wait(|| server.count_heard("dropped") == 1);
+    wait(|| server.count_events("dropped") == 1);
 }
 
 #[test]
 fn a_failed_stream_reports_its_status_in_the_trailers() {
     let server = TestServer::open();
     let path = "/v3electionpb.Election/Observe";
-    let answer =
+    let response =
         test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
-    assert_eq!(answer.expect("a response").end(), ("14".into(), "not now".into()));
+    assert_eq!(response.expect("a response").end(), ("14".into(), "not now".into()));
 }
 
 #[test]
@@ -150,10 +150,10 @@ fn a_stream_fails_after_its_timeout() {
         let request = request("/etcdserverpb.Watch/Watch").header("grpc-timeout", "500m");
         let request = request.body(()).expect("a request");
         let (response, _sender) = client.send_request(request, false).expect("sent");
-        let answer = test_server::answer(response).await.expect("a response");
-        assert_eq!(answer.end(), ("4".into(), "context deadline exceeded".into()));
+        let response = test_server::respond(response).await.expect("a response");
+        assert_eq!(response.end(), ("4".into(), "context deadline exceeded".into()));
     });
-    assert_eq!(server.count_heard("dropped"), 1);
+    assert_eq!(server.count_events("dropped"), 1);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn a_stream_reset_cancels_its_call() {
             call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
             sender.send_reset(h2::Reason::CANCEL);
             dropped += 1;
-            while server.count_heard("dropped") < dropped {
+            while server.count_events("dropped") < dropped {
                 call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
             }
         }
@@ -217,9 +217,9 @@ fn a_slow_reader_blocks_only_its_own_stream() {
         for _ in 0..20 {
             call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
         }
-        let answer = test_server::answer(response).await.expect("all of it");
-        assert_eq!(answer.body.len(), 200 * 10_005);
-        assert_eq!(answer.end().0, "0");
+        let response = test_server::respond(response).await.expect("all of it");
+        assert_eq!(response.body.len(), 200 * 10_005);
+        assert_eq!(response.end().0, "0");
     });
 }
 
@@ -240,9 +240,9 @@ fn unread_responses_to_small_frames_block_only_their_own_stream() {
         for _ in 0..20 {
             call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
         }
-        let answer = test_server::answer(response).await.expect("all of it");
-        assert_eq!(answer.body.len(), FRAMES * ECHOED.len());
-        assert_eq!(answer.end().0, "0");
+        let response = test_server::respond(response).await.expect("all of it");
+        assert_eq!(response.body.len(), FRAMES * ECHOED.len());
+        assert_eq!(response.end().0, "0");
     });
 }
 
@@ -250,17 +250,17 @@ fn unread_responses_to_small_frames_block_only_their_own_stream() {
 fn a_chunked_response_is_one_message() {
     let server = TestServer::open();
     let path = "/etcdserverpb.Maintenance/HashKV";
-    let answer =
+    let response =
         test_server::client(&server, async |client| call(&client, request(path), &[ECHOED]).await);
-    let answer = answer.expect("all of it");
-    assert_eq!((answer.body.len(), answer.end().0.as_str()), (2_000_005, "0"));
-    assert_eq!(answer.body[..5], [&[0][..], &2_000_000_u32.to_be_bytes()].concat());
+    let response = response.expect("all of it");
+    assert_eq!((response.body.len(), response.end().0.as_str()), (2_000_005, "0"));
+    assert_eq!(response.body[..5], [&[0][..], &2_000_000_u32.to_be_bytes()].concat());
 }
 
 #[test]
 fn a_client_that_stalls_on_a_response_is_disconnected() {
-    let answer_timeout = Duration::from_millis(1);
-    let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
+    let response_timeout = Duration::from_millis(1);
+    let server = TestServer::with(Limits { response_timeout, ..Limits::default() });
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let other = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
@@ -274,13 +274,13 @@ fn a_client_that_stalls_on_a_response_is_disconnected() {
         while let Some(Ok(_)) = body.data().await {}
         assert!(client.ready().await.is_err(), "the connection is closed");
     });
-    wait(|| server.count_heard("dropped") == 1);
+    wait(|| server.count_events("dropped") == 1);
 }
 
 #[test]
 fn a_client_that_stalls_on_a_page_is_disconnected() {
-    let answer_timeout = Duration::from_millis(1);
-    let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
+    let response_timeout = Duration::from_millis(1);
+    let server = TestServer::with(Limits { response_timeout, ..Limits::default() });
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let page = http::Request::get("http://x/").body(()).expect("a request");
@@ -294,8 +294,8 @@ fn a_client_that_stalls_on_a_page_is_disconnected() {
 
 #[test]
 fn a_client_that_stalls_over_http1_is_disconnected() {
-    let answer_timeout = Duration::from_millis(1);
-    let server = TestServer::with(Limits { answer_timeout, ..Limits::default() });
+    let response_timeout = Duration::from_millis(1);
+    let server = TestServer::with(Limits { response_timeout, ..Limits::default() });
     let mut stream = server.connect();
     // More than the socket buffers can hold.
     stream.write_all(&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2000)).expect("sent");
@@ -316,10 +316,10 @@ fn the_last_message_of_a_stream_uses_memory_until_it_was_sent() {
         for _ in 0..20 {
             call(&client, self::request(PUT), &[ECHOED]).await.expect("not blocked");
         }
-        assert_eq!(server.count_heard("sent"), 0);
-        let answer = test_server::answer(response).await.expect("all of it");
-        assert_eq!((&answer.body[..], answer.end().0.as_str()), (&message[..], "0"));
-        assert_eq!(server.count_heard("sent"), 1);
+        assert_eq!(server.count_events("sent"), 0);
+        let response = test_server::respond(response).await.expect("all of it");
+        assert_eq!((&response.body[..], response.end().0.as_str()), (&message[..], "0"));
+        assert_eq!(server.count_events("sent"), 1);
     });
 }
 
@@ -327,11 +327,11 @@ fn the_last_message_of_a_stream_uses_memory_until_it_was_sent() {
 fn a_server_streaming_call_ignores_extra_requests() {
     let server = TestServer::open();
     let (path, requests) = ("/etcdserverpb.KV/RangeStream", ECHOED.repeat(2));
-    let answer = test_server::client(&server, async |client| {
+    let response = test_server::client(&server, async |client| {
         call(&client, request(path), &[&requests]).await
     });
-    let answer = answer.expect("a response");
-    assert_eq!((&answer.body[..], answer.end().0.as_str()), (ECHOED, "0"));
+    let response = response.expect("a response");
+    assert_eq!((&response.body[..], response.end().0.as_str()), (ECHOED, "0"));
 }
 
 #[test]
@@ -382,8 +382,8 @@ fn shutdown_closes_streams_drains_calls_and_aborts_stuck_ones() {
         let trailers = watch.trailers().await.expect("no error").expect("some");
         assert_eq!(trailers["grpc-message"], "etcdserver: server stopped");
         server.heard.lock().expect("not poisoned").push("go on".into());
-        let answer = test_server::answer(slow).await.expect("an in-flight call may finish");
-        assert_eq!(answer.body, ECHOED);
+        let response = test_server::respond(slow).await.expect("an in-flight call may finish");
+        assert_eq!(response.body, ECHOED);
         stuck.await
     });
     assert!(cut.is_err(), "a stuck call is aborted after the grace period");
@@ -394,12 +394,12 @@ fn shutdown_closes_streams_drains_calls_and_aborts_stuck_ones() {
 
 #[test]
 fn the_core_lingers_for_a_lone_client() {
-    let server = TestServer::patient(Duration::from_secs(60));
-    let lingers = || server.count_heard("lingers");
+    let server = TestServer::lingering(Duration::from_secs(60));
+    let lingers = || server.count_events("lingers");
     test_server::client(&server, async |client| {
         for calls in 1..=10 {
-            let answer = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
-            assert_eq!(answer.body, ECHOED);
+            let response = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
+            assert_eq!(response.body, ECHOED);
             wait(|| lingers() >= calls);
         }
     });
@@ -417,14 +417,14 @@ fn the_core_lingers_for_a_lone_client() {
 
 #[test]
 fn a_linger_timeout_or_spurious_wakeup_is_harmless() {
-    for server in [TestServer::patient(Duration::ZERO), TestServer::credulous()] {
+    for server in [TestServer::lingering(Duration::ZERO), TestServer::always_readable()] {
         test_server::client(&server, async |client| {
             for _ in 0..10 {
-                let answer = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
-                assert_eq!(answer.body, ECHOED);
+                let response = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
+                assert_eq!(response.body, ECHOED);
             }
         });
-        wait(|| server.count_heard("lingers") >= 10);
+        wait(|| server.count_events("lingers") >= 10);
     }
 }
 
@@ -433,21 +433,21 @@ fn the_core_does_not_linger_with_requests_pending() {
     const REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
     // More than hyper handles in one poll.
     const REQUESTS: usize = 100;
-    let server = TestServer::patient(Duration::from_secs(60));
+    let server = TestServer::lingering(Duration::from_secs(60));
     let mut stream = server.connect();
     stream.write_all(&REQUEST.repeat(REQUESTS)).expect("sent");
-    let mut answers = Vec::new();
-    while answers.windows(9).filter(|bytes| bytes == b"HTTP/1.1 ").count() < REQUESTS {
+    let mut responses = Vec::new();
+    while responses.windows(9).filter(|bytes| bytes == b"HTTP/1.1 ").count() < REQUESTS {
         let mut buffer = [0; 4096];
         let count = stream.read(&mut buffer).expect("no wait in between");
-        answers.extend_from_slice(&buffer[..count]);
+        responses.extend_from_slice(&buffer[..count]);
     }
 }
 
 #[test]
 fn the_core_does_not_linger_with_other_connections_or_calls() {
-    let server = TestServer::patient(Duration::from_secs(60));
-    let lingers = || server.count_heard("lingers");
+    let server = TestServer::lingering(Duration::from_secs(60));
+    let lingers = || server.count_events("lingers");
     let idle = server.connect();
     wait(|| server.open_connections() == 1);
     test_server::client(&server, async |client| {
@@ -462,7 +462,7 @@ fn the_core_does_not_linger_with_other_connections_or_calls() {
         body.send_data(ECHOED.into(), true).expect("sent");
         call(&client, request(PUT), &[ECHOED]).await.expect("a response");
         server.heard.lock().expect("not poisoned").push("go on".into());
-        assert_eq!(test_server::answer(slow).await.expect("a response").body, ECHOED);
+        assert_eq!(test_server::respond(slow).await.expect("a response").body, ECHOED);
     });
     let heard = server.heard.lock().expect("not poisoned").clone();
     let at = |what| heard.iter().position(|heard| heard.starts_with(what)).expect("heard");

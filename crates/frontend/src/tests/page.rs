@@ -2,14 +2,14 @@
 
 use cored_proto::METHODS;
 
-use super::super::{json, pages::START};
+use super::super::{endpoints::INDEX_HTML, json};
 use super::test_server::TestServer;
 
 #[test]
 fn the_page_has_a_strict_content_security_policy() {
     let server = TestServer::open();
     let (status, head, body) = server.http1("GET", "/", "");
-    assert_eq!((status, body.as_str()), (200, START));
+    assert_eq!((status, body.as_str()), (200, INDEX_HTML));
     assert!(head.contains("content-type: text/html; charset=utf-8"), "{head}");
     assert!(head.contains("x-content-type-options: nosniff"), "{head}");
     assert!(head.contains("content-security-policy: default-src 'none'; script-src 'sha256-"));
@@ -18,12 +18,12 @@ fn the_page_has_a_strict_content_security_policy() {
 
 #[test]
 fn the_page_is_self_contained_and_never_renders_data_as_html() {
-    for line in START.lines().filter(|line| line.contains("://")) {
+    for line in INDEX_HTML.lines().filter(|line| line.contains("://")) {
         // An XML namespace, which is never fetched.
         assert!(line.contains("xmlns='http://www.w3.org/2000/svg'"), "{line}");
     }
     for word in [" src=", "url(", "@import", "innerHTML", "outerHTML", "insertAdjacent", "eval("] {
-        assert!(!START.contains(word), "{word}");
+        assert!(!INDEX_HTML.contains(word), "{word}");
     }
 }
 
@@ -31,7 +31,7 @@ fn the_page_is_self_contained_and_never_renders_data_as_html() {
 #[test]
 fn the_page_calls_methods_that_exist() {
     let routes = json::table();
-    let (_, rest) = START.split_once("const METHODS = {").expect("the table");
+    let (_, rest) = INDEX_HTML.split_once("const METHODS = {").expect("the table");
     let (table, code) = rest.split_once("};").expect("its end");
     let words: Vec<&str> = table.split('\'').skip(1).step_by(2).collect();
     let named: Vec<(&str, &str)> = words.chunks(2).map(|pair| (pair[0], pair[1])).collect();

@@ -1,7 +1,7 @@
 //! `/v3/kv/raw/KEY`, backed by a stub store with two keys.
 
 use bytes::Bytes;
-use cored_api::{LongResponse, Response};
+use cored_api::{LargeResponse, Response};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use futures_lite::stream;
@@ -10,12 +10,12 @@ use pb::request_op::Request as Operation;
 use pb::response_op::Response as Outcome;
 use prost::Message as _;
 
-use super::test_server::{Heard, TestServer};
+use super::test_server::{EventLog, TestServer};
 
 const KEY: &str = "a//b \u{e9}";
 const PATH: &str = "/v3/kv/raw/a//b%20%C3%A9";
 const MOD_REVISION: i64 = 7;
-const LONG: usize = 100_000;
+const LARGE: usize = 100_000;
 
 fn header() -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: 9, ..Default::default() })
@@ -25,7 +25,7 @@ fn header() -> Option<pb::ResponseHeader> {
 pub(super) fn range(request: Bytes) -> Response {
     let key = pb::RangeRequest::decode(request).expect("a range").key;
     let value = match &key[..] {
-        b"long" => "v".repeat(LONG),
+        b"long" => "v".repeat(LARGE),
         key if key == KEY.as_bytes() => "<b>".to_owned(),
         _ => {
             return whole(
@@ -33,7 +33,7 @@ pub(super) fn range(request: Bytes) -> Response {
             );
         }
     };
-    let is_long = value.len() == LONG;
+    let is_large = value.len() == LARGE;
     let (create_revision, version, lease) = (5, 2, 3);
     let kv = KeyValue {
         key,
@@ -45,11 +45,11 @@ pub(super) fn range(request: Bytes) -> Response {
     };
     let head = pb::RangeResponse { header: header(), count: 1, ..Default::default() };
     let row = pb::RangeResponse { kvs: vec![kv], ..Default::default() };
-    if !is_long {
+    if !is_large {
         return whole([head.encode_to_vec(), row.encode_to_vec()].concat());
     }
-    let pieces = [head, row].map(|piece| Ok(Bytes::from(piece.encode_to_vec())));
-    Response::Long(LongResponse { len_bytes: 0, pieces: Box::pin(stream::iter(pieces)) })
+    let chunks = [head, row].map(|chunk| Ok(Bytes::from(chunk.encode_to_vec())));
+    Response::Large(LargeResponse { len_bytes: 0, chunks: Box::pin(stream::iter(chunks)) })
 }
 
 fn whole(message: Vec<u8>) -> Response {
@@ -57,7 +57,7 @@ fn whole(message: Vec<u8>) -> Response {
 }
 
 /// Serves a transaction that writes one key, and records its operation.
-pub(super) fn txn(request: Bytes, heard: &Heard) -> Response {
+pub(super) fn txn(request: Bytes, heard: &EventLog) -> Response {
     let txn = pb::TxnRequest::decode(request).expect("a transaction");
     let exists = |key: &Bytes| *key == KEY;
     let succeeded = txn.compare.iter().all(|compare| {
@@ -92,12 +92,12 @@ pub(super) fn txn(request: Bytes, heard: &Heard) -> Response {
 }
 
 /// Sends a request with additional headers. Returns status, headers and body.
-fn ask(server: &TestServer, verb: &str, path: &str, headers: &str) -> (u16, String, String) {
+fn request(server: &TestServer, verb: &str, path: &str, headers: &str) -> (u16, String, String) {
     let body = if verb == "PUT" { "Content-Length: 5\r\n\r\nhello" } else { "\r\n" };
     let request =
         format!("{verb} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}{body}");
-    let answer = server.raw(request.as_bytes());
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let response = server.raw(request.as_bytes());
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).expect("a status").parse().expect("a number");
     (status, head.to_ascii_lowercase(), body.to_owned())
 }
@@ -105,7 +105,7 @@ fn ask(server: &TestServer, verb: &str, path: &str, headers: &str) -> (u16, Stri
 #[test]
 fn a_value_is_returned_with_its_revisions_and_security_headers() {
     let server = TestServer::open();
-    let (status, head, body) = ask(&server, "GET", PATH, "");
+    let (status, head, body) = request(&server, "GET", PATH, "");
     assert_eq!((status, body.as_str()), (200, "<b>"));
     for header in [
         "content-type: application/octet-stream",
@@ -123,18 +123,18 @@ fn a_value_is_returned_with_its_revisions_and_security_headers() {
         assert!(head.contains(&format!("\r\n{header}")), "no {header} in {head}");
     }
     assert!(!head.contains("access-control"), "other sites must not read it: {head}");
-    let (status, head, body) = ask(&server, "HEAD", PATH, "");
+    let (status, head, body) = request(&server, "HEAD", PATH, "");
     assert_eq!((status, body.as_str()), (200, ""));
     assert!(head.contains("content-length: 3"), "{head}");
-    let (status, head, body) = ask(&server, "GET", "/v3/kv/raw/long", "");
-    assert_eq!((status, body.len()), (200, LONG));
+    let (status, head, body) = request(&server, "GET", "/v3/kv/raw/long", "");
+    assert_eq!((status, body.len()), (200, LARGE));
     assert!(head.contains("content-length: 100000") && !head.contains("chunked"), "{head}");
-    let (status, _, body) = ask(&server, "GET", "/v3/kv/raw/other", "");
+    let (status, _, body) = request(&server, "GET", "/v3/kv/raw/other", "");
     assert_eq!(
         (status, body.as_str()),
         (404, r#"{"code":5,"message":"etcdserver: key not found"}"#)
     );
-    let (status, _, body) = ask(&server, "GET", &format!("{PATH}?revision=x"), "");
+    let (status, _, body) = request(&server, "GET", &format!("{PATH}?revision=x"), "");
     assert_eq!((status, body.as_str()), (400, r#"{"code":3,"message":"invalid revision: \"x\""}"#));
 }
 
@@ -145,7 +145,7 @@ fn a_value_that_the_client_has_is_not_sent_again() {
         [("\"7\"", 304), ("W/\"7\"", 304), ("\"5\", \"7\"", 304), ("*", 304), ("\"6\"", 200)]
     {
         let headers = format!("If-None-Match: {known}\r\n");
-        assert_eq!(ask(&server, "GET", PATH, &headers).0, status, "{known}");
+        assert_eq!(request(&server, "GET", PATH, &headers).0, status, "{known}");
     }
 }
 
@@ -170,17 +170,17 @@ fn writes_honor_etag_preconditions() {
         ("POST", PATH, "", 405),
         ("OPTIONS", PATH, "", 405),
     ] {
-        let (got, head, _) = ask(&server, verb, path, headers);
+        let (got, head, _) = request(&server, verb, path, headers);
         assert_eq!(got, status, "{verb} {path} {headers}");
         assert!(!head.contains("access-control"), "{head}");
     }
-    let before = server.count_heard("RequestPut");
-    let (status, head, _) = ask(&server, "PUT", &format!("{PATH}?lease=12"), "");
+    let before = server.count_events("RequestPut");
+    let (status, head, _) = request(&server, "PUT", &format!("{PATH}?lease=12"), "");
     assert!(
         status == 204 && head.contains("etag: \"9\"") && head.contains("kv-revision: 9"),
         "{head}"
     );
-    assert_eq!(server.count_heard("RequestPut"), before + 1);
+    assert_eq!(server.count_events("RequestPut"), before + 1);
     let heard = server.heard.lock().expect("not poisoned").clone();
     let last = heard.last().expect("the put");
     assert!(last.contains("value: b\"hello\"") && last.contains("lease: 12"), "{last}");
@@ -191,9 +191,9 @@ fn cross_site_writes_are_rejected() {
     let server = TestServer::open();
     for headers in ["Origin: http://evil\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
         for verb in ["PUT", "DELETE"] {
-            assert_eq!(ask(&server, verb, PATH, headers).0, 403, "{verb} {headers}");
+            assert_eq!(request(&server, verb, PATH, headers).0, 403, "{verb} {headers}");
         }
     }
-    assert_eq!(server.count_heard("Request"), 0);
-    assert_eq!(ask(&server, "PUT", PATH, "Origin: http://x\r\n").0, 204, "same origin");
+    assert_eq!(server.count_events("Request"), 0);
+    assert_eq!(request(&server, "PUT", PATH, "Origin: http://x\r\n").0, 204, "same origin");
 }

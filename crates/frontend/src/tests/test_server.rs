@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::pages::Page;
+use cored_api::endpoints::Page;
 use cored_api::status::{Code, Status};
 use cored_api::stream::{Requests, Responses};
-use cored_api::{Caller, LongResponse, Response};
+use cored_api::{Caller, LargeResponse, Response};
 use cored_net::runtime;
 use cored_net::tls;
 use cored_proto::Method;
@@ -24,27 +24,28 @@ use http::{HeaderMap, Request};
 
 use super::raw;
 use crate::{
-    Acceptor, Access, Calls, Config, FrontEvent, Incoming, Limits, Listener, Offer, Security, serve,
+    Acceptor, Access, Config, FrontEvent, Incoming, Limits, Listener, Protocols, Security, Service,
+    serve,
 };
 
 /// A log of the calls that the service received, and of other test events.
-pub(super) type Heard = Arc<Mutex<Vec<String>>>;
+pub(super) type EventLog = Arc<Mutex<Vec<String>>>;
 
 /// A service that echoes requests. Some methods behave differently for specific tests.
 struct Echo {
-    heard: Heard,
+    heard: EventLog,
 }
 
 /// Records that a call was dropped.
-struct Dropped(Heard);
+struct DropRecorder(EventLog);
 
-impl Drop for Dropped {
+impl Drop for DropRecorder {
     fn drop(&mut self) {
         self.0.lock().expect("not poisoned").push("dropped".into());
     }
 }
 
-impl Calls for Echo {
+impl Service for Echo {
     async fn unary(
         self: Rc<Self>,
         method: &'static Method,
@@ -55,25 +56,25 @@ impl Calls for Echo {
         match method.name {
             "DeleteRange" => Err(Status::fixed(Code::NotFound, "no such k\u{e9}y: 100%")),
             "Compact" => {
-                let _dropped = Dropped(Arc::clone(&self.heard));
+                let _dropped = DropRecorder(Arc::clone(&self.heard));
                 pending().await
             }
             "HashKV" => {
-                let held = caller.memory.hold(1, 0).await?;
-                let pieces = stream::unfold(0, move |n| {
-                    held.taken();
+                let held = caller.memory.reserve(1, 0).await?;
+                let chunks = stream::unfold(0, move |n| {
+                    held.record_progress();
                     ready((n < 200).then(|| (Ok::<_, Status>(Bytes::from(vec![7; 10_000])), n + 1)))
                 });
-                let pieces = Box::pin(pieces);
-                Ok(Response::Long(LongResponse { len_bytes: 2_000_000, pieces }))
+                let chunks = Box::pin(chunks);
+                Ok(Response::Large(LargeResponse { len_bytes: 2_000_000, chunks }))
             }
             "Range" => Ok(raw::range(request)),
             "Txn" => Ok(raw::txn(request, &self.heard)),
             "Status" => {
-                let told = |heard: &Heard| {
+                let may_continue = |heard: &EventLog| {
                     heard.lock().expect("not poisoned").iter().any(|heard| heard == "go on")
                 };
-                while !told(&self.heard) {
+                while !may_continue(&self.heard) {
                     runtime::sleep(Duration::from_millis(1)).await;
                 }
                 Ok(request.into())
@@ -89,7 +90,7 @@ impl Calls for Echo {
         mut requests: Requests,
         responses: Responses,
     ) {
-        let _dropped = Dropped(Arc::clone(&self.heard));
+        let _dropped = DropRecorder(Arc::clone(&self.heard));
         match method.name {
             "Snapshot" => {
                 for _ in 0..200 {
@@ -108,7 +109,7 @@ impl Calls for Echo {
                     }
                 }
                 if method.name == "RangeStream" {
-                    responses.emptied().await;
+                    responses.drained().await;
                     self.heard.lock().expect("not poisoned").push("sent".into());
                 }
             }
@@ -135,7 +136,7 @@ pub(super) fn accept(
     let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = socket.local_addr().expect("bound");
     let security = if tls.is_some() { Security::Tls } else { Security::Plain };
-    let listener = Listener::tcp(socket, Offer::All, security).expect("it listens");
+    let listener = Listener::tcp(socket, Protocols::All, security).expect("it listens");
     let (acceptor, incoming) =
         Acceptor::start(vec![listener], tls, cores, limits, false).expect("threads");
     (address, acceptor, incoming)
@@ -147,7 +148,7 @@ type Wait = Box<dyn Fn(RawFd) -> bool + Send>;
 /// A running test server.
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
-    pub(super) heard: Heard,
+    pub(super) heard: EventLog,
     pub(super) events: Arc<Mutex<Vec<FrontEvent>>>,
     acceptor: RefCell<Option<Acceptor>>,
     done: mpsc::Receiver<()>,
@@ -168,18 +169,18 @@ impl TestServer {
 
     /// A server that lingers up to `timeout` for a lone client's next request, and records each
     /// wait.
-    pub(super) fn patient(timeout: Duration) -> TestServer {
+    pub(super) fn lingering(timeout: Duration) -> TestServer {
         TestServer::build(Limits::default(), Some(Box::new(move |fd| readable(fd, timeout))), None)
     }
 
     /// A server whose [`Config::linger`] always reports the socket as readable.
-    pub(super) fn credulous() -> TestServer {
+    pub(super) fn always_readable() -> TestServer {
         TestServer::build(Limits::default(), Some(Box::new(|_| true)), None)
     }
 
     fn build(limits: Limits, wait: Option<Wait>, tls: Option<tls::Server>) -> TestServer {
         let (address, acceptor, mut incoming) = accept(tls, 1, &limits);
-        let (heard, events) = (Heard::default(), Arc::new(Mutex::new(Vec::new())));
+        let (heard, events) = (EventLog::default(), Arc::new(Mutex::new(Vec::new())));
         let (finished, done) = mpsc::channel();
         let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
         let of_linger = Arc::clone(&heard);
@@ -195,7 +196,7 @@ impl TestServer {
                         on_event: Rc::new(move |event| {
                             of_config.lock().expect("not poisoned").push(event)
                         }),
-                        times: false,
+                        measures_durations: false,
                         linger: Box::new(move |fd| {
                             wait.as_ref().is_some_and(|wait| {
                                 of_linger.lock().expect("not poisoned").push("lingers".into());
@@ -234,10 +235,10 @@ impl TestServer {
     pub(super) fn raw(&self, bytes: &[u8]) -> String {
         let mut stream = self.connect();
         stream.write_all(bytes).expect("sent");
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // The server may reset the connection after responding.
-        let _ = stream.read_to_end(&mut answer);
-        String::from_utf8_lossy(&answer).into_owned()
+        let _ = stream.read_to_end(&mut response);
+        String::from_utf8_lossy(&response).into_owned()
     }
 
     /// Sends an HTTP/1.1 request. Returns status, headers and body.
@@ -253,7 +254,7 @@ impl TestServer {
         path: &str,
         body: &str,
     ) -> (u16, String, String) {
-        let answer = self.raw(
+        let response = self.raw(
             format!(
                 "{verb} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\
                  Content-Length: {}\r\n\r\n{body}",
@@ -261,13 +262,13 @@ impl TestServer {
             )
             .as_bytes(),
         );
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
         let status = head.split(' ').nth(1).expect("a status").parse().expect("a number");
         (status, head.to_ascii_lowercase(), body.to_owned())
     }
 
     /// Counts the recorded events that start with `what`.
-    pub(super) fn count_heard(&self, what: &str) -> usize {
+    pub(super) fn count_events(&self, what: &str) -> usize {
         let heard = self.heard.lock().expect("not poisoned");
         heard.iter().filter(|heard| heard.starts_with(what)).count()
     }
@@ -292,14 +293,14 @@ pub(super) fn wait(condition: impl Fn() -> bool) {
 
 /// The response to a gRPC call. The body includes the frame headers.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct CallResponse {
     pub(super) status: u16,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
     pub(super) trailers: HeaderMap,
 }
 
-impl Answer {
+impl CallResponse {
     /// The gRPC status code and message, from the trailers or the headers.
     pub(super) fn end(&self) -> (String, String) {
         let get = |name| {
@@ -339,27 +340,29 @@ pub(super) fn request(path: &str) -> http::request::Builder {
 pub(super) async fn call(
     client: &Client,
     request: http::request::Builder,
-    pieces: &[&[u8]],
-) -> Result<Answer, h2::Error> {
+    chunks: &[&[u8]],
+) -> Result<CallResponse, h2::Error> {
     let mut client = client.clone().ready().await?;
     let request = request.body(()).expect("a request");
-    let (response, mut sender) = client.send_request(request, pieces.is_empty())?;
-    for (at, piece) in pieces.iter().enumerate() {
+    let (response, mut sender) = client.send_request(request, chunks.is_empty())?;
+    for (at, chunk) in chunks.iter().enumerate() {
         // Sending fails if the server has already rejected the call.
-        let _ = sender.send_data(Bytes::copy_from_slice(piece), at + 1 == pieces.len());
+        let _ = sender.send_data(Bytes::copy_from_slice(chunk), at + 1 == chunks.len());
     }
-    answer(response).await
+    respond(response).await
 }
 
-pub(super) async fn answer(response: h2::client::ResponseFuture) -> Result<Answer, h2::Error> {
+pub(super) async fn respond(
+    response: h2::client::ResponseFuture,
+) -> Result<CallResponse, h2::Error> {
     let (head, mut body) = response.await?.into_parts();
     let mut bytes = BytesMut::new();
-    while let Some(piece) = body.data().await {
-        let piece = piece?;
-        body.flow_control().release_capacity(piece.len())?;
-        bytes.extend_from_slice(&piece);
+    while let Some(chunk) = body.data().await {
+        let chunk = chunk?;
+        body.flow_control().release_capacity(chunk.len())?;
+        bytes.extend_from_slice(&chunk);
     }
     let trailers = body.trailers().await?.unwrap_or_default();
     let (status, headers) = (head.status.as_u16(), head.headers);
-    Ok(Answer { status, headers, body: bytes.freeze(), trailers })
+    Ok(CallResponse { status, headers, body: bytes.freeze(), trailers })
 }

@@ -63,10 +63,10 @@ fn a_stream_sends_a_message_per_line_until_the_client_closes() {
     let (mut stream, head) = open(&server, "/v3/lease/keepalive", "Origin: http://x\r\n");
     // The example response from RFC 6455.
     assert!(head.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo=\r\n"), "{head}");
-    let answer = (TEXT, b"{\"result\":{}}".to_vec());
+    let response = (TEXT, b"{\"result\":{}}".to_vec());
     for _ in 0..3 {
         send(&mut stream, TEXT, b"{}");
-        assert_eq!(receive(&mut stream), answer);
+        assert_eq!(receive(&mut stream), response);
     }
     send(&mut stream, PING, b"there?");
     assert_eq!(receive(&mut stream), (PONG, b"there?".to_vec()));
@@ -74,11 +74,11 @@ fn a_stream_sends_a_message_per_line_until_the_client_closes() {
     send(&mut stream, PING, b"");
     assert_eq!(receive(&mut stream), (PONG, Vec::new()));
     send(&mut stream, 0x80, b"1}");
-    assert_eq!(receive(&mut stream), answer);
+    assert_eq!(receive(&mut stream), response);
     send(&mut stream, CLOSE, b"\x03\xe8");
     assert_eq!(receive(&mut stream), (CLOSE, b"\x03\xe8".to_vec()));
     assert_eq!(stream.read(&mut [0]).expect("closed"), 0);
-    assert_eq!(server.count_heard("dropped"), 1);
+    assert_eq!(server.count_events("dropped"), 1);
     wait(|| server.open_connections() == 0);
 }
 

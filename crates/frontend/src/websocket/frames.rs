@@ -176,7 +176,7 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// Appends the frames of `text` to `out`. `is_end` is whether the answer ends with it.
+    /// Appends the frames of `text` to `out`. `is_disconnect` is whether the answer ends with it.
     pub(super) fn encode(&mut self, text: &[u8], is_end: bool, out: &mut Vec<u8>) {
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             let (line, is_whole) = match line.strip_suffix(b"\n") {

@@ -33,10 +33,10 @@ use http::{Method as Verb, Response, StatusCode, Version};
 use http_body::Body as _;
 use sha1::{Digest as _, Sha1};
 
-use super::body::{Body, reserved};
+use super::body::{Body, with_reservation};
+use super::shutdown::{Stage, Ticket};
 use super::socket::Socket;
-use super::stop::{Stage, Ticket};
-use super::{Calls, Front, Origin, json, pages};
+use super::{ConnectionInfo, Front, Service, endpoints, json};
 use frames::{Encoder, Reason};
 use inbox::Inbox;
 
@@ -74,14 +74,14 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 /// Answers the request for a WebSocket.
 pub(super) fn accept<C>(
     front: &Front<C>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     path: &str,
     mut parts: Parts,
 ) -> Response<Body> {
     if !front.routes.contains_key(path) {
         return json::failed(&json::NOT_FOUND);
     }
-    if front.config.access.is_foreign(&parts) {
+    if front.config.access.is_cross_site(&parts) {
         return json::failed(&FOREIGN);
     }
     let key = parts.headers.get(SEC_WEBSOCKET_KEY).map_or(&b""[..], HeaderValue::as_bytes);
@@ -89,7 +89,7 @@ pub(super) fn accept<C>(
     let version = parts.headers.get(SEC_WEBSOCKET_VERSION).map(HeaderValue::as_bytes);
     let is_valid = parts.method == Verb::GET && parts.version == Version::HTTP_11 && is_key;
     if !is_valid || version != Some(b"13") {
-        let mut response = pages::text(StatusCode::BAD_REQUEST, "Bad Request\n");
+        let mut response = endpoints::text(StatusCode::BAD_REQUEST, "Bad Request\n");
         response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return response;
     }
@@ -122,9 +122,9 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Serves a connection after the answer of [`accept`] was written. `early` was received together with the request.
-pub(super) async fn serve<C: Calls>(
+pub(super) async fn serve<C: Service>(
     front: &Rc<Front<C>>,
-    origin: &Origin,
+    origin: &ConnectionInfo,
     upgrade: Upgrade,
     socket: Socket<Front<C>>,
     early: Bytes,
@@ -135,8 +135,8 @@ pub(super) async fn serve<C: Calls>(
         let Upgrade { path, parts } = upgrade;
         let request = inbox.clone();
         let answers = async {
-            let response = json::answer(front, origin, &path, parts, request).await;
-            send(&socket, reserved(response, &origin.memory).await.into_body()).await?;
+            let response = json::respond(front, origin, &path, parts, request).await;
+            send(&socket, with_reservation(response, &origin.memory).await.into_body()).await?;
             Ok(inbox.end().unwrap_or(Reason::Normal))
         };
         let reason = or(or(answers, inbox.listen()), watch(front, &inbox, &socket)).await?;
@@ -152,10 +152,10 @@ pub(super) async fn serve<C: Calls>(
     };
     let mut talk = pin!(talk);
     poll_fn(|cx| {
-        if ticket.stage(cx) == Stage::Cut {
+        if ticket.stage(cx) == Stage::Closing {
             return Poll::Ready(Ok(()));
         }
-        socket.begin_turn();
+        socket.reset_read_budget();
         let polled = talk.as_mut().poll(cx);
         // A client that does not read gets no further answers to its pings.
         while socket.poll_send(cx)?.is_ready()

@@ -5,11 +5,11 @@ use std::task::{Context, Poll};
 
 use bytes::Buf;
 
-use super::{Awaits, Connection, Ended, Side, WINDOW};
+use super::{Connection, ConnectionError, Expecting, Side, WINDOW};
 use crate::PREFACE;
 use crate::frame::{self, Fault, FrameHead, ID_MASK, Reason, number};
 use crate::head::Head;
-use crate::stream::{End, Gone, Stream};
+use crate::stream::{End, Stream, StreamReset};
 
 /// Setting IDs (RFC 9113, 6.5.2).
 const TABLE_BYTES: u16 = 1;
@@ -25,7 +25,7 @@ const LEAVE: [u8; 8] = *b"leaving\0";
 
 impl<D: Buf> Connection<D> {
     /// Writes the connection preface and the initial settings.
-    pub(super) fn greet(&mut self) {
+    pub(super) fn send_preface(&mut self) {
         let mut settings = vec![
             (STREAM_WINDOW, self.limits.stream_bytes_max),
             (HEAD_BYTES_MAX, self.limits.head_bytes_max as u32),
@@ -64,7 +64,7 @@ impl<D: Buf> Connection<D> {
         for &[a, b, ref value @ ..] in settings {
             self.setting(u16::from_be_bytes([a, b]), number(value))?;
         }
-        self.awaits = Awaits::Anything;
+        self.expecting = Expecting::Anything;
         frame::begin(&mut self.out, 0, frame::SETTINGS, frame::ACK, 0);
         self.progress();
         self.spend(10)
@@ -159,7 +159,7 @@ impl<D: Buf> Connection<D> {
         self.spend(1)
     }
 
-    pub(super) fn pinged(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {
+    pub(super) fn on_ping(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {
         if head.stream != 0 {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
@@ -167,8 +167,8 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Connection(Reason::FRAME_SIZE_ERROR));
         }
         if head.has(frame::ACK) {
-            if payload == LEAVE && self.leaving == Some(false) {
-                self.refuse_streams();
+            if payload == LEAVE && self.goaway_acked == Some(false) {
+                self.reject_streams();
             }
             return self.spend(1);
         }
@@ -176,7 +176,7 @@ impl<D: Buf> Connection<D> {
         self.out.extend_from_slice(payload);
         if self.side == Side::Server {
             let (is_idle, interval_min) = (self.streams.is_empty(), self.limits.ping_interval_min);
-            self.patience.ping(interval_min, is_idle).map_err(|_| Fault::TooManyPings)?;
+            self.flood_limit.ping(interval_min, is_idle).map_err(|_| Fault::TooManyPings)?;
         }
         self.spend(1)
     }
@@ -192,24 +192,24 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Starts a graceful shutdown (RFC 9113, 6.8) by telling the peer to open no more streams. Once
-    /// it acknowledges, new streams are rejected. [`Connection::has_left`] reports when the
+    /// it acknowledges, new streams are rejected. [`Connection::is_shut_down`] reports when the
     /// remaining streams have finished.
     pub fn leave(&mut self) {
-        if self.leaving.is_none() {
-            self.leaving = Some(false);
+        if self.goaway_acked.is_none() {
+            self.goaway_acked = Some(false);
             self.goaway(ID_MASK, Reason::NO_ERROR, "");
             self.put_ping(LEAVE);
         }
     }
 
-    fn refuse_streams(&mut self) {
-        self.leaving = Some(true);
+    fn reject_streams(&mut self) {
+        self.goaway_acked = Some(true);
         self.goaway(self.last, Reason::NO_ERROR, "");
     }
 
     /// Whether a graceful shutdown has completed.
-    pub fn has_left(&self) -> bool {
-        self.leaving == Some(true) && self.streams.is_empty()
+    pub fn is_shut_down(&self) -> bool {
+        self.goaway_acked == Some(true) && self.streams.is_empty()
     }
 
     fn goaway(&mut self, last: u32, reason: Reason, text: &str) {
@@ -220,13 +220,13 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Terminates the connection immediately.
-    pub(super) fn end(&mut self, reason: Reason, text: &'static str) -> Ended {
+    pub(super) fn end(&mut self, reason: Reason, text: &'static str) -> ConnectionError {
         self.goaway(self.last, reason, text);
-        Ended { reason, text }
+        ConnectionError { reason, text }
     }
 
     /// Handles GOAWAY: the peer accepts no more streams.
-    pub(super) fn peer_leaves(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {
+    pub(super) fn on_goaway(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {
         if head.stream != 0 {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
@@ -234,7 +234,7 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Connection(Reason::FRAME_SIZE_ERROR));
         }
         if self.side == Side::Client {
-            self.is_left = true;
+            self.is_draining = true;
             self.wake_openers();
             let last = number(payload) & ID_MASK;
             let late: Vec<u32> = self.streams.keys().copied().filter(|id| *id > last).collect();
@@ -248,7 +248,7 @@ impl<D: Buf> Connection<D> {
 
     /// Closes all streams after the connection is lost.
     pub fn lose(&mut self) {
-        self.is_left = true;
+        self.is_draining = true;
         self.wake_openers();
         let open: Vec<u32> = self.streams.keys().copied().collect();
         for id in open {
@@ -268,9 +268,9 @@ impl<D: Buf> Connection<D> {
         head: &Rc<Head>,
         chunk: &mut Option<D>,
         end: &mut End,
-    ) -> Poll<Result<u32, Gone>> {
-        if self.is_left || self.next > ID_MASK {
-            return Poll::Ready(Err(Gone(Reason::REFUSED_STREAM)));
+    ) -> Poll<Result<u32, StreamReset>> {
+        if self.is_draining || self.next > ID_MASK {
+            return Poll::Ready(Err(StreamReset(Reason::REFUSED_STREAM)));
         }
         if self.streams.len() >= self.peer_streams_max as usize {
             self.openers.push(cx.waker().clone());
@@ -292,13 +292,17 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Returns the response headers, once. Fails if the stream was reset.
-    pub fn poll_answer(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<Result<Rc<Head>, Gone>> {
+    pub fn poll_response(
+        &mut self,
+        id: u32,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Rc<Head>, StreamReset>> {
         let Some(stream) = self.streams.get_mut(&id) else {
-            return Poll::Ready(Err(Gone(Reason::CANCEL)));
+            return Poll::Ready(Err(StreamReset(Reason::CANCEL)));
         };
         match (stream.head.take(), stream.reset) {
             (Some(head), _) => Poll::Ready(Ok(head)),
-            (None, Some(reason)) => Poll::Ready(Err(Gone(reason))),
+            (None, Some(reason)) => Poll::Ready(Err(StreamReset(reason))),
             (None, None) => {
                 stream.reader = Some(cx.waker().clone());
                 Poll::Pending

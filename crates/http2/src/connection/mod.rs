@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use bytes::Buf;
 
 use crate::PREFACE;
+use crate::flood_limit::FloodLimit;
 use crate::frame::{self, Fault, FrameHead, HEAD_BYTES, PAYLOAD_MAX, Reason};
 use crate::head::Head;
 use crate::hpack::{Decoder, Encoder};
-use crate::patience::Patience;
 use crate::stream::{Credit, Streams};
 
 /// Limits imposed on the peer.
@@ -37,7 +37,7 @@ pub struct Limits {
 /// A fatal connection error. The GOAWAY frame for the peer is already in the output.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason} {text}")]
-pub struct Ended {
+pub struct ConnectionError {
     pub reason: Reason,
     /// The GOAWAY frame's debug data.
     pub text: &'static str,
@@ -47,14 +47,14 @@ pub struct Ended {
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// New requests.
-    pub opened: Vec<Opened>,
+    pub opened: Vec<NewRequest>,
     /// Scratch buffer for decoding headers.
     head: Head,
 }
 
 /// A new request. Its body may arrive later.
 #[derive(Clone, Debug)]
-pub struct Opened {
+pub struct NewRequest {
     pub stream: u32,
     /// Shared between requests on a connection that have identical headers.
     pub head: Rc<Head>,
@@ -68,7 +68,7 @@ enum Side {
 
 /// What the peer must send next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Awaits {
+enum Expecting {
     Preface,
     Settings,
     Anything,
@@ -87,14 +87,14 @@ struct Block {
 pub struct Connection<D> {
     side: Side,
     limits: Limits,
-    awaits: Awaits,
+    expecting: Expecting,
     /// An incomplete frame.
     partial: Vec<u8>,
     block: Option<Block>,
     decoder: Decoder,
     encoder: Encoder,
     streams: Streams<D>,
-    patience: Patience,
+    flood_limit: FloodLimit,
 
     /// The highest stream ID the peer has opened.
     last: u32,
@@ -114,14 +114,14 @@ pub struct Connection<D> {
     /// Streams that have data to send but have exhausted their own window.
     stalled: BTreeSet<u32>,
     /// `Some` once we have sent a graceful GOAWAY; `Some(true)` once the peer has acknowledged it.
-    leaving: Option<bool>,
+    goaway_acked: Option<bool>,
 
     /// The ID of a client's next stream.
     next: u32,
     /// The server's limit on a client's concurrent streams.
     peer_streams_max: u32,
     /// The server accepts no more streams.
-    is_left: bool,
+    is_draining: bool,
     openers: Vec<Waker>,
     data: PhantomData<D>,
 }
@@ -142,16 +142,16 @@ impl<D: Buf> Connection<D> {
     }
 
     fn new(side: Side, limits: Limits) -> Connection<D> {
-        let awaits = if side == Side::Server { Awaits::Preface } else { Awaits::Settings };
+        let expecting = if side == Side::Server { Expecting::Preface } else { Expecting::Settings };
         let mut connection = Connection {
             side,
-            awaits,
+            expecting,
             partial: Vec::new(),
             block: None,
             decoder: Decoder::default(),
             encoder: Encoder::default(),
             streams: Streams::default(),
-            patience: Patience::default(),
+            flood_limit: FloodLimit::default(),
             last: 0,
             ended: VecDeque::new(),
             credit: Credit::new(limits.connection_bytes_max),
@@ -161,15 +161,15 @@ impl<D: Buf> Connection<D> {
             stream_window: WINDOW.into(),
             window_offset_max: 0,
             stalled: BTreeSet::new(),
-            leaving: None,
+            goaway_acked: None,
             next: 1,
             peer_streams_max: u32::MAX,
-            is_left: false,
+            is_draining: false,
             openers: Vec::new(),
             data: PhantomData,
             limits,
         };
-        connection.greet();
+        connection.send_preface();
         connection
     }
 
@@ -178,7 +178,12 @@ impl<D: Buf> Connection<D> {
     ///
     /// Fails if the peer violates the protocol or exceeds the flood limit. The caller must then
     /// send the output and close the connection.
-    pub fn receive(&mut self, now: Instant, bytes: &[u8], inbox: &mut Inbox) -> Result<(), Ended> {
+    pub fn receive(
+        &mut self,
+        now: Instant,
+        bytes: &[u8],
+        inbox: &mut Inbox,
+    ) -> Result<(), ConnectionError> {
         let received = self.receive_frames(now, bytes, inbox);
         if received.is_err() {
             // Otherwise the next connection to use this inbox would run these requests.
@@ -192,8 +197,8 @@ impl<D: Buf> Connection<D> {
         now: Instant,
         mut bytes: &[u8],
         inbox: &mut Inbox,
-    ) -> Result<(), Ended> {
-        self.patience.set_now(now);
+    ) -> Result<(), ConnectionError> {
+        self.flood_limit.set_now(now);
         while !self.partial.is_empty() && !bytes.is_empty() {
             // Copy only enough to complete the partial frame.
             let missing = self.next_len(&self.partial) - self.partial.len();
@@ -214,7 +219,7 @@ impl<D: Buf> Connection<D> {
     /// The length of the next frame or preface, as far as `bytes` reveals it.
     fn next_len(&self, bytes: &[u8]) -> usize {
         match bytes.first_chunk() {
-            _ if self.awaits == Awaits::Preface => PREFACE.len(),
+            _ if self.expecting == Expecting::Preface => PREFACE.len(),
             None => HEAD_BYTES,
             // `take` rejects larger frames.
             Some(head) => HEAD_BYTES + FrameHead::read(head).len.min(PAYLOAD_MAX),
@@ -222,8 +227,12 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Processes complete frames and returns the remainder.
-    fn take<'a>(&mut self, mut bytes: &'a [u8], inbox: &mut Inbox) -> Result<&'a [u8], Ended> {
-        if self.awaits == Awaits::Preface {
+    fn take<'a>(
+        &mut self,
+        mut bytes: &'a [u8],
+        inbox: &mut Inbox,
+    ) -> Result<&'a [u8], ConnectionError> {
+        if self.expecting == Expecting::Preface {
             let have = bytes.len().min(PREFACE.len());
             if bytes[..have] != PREFACE[..have] {
                 return Err(self.end(Reason::PROTOCOL_ERROR, ""));
@@ -232,7 +241,7 @@ impl<D: Buf> Connection<D> {
                 return Ok(bytes);
             }
             bytes = &bytes[have..];
-            self.awaits = Awaits::Settings;
+            self.expecting = Expecting::Settings;
         }
         while let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() {
             let head = FrameHead::read(head);
@@ -266,7 +275,8 @@ impl<D: Buf> Connection<D> {
 
     fn frame(&mut self, head: FrameHead, payload: &[u8], inbox: &mut Inbox) -> Result<(), Fault> {
         let protocol_error = Err(Fault::Connection(Reason::PROTOCOL_ERROR));
-        if self.awaits == Awaits::Settings && (head.kind != frame::SETTINGS || head.has(frame::ACK))
+        if self.expecting == Expecting::Settings
+            && (head.kind != frame::SETTINGS || head.has(frame::ACK))
         {
             return protocol_error;
         }
@@ -277,11 +287,11 @@ impl<D: Buf> Connection<D> {
             frame::DATA => self.data(head, payload),
             frame::HEADERS => self.headers(head, payload, inbox),
             frame::CONTINUATION => self.continuation(head, payload, inbox),
-            frame::RST_STREAM => self.peer_resets(head, payload),
+            frame::RST_STREAM => self.on_reset(head, payload),
             frame::WINDOW_UPDATE => self.window_update(head.stream, payload),
             frame::SETTINGS => self.settings(head, payload),
-            frame::PING => self.pinged(head, payload),
-            frame::GOAWAY => self.peer_leaves(head, payload),
+            frame::PING => self.on_ping(head, payload),
+            frame::GOAWAY => self.on_goaway(head, payload),
             frame::PRIORITY => self.priority(head.stream, payload),
             frame::PUSH_PROMISE => protocol_error,
             // Unknown extension frames are ignored.
@@ -295,7 +305,7 @@ impl<D: Buf> Connection<D> {
         if self.side == Side::Client {
             return Ok(());
         }
-        self.patience.spend(units).map_err(|_| Fault::Connection(Reason::ENHANCE_YOUR_CALM))
+        self.flood_limit.spend(units).map_err(|_| Fault::Connection(Reason::ENHANCE_YOUR_CALM))
     }
 
     pub fn open_streams(&self) -> usize {

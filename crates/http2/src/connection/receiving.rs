@@ -5,10 +5,10 @@ use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{Block, Connection, ENDED_MAX, Inbox, Opened, Side};
+use super::{Block, Connection, ENDED_MAX, Inbox, NewRequest, Side};
 use crate::frame::{self, Fault, FrameHead, Reason, number};
-use crate::head::{Head, Place};
-use crate::stream::{Gone, Stream};
+use crate::head::{Head, HeadRole};
+use crate::stream::{Stream, StreamReset};
 
 /// Header lists larger than this count against the flood limit.
 const LARGE_HEAD_BYTES: usize = 4 << 10;
@@ -74,9 +74,9 @@ impl<D: Buf> Connection<D> {
         if self.side == Side::Server && id > self.last {
             return self.request(id, block, is_last, inbox);
         }
-        let awaits_answer =
-            self.side == Side::Client && self.streams.get(&id).is_some_and(|it| !it.is_answered);
-        let place = if awaits_answer { Place::Response } else { Place::Trailers };
+        let awaits_response =
+            self.side == Side::Client && self.streams.get(&id).is_some_and(|it| !it.is_responded);
+        let place = if awaits_response { HeadRole::Response } else { HeadRole::Trailers };
         let head = self.decode(id, place, block, inbox);
         if let Err(fault @ Fault::Connection(_)) = head {
             return Err(fault);
@@ -91,18 +91,18 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Stream(id, Reason::STREAM_CLOSED));
         }
         let head = head?;
-        if awaits_answer {
+        if awaits_response {
             let is_informational = head.get(":status").is_some_and(|status| status[0] == b'1');
             if !is_informational {
                 stream.missing = head.content_length.filter(|_| !is_last);
-                stream.is_answered = true;
+                stream.is_responded = true;
                 stream.head = Some(head);
                 stream.wake_reader();
             }
         } else if is_last {
             stream.trailers = Some(head);
         }
-        match (is_last, awaits_answer) {
+        match (is_last, awaits_response) {
             (true, _) => self.receive_end(id),
             (false, true) => Ok(()),
             (false, false) => Err(Fault::Stream(id, Reason::PROTOCOL_ERROR)),
@@ -117,8 +117,9 @@ impl<D: Buf> Connection<D> {
         inbox: &mut Inbox,
     ) -> Result<(), Fault> {
         self.last = id;
-        let head = self.decode(id, Place::Request, block, inbox)?;
-        if self.streams.len() >= self.limits.streams_max as usize || self.leaving == Some(true) {
+        let head = self.decode(id, HeadRole::Request, block, inbox)?;
+        if self.streams.len() >= self.limits.streams_max as usize || self.goaway_acked == Some(true)
+        {
             return Err(Fault::Stream(id, Reason::REFUSED_STREAM));
         }
         let credit = self.limits.stream_bytes_max;
@@ -127,7 +128,7 @@ impl<D: Buf> Connection<D> {
         if is_last {
             self.receive_end(id)?;
         }
-        inbox.opened.push(Opened { stream: id, head });
+        inbox.opened.push(NewRequest { stream: id, head });
         Ok(())
     }
 
@@ -136,7 +137,7 @@ impl<D: Buf> Connection<D> {
     fn decode(
         &mut self,
         stream: u32,
-        place: Place,
+        place: HeadRole,
         block: &[u8],
         inbox: &mut Inbox,
     ) -> Result<Rc<Head>, Fault> {
@@ -218,7 +219,7 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
-    pub(super) fn peer_resets(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {
+    pub(super) fn on_reset(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {
         let id = head.stream;
         if payload.len() != 4 {
             return Err(Fault::Connection(Reason::FRAME_SIZE_ERROR));
@@ -228,7 +229,8 @@ impl<D: Buf> Connection<D> {
         }
         // Cancellation is how a watch normally finishes, and a client may cancel any number
         // together. Only a request reset before its response starts is wasted work.
-        let cost = self.streams.get(&id).map_or(1, |stream| if stream.is_answered { 0 } else { 2 });
+        let cost =
+            self.streams.get(&id).map_or(1, |stream| if stream.is_responded { 0 } else { 2 });
         self.close(id, Reason(number(payload)));
         self.spend(cost)
     }
@@ -301,13 +303,13 @@ impl<D: Buf> Connection<D> {
         &mut self,
         id: u32,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<Bytes>, Gone>> {
+    ) -> Poll<Result<Option<Bytes>, StreamReset>> {
         let Some(stream) = self.streams.get_mut(&id) else {
-            return Poll::Ready(Err(Gone(Reason::CANCEL)));
+            return Poll::Ready(Err(StreamReset(Reason::CANCEL)));
         };
         if stream.body.is_empty() {
             return match (stream.reset, stream.is_received) {
-                (Some(reason), _) => Poll::Ready(Err(Gone(reason))),
+                (Some(reason), _) => Poll::Ready(Err(StreamReset(reason))),
                 (None, true) => Poll::Ready(Ok(None)),
                 (None, false) => {
                     stream.reader = Some(cx.waker().clone());
@@ -333,9 +335,9 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Ready when the peer has reset the stream.
-    pub fn poll_gone(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<Gone> {
+    pub fn poll_gone(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<StreamReset> {
         match self.streams.get_mut(&id) {
-            None => Poll::Ready(Gone(Reason::CANCEL)),
+            None => Poll::Ready(StreamReset(Reason::CANCEL)),
             Some(stream) => {
                 stream.reader = Some(cx.waker().clone());
                 Poll::Pending

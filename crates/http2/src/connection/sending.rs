@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut as _};
 use super::{Connection, OUT_BYTES_MAX, Side};
 use crate::frame::{self, HEAD_BYTES, PAYLOAD_MAX, Reason};
 use crate::head::Head;
-use crate::stream::{End, Gone};
+use crate::stream::{End, StreamReset};
 
 impl<D: Buf> Connection<D> {
     /// The bytes to send to the peer. Drain them, then call [`Connection::progress`].
@@ -17,9 +17,9 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Sends response headers and optional data. Does nothing if the client has reset the stream.
-    pub fn answer(&mut self, id: u32, head: &Rc<Head>, chunk: Option<D>, end: End) {
+    pub fn respond(&mut self, id: u32, head: &Rc<Head>, chunk: Option<D>, end: End) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        stream.is_answered = true;
+        stream.is_responded = true;
         let is_last = chunk.is_none() && matches!(end, End::Last);
         self.put_head(id, head, is_last);
         if is_last {
@@ -43,11 +43,11 @@ impl<D: Buf> Connection<D> {
     }
 
     /// Ready once the previous chunk has been sent. Fails if the stream was reset.
-    pub fn poll_sent(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<Result<(), Gone>> {
+    pub fn poll_sent(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<Result<(), StreamReset>> {
         match self.streams.get_mut(&id) {
-            None => Poll::Ready(Err(Gone(Reason::CANCEL))),
+            None => Poll::Ready(Err(StreamReset(Reason::CANCEL))),
             Some(stream) if stream.chunk.is_none() => {
-                Poll::Ready(stream.reset.map_or(Ok(()), |reason| Err(Gone(reason))))
+                Poll::Ready(stream.reset.map_or(Ok(()), |reason| Err(StreamReset(reason))))
             }
             Some(stream) => {
                 stream.writer = Some(cx.waker().clone());
@@ -90,7 +90,7 @@ impl<D: Buf> Connection<D> {
             stream.window_offset -= len as i64;
             frame::begin(&mut self.out, len, frame::DATA, flags, id);
             self.out.put(chunk.take(len));
-            self.patience.has_sent = true;
+            self.flood_limit.has_sent = true;
             if len < left {
                 return self.schedule(id);
             }
@@ -124,7 +124,7 @@ impl<D: Buf> Connection<D> {
             return stream.wake_writer();
         }
         if stream.is_received {
-            self.patience.earn(2);
+            self.flood_limit.earn(2);
         } else {
             // The client need not send the rest.
             frame::put_number(&mut self.out, frame::RST_STREAM, id, Reason::NO_ERROR.0);
@@ -138,7 +138,7 @@ impl<D: Buf> Connection<D> {
         let end = if is_last { frame::END_STREAM } else { 0 };
         frame::begin(&mut self.out, 0, frame::HEADERS, frame::END_HEADERS | end, id);
         self.encoder.encode(head, &mut self.out);
-        self.patience.has_sent = true;
+        self.flood_limit.has_sent = true;
         let len = self.out.len() - start - HEAD_BYTES;
         if len <= PAYLOAD_MAX {
             let [_, len @ ..] = (len as u32).to_be_bytes();

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use super::{Corrupt, FIELD_OVERHEAD, TABLE_BYTES_MAX, huffman, statics};
-use crate::head::{Head, Place};
+use super::{DecodeError, FIELD_OVERHEAD, TABLE_BYTES_MAX, huffman, static_table};
+use crate::head::{Head, HeadRole};
 
 /// Number of recent header blocks whose decoded form is cached.
 const KNOWN_MAX: usize = 4;
@@ -24,7 +24,7 @@ pub(crate) struct Decoder {
     size_max: usize,
     /// Blocks that do not modify the table, with their decoded form. Cleared when the table
     /// changes.
-    known: Vec<(Place, Box<[u8]>, Rc<Head>)>,
+    known: Vec<(HeadRole, Box<[u8]>, Rc<Head>)>,
     /// The next slot in `known` to overwrite.
     next: usize,
 }
@@ -42,15 +42,16 @@ impl Default for Decoder {
 
 impl Decoder {
     /// Returns the cached, already validated header list for `block`.
-    pub(crate) fn known(&self, place: Place, block: &[u8]) -> Option<&Rc<Head>> {
-        let same =
-            |(own_place, own, _): &&(Place, Box<[u8]>, _)| **own == *block && *own_place == place;
+    pub(crate) fn known(&self, place: HeadRole, block: &[u8]) -> Option<&Rc<Head>> {
+        let same = |(own_place, own, _): &&(HeadRole, Box<[u8]>, _)| {
+            **own == *block && *own_place == place
+        };
         self.known.iter().find(same).map(|(_, _, head)| head)
     }
 
     /// Caches a header list for [`Decoder::known`]. It must just have been decoded from `block`
     /// without changing the table, and have passed validation.
-    pub(crate) fn keep(&mut self, place: Place, block: &[u8], head: &Rc<Head>) {
+    pub(crate) fn keep(&mut self, place: HeadRole, block: &[u8], head: &Rc<Head>) {
         if block.len() > KNOWN_BYTES_MAX {
             return;
         }
@@ -69,13 +70,13 @@ impl Decoder {
         mut block: &[u8],
         head: &mut Head,
         size_max: usize,
-    ) -> Result<bool, Corrupt> {
+    ) -> Result<bool, DecodeError> {
         let (mut is_stable, mut may_resize, mut copied) = (true, true, 0);
         while let Some(&first) = block.first() {
             if first & 0xe0 == 0x20 {
                 let size_max = integer(&mut block, 5)?;
                 if !may_resize || size_max > TABLE_BYTES_MAX {
-                    return Err(Corrupt);
+                    return Err(DecodeError);
                 }
                 self.size_max = size_max;
                 self.evict(size_max);
@@ -102,7 +103,7 @@ impl Decoder {
             // A few bytes can reference a long name many times.
             copied += name_len;
             if copied > size_max.saturating_mul(COPIED_MAX) {
-                return Err(Corrupt);
+                return Err(DecodeError);
             }
             string(&mut block, &mut text)?;
             if has_room {
@@ -116,13 +117,13 @@ impl Decoder {
         Ok(is_stable)
     }
 
-    fn field(&self, index: usize) -> Result<(&[u8], &[u8]), Corrupt> {
-        let index = index.checked_sub(1).ok_or(Corrupt)?;
-        if let Some((name, value)) = statics::FIELDS.get(index) {
+    fn field(&self, index: usize) -> Result<(&[u8], &[u8]), DecodeError> {
+        let index = index.checked_sub(1).ok_or(DecodeError)?;
+        if let Some((name, value)) = static_table::FIELDS.get(index) {
             return Ok((name.as_bytes(), value.as_bytes()));
         }
         let Field(text, name_len) =
-            self.fields.get(index - statics::FIELDS.len()).ok_or(Corrupt)?;
+            self.fields.get(index - static_table::FIELDS.len()).ok_or(DecodeError)?;
         Ok(text.split_at(*name_len))
     }
 
@@ -148,20 +149,20 @@ impl Decoder {
 }
 
 /// Reads an integer with a `bits`-bit prefix. Rejects more than five continuation bytes.
-fn integer(block: &mut &[u8], bits: u32) -> Result<usize, Corrupt> {
-    let (&first, mut rest) = block.split_first().ok_or(Corrupt)?;
+fn integer(block: &mut &[u8], bits: u32) -> Result<usize, DecodeError> {
+    let (&first, mut rest) = block.split_first().ok_or(DecodeError)?;
     let prefix_max = (1 << bits) - 1;
     let mut value = usize::from(first) & prefix_max;
     if value == prefix_max {
         for shift in [0, 7, 14, 21, 28] {
-            let (&byte, after) = rest.split_first().ok_or(Corrupt)?;
+            let (&byte, after) = rest.split_first().ok_or(DecodeError)?;
             rest = after;
             value += usize::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 break;
             }
             if shift == 28 {
-                return Err(Corrupt);
+                return Err(DecodeError);
             }
         }
     }
@@ -169,10 +170,10 @@ fn integer(block: &mut &[u8], bits: u32) -> Result<usize, Corrupt> {
     Ok(value)
 }
 
-fn string(block: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Corrupt> {
-    let is_huffman = block.first().ok_or(Corrupt)? & 0x80 != 0;
+fn string(block: &mut &[u8], out: &mut Vec<u8>) -> Result<(), DecodeError> {
+    let is_huffman = block.first().ok_or(DecodeError)? & 0x80 != 0;
     let len = integer(block, 7)?;
-    let (text, rest) = block.split_at_checked(len).ok_or(Corrupt)?;
+    let (text, rest) = block.split_at_checked(len).ok_or(DecodeError)?;
     *block = rest;
     if is_huffman {
         return huffman::decode(text, out);

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use super::{FIELD_OVERHEAD, TABLE_BYTES_MAX, statics};
+use super::{FIELD_OVERHEAD, TABLE_BYTES_MAX, static_table};
 use crate::head::Head;
 
 /// Number of header lists whose encoding is cached.
@@ -19,7 +19,7 @@ pub(crate) struct Encoder {
     size: usize,
     size_max: usize,
     /// The next block must empty the peer's table and announce the new `size_max`.
-    is_smaller: bool,
+    needs_size_update: bool,
     /// Fully indexed header lists and their encoding.
     known: Vec<(Rc<Head>, Box<[u8]>)>,
     next: usize,
@@ -28,8 +28,8 @@ pub(crate) struct Encoder {
 impl Default for Encoder {
     fn default() -> Self {
         let (fields, known) = (Vec::new(), Vec::new());
-        let (size, size_max, is_smaller) = (0, TABLE_BYTES_MAX, false);
-        Encoder { fields, size, size_max, is_smaller, known, next: 0 }
+        let (size, size_max, needs_size_update) = (0, TABLE_BYTES_MAX, false);
+        Encoder { fields, size, size_max, needs_size_update, known, next: 0 }
     }
 }
 
@@ -39,7 +39,7 @@ impl Encoder {
         if size_max < self.size_max {
             self.size_max = size_max;
             self.size = 0;
-            self.is_smaller = true;
+            self.needs_size_update = true;
             self.fields.clear();
             self.known.clear();
             self.next = 0;
@@ -51,7 +51,7 @@ impl Encoder {
             out.extend_from_slice(known);
             return;
         }
-        if std::mem::take(&mut self.is_smaller) {
+        if std::mem::take(&mut self.needs_size_update) {
             out.push(0x20);
             integer(out, 0x20, 5, self.size_max);
         }
@@ -73,14 +73,14 @@ impl Encoder {
     /// Appends a field. Returns whether it was already indexed.
     fn field(&mut self, name: &[u8], value: &[u8], may_index: bool, out: &mut Vec<u8>) -> bool {
         let statics =
-            || statics::FIELDS.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
+            || static_table::FIELDS.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         if let Some(at) = statics().position(|own| own == (name, value)) {
             integer(out, 0x80, 7, at + 1);
             return true;
         }
         let same = |(own_name, own): &Field| **own_name == *name && **own == *value;
         if let Some(at) = self.fields.iter().position(same) {
-            integer(out, 0x80, 7, statics::FIELDS.len() + self.fields.len() - at);
+            integer(out, 0x80, 7, static_table::FIELDS.len() + self.fields.len() - at);
             return true;
         }
         let size = name.len() + value.len() + FIELD_OVERHEAD;

@@ -1,7 +1,7 @@
 //! Huffman decoding of strings (RFC 7541, 5.2 and appendix B). The code is canonical, so the code
 //! lengths determine the codes.
 
-use super::Corrupt;
+use super::DecodeError;
 
 /// Codes up to this length take a single table lookup. They cover nearly all text.
 const SHORT_BITS: usize = 9;
@@ -53,7 +53,7 @@ const fn codes() -> Codes {
 }
 
 /// Appends the decoded text to `out`.
-pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), Corrupt> {
+pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let mut coded = coded.iter();
     // A left-aligned bit buffer and the number of valid bits in it.
     let (mut bits, mut count) = (0_u64, 0);
@@ -72,7 +72,7 @@ pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), Corrupt> {
         if len > count {
             // Padding must be a prefix of the EOS code, which is all ones.
             let is_padding = count < 8 && bits.leading_ones() as usize >= count;
-            return if is_padding { Ok(()) } else { Err(Corrupt) };
+            return if is_padding { Ok(()) } else { Err(DecodeError) };
         }
         out.push(symbol);
         bits <<= len;
@@ -81,7 +81,7 @@ pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), Corrupt> {
 }
 
 /// Finds a code that is longer than [`SHORT_BITS`].
-fn long(bits: u64) -> Result<(u8, usize), Corrupt> {
+fn long(bits: u64) -> Result<(u8, usize), DecodeError> {
     for len in SHORT_BITS + 1..=LONGEST_BITS {
         let code = (bits >> (64 - len)) as u32;
         let ((first, place), (_, next_place)) = (CODES.first[len], CODES.first[len + 1]);
@@ -91,7 +91,7 @@ fn long(bits: u64) -> Result<(u8, usize), Corrupt> {
             return Ok((u8::try_from(symbol).unwrap_or_default(), end_len(symbol, len)));
         }
     }
-    Err(Corrupt)
+    Err(DecodeError)
 }
 
 /// Reports EOS as longer than any input, so that it is accepted only as padding.

@@ -4,7 +4,7 @@
 mod decoder;
 mod encoder;
 mod huffman;
-mod statics;
+mod static_table;
 
 pub(crate) use decoder::Decoder;
 pub(crate) use encoder::Encoder;
@@ -17,7 +17,7 @@ const FIELD_OVERHEAD: usize = 32;
 
 /// A header block could not be decoded, so the two tables may have diverged.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Corrupt;
+pub(crate) struct DecodeError;
 
 #[cfg(test)]
 mod tests;

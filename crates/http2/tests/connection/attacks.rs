@@ -141,8 +141,8 @@ fn windows_of_one_byte() {
     assert_attack_is_stopped(|server, id| match id {
         1 => [frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]), frame(1, 5, 1, HEAD)].concat(),
         3 => {
-            let answer = Bytes::from(vec![7; 1 << 20]);
-            server.connection.answer(1, &head, Some(answer), End::Last);
+            let response = Bytes::from(vec![7; 1 << 20]);
+            server.connection.respond(1, &head, Some(response), End::Last);
             Vec::new()
         }
         _ => frame(8, 0, 1, &[0, 0, 0, 1]),
@@ -182,8 +182,8 @@ fn unread_responses() {
         let received =
             server.connection.receive(server.now, &frame(1, 5, id, HEAD), &mut server.inbox);
         received.expect("a request");
-        let answer = Bytes::from(vec![7; 60_000]);
-        server.connection.answer(id, &head, Some(answer), End::Last);
+        let response = Bytes::from(vec![7; 60_000]);
+        server.connection.respond(id, &head, Some(response), End::Last);
     }
     let waiting = server.connection.output().len();
     assert!(waiting < 200_000, "{waiting} bytes were buffered ahead of the socket");
@@ -248,7 +248,7 @@ fn a_client_with_very_many_streams_may_change_its_window_and_cancel_all() {
     let (head, streams) = (Head::repeated().with(":status", "200").into(), (1..100_000).step_by(2));
     for id in streams.clone() {
         server.receive(&frame(1, 4, id, HEAD)).expect("a request");
-        server.connection.answer(id, &head, None, End::Open);
+        server.connection.respond(id, &head, None, End::Open);
     }
     for window in 1..10 {
         server.receive(&frame(4, 0, 0, &[0, 4, 0, window, 0, 0])).expect("no stream is visited");
@@ -267,7 +267,7 @@ fn settings_resume_a_stalled_stream_and_must_not_overflow_its_window() {
         .receive(&[window(0), frame(1, 5, 1, HEAD), frame(1, 5, 3, HEAD)].concat())
         .expect("valid");
     let head = Head::default().with(":status", "200").into();
-    server.connection.answer(1, &head, Some(Bytes::from(vec![7; 100])), End::Last);
+    server.connection.respond(1, &head, Some(Bytes::from(vec![7; 100])), End::Last);
     server.receive(&window(99)).expect("valid");
     assert_eq!(server.connection.open_streams(), 2, "one byte is left");
     server.receive(&window(100)).expect("valid");

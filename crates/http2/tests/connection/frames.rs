@@ -83,12 +83,12 @@ fn session(choices: &mut Choices<'_>) -> Vec<u8> {
 
 /// Feeds `session` to a server in chunks, responds to every request, and returns the server's
 /// output.
-fn serve(session: &[u8], mut piece: impl FnMut() -> usize, answer_bytes: usize) -> Vec<u8> {
+fn serve(session: &[u8], mut chunk: impl FnMut() -> usize, response_bytes: usize) -> Vec<u8> {
     let mut connection = Connection::server(LIMITS);
     let (mut inbox, now) = (Inbox::default(), Instant::now());
     let (mut rest, mut sent) = (session, Vec::new());
     while !rest.is_empty() {
-        let (part, after) = rest.split_at(piece().clamp(1, rest.len()));
+        let (part, after) = rest.split_at(chunk().clamp(1, rest.len()));
         rest = after;
         if connection.receive(now, part, &mut inbox).is_err() {
             break;
@@ -100,13 +100,13 @@ fn serve(session: &[u8], mut piece: impl FnMut() -> usize, answer_bytes: usize) 
     let trailers = std::rc::Rc::new(Head::repeated().with("grpc-status", "0"));
     for (at, request) in inbox.opened.drain(..).enumerate() {
         let _ = connection.take_whole(request.stream);
-        let answer = Bytes::from(vec![7; answer_bytes]);
+        let response = Bytes::from(vec![7; response_bytes]);
         let end = if at.is_multiple_of(3) {
             End::Last
         } else {
             End::Trailers(std::rc::Rc::clone(&trailers))
         };
-        connection.answer(request.stream, &head, Some(answer), end);
+        connection.respond(request.stream, &head, Some(response), end);
     }
     while !connection.output().is_empty() {
         sent.append(connection.output());
@@ -152,12 +152,12 @@ fn check(session: &[u8], sent: &[u8]) {
 /// Serves a random session twice, whole and in chunks, and compares the output.
 pub fn run(choices: &mut Choices<'_>) {
     let session = session(choices);
-    let answer_bytes = [0, 50, 20_000, 300_000][choices.below(4)];
-    let whole = serve(&session, || usize::MAX, answer_bytes);
+    let response_bytes = [0, 50, 20_000, 300_000][choices.below(4)];
+    let whole = serve(&session, || usize::MAX, response_bytes);
     check(&session, &whole);
     let longest = [1, 40, 5_000][choices.below(3)];
-    let pieces = serve(&session, || 1 + choices.below(longest), answer_bytes);
-    assert!(whole == pieces, "{} and {} bytes", whole.len(), pieces.len());
+    let chunks = serve(&session, || 1 + choices.below(longest), response_bytes);
+    assert!(whole == chunks, "{} and {} bytes", whole.len(), chunks.len());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use cored_http2::client::{self, Client, Error};
-use cored_http2::{Connection, End, Head, Inbox, Limits, Opened};
+use cored_http2::{Connection, End, Head, Inbox, Limits, NewRequest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::task::spawn_local;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::choices::{self, Choices};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A random size, biased toward small values.
 fn size(choices: &RefCell<Choices<'static>>) -> usize {
@@ -25,12 +25,12 @@ fn size(choices: &RefCell<Choices<'static>>) -> usize {
 }
 
 /// Builds a request body that specifies the response size.
-fn wanting(answer_bytes: usize, own_bytes: usize) -> Bytes {
-    let size = (answer_bytes as u32).to_be_bytes();
+fn request_body(response_bytes: usize, own_bytes: usize) -> Bytes {
+    let size = (response_bytes as u32).to_be_bytes();
     [&size[..], &vec![size[3]; own_bytes]].concat().into()
 }
 
-fn answer(request: &[u8]) -> Bytes {
+fn serve_request(request: &[u8]) -> Bytes {
     let size: [u8; 4] = request[..4].try_into().expect("a size");
     assert!(request[4..].iter().all(|byte| *byte == size[3]), "the body is corrupt");
     vec![size[3]; u32::from_be_bytes(size) as usize].into()
@@ -47,7 +47,7 @@ async fn serve(mut socket: DuplexStream, choices: Rc<RefCell<Choices<'static>>>)
     });
     let below = |end| choices.borrow_mut().below(end);
     let (mut inbox, mut buffer) = (Inbox::default(), vec![0; 70_000]);
-    let mut open: Vec<(Opened, Vec<u8>)> = Vec::new();
+    let mut open: Vec<(NewRequest, Vec<u8>)> = Vec::new();
     let head =
         Rc::new(Head::repeated().with(":status", "200").with("content-type", "application/grpc"));
     let trailers = Rc::new(Head::repeated().with("grpc-status", "0"));
@@ -70,7 +70,7 @@ async fn serve(mut socket: DuplexStream, choices: Rc<RefCell<Choices<'static>>>)
             .expect("h2 sends valid frames");
         open.extend(inbox.opened.drain(..).map(|opened| (opened, Vec::new())));
         for at in (0..open.len()).rev() {
-            let (Opened { stream, .. }, body) = &mut open[at];
+            let (NewRequest { stream, .. }, body) = &mut open[at];
             let ended = loop {
                 match connection.poll_data(*stream, context) {
                     std::task::Poll::Pending => break false,
@@ -83,15 +83,18 @@ async fn serve(mut socket: DuplexStream, choices: Rc<RefCell<Choices<'static>>>)
             if ended {
                 let (opened, body) = open.swap_remove(at);
                 let end = End::Trailers(Rc::clone(&trailers));
-                connection.answer(opened.stream, &head, Some(answer(&body)), end);
+                connection.respond(opened.stream, &head, Some(serve_request(&body)), end);
             }
         }
     }
 }
 
-async fn ask(mut sender: h2::client::SendRequest<Bytes>, choices: Rc<RefCell<Choices<'static>>>) {
+async fn run_request(
+    mut sender: h2::client::SendRequest<Bytes>,
+    choices: Rc<RefCell<Choices<'static>>>,
+) {
     let below = |end| choices.borrow_mut().below(end);
-    let (want, own, piece) = (size(&choices), size(&choices), 1 + below(30_000));
+    let (want, own, chunk) = (size(&choices), size(&choices), 1 + below(30_000));
     let mut request =
         http::Request::post("http://x/a.B/C").header("content-type", "application/grpc");
     for n in 0..below(4) {
@@ -100,9 +103,9 @@ async fn ask(mut sender: h2::client::SendRequest<Bytes>, choices: Rc<RefCell<Cho
     sender = sender.ready().await.expect("open");
     let request = request.body(()).expect("a request");
     let (response, mut body) = sender.send_request(request, false).expect("open");
-    let mut message = wanting(want, own);
+    let mut message = request_body(want, own);
     while message.has_remaining() {
-        let part = message.split_to(piece.min(message.len()));
+        let part = message.split_to(chunk.min(message.len()));
         body.send_data(part, message.is_empty()).expect("open");
     }
     let response = response.await.expect("a response");
@@ -122,7 +125,9 @@ async fn ask(mut sender: h2::client::SendRequest<Bytes>, choices: Rc<RefCell<Cho
 fn run(test: impl AsyncFnOnce()) {
     let mut runtime = Builder::new_current_thread();
     let runtime = runtime.enable_time().build_local(LocalOptions::default()).expect("a runtime");
-    runtime.block_on(async { timeout(PATIENCE, test()).await.expect("the test finishes in time") });
+    runtime.block_on(async {
+        timeout(TEST_TIMEOUT, test()).await.expect("the test finishes in time")
+    });
 }
 
 #[test]
@@ -142,8 +147,8 @@ fn our_server_serves_an_h2_client() {
             spawn_local(async move {
                 let _ = connection.await;
             });
-            let ask = |_| spawn_local(ask(sender.clone(), Rc::clone(&choices)));
-            let calls: Vec<_> = (0..1 + below(40)).map(ask).collect();
+            let run_request = |_| spawn_local(run_request(sender.clone(), Rc::clone(&choices)));
+            let calls: Vec<_> = (0..1 + below(40)).map(run_request).collect();
             for one in calls {
                 one.await.expect("no panic");
             }
@@ -165,7 +170,7 @@ async fn h2_serves(socket: DuplexStream, streams_max: u32, window: u32) {
                 body.flow_control().release_capacity(data.len()).expect("received");
                 message.extend_from_slice(&data);
             }
-            let reply = answer(&message[client::PREFIX_BYTES..]);
+            let reply = serve_request(&message[client::PREFIX_BYTES..]);
             let head = http::Response::builder().header("content-type", "application/grpc");
             let mut send =
                 respond.send_response(head.body(()).expect("a head"), false).expect("open");
@@ -192,12 +197,12 @@ fn our_client_calls_an_h2_server() {
             let (client, served) = Client::new(ours, [70_000, 1 << 20][below(2)], 1 << 20);
             let served = spawn_local(served);
             let head = Rc::new(client::head("x", "/a.B/C", "a test"));
-            let ask = |_| {
+            let run_request = |_| {
                 let (client, head, choices) =
                     (client.clone(), Rc::clone(&head), Rc::clone(&choices));
                 spawn_local(async move {
                     let (want, own) = (size(&choices), size(&choices));
-                    let message = wanting(want, own);
+                    let message = request_body(want, own);
                     let mut framed = bytes::BytesMut::new();
                     client::put_prefix(&mut framed, message.len());
                     framed.extend_from_slice(&message);
@@ -213,15 +218,15 @@ fn our_client_calls_an_h2_server() {
                     assert!(reply.len() == want && reply.iter().all(|byte| *byte == want as u8));
                 })
             };
-            let calls: Vec<_> = (0..1 + below(40)).map(ask).collect();
+            let calls: Vec<_> = (0..1 + below(40)).map(run_request).collect();
             for one in calls {
                 one.await.expect("no panic");
             }
             assert_eq!(client.open_calls(), 0);
             if below(2) == 0 {
                 client.close("the test ends");
-                let refused = client.start(&head, Bytes::new(), true).await;
-                assert_eq!(refused.expect_err("closed"), Error::Lost("the test ends".to_owned()));
+                let rejected = client.start(&head, Bytes::new(), true).await;
+                assert_eq!(rejected.expect_err("closed"), Error::Lost("the test ends".to_owned()));
             }
             drop(client);
             served.await.expect("an unused connection closes");

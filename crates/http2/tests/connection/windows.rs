@@ -30,11 +30,11 @@ impl Peer {
     fn new() -> Peer {
         let (server, inbox) = (Connection::server(LIMITS), Inbox::default());
         let mut peer = Peer { server, inbox, allowed: HashMap::from([(0, 65_535)]) };
-        peer.tell(&[PREFACE, b"\0\0\0\x04\0\0\0\0\0"].concat());
+        peer.feed(&[PREFACE, b"\0\0\0\x04\0\0\0\0\0"].concat());
         peer
     }
 
-    fn tell(&mut self, bytes: &[u8]) {
+    fn feed(&mut self, bytes: &[u8]) {
         self.server.receive(Instant::now(), bytes, &mut self.inbox).expect("valid frames");
         self.read_updates();
     }
@@ -59,7 +59,7 @@ impl Peer {
         frame.extend([kind, flags]);
         frame.extend(stream.to_be_bytes());
         frame.extend(payload);
-        self.tell(&frame);
+        self.feed(&frame);
     }
 
     fn open(&mut self, stream: u32) {

@@ -12,28 +12,28 @@ use prost::Message;
 /// A request message.
 pub trait Call: Message {
     /// The response message.
-    type Answer: Answer;
+    type Response: Response;
     const PATH: &'static str;
     /// Whether the call is read-only, and so safe to retry when its outcome is unknown.
     const IS_READ: bool;
 }
 
 /// A response message.
-pub trait Answer: Message + Default {
+pub trait Response: Message + Default {
     fn shape() -> &'static Shape;
 }
 
 /// Implements [`Call`] for each row: method path, request and response. `read` marks read-only
 /// calls.
 macro_rules! calls {
-    ($($package:ident $path:literal $request:ident => $answer:ident $($read:ident)?;)*) => {$(
+    ($($package:ident $path:literal $request:ident => $response:ident $($read:ident)?;)*) => {$(
         impl Call for $request {
-            type Answer = $answer;
+            type Response = $response;
             const PATH: &'static str = concat!("/", stringify!($package), ".", $path);
             const IS_READ: bool = !stringify!($($read)?).is_empty();
         }
 
-        impl Answer for $answer {
+        impl Response for $response {
             fn shape() -> &'static Shape {
                 output(<$request as Call>::PATH)
             }

@@ -38,11 +38,11 @@ pub enum Error {
     Status { code: u32, message: String },
     /// Authentication failed.
     #[error(transparent)]
-    Login(Box<Error>),
+    Authentication(Box<Error>),
     #[error("not a gRPC response: {0}")]
     NotGrpc(String),
     #[error("the server sent a message of {len} bytes; at most {max} are accepted")]
-    TooLong { len: usize, max: usize },
+    TooLarge { len: usize, max: usize },
     /// The server lacks this HTTP endpoint. The ones `coredctl` uses exist only in cored.
     #[error("the server has no page {path} (HTTP status {status:?}); is it an etcd?")]
     Page { path: String, status: String },
@@ -56,16 +56,17 @@ pub enum Error {
 
 impl Error {
     /// Whether the server rejected the call, so that a retry would fail too.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_rejection(&self) -> bool {
         match self {
             Error::Status { code, message } => {
                 let is_busy = message == "etcdserver: too many requests";
                 ![DEADLINE_EXCEEDED, UNAVAILABLE].contains(code) && !is_busy
             }
-            Error::Login(error) => error.is_refusal(),
-            Error::Endpoint(_) | Error::NotGrpc(_) | Error::TooLong { .. } | Error::Page { .. } => {
-                true
-            }
+            Error::Authentication(error) => error.is_rejection(),
+            Error::Endpoint(_)
+            | Error::NotGrpc(_)
+            | Error::TooLarge { .. }
+            | Error::Page { .. } => true,
             _ => false,
         }
     }
@@ -81,7 +82,7 @@ impl From<client::Error> for Error {
         match error {
             client::Error::Status { code, message } => Error::Status { code, message },
             client::Error::NotGrpc(why) => Error::NotGrpc(why),
-            client::Error::TooLong { len, max } => Error::TooLong { len, max },
+            client::Error::TooLarge { len, max } => Error::TooLarge { len, max },
             client::Error::Lost(why) if why == SILENT => Error::Silent,
             broken => Error::Broken(broken),
         }
@@ -116,11 +117,11 @@ pub struct Connection {
 impl Connection {
     /// Connects, waiting at most `dial_timeout`.
     pub async fn open(endpoint: Endpoint, settings: &Settings) -> Result<Connection, Error> {
-        let socket = timeout(settings.dial_timeout, endpoint.dial()).await.map_err(late)??;
+        let socket = timeout(settings.dial_timeout, endpoint.dial()).await.map_err(timed_out)??;
         let (client, served) =
             client::Client::new(socket, WINDOW_BYTES, settings.receive_bytes_max);
         let (ping_interval, ping_timeout) = settings.keepalive;
-        let silence = silence(client.downgrade(), ping_interval, ping_timeout);
+        let silence = keepalive(client.downgrade(), ping_interval, ping_timeout);
         // Drives the connection until it breaks or a ping times out.
         tokio::task::spawn_local(or(served, silence));
         Ok(Connection { client, address: endpoint.address })
@@ -128,7 +129,7 @@ impl Connection {
 
     /// Whether `stream` runs on this connection.
     pub(super) fn has(&self, stream: &Stream) -> bool {
-        stream.0.is_of(&self.client)
+        stream.0.belongs_to(&self.client)
     }
 
     /// Starts a call to the method `path`.
@@ -186,7 +187,7 @@ impl Stream {
         self.resume_only(bytes_max).await
     }
 
-    /// Resumes [`Stream::only_encoded`] with a higher limit after it returned [`Error::TooLong`].
+    /// Resumes [`Stream::only_encoded`] with a higher limit after it returned [`Error::TooLarge`].
     pub async fn resume_only(&mut self, bytes_max: usize) -> Result<Bytes, Error> {
         self.0.accept(bytes_max);
         Ok(self.0.only().await?)
@@ -205,18 +206,18 @@ impl Stream {
 }
 
 /// Converts a timeout into a connection error.
-pub fn late<E>(_: E) -> Error {
+pub fn timed_out<E>(_: E) -> Error {
     Error::Connect(io::ErrorKind::TimedOut.into())
 }
 
 /// Sends keepalive pings, and completes when one times out.
-async fn silence(client: WeakClient, every: Duration, patience: Duration) {
+async fn keepalive(client: WeakClient, every: Duration, ping_timeout: Duration) {
     let mut pinged_at = None;
     loop {
-        sleep(if pinged_at.is_some() { patience } else { every.max(PING_INTERVAL_MIN) }).await;
+        sleep(if pinged_at.is_some() { ping_timeout } else { every.max(PING_INTERVAL_MIN) }).await;
         // All handles are gone, so the connection is closing anyway.
         let Some(client) = client.upgrade() else { return std::future::pending().await };
-        let heard = client.heard();
+        let heard = client.last_received();
         if pinged_at.take() == Some(heard) {
             return client.close(SILENT);
         }

@@ -144,11 +144,11 @@ impl Discovery {
         let mut watch = self.client.open(pb::WatchRequest::PATH).await?;
         watch.send(&request, false);
         while members.len() < size {
-            let answer = watch.next::<pb::WatchResponse>().await?;
-            let answer = answer.filter(|answer| !answer.canceled);
-            let answer =
-                answer.ok_or_else(|| CallError::NotGrpc("the watch was cancelled".into()))?;
-            add(&mut members, answer.events.into_iter().filter_map(|event| event.kv));
+            let response = watch.next::<pb::WatchResponse>().await?;
+            let response = response.filter(|response| !response.canceled);
+            let response =
+                response.ok_or_else(|| CallError::NotGrpc("the watch was cancelled".into()))?;
+            add(&mut members, response.events.into_iter().filter_map(|event| event.kv));
         }
         Ok(members)
     }
@@ -157,11 +157,11 @@ impl Discovery {
     async fn members(&mut self) -> Result<(Vec<Member>, i64), CallError> {
         let (key, range_end) = self.range();
         let request = pb::RangeRequest { key, range_end, ..Default::default() };
-        let answer = self.client.call(&request).await?;
+        let response = self.client.call(&request).await?;
         self.failures = 0;
         let mut members = Vec::new();
-        add(&mut members, answer.kvs);
-        Ok((members, answer.header.unwrap_or_default().revision))
+        add(&mut members, response.kvs);
+        Ok((members, response.header.unwrap_or_default().revision))
     }
 
     /// The key range of all members.

@@ -25,7 +25,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-pub use calls::{Answer, Call, RANGE_STREAM};
+pub use calls::{Call, RANGE_STREAM, Response};
 use connection::Connection;
 pub use connection::{Error, Stream, UNAVAILABLE, frame};
 pub use endpoint::{Endpoint, Socket};
@@ -33,19 +33,19 @@ pub use endpoint::{Endpoint, Socket};
 use crate::tls;
 
 /// Delay before retrying a call, or after every endpoint has failed.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// User credentials.
 #[derive(Clone)]
-pub struct Login {
+pub struct Credentials {
     pub name: String,
     pub password: String,
 }
 
-impl fmt::Debug for Login {
+impl fmt::Debug for Credentials {
     /// Omits the password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Login").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Credentials").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
@@ -61,7 +61,7 @@ pub struct Settings {
     /// Whether endpoints without a scheme (`http://` or `https://`) use TLS.
     pub tls_by_default: bool,
     /// The user to authenticate as, if the cluster has authentication enabled.
-    pub login: Option<Login>,
+    pub credentials: Option<Credentials>,
     /// An existing token to use instead of authenticating.
     pub token: Option<String>,
     pub dial_timeout: Duration,
@@ -101,18 +101,18 @@ impl Client {
     }
 
     /// Makes a unary call, waiting at most `command_timeout`.
-    pub async fn call<C: Call>(&self, request: &C) -> Result<C::Answer, Error> {
+    pub async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
         let deadline = Instant::now() + self.settings.command_timeout;
         loop {
             let mut stream = self.start(C::PATH, None, deadline).await?;
-            let answered = unary(&mut stream, request, self.settings.send_bytes_max);
-            match timeout_at(deadline, answered).await {
+            let responded = unary(&mut stream, request, self.settings.send_bytes_max);
+            match timeout_at(deadline, responded).await {
                 Err(_) => return Err(Error::Deadline { last: None }),
-                Ok(Err(error)) if self.can_repeat(&error, C::IS_READ) => {
-                    if Instant::now() + PAUSE >= deadline {
+                Ok(Err(error)) if self.prepare_retry(&error, C::IS_READ) => {
+                    if Instant::now() + RETRY_DELAY >= deadline {
                         return Err(error);
                     }
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 Ok(done) => return done,
             }
@@ -120,11 +120,11 @@ impl Client {
     }
 
     /// Makes a unary call with no deadline. Only connecting can time out.
-    pub async fn call_patiently<C: Call>(&self, request: &C) -> Result<C::Answer, Error> {
+    pub async fn call_without_deadline<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
         loop {
             let mut stream = self.open(C::PATH).await?;
             match unary(&mut stream, request, self.settings.send_bytes_max).await {
-                Err(error) if self.can_repeat(&error, C::IS_READ) => sleep(PAUSE).await,
+                Err(error) if self.prepare_retry(&error, C::IS_READ) => sleep(RETRY_DELAY).await,
                 done => return done,
             }
         }
@@ -145,12 +145,12 @@ impl Client {
 
     /// Returns whether a call should be retried after `error`. If so, drops the connection so that
     /// the retry uses a new one.
-    pub fn can_repeat(&self, error: &Error, is_read: bool) -> bool {
+    pub fn prepare_retry(&self, error: &Error, is_read: bool) -> bool {
         let (is_transient, is_token) = match error {
             error if error.is_transient() => (is_read, false),
             // The token may have expired, or authentication may just have been enabled. Either way
             // the call was not executed.
-            Error::Status { message, .. } if self.settings.login.is_some() => {
+            Error::Status { message, .. } if self.settings.credentials.is_some() => {
                 let auth_errors = ["invalid auth token", "user name is empty"];
                 let message = message.strip_prefix("etcdserver: ");
                 (false, message.is_some_and(|message| auth_errors.contains(&message)))
@@ -213,7 +213,7 @@ impl Client {
                     failed += 1;
                     if failed % endpoints.len() == 0 {
                         // The members may still be starting.
-                        if timeout_at(deadline, sleep(PAUSE)).await.is_err() {
+                        if timeout_at(deadline, sleep(RETRY_DELAY)).await.is_err() {
                             return Err(Error::Deadline { last });
                         }
                     }
@@ -267,7 +267,7 @@ impl Client {
             socket.read_to_end(&mut page).await?;
             Ok(String::from_utf8_lossy(&page).into_owned())
         };
-        timeout(self.settings.command_timeout, get).await.map_err(connection::late)?
+        timeout(self.settings.command_timeout, get).await.map_err(connection::timed_out)?
     }
 
     /// Fetches a JSON document from the first endpoint, authenticated as this client's user.
@@ -277,7 +277,7 @@ impl Client {
 
     /// Like [`Client::json`], with the given HTTP method.
     pub async fn json_by(&self, verb: &str, path: &str) -> Result<serde_json::Value, Error> {
-        let token = match &self.settings.login {
+        let token = match &self.settings.credentials {
             Some(_) => self.connect(&self.settings.endpoints[0]).await?.1,
             None => self.settings.token.clone(),
         };
@@ -287,12 +287,12 @@ impl Client {
         let json: Option<serde_json::Value> = serde_json::from_str(body).ok();
         match (status, json) {
             ("200", Some(json)) => Ok(json),
-            (_, Some(refusal)) if refusal["message"].is_string() => Err(Error::Status {
-                code: refusal["code"]
+            (_, Some(rejection)) if rejection["message"].is_string() => Err(Error::Status {
+                code: rejection["code"]
                     .as_u64()
                     .and_then(|code| u32::try_from(code).ok())
                     .unwrap_or(2),
-                message: refusal["message"].as_str().unwrap_or_default().to_owned(),
+                message: rejection["message"].as_str().unwrap_or_default().to_owned(),
             }),
             _ => Err(Error::Page { path: path.to_owned(), status: status.to_owned() }),
         }
@@ -301,7 +301,7 @@ impl Client {
     async fn connect(&self, endpoint: &str) -> Result<(Connection, Option<String>), Error> {
         let settings = &self.settings;
         let connection = Connection::open(self.endpoint(endpoint)?, settings).await?;
-        let Some(Login { name, password }) = settings.login.clone() else {
+        let Some(Credentials { name, password }) = settings.credentials.clone() else {
             return Ok((connection, settings.token.clone()));
         };
         let mut stream = connection.start(AuthenticateRequest::PATH, None).await?;
@@ -314,7 +314,7 @@ impl Client {
             {
                 Ok((connection, None))
             }
-            Err(error @ Error::Status { .. }) => Err(Error::Login(Box::new(error))),
+            Err(error @ Error::Status { .. }) => Err(Error::Authentication(Box::new(error))),
             Err(error) => Err(error),
         }
     }
@@ -325,7 +325,7 @@ async fn unary<C: Call>(
     stream: &mut Stream,
     request: &C,
     bytes_max: usize,
-) -> Result<C::Answer, Error> {
+) -> Result<C::Response, Error> {
     let bytes = request.encoded_len();
     if bytes > bytes_max {
         let message = format!("trying to send message larger than max ({bytes} vs. {bytes_max})");
@@ -333,8 +333,8 @@ async fn unary<C: Call>(
     }
     stream.send(request, true);
     let none = || Error::NotGrpc("missing message".into());
-    let answer = stream.next::<C::Answer>().await?.ok_or_else(none)?;
+    let response = stream.next::<C::Response>().await?.ok_or_else(none)?;
     // The status follows the message.
-    while stream.next::<C::Answer>().await?.is_some() {}
-    Ok(answer)
+    while stream.next::<C::Response>().await?.is_some() {}
+    Ok(response)
 }

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::{Call as _, Client, Error as CallError, Stream};
 
 /// Delay before reopening a broken watch.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long to wait for a watch from revision 1 to be cancelled.
 const COMPACTED_WAIT: Duration = Duration::from_secs(1);
@@ -58,9 +58,9 @@ pub enum Error {
     Compacted { next: i64, compacted: i64 },
     /// The source has lost revisions.
     #[error(
-        "the source's latest revision is {newest}, but it had revision {last} before; was it restored?"
+        "the source's latest revision is {latest}, but it had revision {last} before; was it restored?"
     )]
-    WentBack { last: i64, newest: i64 },
+    WentBack { last: i64, latest: i64 },
     /// The source has reused a revision number for different changes.
     #[error(
         "revision {revision} of the source differs from what was read before; was it restored?"
@@ -78,21 +78,21 @@ pub enum Error {
 
 /// A revision that was already read, with checksums of its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct KnownRevision {
     revision: i64,
     /// Empty if only the revision number is known, in which case events are not compared.
     events: Vec<u32>,
 }
 
-impl Known {
+impl KnownRevision {
     /// A revision known only by number, such as a backup's.
-    pub fn number(revision: i64) -> Known {
-        Known { revision, events: Vec::new() }
+    pub fn number(revision: i64) -> KnownRevision {
+        KnownRevision { revision, events: Vec::new() }
     }
 
-    pub fn new(changes: &Changes) -> Known {
+    pub fn new(changes: &Changes) -> KnownRevision {
         let events = changes.events.iter().map(checksum).collect();
-        Known { revision: changes.revision, events }
+        KnownRevision { revision: changes.revision, events }
     }
 
     /// Whether `changes` matches this revision, allowing for events removed by compaction.
@@ -122,7 +122,7 @@ pub enum Step {
     /// The watch was opened or reopened. Changes up to `newest`, the source's latest revision at
     /// that time, may be historical rather than live.
     Opened {
-        newest: i64,
+        latest: i64,
     },
     Changes(Changes),
 }
@@ -132,7 +132,7 @@ pub struct Revisions {
     client: Rc<Client>,
     cluster: Option<u64>,
     /// The last revision returned.
-    last: Known,
+    last: KnownRevision,
     stream: Option<Stream>,
     /// Events received but not yet returned.
     arrived: VecDeque<Event>,
@@ -144,7 +144,7 @@ pub struct Revisions {
 
 impl Revisions {
     /// Reads the revisions after `last`. The source must not have compacted beyond `last`.
-    pub fn after(client: Rc<Client>, last: Known) -> Revisions {
+    pub fn after(client: Rc<Client>, last: KnownRevision) -> Revisions {
         let arrived = VecDeque::new();
         Revisions {
             client,
@@ -173,7 +173,7 @@ impl Revisions {
                     if changes.revision > expected {
                         return Err(Error::Gap { expected, found: changes.revision });
                     }
-                    self.last = Known::new(&changes);
+                    self.last = KnownRevision::new(&changes);
                     return Ok(Step::Changes(changes));
                 }
                 if changes.revision != self.last.revision || !self.last.has(&changes) {
@@ -215,10 +215,10 @@ impl Revisions {
             };
             self.stream = None;
             self.arrived.clear();
-            if let Some(error) = error.filter(|error| !self.client.can_repeat(error, true)) {
+            if let Some(error) = error.filter(|error| !self.client.prepare_retry(error, true)) {
                 return Err(error.into());
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -254,21 +254,22 @@ impl Revisions {
     }
 
     async fn open(&mut self) -> Result<Step, Error> {
-        let ResponseHeader { cluster_id, revision: newest, .. } = newest(&self.client).await?;
+        let ResponseHeader { cluster_id, revision: latest, .. } =
+            latest_revision(&self.client).await?;
         let expected = *self.cluster.get_or_insert(cluster_id);
         if cluster_id != expected {
             return Err(Error::OtherCluster { expected, found: cluster_id });
         }
         let last = self.last.revision;
-        if newest < last {
-            return Err(Error::WentBack { last, newest });
+        if latest < last {
+            return Err(Error::WentBack { last, latest });
         }
         let mut stream = watch(&self.client, ALL, last, self.fragments_after.is_some()).await?;
         if self.fragments_after.is_none() {
             stream.accept(UNFRAGMENTED_BYTES_MAX);
         }
         self.stream = Some(stream);
-        Ok(Step::Opened { newest })
+        Ok(Step::Opened { latest })
     }
 }
 
@@ -289,7 +290,7 @@ async fn watch(
 /// Whether the watch failed because a response was too large for the source or for this client.
 fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
     match next {
-        Err(CallError::TooLong { .. }) => true,
+        Err(CallError::TooLarge { .. }) => true,
         Err(CallError::Status { message, .. }) => message.contains("message larger than max"),
         Ok(Some(response)) => response.cancel_reason == cored_store::watch::TOO_LARGE,
         _ => false,
@@ -301,7 +302,7 @@ fn revision(event: &Event) -> i64 {
 }
 
 /// Returns a cluster's latest revision and ID, using a linearizable read.
-pub async fn newest(client: &Client) -> Result<ResponseHeader, CallError> {
+pub async fn latest_revision(client: &Client) -> Result<ResponseHeader, CallError> {
     let request = RangeRequest { key: ALL.into(), count_only: true, ..<_>::default() };
     Ok(client.call(&request).await?.header.unwrap_or_default())
 }

@@ -31,7 +31,7 @@ pub enum Error {
     /// The file could not be written.
     File(io::Error),
     /// The checksum is missing or wrong.
-    Damaged(String),
+    Corrupt(String),
 }
 
 /// Whether a file of this length ends with a checksum. Without one, the length is a multiple of
@@ -68,11 +68,11 @@ pub async fn download(client: &Client, format: Format, mut file: &File) -> Resul
         }
     }
     if !has_checksum(bytes) {
-        return Err(Error::Damaged(format!("sha256 checksum not found [bytes: {bytes}]")));
+        return Err(Error::Corrupt(format!("sha256 checksum not found [bytes: {bytes}]")));
     }
     if sum.finalize()[..] != tail[..] {
         let why = "the received data does not match its sha256 checksum";
-        return Err(Error::Damaged(why.into()));
+        return Err(Error::Corrupt(why.into()));
     }
     Ok(storage_version)
 }

@@ -8,22 +8,22 @@
 //!                            evicted first: a4, the last item of the owner with the most items
 //! ```
 
+mod connection_rate;
 mod source;
-mod visits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
+pub use connection_rate::ConnectionRate;
 pub use source::Source;
-pub use visits::Visits;
 
 /// Items with unique keys `K`, served round-robin by owner. Owners can be nested, and each level is
 /// served round-robin.
 ///
-/// Every method but [`Turns::extract`] takes logarithmic time.
+/// Every method but [`FairQueue::extract`] takes logarithmic time.
 #[derive(Debug)]
-pub struct Turns<O, K, T> {
-    owners: BTreeMap<O, Turns<O, K, T>>,
+pub struct FairQueue<O, K, T> {
+    owners: BTreeMap<O, FairQueue<O, K, T>>,
     /// The owners, ordered by weight.
     by_weight: BTreeSet<(Weight<K>, O)>,
     /// The owner served last.
@@ -37,14 +37,14 @@ pub struct Turns<O, K, T> {
 /// The item count, then the greatest key of the largest nested owner.
 type Weight<K> = (usize, Option<K>);
 
-impl<O, K, T> Default for Turns<O, K, T> {
+impl<O, K, T> Default for FairQueue<O, K, T> {
     fn default() -> Self {
         let (owners, items) = (BTreeMap::new(), BTreeMap::new());
-        Turns { owners, by_weight: BTreeSet::new(), last: None, items, len: 0 }
+        FairQueue { owners, by_weight: BTreeSet::new(), last: None, items, len: 0 }
     }
 }
 
-impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
+impl<O: Ord + Clone, K: Ord + Copy, T> FairQueue<O, K, T> {
     pub fn len(&self) -> usize {
         self.len
     }
@@ -86,7 +86,7 @@ impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
         };
         let next = next.clone();
         self.last = Some(next.clone());
-        self.change(&next, Turns::take_next)
+        self.change(&next, FairQueue::take_next)
     }
 
     /// Evicts the last item of the owner with the most items. Ties go to the owner with the
@@ -98,7 +98,7 @@ impl<O: Ord + Clone, K: Ord + Copy, T> Turns<O, K, T> {
             return Some(last);
         };
         let owner = owner.clone();
-        self.change(&owner, Turns::take_excess)
+        self.change(&owner, FairQueue::take_excess)
     }
 
     /// Moves all items that match `is_wanted` to `found`, in linear time.
@@ -155,13 +155,13 @@ mod tests {
     use super::*;
 
     /// Builds a queue from items such as `ax1`, where each letter is an owner.
-    fn turns(items: &str) -> Turns<char, usize, String> {
-        let mut turns = Turns::default();
+    fn queue_of(items: &str) -> FairQueue<char, usize, String> {
+        let mut queue = FairQueue::default();
         for (key, item) in items.split_whitespace().enumerate() {
             let owners: Vec<char> = item.chars().filter(|c| c.is_alphabetic()).collect();
-            turns.add(&owners, key, item.to_owned());
+            queue.add(&owners, key, item.to_owned());
         }
-        turns
+        queue
     }
 
     fn all(mut next: impl FnMut() -> Option<(usize, String)>) -> String {
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn owners_are_served_round_robin_at_each_level() {
-        let mut waiting = turns("ax1 ax2 ax3 ay4 bx5 c6 ay7");
+        let mut waiting = queue_of("ax1 ax2 ax3 ay4 bx5 c6 ay7");
         assert_eq!(waiting.len(), 7);
         assert_eq!(all(|| waiting.take_next()), "ax1 bx5 c6 ay4 ax2 ay7 ax3");
         assert!(waiting.is_empty() && waiting.owners.is_empty() && waiting.by_weight.is_empty());
@@ -178,15 +178,15 @@ mod tests {
 
     #[test]
     fn the_last_item_of_the_busiest_owner_is_evicted_first() {
-        let mut waiting = turns("a1 a2 a3 b4 c5 c6");
+        let mut waiting = queue_of("a1 a2 a3 b4 c5 c6");
         assert_eq!(all(|| waiting.take_excess()), "a3 c6 a2 c5 b4 a1");
-        let mut nested = turns("ax1 ax2 ay3 by4 by5");
+        let mut nested = queue_of("ax1 ax2 ay3 by4 by5");
         assert_eq!(all(|| nested.take_excess()), "ax2 by5 ay3 by4 ax1");
     }
 
     #[test]
     fn items_can_be_removed_out_of_order() {
-        let mut waiting = turns("ax1 ax2 ay3 bx4 bx5");
+        let mut waiting = queue_of("ax1 ax2 ay3 bx4 bx5");
         assert_eq!(waiting.remove(&['a', 'x'], 0), Some("ax1".to_owned()));
         assert_eq!(waiting.remove(&['a', 'x'], 0), None);
         let mut found = Vec::new();

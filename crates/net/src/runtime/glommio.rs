@@ -50,7 +50,7 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, spin: Duration, main: F) -> io:
         .io_memory(IO_MEMORY_BYTES)
         .spin_before_park(spin)
         .make()
-        .map_err(|error| system(&error))?;
+        .map_err(|error| to_io_error(&error))?;
     Ok(executor.run(main))
 }
 
@@ -163,11 +163,11 @@ pub(super) struct File(BufferedFile);
 
 impl File {
     pub(super) async fn open(path: &Path) -> io::Result<File> {
-        BufferedFile::open(path).await.map(File).map_err(|error| system(&error))
+        BufferedFile::open(path).await.map(File).map_err(|error| to_io_error(&error))
     }
 
     pub(super) async fn read_at(&self, offset: u64, len: usize) -> io::Result<BytesMut> {
-        let read = self.0.read_at(offset, len).await.map_err(|error| system(&error))?;
+        let read = self.0.read_at(offset, len).await.map_err(|error| to_io_error(&error))?;
         if read.len() < len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -181,7 +181,7 @@ impl AsRawFd for File {
     }
 }
 
-fn system(error: &GlommioError<()>) -> io::Error {
+fn to_io_error(error: &GlommioError<()>) -> io::Error {
     match error {
         GlommioError::IoError(source) => io::Error::new(source.kind(), source.to_string()),
         GlommioError::EnhancedIoError { source, .. } => {

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cored_config::tls::{Allowed, Pair, Tls};
+use cored_config::tls::{CertificateFilter, Pair, Tls};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -33,7 +33,7 @@ pub enum Trust<'a> {
 /// invalid.
 pub fn client(trust: Trust<'_>, pair: Option<&Pair>) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
-    connecting(provider, rustls::DEFAULT_VERSIONS, trust, &Allowed::All, pair)
+    client_config(provider, rustls::DEFAULT_VERSIONS, trust, &CertificateFilter::All, pair)
 }
 
 /// The TLS files of a client that reconnects. They are reloaded for each connection, so that new
@@ -43,7 +43,7 @@ pub struct Files {
     /// The CAs for server certificates, or `None` for the system trust store.
     pub trusted_ca_file: Option<PathBuf>,
     /// Skip verification of server certificates.
-    pub trusts_all: bool,
+    pub skips_verification: bool,
     /// The client certificate.
     pub pair: Option<Pair>,
 }
@@ -52,7 +52,7 @@ impl Files {
     /// Loads the files into a configuration for HTTP/2.
     pub fn read(&self) -> Result<ClientConfig, Error> {
         let trust = match &self.trusted_ca_file {
-            _ if self.trusts_all => Trust::All,
+            _ if self.skips_verification => Trust::All,
             Some(path) => Trust::File(path),
             None => Trust::System,
         };
@@ -72,7 +72,7 @@ pub fn member(tls: &Tls) -> Result<ClientConfig, Error> {
         None => Trust::System,
     };
     let pair = tls.client_pair.as_ref().or(tls.pair.as_ref());
-    connecting(provider(tls), &versions(tls), trust, &tls.allowed, pair)
+    client_config(provider(tls), &versions(tls), trust, &tls.allowed, pair)
 }
 
 /// Performs the client handshake on a blocking `socket`. The server's certificate must be valid for
@@ -95,11 +95,11 @@ pub fn connect(
     Ok(Box::new(Session::new(connection.into(), None)))
 }
 
-fn connecting(
+fn client_config(
     provider: Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
     trust: Trust<'_>,
-    allowed: &Allowed,
+    allowed: &CertificateFilter,
     pair: Option<&Pair>,
 ) -> Result<ClientConfig, Error> {
     let roots = match trust {
@@ -129,7 +129,7 @@ struct ServerVerifier {
     /// `None` accepts any issuer. The server must still hold the private key.
     roots: Option<Roots>,
     algorithms: WebPkiSupportedAlgorithms,
-    allowed: Allowed,
+    allowed: CertificateFilter,
 }
 
 impl ServerCertVerifier for ServerVerifier {

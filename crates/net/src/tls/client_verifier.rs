@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use cored_config::tls::{Allowed, Tls};
+use cored_config::tls::{CertificateFilter, Tls};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -20,13 +20,13 @@ pub(super) struct ClientVerifier {
     algorithms: WebPkiSupportedAlgorithms,
     /// Revoked serial numbers. As in etcd, the issuer is not compared.
     revoked: HashSet<Vec<u8>>,
-    allowed: Allowed,
+    allowed: CertificateFilter,
 }
 
 impl ClientVerifier {
     /// Returns `None` if client certificates are not required.
     pub(super) fn load(tls: &Tls) -> Result<Option<ClientVerifier>, Error> {
-        if !tls.demands_certificate() {
+        if !tls.requires_certificate() {
             return Ok(None);
         }
         Ok(Some(ClientVerifier {

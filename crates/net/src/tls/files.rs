@@ -20,9 +20,9 @@ use super::chain::Roots;
 
 /// Detects changes to a file: mtime (seconds and nanoseconds), size and inode. `None` if the file
 /// does not exist.
-pub(super) type Stamp = Option<(i64, i64, u64, u64)>;
+pub(super) type FileStamp = Option<(i64, i64, u64, u64)>;
 
-pub(super) fn stamp(path: &Path) -> Stamp {
+pub(super) fn stamp(path: &Path) -> FileStamp {
     let found = fs::metadata(path).ok()?;
     Some((found.mtime(), found.mtime_nsec(), found.size(), found.ino()))
 }
@@ -31,7 +31,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
     fs::read(path).map_err(|source| Error::Open { path: path.to_owned(), source })
 }
 
-fn wrong(path: &Path, why: impl ToString) -> Error {
+fn invalid_file(path: &Path, why: impl ToString) -> Error {
     Error::File { path: path.to_owned(), why: why.to_string() }
 }
 
@@ -40,10 +40,10 @@ pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKe
     let Pair { cert_file, key_file } = pair;
     let chain = certificates(cert_file, &read(cert_file)?)?;
     let public = Certificate::parse(&chain[0]).and_then(|leaf| leaf.key());
-    let public = public.map_err(|error| wrong(cert_file, format!("x509: {error}")))?;
+    let public = public.map_err(|error| invalid_file(cert_file, format!("x509: {error}")))?;
     let key = private_key(key_file, provider)?;
     if key.public_key().is_some_and(|own| own != public) {
-        return Err(wrong(key_file, "tls: private key does not match public key"));
+        return Err(invalid_file(key_file, "tls: private key does not match public key"));
     }
     Ok(CertifiedKey::new(chain, key))
 }
@@ -60,21 +60,21 @@ fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn Signing
         _ => line,
     });
     let key = PrivateKeyDer::from_pem_slice(lines.collect::<Vec<_>>().join("\n").as_bytes())
-        .map_err(|_| wrong(path, "tls: failed to find any PEM data in key input"))?;
+        .map_err(|_| invalid_file(path, "tls: failed to find any PEM data in key input"))?;
     let der = || key.secret_der().to_vec();
     let load = |key| provider.key_provider.load_private_key(key);
     load(PrivateKeyDer::Pkcs8(der().into()))
         .or_else(|_| load(PrivateKeyDer::Pkcs1(der().into())))
         .or_else(|_| load(PrivateKeyDer::Sec1(der().into())))
-        .map_err(|error| wrong(path, format!("tls: failed to parse private key: {error}")))
+        .map_err(|error| invalid_file(path, format!("tls: failed to parse private key: {error}")))
 }
 
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| wrong(path, error))?;
+        .map_err(|error| invalid_file(path, error))?;
     match found.is_empty() {
-        true => Err(wrong(path, "tls: failed to find any PEM data in certificate input")),
+        true => Err(invalid_file(path, "tls: failed to find any PEM data in certificate input")),
         false => Ok(found),
     }
 }
@@ -89,7 +89,9 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
                 .replace(" TRUSTED CERTIFICATE-----", " CERTIFICATE-----")
                 .replace(" X509 CERTIFICATE-----", " CERTIFICATE-----");
             for certificate in certificates(path, pem.as_bytes())? {
-                roots.add(certificate).map_err(|error| wrong(path, format!("x509: {error}")))?;
+                roots
+                    .add(certificate)
+                    .map_err(|error| invalid_file(path, format!("x509: {error}")))?;
             }
         }
         None => {
@@ -107,14 +109,14 @@ pub(super) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
     let bytes = read(path)?;
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<Result<_, _>>()
-        .map_err(|error| wrong(path, error))?;
+        .map_err(|error| invalid_file(path, error))?;
     if lists.is_empty() {
         lists.push(bytes.into());
     }
     let mut serials = HashSet::new();
     for list in &lists {
         let (_, list) = CertificateRevocationList::from_der(list)
-            .map_err(|error| wrong(path, format!("x509: malformed crl: {error}")))?;
+            .map_err(|error| invalid_file(path, format!("x509: malformed crl: {error}")))?;
         let revoked = list.iter_revoked_certificates();
         serials.extend(revoked.map(|certificate| certificate.raw_serial().to_vec()));
     }

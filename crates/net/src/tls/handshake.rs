@@ -29,7 +29,7 @@ use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use rustls::ServerConnection;
 
 use super::{Server, Session};
-use crate::fair_queue::{Source, Turns};
+use crate::fair_queue::{FairQueue, Source};
 
 /// Number of threads for normal-priority handshakes.
 const THREADS: usize = 2;
@@ -49,7 +49,7 @@ const TOO_MANY: &str = "too many pending handshakes";
 
 /// Receives the connection with its TLS session (`None` for plaintext) or the handshake error. It
 /// is dropped uncalled if the threads stop first.
-pub type Done = Box<dyn FnOnce(TcpStream, io::Result<Option<Box<Session>>>) + Send>;
+pub type HandshakeCallback = Box<dyn FnOnce(TcpStream, io::Result<Option<Box<Session>>>) + Send>;
 
 /// A handshake's priority when CPU time is scarce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub struct Handshakes {
 #[derive(Debug)]
 struct Worker {
     /// Set to `None` to stop the thread.
-    inbox: Option<SyncSender<Accepted>>,
+    inbox: Option<SyncSender<AcceptedConnection>>,
     waker: Waker,
     thread: Option<JoinHandle<()>>,
 }
@@ -93,8 +93,14 @@ impl Handshakes {
 
     /// Starts the handshake of an accepted connection. With `or_plain`, a connection that does not
     /// start with TLS is returned as plaintext.
-    pub fn accept(&self, stream: TcpStream, priority: Priority, or_plain: bool, done: Done) {
-        let accepted = Accepted { stream, or_plain, connection: None, done };
+    pub fn accept(
+        &self,
+        stream: TcpStream,
+        priority: Priority,
+        or_plain: bool,
+        done: HandshakeCallback,
+    ) {
+        let accepted = AcceptedConnection { stream, or_plain, connection: None, done };
         let number = match priority {
             Priority::Normal => self.next.fetch_add(1, Ordering::Relaxed) % THREADS,
             Priority::Low => THREADS,
@@ -128,14 +134,14 @@ impl Worker {
             // SAFETY: the call takes no pointers. On Linux it affects only the calling thread. A
             // failure merely slows other threads down.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
-            let waiting = Waiting {
+            let waiting = HandshakeQueues {
                 server: &server,
                 timeout,
                 waiting_max,
                 next: 0,
                 silent: BTreeMap::new(),
-                silent_of: Turns::default(),
-                ready: Turns::default(),
+                silent_by_source: FairQueue::default(),
+                ready: FairQueue::default(),
             };
             work(poll, &received, waiting);
         })?;
@@ -158,22 +164,22 @@ impl Drop for Handshakes {
     }
 }
 
-struct Accepted {
+struct AcceptedConnection {
     stream: TcpStream,
     or_plain: bool,
     /// `None` until the client has sent something.
     connection: Option<Box<ServerConnection>>,
-    done: Done,
+    done: HandshakeCallback,
 }
 
 struct Handshake {
-    accepted: Accepted,
+    accepted: AcceptedConnection,
     source: Source,
     deadline: Instant,
 }
 
 /// One thread's pending handshakes, keyed in accept order.
-struct Waiting<'a> {
+struct HandshakeQueues<'a> {
     server: &'a Server,
     timeout: Duration,
     waiting_max: usize,
@@ -181,15 +187,15 @@ struct Waiting<'a> {
     /// Handshakes waiting for their client.
     silent: BTreeMap<usize, Handshake>,
     /// The keys of `silent` by source.
-    silent_of: Turns<Source, Reverse<usize>, ()>,
+    silent_by_source: FairQueue<Source, Reverse<usize>, ()>,
     /// Handshakes waiting for the CPU.
-    ready: Turns<Source, usize, Handshake>,
+    ready: FairQueue<Source, usize, Handshake>,
 }
 
-fn work(mut poll: Poll, inbox: &Receiver<Accepted>, mut waiting: Waiting<'_>) {
+fn work(mut poll: Poll, inbox: &Receiver<AcceptedConnection>, mut waiting: HandshakeQueues<'_>) {
     let mut events = Events::with_capacity(256);
     loop {
-        match poll.poll(&mut events, waiting.pause()) {
+        match poll.poll(&mut events, waiting.poll_timeout()) {
             Err(error) if error.kind() != ErrorKind::Interrupted => panic!("epoll fails: {error}"),
             _ => {}
         }
@@ -206,14 +212,14 @@ fn work(mut poll: Poll, inbox: &Receiver<Accepted>, mut waiting: Waiting<'_>) {
                 }
             }
         }
-        waiting.end_late();
-        waiting.go_on(poll.registry());
+        waiting.fail_expired();
+        waiting.advance(poll.registry());
     }
 }
 
-impl Waiting<'_> {
+impl HandshakeQueues<'_> {
     /// The timeout for the next poll.
-    fn pause(&self) -> Option<Duration> {
+    fn poll_timeout(&self) -> Option<Duration> {
         if !self.ready.is_empty() {
             return Some(Duration::ZERO);
         }
@@ -222,7 +228,7 @@ impl Waiting<'_> {
     }
 
     /// Registers the socket.
-    fn add(&mut self, accepted: Accepted, registry: &Registry) {
+    fn add(&mut self, accepted: AcceptedConnection, registry: &Registry) {
         let (key, deadline) = (self.next, Instant::now() + self.timeout);
         self.next += 1;
         let both = Interest::READABLE | Interest::WRITABLE;
@@ -239,10 +245,10 @@ impl Waiting<'_> {
     }
 
     fn wait_for_client(&mut self, key: usize, handshake: Handshake) {
-        self.silent_of.add(&[handshake.source], Reverse(key), ());
+        self.silent_by_source.add(&[handshake.source], Reverse(key), ());
         self.silent.insert(key, handshake);
         if self.silent.len() > self.waiting_max
-            && let Some((Reverse(key), ())) = self.silent_of.take_excess()
+            && let Some((Reverse(key), ())) = self.silent_by_source.take_excess()
             && let Some(handshake) = self.silent.remove(&key)
         {
             handshake.accepted.fail(TOO_MANY);
@@ -257,7 +263,7 @@ impl Waiting<'_> {
             return;
         }
         let handshake = handshake.remove();
-        self.silent_of.remove(&[handshake.source], Reverse(key));
+        self.silent_by_source.remove(&[handshake.source], Reverse(key));
         self.ready.add(&[handshake.source], key, handshake);
         if self.ready.len() > self.waiting_max
             && let Some((_, handshake)) = self.ready.take_excess()
@@ -267,18 +273,18 @@ impl Waiting<'_> {
     }
 
     /// Advances the next ready handshake.
-    fn go_on(&mut self, registry: &Registry) {
+    fn advance(&mut self, registry: &Registry) {
         let Some((key, mut handshake)) = self.ready.take_next() else { return };
         if handshake.deadline <= Instant::now() {
             return handshake.accepted.fail(TIMED_OUT);
         }
-        let outcome = match handshake.accepted.go_on(self.server) {
+        let outcome = match handshake.accepted.advance(self.server) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 return self.wait_for_client(key, handshake);
             }
             outcome => outcome,
         };
-        let Accepted { stream, done, .. } = handshake.accepted;
+        let AcceptedConnection { stream, done, .. } = handshake.accepted;
         let outcome = outcome.and_then(|session| {
             registry.deregister(&mut SourceFd(&stream.as_raw_fd()))?;
             stream.set_nonblocking(false)?;
@@ -287,25 +293,25 @@ impl Waiting<'_> {
         done(stream, outcome);
     }
 
-    fn end_late(&mut self) {
+    fn fail_expired(&mut self) {
         let now = Instant::now();
         while let Some(oldest) = self.silent.first_entry()
             && oldest.get().deadline <= now
         {
             let (key, handshake) = oldest.remove_entry();
-            self.silent_of.remove(&[handshake.source], Reverse(key));
+            self.silent_by_source.remove(&[handshake.source], Reverse(key));
             handshake.accepted.fail(TIMED_OUT);
         }
     }
 }
 
-impl Accepted {
+impl AcceptedConnection {
     fn fail(self, why: &str) {
         (self.done)(self.stream, Err(io::Error::new(ErrorKind::TimedOut, why)));
     }
 
     /// Advances the handshake. Fails with `WouldBlock` if it must wait for the client.
-    fn go_on(&mut self, server: &Server) -> io::Result<Option<Box<Session>>> {
+    fn advance(&mut self, server: &Server) -> io::Result<Option<Box<Session>>> {
         if self.connection.is_none() {
             let mut first = [0];
             if self.stream.peek(&mut first)? == 0 {

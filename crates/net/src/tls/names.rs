@@ -4,7 +4,7 @@
 use std::fmt;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
-use cored_config::tls::Allowed;
+use cored_config::tls::CertificateFilter;
 use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
 
 use super::certificate::Certificate;
@@ -96,14 +96,16 @@ pub(super) fn is_for_host(certificate: &Certificate<'_>, host: &str) -> bool {
 /// Checks `--peer-cert-allowed-cn` and `--…-allowed-hostname`.
 pub(super) fn check_allowed(
     certificate: &Certificate<'_>,
-    allowed: &Allowed,
+    allowed: &CertificateFilter,
 ) -> Result<(), rustls::Error> {
     let is_allowed = match allowed {
-        Allowed::All => true,
-        Allowed::CommonNames(names) => {
+        CertificateFilter::All => true,
+        CertificateFilter::CommonNames(names) => {
             certificate.common_name().is_some_and(|it| names.contains(&it))
         }
-        Allowed::Hostnames(hosts) => hosts.iter().any(|host| is_for_host(certificate, host)),
+        CertificateFilter::Hostnames(hosts) => {
+            hosts.iter().any(|host| is_for_host(certificate, host))
+        }
     };
     match is_allowed {
         true => Ok(()),

@@ -14,7 +14,7 @@ use rustls::{CertificateError, HandshakeKind, ServerConfig, ServerConnection};
 
 use super::certificate::Certificate;
 use super::client_verifier::ClientVerifier;
-use super::files::{self, Stamp};
+use super::files::{self, FileStamp};
 use super::{Error, names, provider, versions};
 
 /// ALPN protocols, in order of preference.
@@ -26,13 +26,13 @@ pub struct Server {
     tls: Tls,
     /// Kept across reloads, so that clients can resume their sessions.
     tickets: Arc<dyn ProducesTickets>,
-    loaded: Mutex<Loaded>,
+    loaded: Mutex<LoadedConfig>,
 }
 
 #[derive(Debug)]
-struct Loaded {
+struct LoadedConfig {
     /// Identifies the file versions that were loaded.
-    stamps: Vec<Stamp>,
+    stamps: Vec<FileStamp>,
     config: Arc<ServerConfig>,
     clients: Option<Arc<ClientVerifier>>,
     /// The last reload error, so that it is logged only once.
@@ -95,13 +95,13 @@ impl Server {
     }
 }
 
-fn stamps(tls: &Tls) -> Vec<Stamp> {
+fn stamps(tls: &Tls) -> Vec<FileStamp> {
     let pair = tls.pair.iter().flat_map(|pair| [&pair.cert_file, &pair.key_file]);
     let paths = pair.chain(&tls.trusted_ca_file).chain(&tls.crl_file);
     paths.map(|path| files::stamp(path)).collect()
 }
 
-fn load(tls: &Tls, tickets: &Arc<dyn ProducesTickets>) -> Result<Loaded, Error> {
+fn load(tls: &Tls, tickets: &Arc<dyn ProducesTickets>) -> Result<LoadedConfig, Error> {
     // Stat before reading, so that a concurrent change is noticed next time.
     let stamps = stamps(tls);
     let provider = provider(tls);
@@ -117,5 +117,5 @@ fn load(tls: &Tls, tickets: &Arc<dyn ProducesTickets>) -> Result<Loaded, Error> 
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
     config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
     config.ticketer = Arc::clone(tickets);
-    Ok(Loaded { stamps, config: Arc::new(config), clients, last_error: String::new() })
+    Ok(LoadedConfig { stamps, config: Arc::new(config), clients, last_error: String::new() })
 }

@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use cored_config::tls::Allowed;
+use cored_config::tls::CertificateFilter;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     date_time_ymd,
@@ -72,7 +72,7 @@ fn members_authenticate_each_other() {
     let second = rules(directory, issue(&own, directory, "second", |_| ()));
     meet(&first, &second, "127.0.0.1").expect("both are members");
 
-    let only = |name: &str| Allowed::CommonNames(vec![name.to_owned()]);
+    let only = |name: &str| CertificateFilter::CommonNames(vec![name.to_owned()]);
     let demanding = |allowed| Tls { allowed, ..first.clone() };
     meet(&demanding(only("second")), &second, "127.0.0.1").expect("its name is allowed");
     let moved = issue(&own, directory, "moved", |params| {

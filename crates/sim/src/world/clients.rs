@@ -10,7 +10,7 @@ use pb::watch_request::RequestUnion;
 
 use super::{CoreIndex, World};
 use crate::client::{self, Workload};
-use crate::trace::{Shown, Who};
+use crate::trace::{Actor, Brief};
 use crate::users::Users;
 
 impl World {
@@ -19,36 +19,41 @@ impl World {
         if self.clients[client].is_some() {
             return;
         }
-        let newest = self.checker.newest_told().0;
-        let request = client::request(&mut self.random, self.workload, self.next, newest);
-        let Some(request) = self.pass_on(request) else { return };
+        let latest = self.checker.highest_seen().0;
+        let request = client::request(&mut self.random, self.workload, self.next, latest);
+        let Some(request) = self.route_request(request) else { return };
         let place = self.any_core();
         // A standby takes its users from the source.
         let has_users = self.has_taken_over();
         let auth = self.members[place.0].cores[place.1].engine.auth();
         let change = has_users.then(|| self.users.change(self.next, auth)).flatten();
-        self.ask_at(place, client, change.unwrap_or(request));
+        self.send_request_to(place, client, change.unwrap_or(request));
     }
 
-    pub(super) fn ask(&mut self, client: usize, request: Request) {
+    pub(super) fn send_request(&mut self, client: usize, request: Request) {
         let place = self.any_core();
-        self.ask_at(place, client, request);
+        self.send_request_to(place, client, request);
     }
 
     /// Sends a request to a core, and returns its ID.
-    pub(super) fn ask_at(&mut self, place: CoreIndex, client: usize, request: Request) -> u64 {
+    pub(super) fn send_request_to(
+        &mut self,
+        place: CoreIndex,
+        client: usize,
+        request: Request,
+    ) -> u64 {
         let id = self.next;
         self.next += 1;
-        let (shown, core) = (Shown(&request), self.members[place.0].cores[place.1].who);
-        self.say(Who::Client(client), format_args!("asks {core}, request {id}: {shown}"));
-        self.checker.asked(id, request.clone(), self.now_ms);
+        let (shown, core) = (Brief(&request), self.members[place.0].cores[place.1].who);
+        self.log(Actor::Client(client), format_args!("asks {core}, request {id}: {shown}"));
+        self.checker.requests(id, request.clone(), self.now_ms);
         // Higher client numbers belong to replicators.
         if let Some(waits) = self.clients.get_mut(client) {
             *waits = Some(id);
         }
-        self.asked.insert(id, (client, place));
+        self.pending.insert(id, (client, place));
         let auth = self.members[place.0].cores[place.1].engine.auth();
-        self.restarts.asked(id, place.0, &request, auth);
+        self.restarts.pending(id, place.0, &request, auth);
         let permit = self.users.permit(id, &request, auth);
         self.input(place, Input::Request(RequestId { number: id, permit }, request));
         id
@@ -60,7 +65,7 @@ impl World {
             let (&stream, &place) = self.streams.iter().nth(at).expect("an index below the length");
             let (what, input) = match self.random.below(4) {
                 0 => {
-                    self.checker.watch_cancel_asked(stream);
+                    self.checker.watch_cancel_requested(stream);
                     // The ID of the stream's only watcher.
                     let cancel = pb::WatchCancelRequest { watch_id: 0 };
                     let request = watch_request(RequestUnion::CancelRequest(cancel));
@@ -72,20 +77,20 @@ impl World {
                 }
                 _ => {
                     self.streams.remove(&stream);
-                    self.untaken.retain(|(_, of, _)| of.0 != stream);
+                    self.unreceived.retain(|(_, of, _)| of.0 != stream);
                     self.checker.watch_closed(stream);
                     ("is closed", WatchInput::Close)
                 }
             };
-            self.say(Who::Watch(stream), format_args!("{what}"));
+            self.log(Actor::Watch(stream), format_args!("{what}"));
             return self.input(place, Input::Watch(StreamId(stream), input));
         }
         let stream = self.next;
         self.next += 1;
         let place = self.any_core();
-        let create = client::watch(&mut self.random, self.checker.newest_told().0);
+        let create = client::watch(&mut self.random, self.checker.highest_seen().0);
         let core = self.members[place.0].cores[place.1].who;
-        self.say(Who::Watch(stream), format_args!("opens at {core}: {}", Shown(&create)));
+        self.log(Actor::Watch(stream), format_args!("opens at {core}: {}", Brief(&create)));
         self.checker.watch_opened(stream, create.clone());
         self.streams.insert(stream, place);
         let request = watch_request(RequestUnion::CreateRequest(create));
@@ -110,8 +115,8 @@ impl World {
         let to = LaneId(self.random.below(u64::from(self.lanes)) as u16);
         let range = KeyRange { start, end };
         let member = self.any_member();
-        let who = Who::Member(self.members[member].id);
-        self.say(who, format_args!("is told to move {} to lane {}", Shown(&range), to.0));
+        let who = Actor::Member(self.members[member].id);
+        self.log(who, format_args!("is told to move {} to lane {}", Brief(&range), to.0));
         self.input((member, 0), Input::Move { range, to });
     }
 }

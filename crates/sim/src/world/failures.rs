@@ -8,7 +8,7 @@ use cored_store::types::LaneId;
 use cored_wal::disk::memory::Crash;
 
 use super::{HUB, World};
-use crate::trace::Who;
+use crate::trace::Actor;
 
 /// The time a member has to drain on shutdown, as in the server.
 const SHUTDOWN_TIMEOUT_MS: u64 = 15_000;
@@ -28,14 +28,14 @@ impl World {
         cores[core].engine.lose(lane);
         cores[core].woken = true;
         let who = cores[core].who;
-        self.say(who, format_args!("is made to step down in lane {}", lane.0));
+        self.log(who, format_args!("is made to step down in lane {}", lane.0));
     }
 
     /// Partitions two members, isolates one, or heals the network. Logs diverge most right after
     /// healing, so that sometimes also forces an election.
     pub(super) fn interrupt_or_repair(&mut self) {
         if self.random.one_in(2) {
-            self.say(Who::Network, format_args!("is repaired"));
+            self.log(Actor::Network, format_args!("is repaired"));
             self.network.repair();
             if self.random.one_in(4) {
                 let leaders: Vec<_> = self.leaders().collect();
@@ -47,18 +47,18 @@ impl World {
         let (sender, receiver) = (from + 1, to + 1);
         match self.random.below(4) {
             0 => {
-                self.say(Who::Network, format_args!("is interrupted: {sender} → {receiver}"));
+                self.log(Actor::Network, format_args!("is interrupted: {sender} → {receiver}"));
                 self.network.interrupt(from, to);
             }
             1 => {
-                self.say(Who::Network, format_args!("is interrupted: {sender} ↔ {receiver}"));
+                self.log(Actor::Network, format_args!("is interrupted: {sender} ↔ {receiver}"));
                 self.network.interrupt(from, to);
                 self.network.interrupt(to, from);
             }
             2 => {
                 let core = self.random.index(self.members[from].cores.len());
                 let what = format_args!("is interrupted: {sender} → {receiver}, core {core}");
-                self.say(Who::Network, what);
+                self.log(Actor::Network, what);
                 self.network.interrupt_core((from, core), to);
             }
             _ => self.isolate(from),
@@ -81,7 +81,7 @@ impl World {
 
     /// Partitions a member from all others.
     pub(super) fn isolate(&mut self, member: usize) {
-        self.say(Who::Network, format_args!("isolates member {}", member + 1));
+        self.log(Actor::Network, format_args!("isolates member {}", member + 1));
         for other in 0..self.members.len() {
             self.network.interrupt(member, other);
             self.network.interrupt(other, member);
@@ -91,7 +91,7 @@ impl World {
     /// Pauses a member or one of its cores, or resumes the paused ones.
     pub(super) fn pause_or_continue(&mut self) {
         if !self.paused.is_empty() {
-            self.say(Who::Network, format_args!("paused cores continue"));
+            self.log(Actor::Network, format_args!("paused cores continue"));
             return self.paused.clear();
         }
         let place = self.any_core();
@@ -99,7 +99,7 @@ impl World {
             return self.pause_member(place.0);
         }
         self.paused.push(place);
-        self.say(self.members[place.0].cores[place.1].who, format_args!("is paused"));
+        self.log(self.members[place.0].cores[place.1].who, format_args!("is paused"));
     }
 
     /// Pauses all of a member's cores. Messages already in flight to it arrive, but later ones are
@@ -108,7 +108,7 @@ impl World {
         self.network.take_all(member).into_iter().for_each(|packet| self.arrive(packet));
         (0..self.members.len()).for_each(|other| self.network.interrupt(other, member));
         self.paused = (0..self.members[member].cores.len()).map(|at| (member, at)).collect();
-        self.say(Who::Member(self.members[member].id), format_args!("is paused"));
+        self.log(Actor::Member(self.members[member].id), format_args!("is paused"));
     }
 
     /// Kills a member, and restarts it unless it was removed.
@@ -116,7 +116,7 @@ impl World {
         self.note(99);
         self.crashes += 1;
         let what = if how == Crash::Power { "loses power" } else { "exits" };
-        self.say(Who::Member(self.members[member].id), format_args!("{what}"));
+        self.log(Actor::Member(self.members[member].id), format_args!("{what}"));
         self.restarts.ended(member);
         if let Some(following) = &mut self.following {
             following.ended(member);
@@ -126,11 +126,14 @@ impl World {
         self.members[member].crash(how);
         if !self.members[member].is_removed {
             if self.members[member].is_too_early && !self.members[member].can_start() {
-                self.say(Who::Member(self.members[member].id), format_args!("exits with code 16"));
+                self.log(
+                    Actor::Member(self.members[member].id),
+                    format_args!("exits with code 16"),
+                );
                 self.members[member].binary = Release::NEXT;
             }
             let known = self.members[member].start(self.plan, HUB, &mut self.random);
-            self.members[member].say_started(self.trace());
+            self.members[member].trace_startup(self.trace());
             if let Some(known) = known {
                 self.configured(&known);
             }
@@ -150,7 +153,7 @@ impl World {
         if self.members[member].stopping.is_some() {
             return;
         }
-        self.say(Who::Member(self.members[member].id), format_args!("is told to stop"));
+        self.log(Actor::Member(self.members[member].id), format_args!("is told to stop"));
         self.disconnect_clients(member);
         self.members[member].stopping = Some(BTreeSet::new());
         self.members[member].stop_by_ms = self.now_ms + SHUTDOWN_TIMEOUT_MS;
@@ -177,20 +180,20 @@ impl World {
 
     /// Disconnects a member's clients, whose requests get no response.
     fn disconnect_clients(&mut self, member: usize) {
-        let asked = std::mem::take(&mut self.asked);
-        for (id, (client, place)) in asked {
+        let pending = std::mem::take(&mut self.pending);
+        for (id, (client, place)) in pending {
             if place.0 == member {
                 if let Some(waits) = self.clients.get_mut(client) {
                     *waits = None;
                 }
-                self.say(Who::Client(client), format_args!("gets no response to request {id}"));
+                self.log(Actor::Client(client), format_args!("gets no response to request {id}"));
                 self.checker.disconnected(id, self.now_ms);
-                self.given_up.insert(id);
+                self.failed_requests.insert(id);
             } else {
-                self.asked.insert(id, (client, place));
+                self.pending.insert(id, (client, place));
             }
         }
-        self.untaken.retain(|(place, ..)| place.0 != member);
+        self.unreceived.retain(|(place, ..)| place.0 != member);
         let streams = std::mem::take(&mut self.streams);
         for (stream, place) in streams {
             if place.0 == member {

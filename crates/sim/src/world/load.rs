@@ -7,7 +7,7 @@ use cored_wal::disk::memory::Crash;
 use pb::request_op::Request as Op;
 
 use super::World;
-use super::end::End;
+use super::finish::EarlyStop;
 
 /// How long clients write.
 const LOAD_MS: u64 = 10_000;
@@ -21,8 +21,8 @@ const BUILD_MS: u64 = 5_000;
 const TICK_MS: u64 = 20;
 
 impl World {
-    pub(super) fn load(&mut self) -> Result<(), End> {
-        let has_long_values = self.members[0].sizes.suit_long_values();
+    pub(super) fn load(&mut self) -> Result<(), EarlyStop> {
+        let has_large_values = self.members[0].sizes.suit_large_values();
         let mut built_at_ms = vec![None; self.members.len()];
         let mut credit = 0;
         while self.now_ms < LOAD_MS {
@@ -31,9 +31,9 @@ impl World {
             while credit > 0
                 && let Some(client) = self.clients.iter().position(Option::is_none)
             {
-                let request = self.large_write(has_long_values);
-                credit -= self.written.asked(self.next, &request) as i64;
-                self.ask(client, request);
+                let request = self.large_write(has_large_values);
+                credit -= self.written.pending(self.next, &request) as i64;
+                self.send_request(client, request);
             }
             self.work_a_millisecond()?;
             for (member, built_at_ms) in built_at_ms.iter_mut().enumerate() {
@@ -43,7 +43,7 @@ impl World {
                     <= self.now_ms
                 {
                     let trace = self.trace();
-                    self.members[member].end_building(true, trace);
+                    self.members[member].finish_building(true, trace);
                 }
             }
             if self.plan.crashes && self.random.one_in(5000) {
@@ -52,9 +52,9 @@ impl World {
             }
             if self.now_ms.is_multiple_of(500) {
                 let compact =
-                    Request::Compact { revision: self.written.newest().0, physical: false };
+                    Request::Compact { revision: self.written.latest().0, physical: false };
                 if let Some(client) = self.clients.iter().position(Option::is_none) {
-                    self.ask(client, compact);
+                    self.send_request(client, compact);
                 }
                 self.members.iter().try_for_each(|member| self.written.check(member))?;
             }
@@ -63,7 +63,7 @@ impl World {
     }
 
     /// Runs all cores, disks and connections for one millisecond.
-    fn work_a_millisecond(&mut self) -> Result<(), End> {
+    fn work_a_millisecond(&mut self) -> Result<(), EarlyStop> {
         if self.now_ms.is_multiple_of(TICK_MS) {
             self.tick_all(0);
         }
@@ -84,16 +84,16 @@ impl World {
     }
 
     /// A write of one large value, or of many small ones.
-    fn large_write(&mut self, has_long_value: bool) -> Request {
+    fn large_write(&mut self, has_large_value: bool) -> Request {
         let mut put = |bytes| {
-            let key = format!("{}", self.random.below(if has_long_value { 8 } else { 2000 }));
+            let key = format!("{}", self.random.below(if has_large_value { 8 } else { 2000 }));
             pb::PutRequest {
                 key: key.into(),
                 value: Bytes::from(vec![7; bytes]),
                 ..Default::default()
             }
         };
-        if has_long_value {
+        if has_large_value {
             return Request::Put(put(200_000));
         }
         let mut keys = std::collections::BTreeSet::new();

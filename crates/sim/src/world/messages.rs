@@ -1,14 +1,14 @@
 //! Delivery and rejection of messages between members.
 
-use cored_engine::{Impossible, Input, PeerMessage};
-use cored_store::cluster::{Unfit, may_share};
+use cored_engine::{Input, InvalidMessage, PeerMessage};
+use cored_store::cluster::{IdentityError, may_share};
 use cored_wal::disk::memory::Crash;
 
 use super::World;
+use crate::malformed::corrupt_message;
 use crate::member::Member;
 use crate::network::Packet;
-use crate::nonsense::spoil;
-use crate::trace::{Shown, Who};
+use crate::trace::{Actor, Brief};
 
 impl World {
     /// Delivers, drops or duplicates a message.
@@ -20,8 +20,8 @@ impl World {
     }
 
     /// Closes the recipient's connections with a member that sent an invalid message.
-    fn refuse(&mut self, from: usize, to: usize, impossible: &Impossible) {
-        self.say(Who::Network, format_args!("{} rejects {}: {impossible}", to + 1, from + 1));
+    fn reject(&mut self, from: usize, to: usize, impossible: &InvalidMessage) {
+        self.log(Actor::Network, format_args!("{} rejects {}: {impossible}", to + 1, from + 1));
         let gone = self.members[from].id;
         for core in 0..self.members[to].cores.len() {
             self.input((to, core), Input::PeerGone(gone));
@@ -40,26 +40,26 @@ impl World {
         let accepted = self.members[to].accepts(id, marks);
         let (own, marks) = (self.members[to].id, self.members[to].marks());
         if let Err(unfit) = accepted.and(self.members[from].accepts(own, marks)) {
-            return self.refused(from, to, unfit);
+            return self.rejected(from, to, unfit);
         }
-        if self.plan.releases && !self.know_version(from, to) {
+        if self.plan.releases && !self.exchange_versions(from, to) {
             return;
         }
         if self.is_unknown(from, to) {
             return;
         }
         if self.plan.nonsense && from == 0 && self.random.one_in(8) {
-            spoil(&mut message, &mut self.random);
+            corrupt_message(&mut message, &mut self.random);
         }
         let Member { release, is_too_early, .. } = self.members[to];
         if let Err(impossible) = release.run(|| message.check(self.lanes)) {
             let can_be = self.plan.nonsense || is_too_early;
             assert!(can_be, "invalid message from a correct member: {impossible}");
-            return self.refuse(from, to, &impossible);
+            return self.reject(from, to, &impossible);
         }
         let from = id;
         let core = &mut self.members[to].cores[core];
-        trace.line(core.who, format_args!("gets from member {from}: {}", Shown(&message)));
+        trace.line(core.who, format_args!("gets from member {from}: {}", Brief(&message)));
         core.inputs.push_back(Input::Peer(from, message));
     }
 
@@ -75,18 +75,18 @@ impl World {
             let list = PeerMessage::Members(sender.list.clone().into());
             self.input((to, 0), Input::Peer(sender.id, list));
         }
-        self.say(Who::Network, format_args!("{} does not know {}", to + 1, from + 1));
+        self.log(Actor::Network, format_args!("{} does not know {}", to + 1, from + 1));
         true
     }
 
     /// Handles a connection that either side rejected.
-    fn refused(&mut self, from: usize, to: usize, unfit: Unfit) {
-        self.say(
-            Who::Network,
+    fn rejected(&mut self, from: usize, to: usize, unfit: IdentityError) {
+        self.log(
+            Actor::Network,
             format_args!("{} cannot connect to {}: {unfit:?}", from + 1, to + 1),
         );
-        let is_empty = |at: &usize| self.members[*at].list.birth == 0;
-        if unfit == Unfit::Replaced
+        let is_empty = |at: &usize| self.members[*at].list.incarnation == 0;
+        if unfit == IdentityError::Replaced
             && let Some(empty) = [from, to].into_iter().find(is_empty)
         {
             self.members[empty].is_removed = true;

@@ -7,9 +7,9 @@ use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_wal::disk::memory::Crash;
 
 use super::World;
-use super::end::End;
+use super::finish::EarlyStop;
 use crate::member::Member;
-use crate::trace::Who;
+use crate::trace::Actor;
 
 /// The upgrade and downgrade must finish within this many operator steps.
 const STEPS_MAX: usize = 1000;
@@ -18,7 +18,7 @@ const STEPS_MAX: usize = 1000;
 #[derive(Default)]
 pub(super) struct Operator {
     /// Whether members are being downgraded.
-    goes_back: bool,
+    is_downgrading: bool,
     /// Whether the cluster reached the newer version, and the downgrade was enabled.
     has_enabled: bool,
 }
@@ -62,31 +62,31 @@ impl World {
         let is_newer = all(&|member| member.has_version(Release::NEXT));
         let is_converted = all(&Member::is_converted);
         let makes_mistake = makes_mistake && self.random.one_in(4);
-        let Operator { goes_back, has_enabled } = self.operator;
+        let Operator { is_downgrading, has_enabled } = self.operator;
         if older.is_empty() && (is_newer || has_enabled && !is_converted) && makes_mistake {
             let member = self.any_of(&newer);
             self.members[member].is_too_early = true;
             self.replace(member, Release::default());
         } else if older.is_empty() && is_newer {
             if let Some(client) = self.clients.iter().position(Option::is_none) {
-                self.operator = Operator { goes_back: true, has_enabled: true };
-                self.ask(client, Request::Downgrade { to: Some(Release::default()) });
+                self.operator = Operator { is_downgrading: true, has_enabled: true };
+                self.send_request(client, Request::Downgrade { to: Some(Release::default()) });
             }
-        } else if !goes_back && !older.is_empty() {
+        } else if !is_downgrading && !older.is_empty() {
             if makes_mistake && !newer.is_empty() {
-                self.operator.goes_back = true;
+                self.operator.is_downgrading = true;
             } else {
                 let member = self.any_of(&older);
                 self.replace(member, Release::NEXT);
             }
-        } else if goes_back
+        } else if is_downgrading
             && (newer.is_empty() || has_enabled)
             && all(&|member| member.has_version(Release::default()))
         {
             // The downgrade is also over if the only member was downgraded too early, and others
             // have joined since.
             self.operator = Operator::default();
-        } else if goes_back && !newer.is_empty() && (is_converted || !older.is_empty()) {
+        } else if is_downgrading && !newer.is_empty() && (is_converted || !older.is_empty()) {
             let member = self.any_of(&newer);
             if !has_enabled || self.members[member].is_converted() {
                 self.replace(member, Release::default());
@@ -100,7 +100,7 @@ impl World {
 
     fn replace(&mut self, member: usize, release: Release) {
         let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
-        self.say(Who::Member(self.members[member].id), format_args!("is replaced by {release}"));
+        self.log(Actor::Member(self.members[member].id), format_args!("is replaced by {release}"));
         self.members[member].binary = release;
         self.end(member, how);
     }
@@ -116,7 +116,7 @@ impl World {
 
     /// Exchanges releases and cluster versions, as members do when they connect. Returns whether
     /// both support the cluster version.
-    pub(super) fn know_version(&mut self, from: usize, to: usize) -> bool {
+    pub(super) fn exchange_versions(&mut self, from: usize, to: usize) -> bool {
         for (one, other) in [(from, to), (to, from)] {
             let Member { release, is_too_early, id, .. } = self.members[one];
             let versions = self.members[other].cores.iter().map(|core| core.engine.version());
@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Upgrades the cluster to the next release, and downgrades it again.
-    pub(super) fn change_release(&mut self) -> Result<(), End> {
+    pub(super) fn change_release(&mut self) -> Result<(), EarlyStop> {
         let mut was_newer = false;
         for _ in 0..STEPS_MAX {
             let has = |release| {
@@ -148,7 +148,7 @@ impl World {
                 return Ok(());
             }
             self.operate(false);
-            self.finish_work()?;
+            self.run_until_idle()?;
             self.tick_all(100);
         }
         Err(self.stuck("the cluster does not change its release").into())

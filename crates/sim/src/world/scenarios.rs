@@ -11,11 +11,11 @@ use cored_wal::disk::memory::Crash;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
-use super::end::End;
+use super::finish::EarlyStop;
 use super::{HUB, World};
 use crate::client;
 use crate::member::Member;
-use crate::trace::Who;
+use crate::trace::Actor;
 
 /// Maximum duration of an election. Most take under 5 s here, with about 100 ms per message.
 const WITHIN_MS: u64 = 20_000;
@@ -38,12 +38,12 @@ impl World {
     /// nothing, and must not respond from its stale state. Finally, the new leader loses power
     /// during many writes, right after acknowledging one. The others then do not know which writes
     /// are committed, and the old leader has entries that nobody else has.
-    pub(super) fn replace_leader(&mut self) -> Result<(), End> {
+    pub(super) fn replace_leader(&mut self) -> Result<(), EarlyStop> {
         let old = self.leader().expect("there is a leader after all work");
         let (key, lease) = (Bytes::from_static(b"a"), LeaseId(1));
         let read = || Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
         self.send_to_member(old, 0, Request::LeaseGrant { id: lease, ttl_s: 30 });
-        self.finish_work()?;
+        self.run_until_idle()?;
         self.send_to_member(old, 0, read());
         for _ in 0..self.random.below(200) {
             self.work()?;
@@ -86,7 +86,7 @@ impl World {
     /// The leader is paused and replaced. A client writes through a follower, which then restarts
     /// and hears only from the resumed old leader, which lacks the write. The follower must not go
     /// back in time.
-    pub(super) fn hear_old_leader(&mut self) -> Result<(), End> {
+    pub(super) fn hear_old_leader(&mut self) -> Result<(), EarlyStop> {
         let old = self.leader().expect("there is a leader after all work");
         let Some((one, two)) = self.two_followers(old) else { return Ok(()) };
         self.pause_member(old);
@@ -110,7 +110,7 @@ impl World {
     /// A follower falls so far behind that it needs a checkpoint, possibly a new one. It returns
     /// just as the other follower is lost and the leader starts arbitrary work. That work cannot
     /// finish without a quorum, so it must not block the checkpoint.
-    pub(super) fn need_member_that_is_behind(&mut self) -> Result<(), End> {
+    pub(super) fn need_member_that_is_behind(&mut self) -> Result<(), EarlyStop> {
         let leader = self.leader().expect("there is a leader after all work");
         let Some((behind, lost)) = self.two_followers(leader) else { return Ok(()) };
         self.isolate(behind);
@@ -133,16 +133,16 @@ impl World {
     }
 
     /// Lets 2.5 s pass without requests and failures.
-    fn be_idle(&mut self) -> Result<(), End> {
+    fn be_idle(&mut self) -> Result<(), EarlyStop> {
         for _ in 0..25 {
             self.tick_all(100);
-            self.finish_work()?;
+            self.run_until_idle()?;
         }
         Ok(())
     }
 
     /// Runs for `ms` of simulated time.
-    fn work_for(&mut self, ms: u64) -> Result<(), End> {
+    fn work_for(&mut self, ms: u64) -> Result<(), EarlyStop> {
         for _ in 0..ms {
             self.work()?;
         }
@@ -152,7 +152,7 @@ impl World {
 
     /// Transfers leadership to a member with a paused core, which therefore cannot take all lanes.
     /// It must pass leadership on.
-    pub(super) fn elect_paused_member(&mut self) -> Result<(), End> {
+    pub(super) fn elect_paused_member(&mut self) -> Result<(), EarlyStop> {
         let leader = self.leader().expect("there is a leader after all work");
         let voters = Voters::from(&self.configuration).voters;
         // Core 1 has lane 1.
@@ -164,7 +164,7 @@ impl World {
             return Ok(());
         }
         let Some(next) = self.present().find(can_pause) else { return Ok(()) };
-        self.say(self.members[next].cores[1].who, format_args!("is paused"));
+        self.log(self.members[next].cores[1].who, format_args!("is paused"));
         self.paused.push((next, 1));
         self.members[leader].order.leader().hand_to(Some(self.members[next].id));
         self.members[leader].cores[0].woken = true;
@@ -177,14 +177,14 @@ impl World {
 
     /// One of the leader's cores stalls, while lane 0's core keeps sending heartbeats. Another
     /// member must take over, even if the first is reelected.
-    pub(super) fn stall_leaders_core(&mut self) -> Result<(), End> {
+    pub(super) fn stall_leaders_core(&mut self) -> Result<(), EarlyStop> {
         let old = self.leader().expect("there is a leader after all work");
         let Member { id, cores, .. } = &self.members[old];
         let id = *id;
         if Voters::from(&self.configuration).voters.len() < 3 || cores.len() < 2 {
             return Ok(());
         }
-        self.say(cores[1].who, format_args!("is paused"));
+        self.log(cores[1].who, format_args!("is paused"));
         self.paused.push((old, 1));
         for _ in 0..2 {
             let is_replaced = |world: &World| world.leaders().any(|it| it != old);
@@ -201,17 +201,18 @@ impl World {
 
     /// A new leader's core 0 stalls before its other cores learn that the epoch has started.
     /// Meanwhile, they commit the next leader's writes.
-    pub(super) fn stall_new_leader(&mut self) -> Result<(), End> {
+    pub(super) fn stall_new_leader(&mut self) -> Result<(), EarlyStop> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
         }
         let old = self.leader().expect("there is a leader after all work");
         self.crash(old, Crash::Kill);
-        let begins =
-            |world: &World| world.present().find(|at| world.members[*at].cores[0].engine.serves());
+        let begins = |world: &World| {
+            world.present().find(|at| world.members[*at].cores[0].engine.is_serving())
+        };
         self.work_until("no member leads", |world| begins(world).is_some())?;
         let late = begins(self).expect("just seen");
-        self.say(self.members[late].cores[0].who, format_args!("is paused"));
+        self.log(self.members[late].cores[0].who, format_args!("is paused"));
         self.paused.push((late, 0));
         let next = |world: &World| world.leaders().find(|it| *it != late);
         self.work_until("a stalled leader is not replaced", |world| next(world).is_some())?;
@@ -222,7 +223,7 @@ impl World {
     /// Fills one voter's disks: writes continue, under another leader. Then enough voters are full
     /// or unreachable that a quorum needs a full disk: writes are rejected until there is space
     /// again.
-    pub(super) fn fill_disks(&mut self) -> Result<(), End> {
+    pub(super) fn fill_disks(&mut self) -> Result<(), EarlyStop> {
         let voters = Voters::from(&self.configuration).voters;
         if voters.len() < 3 {
             return Ok(());
@@ -240,12 +241,12 @@ impl World {
         self.fill(first);
         let is_led_by_other = |world: &World| world.leader().is_some_and(|it| it != first);
         self.work_until("a member with a full disk leads", is_led_by_other)?;
-        let refused = self.refused;
+        let rejected = self.rejected;
         for _ in 0..5 {
             self.write_until(true, &[])?;
             self.tick_all(200);
         }
-        if self.refused > refused {
+        if self.rejected > rejected {
             return Err(self.stuck("writes are rejected because of one full disk").into());
         }
         // With these full too, less than a quorum has space.
@@ -276,7 +277,7 @@ impl World {
     /// Writes until a write is accepted (or rejected, if not `accepted`), for at most
     /// [`DISKS_WITHIN_MS`]. Refills the disks of the members in `full` if they restart, as they do
     /// after copying a checkpoint.
-    fn write_until(&mut self, accepted: bool, full: &[usize]) -> Result<(), End> {
+    fn write_until(&mut self, accepted: bool, full: &[usize]) -> Result<(), EarlyStop> {
         let by_ms = self.now_ms + DISKS_WITHIN_MS;
         while self.now_ms <= by_ms {
             for &member in full {
@@ -284,14 +285,14 @@ impl World {
                     self.fill(member);
                 }
             }
-            let (told, refused) = (self.checker.newest_told(), self.refused);
+            let (seen, rejected) = (self.checker.highest_seen(), self.rejected);
             self.work_until("no member leads", |world| world.leader().is_some())?;
             let leader = self.leader().expect("just seen");
             self.write_at(leader)?;
             // The write may also have failed with another error.
             let is_reached = match accepted {
-                true => self.checker.newest_told() > told,
-                false => self.refused > refused,
+                true => self.checker.highest_seen() > seen,
+                false => self.rejected > rejected,
             };
             if is_reached {
                 return Ok(());
@@ -304,15 +305,15 @@ impl World {
 
     /// One member's disks stall, usually the leader's. Its heartbeats continue, but another member
     /// must lead, and writes must succeed.
-    pub(super) fn hang_disks(&mut self) -> Result<(), End> {
+    pub(super) fn stall_disks(&mut self) -> Result<(), EarlyStop> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
         }
         self.write_until(true, &[])?;
         let old = self.leader().expect("it has just written");
         let stalled = if self.random.one_in(2) { old } else { self.any_member() };
-        self.members[stalled].disks_hang = true;
-        self.say(Who::Member(self.members[stalled].id), format_args!("has stalled disks"));
+        self.members[stalled].disks_stalled = true;
+        self.log(Actor::Member(self.members[stalled].id), format_args!("has stalled disks"));
         // A stall shows only on a write. Send several, since some are rejected for a stale token.
         for client in 2..10 {
             let put = self.any_put();
@@ -329,7 +330,7 @@ impl World {
 
     /// Each of the leader's disk writes takes 500 ms, so another member must take over, unless the
     /// others take 400 ms too.
-    pub(super) fn slow_down_disks(&mut self) -> Result<(), End> {
+    pub(super) fn slow_down_disks(&mut self) -> Result<(), EarlyStop> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());
         }
@@ -345,7 +346,8 @@ impl World {
             }
             for tick in 0..6 {
                 for (at, member) in self.members.iter_mut().enumerate() {
-                    member.disks_hang = if at == old { tick < 5 } else { are_all_slow && tick < 4 };
+                    member.disks_stalled =
+                        if at == old { tick < 5 } else { are_all_slow && tick < 4 };
                 }
                 (0..100 * self.members.len()).try_for_each(|_| self.work())?;
                 self.tick_all(100);
@@ -366,7 +368,7 @@ impl World {
     /// One member misses a write. Then all crash, another one loses its disk, and these two restart
     /// first. They form a majority, but must not proceed without the write. Only some runs end with
     /// a suitable membership.
-    pub(super) fn lose_disk(&mut self) -> Result<(), End> {
+    pub(super) fn lose_disk(&mut self) -> Result<(), EarlyStop> {
         let voters = Voters::from(&self.configuration).voters;
         let of_voters = |at: &usize| voters.contains(&self.members[*at].id);
         let present: Vec<usize> = self.present().collect();
@@ -383,7 +385,7 @@ impl World {
         self.write_at(leader)?;
         let (lost, last) = if self.random.one_in(2) { (lost, leader) } else { (leader, lost) };
         self.crash_all(Crash::Kill);
-        self.say(Who::Member(self.members[lost].id), format_args!("loses its disk"));
+        self.log(Actor::Member(self.members[lost].id), format_args!("loses its disk"));
         self.members[lost].lose_disk(&mut self.random);
         self.restarts.lost_disk(lost);
         self.members[lost].start(self.plan, HUB, &mut self.random);
@@ -405,14 +407,14 @@ impl World {
 
     /// All members restart in isolation. Each must expose at least what it did before, or nothing.
     /// A member that had time to log its commit indexes must serve reads.
-    pub(super) fn ask_members_alone(&mut self) -> Result<(), End> {
+    pub(super) fn read_from_isolated_members(&mut self) -> Result<(), EarlyStop> {
         let had_time = self.random.one_in(2);
         if had_time {
             // Revoke all leases, so that none can expire and delete keys.
             for lease in 1..=client::LEASES {
                 let (id, forbidden) = (LeaseId(lease as i64), Arc::default());
-                self.ask(0, Request::LeaseRevoke { id, forbidden });
-                self.finish_work()?;
+                self.send_request(0, Request::LeaseRevoke { id, forbidden });
+                self.run_until_idle()?;
             }
             // Commit indexes are logged on the second tick without writes. Before that, full-disk
             // alarms may still clear, which members report once a second.
@@ -431,7 +433,7 @@ impl World {
         if had_time && how.is_none() {
             // A graceful shutdown logs the commit indexes, so it needs no idle time.
             self.write_at(self.leader().expect("there is a leader after all work"))?;
-            self.finish_work()?;
+            self.run_until_idle()?;
         }
         self.end_all(how);
         let is_stopping = |world: &World| world.members.iter().any(|it| it.stopping.is_some());
@@ -450,12 +452,12 @@ impl World {
                 }
             }
         }
-        reads.retain(|(_, id)| self.checker.is_answered(*id));
+        reads.retain(|(_, id)| self.checker.is_replied(*id));
         let voters = Voters::from(&self.configuration).voters;
-        let answers = |member: &usize| {
+        let responds = |member: &usize| {
             !voters.contains(&self.members[*member].id) || reads.iter().any(|(of, _)| of == member)
         };
-        if had_time && !present.iter().all(answers) {
+        if had_time && !present.iter().all(responds) {
             return Err(self
                 .stuck("a member that has everything does not serve reads alone")
                 .into());
@@ -466,24 +468,24 @@ impl World {
     /// A single member loses power when a lease revocation is on disk but an earlier write is not.
     /// The lease must survive, even after another restart that still finds the void record in the
     /// log.
-    pub(super) fn void_end_of_lease(&mut self) -> Result<(), End> {
+    pub(super) fn void_lease_revocation(&mut self) -> Result<(), EarlyStop> {
         let id = LeaseId(1);
         let revoke = || Request::LeaseRevoke { id, forbidden: Arc::default() };
         for request in [revoke(), Request::LeaseGrant { id, ttl_s: 600 }] {
-            self.ask(0, request);
-            self.finish_work()?;
+            self.send_request(0, request);
+            self.run_until_idle()?;
         }
-        (self.members[0].disks_hang, self.members[0].builds_hang) = (true, true);
+        (self.members[0].disks_stalled, self.members[0].builds_stalled) = (true, true);
         for (client, request) in [self.any_put(), revoke()].into_iter().enumerate() {
-            self.ask(client, request);
+            self.send_request(client, request);
             for _ in 0..100 {
                 self.work()?;
                 self.members[0].disks[0].finish_all();
             }
         }
         self.crash(0, Crash::Power);
-        self.members[0].disks_hang = false;
-        self.ask(0, Request::LeaseKeepAlive { ids: vec![id] });
+        self.members[0].disks_stalled = false;
+        self.send_request(0, Request::LeaseKeepAlive { ids: vec![id] });
         self.work_until("a renewal gets no response", |world| world.clients[0].is_none())?;
         self.write_at(0)?;
         self.crash(0, Crash::Kill);
@@ -492,25 +494,28 @@ impl World {
 
     /// Corrupts a block in a member's latest checkpoint. The member may then reject requests, but
     /// must not return wrong data, and must copy another member's checkpoint.
-    pub(super) fn damage_checkpoint(&mut self) -> Result<(), End> {
+    pub(super) fn corrupt_checkpoint(&mut self) -> Result<(), EarlyStop> {
         let member = self.any_member();
-        if !self.members[member].checkpoints.damage(&mut self.random) {
+        if !self.members[member].checkpoints.corrupt(&mut self.random) {
             return Ok(());
         }
-        let who = Who::Member(self.members[member].id);
-        self.say(who, format_args!("has a corrupt checkpoint"));
-        self.is_damaged = true;
+        let who = Actor::Member(self.members[member].id);
+        self.log(who, format_args!("has a corrupt checkpoint"));
+        self.is_corrupt = true;
         self.crash(member, Crash::Kill);
         self.digests.clear();
         for _ in 0..REPAIR_TRIES {
-            self.finish_work()?;
+            self.run_until_idle()?;
             self.send_to_member(member, 0, Request::HashKv { revision: 0 });
-            self.finish_work()?;
+            self.run_until_idle()?;
             if !self.digests.is_empty() {
                 let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Corrupt as i32);
-                self.ask(0, Request::Alarm(pb::AlarmRequest { action, alarm, member_id: 0 }));
-                self.finish_work()?;
-                self.is_damaged = false;
+                self.send_request(
+                    0,
+                    Request::Alarm(pb::AlarmRequest { action, alarm, member_id: 0 }),
+                );
+                self.run_until_idle()?;
+                self.is_corrupt = false;
                 return Ok(());
             }
             self.tick_all(500);
@@ -520,7 +525,7 @@ impl World {
 
     fn send_to_member(&mut self, member: usize, client: usize, request: Request) -> u64 {
         let core = self.random.index(self.members[member].cores.len());
-        self.ask_at((member, core), client, request)
+        self.send_request_to((member, core), client, request)
     }
 
     /// Sends a serializable read, which needs no leader.
@@ -540,11 +545,11 @@ impl World {
     }
 
     /// Writes a key through `member`, and waits for the response.
-    fn write_at(&mut self, member: usize) -> Result<(), End> {
+    fn write_at(&mut self, member: usize) -> Result<(), EarlyStop> {
         self.write_value_at(member, Bytes::new())
     }
 
-    fn write_value_at(&mut self, member: usize, value: Bytes) -> Result<(), End> {
+    fn write_value_at(&mut self, member: usize, value: Bytes) -> Result<(), EarlyStop> {
         let put = self.put_of(value);
         self.send_to_member(member, 1, put);
         self.work_until("a write gets no response", |world| world.clients[1].is_none())
@@ -555,7 +560,7 @@ impl World {
         &mut self,
         what: &str,
         is_done: impl Fn(&World) -> bool,
-    ) -> Result<(), End> {
+    ) -> Result<(), EarlyStop> {
         self.work_within(WITHIN_MS, what, is_done)
     }
 
@@ -564,7 +569,7 @@ impl World {
         within_ms: u64,
         what: &str,
         is_done: impl Fn(&World) -> bool,
-    ) -> Result<(), End> {
+    ) -> Result<(), EarlyStop> {
         let by_ms = self.now_ms + within_ms;
         for round in 1_u64.. {
             if is_done(self) {

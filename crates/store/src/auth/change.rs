@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use cored_proto::authpb::{Permission, Role, User, UserAddOptions};
 
-use super::{ROOT, Refusal, Store};
+use super::{AuthError, ROOT, Store};
 use crate::redo::Auth;
 
 /// An administrative request. Passwords are already hashed with bcrypt.
@@ -64,42 +64,42 @@ impl fmt::Debug for Hash {
 
 impl Store {
     /// Validates `command` and returns its redo record, or `None` if it is a no-op.
-    pub fn change(&self, command: &Command) -> Result<Option<Auth>, Refusal> {
+    pub fn change(&self, command: &Command) -> Result<Option<Auth>, AuthError> {
         match command {
             Command::Enable => self.enable(),
             Command::Disable if self.enabled => Ok(Some(Auth { enabled: false, ..self.next() })),
             Command::Disable => Ok(None),
             Command::UserAdd { name, password, options } => self.add_user(name, password, *options),
             Command::UserDelete { name } => {
-                refuse_if(self.enabled && name == ROOT, Refusal::InvalidManagement)?;
+                reject_if(self.enabled && name == ROOT, AuthError::InvalidManagement)?;
                 self.user_record(name)?;
                 Ok(Some(Auth { users: vec![(name.clone().into(), None)], ..self.next() }))
             }
             Command::UserChangePassword { name, password } => {
                 let mut user = self.user_record(name)?;
                 if user.options.is_none_or(|options| !options.no_password) {
-                    user.password = password.as_ref().ok_or(Refusal::NoPasswordUser)?.0.clone();
+                    user.password = password.as_ref().ok_or(AuthError::NoPasswordUser)?.0.clone();
                 }
                 Ok(Some(self.set_user(user)))
             }
             Command::UserGrantRole { user, role } => self.grant_role(user, role),
             Command::UserRevokeRole { user, role } => {
                 let locks_out = self.enabled && user == ROOT && role == ROOT;
-                refuse_if(locks_out, Refusal::InvalidManagement)?;
+                reject_if(locks_out, AuthError::InvalidManagement)?;
                 let mut user = self.user_record(user)?;
                 let before = user.roles.len();
                 user.roles.retain(|granted| granted != role);
-                refuse_if(user.roles.len() == before, Refusal::RoleNotGranted)?;
+                reject_if(user.roles.len() == before, AuthError::RoleNotGranted)?;
                 Ok(Some(self.set_user(user)))
             }
             Command::RoleAdd { name } => {
-                refuse_if(name.is_empty(), Refusal::RoleEmpty)?;
-                refuse_if(self.role(name).is_some(), Refusal::RoleAlreadyExist)?;
+                reject_if(name.is_empty(), AuthError::RoleEmpty)?;
+                reject_if(self.role(name).is_some(), AuthError::RoleAlreadyExist)?;
                 let name = Bytes::from(name.clone());
                 Ok(Some(self.set_role(Role { name, key_permission: Vec::new() })))
             }
             Command::RoleDelete { name } => {
-                refuse_if(self.enabled && name == ROOT, Refusal::InvalidManagement)?;
+                reject_if(self.enabled && name == ROOT, AuthError::InvalidManagement)?;
                 self.role_record(name)?;
                 Ok(Some(Auth { roles: vec![(name.clone().into(), None)], ..self.next() }))
             }
@@ -111,20 +111,20 @@ impl Store {
                 let before = role.key_permission.len();
                 role.key_permission.retain(|it| it.key != key || it.range_end != range_end);
                 let is_known = role.key_permission.len() < before;
-                refuse_if(!is_known, Refusal::PermissionNotGranted)?;
+                reject_if(!is_known, AuthError::PermissionNotGranted)?;
                 Ok(Some(self.set_role(role)))
             }
         }
     }
 
-    fn enable(&self) -> Result<Option<Auth>, Refusal> {
+    fn enable(&self) -> Result<Option<Auth>, AuthError> {
         if self.enabled {
             return Ok(None);
         }
-        let root = self.user(ROOT).ok_or(Refusal::RootUserNotExist)?;
-        refuse_if(!root.has_role(ROOT), Refusal::RootRoleNotExist)?;
+        let root = self.user(ROOT).ok_or(AuthError::RootUserNotExist)?;
+        reject_if(!root.has_role(ROOT), AuthError::RootRoleNotExist)?;
         // The only change that does not increment the auth revision.
-        Ok(Some(Auth { enabled: true, ..self.same() }))
+        Ok(Some(Auth { enabled: true, ..self.noop_record() }))
     }
 
     fn add_user(
@@ -132,9 +132,9 @@ impl Store {
         name: &str,
         password: &Hash,
         options: Option<UserAddOptions>,
-    ) -> Result<Option<Auth>, Refusal> {
-        refuse_if(name.is_empty(), Refusal::UserEmpty)?;
-        refuse_if(self.user(name).is_some(), Refusal::UserAlreadyExist)?;
+    ) -> Result<Option<Auth>, AuthError> {
+        reject_if(name.is_empty(), AuthError::UserEmpty)?;
+        reject_if(self.user(name).is_some(), AuthError::UserAlreadyExist)?;
         Ok(Some(self.set_user(User {
             name: Bytes::copy_from_slice(name.as_bytes()),
             password: password.0.clone(),
@@ -143,10 +143,10 @@ impl Store {
         })))
     }
 
-    fn grant_role(&self, user: &str, role: &str) -> Result<Option<Auth>, Refusal> {
+    fn grant_role(&self, user: &str, role: &str) -> Result<Option<Auth>, AuthError> {
         let mut user = self.user_record(user)?;
         // The root role can be granted without having been added.
-        refuse_if(role != ROOT && self.role(role).is_none(), Refusal::RoleNotFound)?;
+        reject_if(role != ROOT && self.role(role).is_none(), AuthError::RoleNotFound)?;
         match user.roles.binary_search_by(|granted| granted.as_str().cmp(role)) {
             Ok(_) => Ok(None),
             Err(at) => {
@@ -164,11 +164,11 @@ impl Store {
         &self,
         role: &str,
         permission: Option<&Permission>,
-    ) -> Result<Option<Auth>, Refusal> {
-        let new = permission.ok_or(Refusal::PermissionNotGiven)?;
+    ) -> Result<Option<Auth>, AuthError> {
+        let new = permission.ok_or(AuthError::PermissionNotGiven)?;
         let (key, end) = (&new.key, &new.range_end);
         let is_range = end.is_empty() || end == &b"\0"[..] || key < end;
-        refuse_if(key.is_empty() || !is_range, Refusal::InvalidManagement)?;
+        reject_if(key.is_empty() || !is_range, AuthError::InvalidManagement)?;
         let mut role = self.role_record(role)?;
         let permissions = &mut role.key_permission;
         match permissions.iter_mut().find(|it| it.key == key && it.range_end == end) {
@@ -181,12 +181,12 @@ impl Store {
         Ok(Some(self.set_role(role)))
     }
 
-    fn user_record(&self, name: &str) -> Result<User, Refusal> {
-        self.user(name).map(|user| user.record.clone()).ok_or(Refusal::UserNotFound)
+    fn user_record(&self, name: &str) -> Result<User, AuthError> {
+        self.user(name).map(|user| user.record.clone()).ok_or(AuthError::UserNotFound)
     }
 
-    fn role_record(&self, name: &str) -> Result<Role, Refusal> {
-        self.role(name).cloned().ok_or(Refusal::RoleNotFound)
+    fn role_record(&self, name: &str) -> Result<Role, AuthError> {
+        self.role(name).cloned().ok_or(AuthError::RoleNotFound)
     }
 
     fn set_user(&self, user: User) -> Auth {
@@ -198,21 +198,21 @@ impl Store {
     }
 
     /// A no-op record.
-    pub fn same(&self) -> Auth {
+    pub fn noop_record(&self) -> Auth {
         Auth { enabled: self.enabled, revision: self.revision, ..Auth::default() }
     }
 
     /// Whether this store is newer than `change`.
     pub fn is_after(&self, change: &Auth) -> bool {
-        self.same().version() > change.version()
+        self.noop_record().version() > change.version()
     }
 
     /// A record that only increments the auth revision.
     fn next(&self) -> Auth {
-        Auth { revision: self.revision + 1, ..self.same() }
+        Auth { revision: self.revision + 1, ..self.noop_record() }
     }
 }
 
-fn refuse_if(condition: bool, refusal: Refusal) -> Result<(), Refusal> {
-    if condition { Err(refusal) } else { Ok(()) }
+fn reject_if(condition: bool, rejection: AuthError) -> Result<(), AuthError> {
+    if condition { Err(rejection) } else { Ok(()) }
 }

@@ -4,9 +4,9 @@
 //! given auth revision. A decision therefore stays valid everywhere until the auth revision
 //! changes. Password hashing and authentication happen elsewhere.
 
+mod authorize;
 mod change;
-mod check;
-mod rights;
+mod permissions;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,11 +15,11 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use cored_proto::authpb;
 
+pub use authorize::{Access, ForbiddenKeys, Permit};
 pub use change::{Command, Hash};
-pub use check::{Access, Forbidden, Permit};
 
 use crate::redo::Auth;
-use rights::Rights;
+use permissions::Permissions;
 
 /// The name of the user that must exist before auth can be enabled, and of the superuser role.
 pub const ROOT: &str = "root";
@@ -35,14 +35,14 @@ pub struct Principal {
 
 /// A simple token. The issuing member broadcasts it so that the other members accept it too.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Login {
+pub struct IssuedToken {
     pub token: String,
     pub user: Arc<str>,
     /// The auth revision at which the token was issued.
     pub since: u64,
 }
 
-impl fmt::Debug for Login {
+impl fmt::Debug for IssuedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit the token, which is a secret.
         f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
@@ -51,7 +51,7 @@ impl fmt::Debug for Login {
 
 /// Why the auth rules reject a request. A rejected request has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum AuthError {
     #[error("root user does not exist")]
     RootUserNotExist,
     #[error("root user does not have root role")]
@@ -106,7 +106,7 @@ pub struct User {
     since: u64,
     /// The union of the permissions of the user's roles, computed lazily. Changing a role
     /// invalidates it by replacing the [`User`].
-    rights: OnceLock<Rights>,
+    permissions: OnceLock<Permissions>,
 }
 
 impl PartialEq for User {
@@ -159,12 +159,12 @@ impl Store {
 
     /// Whether a token issued to `user` at auth revision `revision` is still valid. Changing the
     /// password, deleting the user or disabling auth invalidates it.
-    pub fn honours(&self, user: &str, revision: u64) -> bool {
+    pub fn is_token_valid(&self, user: &str, revision: u64) -> bool {
         revision >= self.disabled_at && self.user(user).is_some_and(|user| user.since <= revision)
     }
 
     /// Whether applying `change` would revoke access from any caller.
-    pub fn loses_by(&self, change: &Auth) -> bool {
+    pub fn is_access_revoked_by(&self, change: &Auth) -> bool {
         let role_loses = |(name, new): &(Bytes, Option<authpb::Role>)| {
             let new = new.as_ref().map_or(&[][..], |role| &role.key_permission);
             let old = self.roles.get(name).map_or(&[][..], |role| &role.key_permission);
@@ -207,7 +207,7 @@ impl Store {
                         Some(user) => user.since,
                         None => self.revision,
                     };
-                    let user = User { record: record.clone(), since, rights: OnceLock::new() };
+                    let user = User { record: record.clone(), since, permissions: OnceLock::new() };
                     self.users.insert(name.clone(), Arc::new(user));
                 }
                 None => drop(self.users.remove(name)),
@@ -225,12 +225,12 @@ impl Store {
             if gone {
                 record.roles.retain(|role| role.as_bytes() != name);
             }
-            *user = Arc::new(User { record, since: user.since, rights: OnceLock::new() });
+            *user = Arc::new(User { record, since: user.since, permissions: OnceLock::new() });
         }
     }
 
     /// The redo record that turns this store into `new`.
-    pub fn replace_by(&self, new: &Store) -> Auth {
+    pub fn diff_to(&self, new: &Store) -> Auth {
         let mut change = new.record();
         let gone = self.users.keys().filter(|name| !new.users.contains_key(*name));
         change.users.extend(gone.map(|name| (name.clone(), None)));

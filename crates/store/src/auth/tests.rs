@@ -20,7 +20,7 @@ fn run(store: &mut Store, command: Command) -> String {
             store.revision().to_string()
         }
         Ok(None) => "-".to_owned(),
-        Err(refusal) => refusal.to_string(),
+        Err(rejection) => rejection.to_string(),
     }
 }
 
@@ -61,7 +61,7 @@ fn delete_role(name: &str) -> Command {
 }
 
 /// A store with auth enabled and two users: `root`, and `ann`, who may read and write `a/…`.
-fn guarded() -> Store {
+fn store_with_auth() -> Store {
     let mut store = Store::default();
     for command in [
         user("root"),
@@ -137,7 +137,7 @@ fn errors_and_revisions_match_etcd() {
 
 #[test]
 fn regranting_a_permission_replaces_it() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     run(&mut store, allow("a", Type::Write, "a/", ""));
     run(&mut store, allow("a", Type::Read, "a/", "a0"));
     let permissions = &store.role("a").expect("a role").key_permission;
@@ -145,14 +145,14 @@ fn regranting_a_permission_replaces_it() {
     assert_eq!(kinds, [(Type::Read as i32, &b"a0"[..]), (Type::Write as i32, b"")]);
     let ann = principal(&store, "ann");
     let check = |access, key: &[u8]| store.check(ann.as_ref(), access, key, b"");
-    assert_eq!(check(Access::Write, b"a/x"), Err(Refusal::PermissionDenied));
+    assert_eq!(check(Access::Write, b"a/x"), Err(AuthError::PermissionDenied));
     assert_eq!(check(Access::Read, b"a/x"), Ok(()));
     assert_eq!(check(Access::Write, b"a/"), Ok(()));
 }
 
 #[test]
 fn changing_the_password_of_a_no_password_user_has_no_effect() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     let options = Some(authpb::UserAddOptions { no_password: true });
     let certified = Command::UserAdd { name: "cn".into(), password: Hash::default(), options };
     run(&mut store, certified);
@@ -161,8 +161,8 @@ fn changing_the_password_of_a_no_password_user_has_no_effect() {
         Command::UserChangePassword { name: name.into(), password }
     };
     assert_eq!(run(&mut store, change("bob", None)), "user name not found");
-    let refused = run(&mut store, change("ann", None));
-    assert_eq!(refused, "authentication failed, password was given for no password user");
+    let rejected = run(&mut store, change("ann", None));
+    assert_eq!(rejected, "authentication failed, password was given for no password user");
     run(&mut store, change("ann", Some("new")));
     run(&mut store, change("cn", Some("new")));
     run(&mut store, change("cn", None));
@@ -173,60 +173,60 @@ fn changing_the_password_of_a_no_password_user_has_no_effect() {
 
 #[test]
 fn password_change_user_deletion_and_disabling_auth_invalidate_tokens() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     let at = store.revision();
-    assert!(store.honours("ann", at) && !store.honours("bob", at));
+    assert!(store.is_token_valid("ann", at) && !store.is_token_valid("bob", at));
     run(&mut store, user("bob"));
     run(&mut store, revoke("ann", "a"));
-    assert!(store.honours("ann", at), "unrelated changes keep the token valid");
+    assert!(store.is_token_valid("ann", at), "unrelated changes keep the token valid");
     let password = Some(Hash("new".into()));
     run(&mut store, Command::UserChangePassword { name: "ann".into(), password });
-    assert!(!store.honours("ann", at) && store.honours("ann", store.revision()));
+    assert!(!store.is_token_valid("ann", at) && store.is_token_valid("ann", store.revision()));
     let at = store.revision();
     run(&mut store, Command::Disable);
     run(&mut store, Command::Enable);
-    assert!(!store.honours("ann", at) && store.honours("ann", store.revision()));
+    assert!(!store.is_token_valid("ann", at) && store.is_token_valid("ann", store.revision()));
     let at = store.revision();
     run(&mut store, delete_user("ann"));
-    assert!(!store.honours("ann", at));
+    assert!(!store.is_token_valid("ann", at));
     run(&mut store, user("ann"));
-    assert!(!store.honours("ann", at), "a recreated user is a different user");
+    assert!(!store.is_token_valid("ann", at), "a recreated user is a different user");
 }
 
 #[test]
 fn checks_run_in_the_same_order_as_in_etcd() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     let ann = principal(&store, "ann");
     let check = |store: &Store, who: &Option<Principal>| {
         store.check(who.as_ref(), Access::Read, b"a/1", b"")
     };
     assert_eq!(check(&store, &ann), Ok(()));
-    assert_eq!(check(&store, &None), Err(Refusal::UserEmpty));
-    assert_eq!(check(&store, &principal(&store, "bob")), Err(Refusal::PermissionDenied));
+    assert_eq!(check(&store, &None), Err(AuthError::UserEmpty));
+    assert_eq!(check(&store, &principal(&store, "bob")), Err(AuthError::PermissionDenied));
     let admin = |store: &Store, who: &Option<Principal>| store.check_admin(who.as_ref());
-    assert_eq!(admin(&store, &ann), Err(Refusal::PermissionDenied));
-    assert_eq!(admin(&store, &principal(&store, "bob")), Err(Refusal::UserNotFound));
-    assert_eq!(admin(&store, &principal(&store, "")), Err(Refusal::UserEmpty));
-    assert_eq!(admin(&store, &None), Err(Refusal::UserEmpty));
+    assert_eq!(admin(&store, &ann), Err(AuthError::PermissionDenied));
+    assert_eq!(admin(&store, &principal(&store, "bob")), Err(AuthError::UserNotFound));
+    assert_eq!(admin(&store, &principal(&store, "")), Err(AuthError::UserEmpty));
+    assert_eq!(admin(&store, &None), Err(AuthError::UserEmpty));
     assert_eq!(admin(&store, &principal(&store, "root")), Ok(()));
-    assert_eq!(store.check_known(None), Err(Refusal::UserEmpty));
-    assert_eq!(store.check_known(ann.as_ref()), Ok(()));
+    assert_eq!(store.check_authenticated(None), Err(AuthError::UserEmpty));
+    assert_eq!(store.check_authenticated(ann.as_ref()), Ok(()));
 
     // Any change makes earlier principals stale, except for admin checks.
     let root = principal(&store, "root");
     run(&mut store, role("new"));
-    assert_eq!(check(&store, &ann), Err(Refusal::OldRevision));
-    assert_eq!(check(&store, &root), Err(Refusal::OldRevision));
+    assert_eq!(check(&store, &ann), Err(AuthError::OldRevision));
+    assert_eq!(check(&store, &root), Err(AuthError::OldRevision));
     assert_eq!(admin(&store, &root), Ok(()));
 
     run(&mut store, Command::Disable);
     assert_eq!((check(&store, &None), admin(&store, &None)), (Ok(()), Ok(())));
-    assert_eq!(store.check_known(None), Ok(()));
+    assert_eq!(store.check_authenticated(None), Ok(()));
 }
 
 #[test]
 fn cached_permissions_track_role_changes() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     let may = |store: &Store, key: &[u8], end: &[u8]| {
         store.check(principal(store, "ann").as_ref(), Access::Read, key, end).is_ok()
     };
@@ -247,17 +247,20 @@ fn cached_permissions_track_role_changes() {
 
 #[test]
 fn a_watch_continues_until_its_permission_is_revoked() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     let ann = principal(&store, "ann");
-    let goes_on = |store: &Store, who: &Option<Principal>, key: &str, end: &str| {
-        store.may_go_on(who.as_ref(), &KeyRange::from_request(key.as_bytes(), end.as_bytes()))
+    let may_watch = |store: &Store, who: &Option<Principal>, key: &str, end: &str| {
+        store.may_keep_watching(
+            who.as_ref(),
+            &KeyRange::from_request(key.as_bytes(), end.as_bytes()),
+        )
     };
-    let mut step = |command: Command, loses: bool, goes: bool| {
+    let mut step = |command: Command, loses: bool, is_allowed: bool| {
         let change = store.change(&command).expect("accepted").expect("a change");
-        assert_eq!(store.loses_by(&change), loses, "{command:?}");
+        assert_eq!(store.is_access_revoked_by(&change), loses, "{command:?}");
         store.apply(&change);
-        assert_eq!(goes_on(&store, &ann, "a/", "a0"), goes, "{command:?}");
-        assert!(!goes_on(&store, &None, "a/1", "") && !goes_on(&store, &ann, "a/1", "\0"));
+        assert_eq!(may_watch(&store, &ann, "a/", "a0"), is_allowed, "{command:?}");
+        assert!(!may_watch(&store, &None, "a/1", "") && !may_watch(&store, &ann, "a/1", "\0"));
     };
     step(user("bob"), false, true);
     step(role("b"), false, true);
@@ -271,12 +274,12 @@ fn a_watch_continues_until_its_permission_is_revoked() {
     let password = Some(Hash("new".into()));
     step(Command::UserChangePassword { name: "ann".into(), password }, true, false);
     let root = principal(&store, "root");
-    assert!(goes_on(&store, &root, "\0", "\0"));
+    assert!(may_watch(&store, &root, "\0", "\0"));
     let disable = store.change(&Command::Disable).expect("accepted").expect("a change");
     store.apply(&disable);
-    assert!(goes_on(&store, &None, "\0", "\0"));
+    assert!(may_watch(&store, &None, "\0", "\0"));
     let enable = store.change(&Command::Enable).expect("accepted").expect("a change");
-    assert!(!store.loses_by(&disable) && store.loses_by(&enable));
+    assert!(!store.is_access_revoked_by(&disable) && store.is_access_revoked_by(&enable));
 }
 
 fn op(request: Request) -> Vec<pb::RequestOp> {
@@ -286,7 +289,7 @@ fn op(request: Request) -> Vec<pb::RequestOp> {
 /// CVE-2026-33343, CVE-2026-44283: every operation is authorized, even in the branch not taken.
 #[test]
 fn a_transaction_needs_permission_for_every_operation() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     run(&mut store, role("w"));
     run(&mut store, allow("w", Type::Write, "w", ""));
     run(&mut store, grant("ann", "w"));
@@ -331,7 +334,7 @@ fn a_transaction_needs_permission_for_every_operation() {
         ..Default::default()
     };
     assert!(allowed(&compares("a/1")) && !allowed(&compares("w")));
-    assert_eq!(store.check_txn(None, &compares("a/1")), Err(Refusal::UserEmpty));
+    assert_eq!(store.check_txn(None, &compares("a/1")), Err(AuthError::UserEmpty));
     assert_eq!(store.check_txn(None, &pb::TxnRequest::default()), Ok(()), "as in etcd");
 }
 
@@ -343,13 +346,13 @@ fn a_hash_is_never_printed() {
 /// Very old stores may contain permissions that can no longer be granted.
 #[test]
 fn a_permission_without_a_key_allows_nothing() {
-    let mut store = guarded();
+    let mut store = store_with_auth();
     let permission = Permission { perm_type: 2, key: "".into(), range_end: "\0".into() };
     let role = Role { name: "a".into(), key_permission: vec![permission] };
     let (enabled, revision) = (true, store.revision());
     store.apply(&Auth { enabled, revision, roles: vec![("a".into(), Some(role))], users: vec![] });
     let ann = principal(&store, "ann");
-    let denied = Err(Refusal::PermissionDenied);
+    let denied = Err(AuthError::PermissionDenied);
     assert_eq!(store.check(ann.as_ref(), Access::Read, b"a/1", b""), denied);
     assert_eq!(store.check(ann.as_ref(), Access::Read, b"\0", b"\0"), denied);
 }

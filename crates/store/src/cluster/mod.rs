@@ -17,7 +17,7 @@ pub struct Members {
     pub cluster_id: u64,
     pub own_id: u64,
     /// This member's directory ID.
-    pub mark: u64,
+    pub directory_id: u64,
     /// All members, including this one.
     pub configuration: Configuration,
 }
@@ -41,7 +41,7 @@ impl Members {
         let own_id = members.iter().find(|member| member.name == own_name)?.id;
         let ids: Vec<u8> = members.iter().flat_map(|member| member.id.to_be_bytes()).collect();
         let configuration = Configuration { members, ..Configuration::default() };
-        Some(Members { cluster_id: hash(&ids), own_id, mark: 0, configuration })
+        Some(Members { cluster_id: hash(&ids), own_id, directory_id: 0, configuration })
     }
 
     /// This member, or `None` if it has been removed from the cluster.
@@ -56,19 +56,19 @@ impl Members {
 
 /// Formats a member for log messages: `m2 (8211f1d0f64f3269)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct MemberLabel {
     pub id: u64,
     /// Empty until the member's first startup.
     pub name: String,
 }
 
-impl Named {
-    pub fn of(member: &pb::Member) -> Named {
-        Named { id: member.id, name: member.name.clone() }
+impl MemberLabel {
+    pub fn of(member: &pb::Member) -> MemberLabel {
+        MemberLabel { id: member.id, name: member.name.clone() }
     }
 }
 
-impl fmt::Display for Named {
+impl fmt::Display for MemberLabel {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.name {
             "" => write!(out, "{:016x}", self.id),
@@ -79,19 +79,19 @@ impl fmt::Display for Named {
 
 /// Identifies a member's data. Both sides send it on every peer connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Marks {
+pub struct DataIdentity {
     /// The directory ID.
     pub own: u64,
-    /// The incarnation ID ([`Configuration::birth`]) in the latest membership that the member knows
+    /// The incarnation ID ([`Configuration::incarnation`]) in the latest membership that the member knows
     /// to be committed, or 0 if there is none.
-    pub birth: u64,
+    pub incarnation: u64,
 }
 
 /// Why a member must not participate: counting its votes or acknowledgements could lose data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unfit {
+pub enum IdentityError {
     /// Its data belongs to another cluster that was created with the same flags.
-    OtherBirth,
+    OtherIncarnation,
     /// It previously participated with a different data directory.
     Replaced,
     /// It has no data, and its directory ID is not in the membership. If it really is new, the
@@ -101,29 +101,34 @@ pub enum Unfit {
 
 /// Checks `member`'s identity against the local membership `list`. Every member does this on every
 /// peer connection (R15).
-pub fn check_marks(list: &Configuration, member: u64, theirs: Marks) -> Result<(), Unfit> {
-    if list.birth == 0 {
+pub fn check_data_identity(
+    list: &Configuration,
+    member: u64,
+    theirs: DataIdentity,
+) -> Result<(), IdentityError> {
+    if list.incarnation == 0 {
         // This member has no data yet, or its data predates directory IDs.
         return Ok(());
     }
-    let is_of_cluster = theirs.birth == list.birth;
-    if theirs.birth != 0 && !is_of_cluster {
-        return Err(Unfit::OtherBirth);
+    let is_of_cluster = theirs.incarnation == list.incarnation;
+    if theirs.incarnation != 0 && !is_of_cluster {
+        return Err(IdentityError::OtherIncarnation);
     }
     let is_voter = |it: &pb::Member| it.id == member && !it.is_learner;
     let votes = list.members.iter().any(is_voter) && !list.joining.contains(&member);
     match list.marks.get(&member) {
-        Some(mark) if *mark != theirs.own => Err(Unfit::Replaced),
-        None if votes && !is_of_cluster => Err(Unfit::Unlisted),
+        Some(directory_id) if *directory_id != theirs.own => Err(IdentityError::Replaced),
+        None if votes && !is_of_cluster => Err(IdentityError::Unlisted),
         _ => Ok(()),
     }
 }
 
 /// Whether `list` may be sent to `member`, whose membership is older. A member without data adopts
 /// the list's incarnation ID and is then treated as part of the cluster, so it must pass
-/// [`check_marks`] first.
-pub fn may_share(list: &Configuration, member: u64, theirs: Marks) -> bool {
-    (list.birth != 0 || theirs.birth == 0) && check_marks(list, member, theirs).is_ok()
+/// [`check_data_identity`] first.
+pub fn may_share(list: &Configuration, member: u64, theirs: DataIdentity) -> bool {
+    (list.incarnation != 0 || theirs.incarnation == 0)
+        && check_data_identity(list, member, theirs).is_ok()
 }
 
 /// Creates a member that joins an existing cluster. As in etcd, its ID also depends on the Unix
@@ -170,26 +175,30 @@ mod tests {
         let members = [1, 2, 3, 4].map(|id| pb::Member { id, ..Default::default() });
         let marks = [(1, 10), (2, 20)].into();
         let (members, joining) = (members.into(), vec![4]);
-        let list = Configuration { version: 5, members, joining, marks, birth: 10 };
-        let new = Configuration { marks: Default::default(), birth: 0, ..list.clone() };
-        for (member, own, birth, expected) in [
+        let list = Configuration { version: 5, members, joining, marks, incarnation: 10 };
+        let new = Configuration { marks: Default::default(), incarnation: 0, ..list.clone() };
+        for (member, own, incarnation, expected) in [
             (2, 20, 10, Ok(())),
             (2, 20, 0, Ok(())),
-            (2, 21, 0, Err(Unfit::Replaced)),
-            (2, 21, 10, Err(Unfit::Replaced)),
-            (2, 20, 21, Err(Unfit::OtherBirth)),
+            (2, 21, 0, Err(IdentityError::Replaced)),
+            (2, 21, 10, Err(IdentityError::Replaced)),
+            (2, 20, 21, Err(IdentityError::OtherIncarnation)),
             // Either it is new, or it lost its disk while this member was offline.
-            (3, 30, 0, Err(Unfit::Unlisted)),
+            (3, 30, 0, Err(IdentityError::Unlisted)),
             (3, 30, 10, Ok(())),
-            (3, 30, 21, Err(Unfit::OtherBirth)),
+            (3, 30, 21, Err(IdentityError::OtherIncarnation)),
             // It is not a voter yet.
             (4, 40, 0, Ok(())),
         ] {
-            let theirs = Marks { own, birth };
-            assert_eq!(check_marks(&list, member, theirs), expected, "{member} {theirs:?}");
-            assert_eq!(check_marks(&new, member, theirs), Ok(()), "a new member cannot know");
+            let theirs = DataIdentity { own, incarnation };
+            assert_eq!(check_data_identity(&list, member, theirs), expected, "{member} {theirs:?}");
+            assert_eq!(
+                check_data_identity(&new, member, theirs),
+                Ok(()),
+                "a new member cannot know"
+            );
             assert_eq!(may_share(&list, member, theirs), expected.is_ok());
-            assert_eq!(may_share(&new, member, theirs), birth == 0);
+            assert_eq!(may_share(&new, member, theirs), incarnation == 0);
         }
     }
 }

@@ -10,11 +10,11 @@ use crate::types::LeaseId;
 
 /// A lease's remaining TTL is logged again once it has dropped below the logged value by
 /// `max(LOST_MIN_S, ttl / LOST_PART)` seconds.
-const LOST_MIN_S: i64 = 5;
-const LOST_PART: i64 = 10;
+const RELOG_MIN_S: i64 = 5;
+const RELOG_TTL_DIVISOR: i64 = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Renewed {
+pub struct Renewal {
     pub ttl_s: i64,
     /// The log holds a shorter remaining TTL. The caller must log a remaining TTL of 0, meaning the
     /// full TTL, before it acknowledges the renewal.
@@ -30,7 +30,7 @@ struct Lease {
     /// A remaining TTL whose log record is not durable yet.
     logging_s: Option<i64>,
     /// Set once [`Clock::expired`] has returned the lease.
-    is_ending: bool,
+    is_expiring: bool,
 }
 
 impl Lease {
@@ -42,9 +42,9 @@ impl Lease {
     /// When the remaining TTL must next be logged, or `None` if the lease expires first.
     fn log_due_ms(&self) -> Option<u64> {
         let known_s = self.logging_s.unwrap_or(self.logged_s);
-        let left_s = known_s - LOST_MIN_S.max(self.ttl_s / LOST_PART);
+        let left_s = known_s - RELOG_MIN_S.max(self.ttl_s / RELOG_TTL_DIVISOR);
         let due_ms = self.deadline_ms.saturating_sub(millis(left_s));
-        (left_s > 0 && !self.is_ending).then_some(due_ms)
+        (left_s > 0 && !self.is_expiring).then_some(due_ms)
     }
 }
 
@@ -64,22 +64,22 @@ impl Clock {
         self.revoke(id);
         let logged_s = if left_s > 0 { left_s } else { ttl_s };
         let deadline_ms = now_ms.saturating_add(millis(logged_s));
-        let lease = Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_ending: false };
+        let lease = Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_expiring: false };
         self.insert(id, lease);
     }
 
     /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even
     /// if its keys still exist.
-    pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewed> {
+    pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewal> {
         let mut lease = *self.leases.get(&id)?;
-        if lease.is_ending || lease.deadline_ms <= now_ms {
+        if lease.is_expiring || lease.deadline_ms <= now_ms {
             return None;
         }
         self.remove(id);
         lease.deadline_ms = now_ms.saturating_add(millis(lease.ttl_s));
         self.insert(id, lease);
         let known_s = lease.logging_s.map_or(lease.logged_s, |s| s.min(lease.logged_s));
-        Some(Renewed { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
+        Some(Renewal { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
     }
 
     /// Returns the granted TTL and the remaining TTL (rounded down), in seconds.
@@ -89,8 +89,8 @@ impl Clock {
     }
 
     /// All leases in expiry order.
-    pub fn by_end(&self) -> impl Iterator<Item = LeaseId> + '_ {
-        let ending = self.leases.iter().filter(|(_, lease)| lease.is_ending).map(|(id, _)| *id);
+    pub fn by_expiry(&self) -> impl Iterator<Item = LeaseId> + '_ {
+        let ending = self.leases.iter().filter(|(_, lease)| lease.is_expiring).map(|(id, _)| *id);
         ending.chain(self.deadlines.iter().map(|(_, id)| *id))
     }
 
@@ -105,7 +105,7 @@ impl Clock {
         let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
         for &id in &due {
             let mut lease = self.remove(id).expect("it has a deadline");
-            lease.is_ending = true;
+            lease.is_expiring = true;
             self.insert(id, lease);
         }
         due
@@ -114,7 +114,7 @@ impl Clock {
     /// Makes [`Clock::expired`] return a lease again. Must be called if revoking it failed.
     pub fn retry(&mut self, id: LeaseId) {
         if let Some(mut lease) = self.remove(id) {
-            lease.is_ending = false;
+            lease.is_expiring = false;
             self.insert(id, lease);
         }
     }
@@ -133,7 +133,7 @@ impl Clock {
     pub fn all_remaining(&mut self, now_ms: u64) -> Vec<(LeaseId, i64)> {
         let known = |lease: &Lease| lease.logging_s.unwrap_or(lease.logged_s);
         let differs = |lease: &Lease| lease.left_s(now_ms) != known(lease);
-        let ids = self.leases.iter().filter(|(_, lease)| !lease.is_ending && differs(lease));
+        let ids = self.leases.iter().filter(|(_, lease)| !lease.is_expiring && differs(lease));
         let ids: Vec<LeaseId> = ids.map(|(id, _)| *id).collect();
         ids.into_iter().filter_map(|id| self.log_now(id, now_ms)).collect()
     }
@@ -162,7 +162,7 @@ impl Clock {
     }
 
     fn insert(&mut self, id: LeaseId, lease: Lease) {
-        if !lease.is_ending {
+        if !lease.is_expiring {
             self.deadlines.insert((lease.deadline_ms, id));
         }
         if let Some(due_ms) = lease.log_due_ms() {

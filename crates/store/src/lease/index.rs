@@ -28,7 +28,7 @@ impl AttachedKeys {
         }
         if before.is_some() {
             self.leases.remove(key);
-            self.forget(before, key);
+            self.detach(before, key);
         }
         if lease.is_some() {
             let key: Arc<[u8]> = key.into();
@@ -80,7 +80,7 @@ impl AttachedKeys {
         (taken, all)
     }
 
-    fn forget(&mut self, lease: LeaseId, key: &[u8]) {
+    fn detach(&mut self, lease: LeaseId, key: &[u8]) {
         if let Some(keys) = self.keys.get_mut(&lease) {
             keys.remove(key);
             if keys.is_empty() {

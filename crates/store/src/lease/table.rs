@@ -7,22 +7,22 @@ use crate::types::LeaseId;
 
 /// A lease as recorded in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Logged {
+pub struct LoggedLease {
     pub ttl_s: i64,
     /// The last logged remaining TTL; 0 means `ttl_s`.
     pub left_s: i64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Table(BTreeMap<LeaseId, Logged>);
+pub struct Table(BTreeMap<LeaseId, LoggedLease>);
 
 impl Table {
     /// Adds a lease with its full TTL.
     pub fn grant(&mut self, lease: LeaseId, ttl_s: i64) {
-        self.insert(lease, Logged { ttl_s, left_s: 0 });
+        self.insert(lease, LoggedLease { ttl_s, left_s: 0 });
     }
 
-    pub fn insert(&mut self, lease: LeaseId, logged: Logged) {
+    pub fn insert(&mut self, lease: LeaseId, logged: LoggedLease) {
         self.0.insert(lease, logged);
     }
 
@@ -33,7 +33,7 @@ impl Table {
         }
     }
 
-    pub fn revoke(&mut self, lease: LeaseId) -> Option<Logged> {
+    pub fn revoke(&mut self, lease: LeaseId) -> Option<LoggedLease> {
         self.0.remove(&lease)
     }
 
@@ -42,7 +42,7 @@ impl Table {
     }
 
     /// All leases, by ascending ID.
-    pub fn iter(&self) -> impl Iterator<Item = (LeaseId, Logged)> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = (LeaseId, LoggedLease)> + '_ {
         self.0.iter().map(|(lease, logged)| (*lease, *logged))
     }
 

@@ -13,12 +13,12 @@ mod tests;
 
 pub use cursor::{Cursor, KeyRef};
 pub use history::{History, HistoryMerge, ReadAhead};
-pub use row::{BlockRef, Corrupt, Why};
+pub use row::{BlockRef, CorruptBlock, CorruptionKind};
 
 pub(super) use block::{
     Block, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
 };
-pub(super) use row::Tally;
+pub(super) use row::BlockStats;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -26,13 +26,13 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::index::{hint, shared};
+use super::index::{common_prefix_len, hint};
 use super::version::{Position, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 use block::BlockView;
 
 /// A mapped file of blocks.
-pub type Mapped = Arc<dyn Image>;
+pub type MappedBlocks = Arc<dyn Image>;
 
 /// A file's contents, which must never change.
 pub trait Image: Send + Sync {
@@ -56,7 +56,7 @@ impl Image for Vec<u8> {
     }
 }
 
-/// Block states. Values from [`BAD`] up encode a [`Why`].
+/// Block states. Values from [`BAD`] up encode a [`CorruptionKind`].
 const UNTOUCHED: u8 = 0;
 const GOOD: u8 = 1;
 const BAD: u8 = 2;
@@ -67,14 +67,14 @@ const BAD: u8 = 2;
 /// are O(log blocks + log keys per block) unless stated otherwise. Verifying a block on first
 /// access takes about 50 µs.
 ///
-/// Any method that reads a corrupt block returns [`Corrupt`].
+/// Any method that reads a corrupt block returns [`CorruptBlock`].
 pub struct Base {
     at: Revision,
     blocks: Vec<BlockRef>,
     first_keys: FirstKeys,
     /// Each block's index into `files`.
     file_of: Vec<u32>,
-    files: Vec<Mapped>,
+    files: Vec<MappedBlocks>,
     states: Vec<AtomicU8>,
     /// The number of live keys before each block, followed by the total.
     live_before: Vec<u64>,
@@ -82,7 +82,7 @@ pub struct Base {
     versions: u64,
     bytes: u64,
     file_bytes: u64,
-    fault: OnceLock<Corrupt>,
+    fault: OnceLock<CorruptBlock>,
     bad_reads: AtomicU64,
 }
 
@@ -113,14 +113,14 @@ impl Base {
     /// Opens the image at revision `at`. `blocks` must be in key order; none is read. O(blocks).
     ///
     /// # Errors
-    /// [`Corrupt`] if a file is missing or too short, or if the blocks are not in order.
+    /// [`CorruptBlock`] if a file is missing or too short, or if the blocks are not in order.
     pub fn open(
         at: Revision,
         blocks: Vec<BlockRef>,
-        files: BTreeMap<u64, Mapped>,
-    ) -> Result<Base, Corrupt> {
+        files: BTreeMap<u64, MappedBlocks>,
+    ) -> Result<Base, CorruptBlock> {
         let numbers: Vec<u64> = files.keys().copied().collect();
-        let files: Vec<Mapped> = files.into_values().collect();
+        let files: Vec<MappedBlocks> = files.into_values().collect();
         let mut base = Base {
             at,
             first_keys: FirstKeys::of(&blocks),
@@ -139,16 +139,16 @@ impl Base {
         let mut live = 0;
         for (number, row) in base.blocks.iter().enumerate() {
             let place = numbers.binary_search(&row.file);
-            let place = place.map_err(|_| corrupt(number, row, Why::Missing))?;
+            let place = place.map_err(|_| corrupt(number, row, CorruptionKind::Missing))?;
             let file_bytes = base.files[place].bytes().len() as u64;
             if row.offset.checked_add(u64::from(row.len)).is_none_or(|end| end > file_bytes) {
-                return Err(corrupt(number, row, Why::Truncated));
+                return Err(corrupt(number, row, CorruptionKind::Truncated));
             }
             if let Some(before) = number.checked_sub(1).map(|before| &base.blocks[before]) {
                 let ascends = before.first_key < row.first_key;
-                let goes_on = before.first_key == row.first_key && before.keys == 0;
-                if !(if before.keys == 0 { goes_on } else { ascends }) {
-                    return Err(corrupt(number, row, Why::OutOfOrder));
+                let continues = before.first_key == row.first_key && before.keys == 0;
+                if !(if before.keys == 0 { continues } else { ascends }) {
+                    return Err(corrupt(number, row, CorruptionKind::OutOfOrder));
                 }
             }
             base.file_of.push(place as u32);
@@ -162,7 +162,7 @@ impl Base {
         base.live_before.push(live);
         match base.blocks.last() {
             Some(last) if last.keys == 0 => {
-                Err(corrupt(base.blocks.len() - 1, last, Why::OutOfOrder))
+                Err(corrupt(base.blocks.len() - 1, last, CorruptionKind::OutOfOrder))
             }
             _ => Ok(base),
         }
@@ -172,7 +172,7 @@ impl Base {
     ///
     /// This image must have been built from `before`. That guarantees that a reused block's keys
     /// still sort before the next block.
-    pub fn keep_checks(&mut self, before: &Base) {
+    pub fn inherit_checks(&mut self, before: &Base) {
         let checked = |number: &usize| before.states[*number].load(Ordering::Relaxed) == GOOD;
         // Files are mapped once, so a reused block is at the same address.
         let checked = (0..before.blocks.len()).filter(checked);
@@ -188,7 +188,7 @@ impl Base {
     /// Returns the offset at which its keys and values end.
     ///
     /// A failure is returned but not recorded as a fault of the image.
-    pub fn approve(&self, number: usize, bytes: &[u8]) -> Result<usize, Corrupt> {
+    pub fn verify_bytes(&self, number: usize, bytes: &[u8]) -> Result<usize, CorruptBlock> {
         let row = &self.blocks[number];
         let view = BlockView::check(bytes, row, self.end_of(number), self.at)
             .map_err(|why| corrupt(number, row, why))?;
@@ -237,7 +237,7 @@ impl Base {
     }
 
     /// The first corruption detected, if any.
-    pub fn fault(&self) -> Option<Corrupt> {
+    pub fn fault(&self) -> Option<CorruptBlock> {
         self.fault.get().cloned()
     }
 
@@ -249,17 +249,17 @@ impl Base {
 
     /// Records that block `number` is corrupt on disk. The block stays readable as long as its
     /// mapped pages are intact.
-    pub fn condemn(&self, number: usize) {
-        let _ = self.fault.set(corrupt(number, &self.blocks[number], Why::Checksum));
+    pub fn report_corrupt(&self, number: usize) {
+        let _ = self.fault.set(corrupt(number, &self.blocks[number], CorruptionKind::Checksum));
         self.bad_reads.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that the disk cannot read `file` at `offset`. The containing block is treated as
     /// corrupt and never accessed. Must be called before the image is first read.
-    pub fn avoid(&self, file: u64, offset: usize) {
+    pub fn mark_unreadable(&self, file: u64, offset: usize) {
         let holds = |row: &BlockRef| row.file == file && row.part().contains(&offset);
         if let Some(number) = self.blocks.iter().position(holds) {
-            let why = Why::Unreadable;
+            let why = CorruptionKind::Unreadable;
             self.states[number].store(why.state(), Ordering::Relaxed);
             let _ = self.fault.set(corrupt(number, &self.blocks[number], why));
             self.bad_reads.fetch_add(1, Ordering::Relaxed);
@@ -267,29 +267,29 @@ impl Base {
     }
 
     /// Verifies a block, even if it was verified before.
-    pub fn check_block(&self, number: usize) -> Result<(), Corrupt> {
+    pub fn check_block(&self, number: usize) -> Result<(), CorruptBlock> {
         self.check(number).map(|_| ())
     }
 
     /// Verifies every unverified block that may hold a key in `range`.
-    pub fn touch(&self, range: &KeyRange) -> Result<(), Corrupt> {
+    pub fn touch(&self, range: &KeyRange) -> Result<(), CorruptBlock> {
         self.blocks_of(range).try_for_each(|number| self.view(number).map(|_| ()))
     }
 
     /// Verifies the block that holds the latest version of `key`, unless it is already verified.
-    pub fn touch_key(&self, key: &[u8]) -> Result<(), Corrupt> {
+    pub fn touch_key(&self, key: &[u8]) -> Result<(), CorruptBlock> {
         self.block_of(key).map_or(Ok(()), |number| self.view(number).map(|_| ()))
     }
 
     /// The latest version of `key`; it may be a tombstone.
-    pub fn newest(&self, key: &[u8]) -> Result<Option<VersionRef<'_>>, Corrupt> {
+    pub fn latest(&self, key: &[u8]) -> Result<Option<VersionRef<'_>>, CorruptBlock> {
         let Some(number) = self.block_of(key) else { return Ok(None) };
         let view = self.view(number)?;
-        Ok(view.find(key).ok().and_then(|k| view.newest(k)))
+        Ok(view.find(key).ok().and_then(|k| view.latest(k)))
     }
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
-    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<VersionRef<'_>>, Corrupt> {
+    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<VersionRef<'_>>, CorruptBlock> {
         self.parts_of(key, |view, k| view.at(k, at))
     }
 
@@ -298,12 +298,12 @@ impl Base {
         &self,
         key: &[u8],
         position: Position,
-    ) -> Result<Option<VersionRef<'_>>, Corrupt> {
+    ) -> Result<Option<VersionRef<'_>>, CorruptBlock> {
         self.parts_of(key, |view, k| view.version_at(k, position))
     }
 
     /// The number of live keys before `key`. Reads at most one block.
-    pub fn rank(&self, key: &[u8]) -> Result<u64, Corrupt> {
+    pub fn rank(&self, key: &[u8]) -> Result<u64, CorruptBlock> {
         let Some(number) = self.block_of(key) else { return Ok(0) };
         let before = self.live_before[number];
         if self.blocks[number].first_key == key {
@@ -346,15 +346,15 @@ impl Base {
 
     /// Visits every key whose latest version has a lease, in key order. Reads only blocks that
     /// contain such keys.
-    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corrupt> {
+    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), CorruptBlock> {
         for number in 0..self.blocks.len() {
             if self.blocks[number].leased == 0 {
                 continue;
             }
             let view = self.view(number)?;
-            for newest in (0..view.keys()).filter_map(|k| view.newest(k)) {
-                if newest.lease.is_some() {
-                    visit(newest.key, newest.lease);
+            for latest in (0..view.keys()).filter_map(|k| view.latest(k)) {
+                if latest.lease.is_some() {
+                    visit(latest.key, latest.lease);
                 }
             }
         }
@@ -363,7 +363,7 @@ impl Base {
 
     /// Returns a view of a block, verifying it on first access.
     #[inline]
-    fn view(&self, number: usize) -> Result<BlockView<'_>, Corrupt> {
+    fn view(&self, number: usize) -> Result<BlockView<'_>, CorruptBlock> {
         // Relaxed is enough: no other data depends on the state, and a core that loads a stale one
         // just verifies the block again.
         match self.states[number].load(Ordering::Relaxed) {
@@ -371,14 +371,14 @@ impl Base {
             UNTOUCHED => self.check(number),
             bad => {
                 self.bad_reads.fetch_add(1, Ordering::Relaxed);
-                let why = Why::from_state(bad).unwrap_or(Why::Content);
+                let why = CorruptionKind::from_state(bad).unwrap_or(CorruptionKind::Content);
                 Err(corrupt(number, &self.blocks[number], why))
             }
         }
     }
 
     #[cold]
-    fn check(&self, number: usize) -> Result<BlockView<'_>, Corrupt> {
+    fn check(&self, number: usize) -> Result<BlockView<'_>, CorruptBlock> {
         let row = &self.blocks[number];
         self.will_read(number, 0);
         match BlockView::check(self.bytes_of(number), row, self.end_of(number), self.at) {
@@ -459,7 +459,7 @@ impl Base {
         &'a self,
         key: &[u8],
         find: impl Fn(BlockView<'a>, usize) -> Option<VersionRef<'a>>,
-    ) -> Result<Option<VersionRef<'a>>, Corrupt> {
+    ) -> Result<Option<VersionRef<'a>>, CorruptBlock> {
         let Some(mut number) = self.block_of(key) else { return Ok(None) };
         loop {
             let view = self.view(number)?;
@@ -476,7 +476,7 @@ impl Base {
 impl FirstKeys {
     fn of(blocks: &[BlockRef]) -> FirstKeys {
         let skip = match (blocks.first(), blocks.last()) {
-            (Some(first), Some(last)) => shared(&first.first_key, &last.first_key),
+            (Some(first), Some(last)) => common_prefix_len(&first.first_key, &last.first_key),
             _ => 0,
         };
         // If the blocks are out of order, a key may be shorter than the prefix. `open` rejects that
@@ -503,6 +503,6 @@ impl FirstKeys {
     }
 }
 
-fn corrupt(block: usize, row: &BlockRef, why: Why) -> Corrupt {
-    Corrupt { file: row.file, block, offset: row.offset, why }
+fn corrupt(block: usize, row: &BlockRef, why: CorruptionKind) -> CorruptBlock {
+    CorruptBlock { file: row.file, block, offset: row.offset, why }
 }

@@ -9,17 +9,18 @@ mod merge;
 #[cfg(test)]
 mod tests;
 
-pub use memory::Memory;
+pub use memory::MemorySink;
 #[cfg(test)]
 pub(super) use merge::feed;
-pub use merge::{Error, Sorted, image};
+pub use merge::{Error, SortedVersions, image};
 
 use rkyv::rancor::Failure;
 
 use super::base::{
-    Block, BlockRef, Tally, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
+    Block, BlockRef, BlockStats, VERSION_COST, VersionPlace, push_key, push_version, split_key,
+    tops,
 };
-use super::index::{hint, shared};
+use super::index::{common_prefix_len, hint};
 use super::version::VersionRef;
 use crate::types::Revision;
 
@@ -81,14 +82,14 @@ struct OpenKey {
     size: usize,
     /// Whether the latest version is not a tombstone.
     live: bool,
-    tally: Tally,
+    tally: BlockStats,
 }
 
 /// Whether a block's only key has older versions in the previous block, or newer ones in the next.
 #[derive(Clone, Copy, Default)]
-struct Ties {
+struct Continuation {
     continues: bool,
-    goes_on: bool,
+    has_next_part: bool,
 }
 
 impl<'s, S: Sink> Builder<'s, S> {
@@ -114,7 +115,7 @@ impl<'s, S: Sink> Builder<'s, S> {
     pub fn add(&mut self, key: &[u8], versions: &[VersionRef<'_>]) -> Result<(), S::Error> {
         let ascend = versions.windows(2).all(|two| two[0].position() < two[1].position());
         assert!(ascend, "a key's versions must be ascending");
-        let continues = self.goes_on();
+        let continues = self.has_next_part();
         if continues {
             assert_eq!(self.last.as_deref(), Some(key), "a key's versions must be contiguous");
         } else {
@@ -132,7 +133,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         while self.open.size >= 2 * self.sizes.block {
             self.emit(
                 self.open.keys_for_block(self.sizes.block, self.sizes.block / 4),
-                Ties::default(),
+                Continuation::default(),
             )?;
         }
         Ok(())
@@ -144,7 +145,7 @@ impl<'s, S: Sink> Builder<'s, S> {
     /// If the block's first key is not greater than the last key added.
     pub fn reuse(&mut self, block: BlockRef) -> Result<(), S::Error> {
         self.flush()?;
-        if !self.goes_on() {
+        if !self.has_next_part() {
             self.step_to(&block.first_key);
         }
         self.rows.push(block);
@@ -163,7 +164,7 @@ impl<'s, S: Sink> Builder<'s, S> {
     }
 
     /// Whether newer versions of the last key must follow.
-    fn goes_on(&self) -> bool {
+    fn has_next_part(&self) -> bool {
         self.rows.last().is_some_and(|row| row.keys == 0)
     }
 
@@ -182,7 +183,7 @@ impl<'s, S: Sink> Builder<'s, S> {
             // remainder.
             let one = self.open.size <= block + block / 4;
             let limit = if one { self.open.size } else { block.min(self.open.size / 2) };
-            self.emit(self.open.keys_for_block(limit, block / 4), Ties::default())?;
+            self.emit(self.open.keys_for_block(limit, block / 4), Continuation::default())?;
         }
         Ok(())
     }
@@ -193,7 +194,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         // `garbage_from` is determined by the key's oldest versions.
         let older = self.rows.last().filter(|row| row.keys == 0).map(|row| row.garbage_from);
         let garbage_from =
-            older.unwrap_or_else(|| Tally::of(key, versions.iter().copied()).garbage_from);
+            older.unwrap_or_else(|| BlockStats::of(key, versions.iter().copied()).garbage_from);
         let mut left = versions;
         while !left.is_empty() {
             let mut bytes = 0;
@@ -202,10 +203,11 @@ impl<'s, S: Sink> Builder<'s, S> {
                 bytes <= self.sizes.part
             });
             let (part, rest) = left.split_at(fits.count().max(1));
-            let continuation = Ties { continues: self.goes_on(), goes_on: !rest.is_empty() };
+            let continuation =
+                Continuation { continues: self.has_next_part(), has_next_part: !rest.is_empty() };
             self.open.push(key, part);
             let tally = &mut self.open.keys[0].tally;
-            *tally = if continuation.goes_on { tally.part() } else { *tally };
+            *tally = if continuation.has_next_part { tally.part() } else { *tally };
             tally.garbage_from = garbage_from;
             self.emit(1, continuation)?;
             left = rest;
@@ -214,9 +216,9 @@ impl<'s, S: Sink> Builder<'s, S> {
     }
 
     /// Writes a block with the first `count` keys.
-    fn emit(&mut self, count: usize, continuation: Ties) -> Result<(), S::Error> {
+    fn emit(&mut self, count: usize, continuation: Continuation) -> Result<(), S::Error> {
         let block = self.open.block(count, continuation);
-        let mut tally = Tally::default();
+        let mut tally = BlockStats::default();
         self.open.keys[..count].iter().for_each(|key| tally.merge(&key.tally));
         let first_key = self.open.key(0).to_vec();
         self.open.drain(count);
@@ -237,7 +239,7 @@ impl<'s, S: Sink> Builder<'s, S> {
             leased: tally.leased,
             bytes: tally.bytes,
             oldest: tally.oldest,
-            newest: tally.newest,
+            latest: tally.latest,
             garbage_from: tally.garbage_from,
         });
         self.scratch = bytes;
@@ -252,7 +254,7 @@ fn kept<'v, 'a>(versions: &'v [VersionRef<'a>], compacted: Revision) -> &'v [Ver
     let older = versions.partition_point(|version| version.modified < compacted);
     let superseded = versions.get(older).is_some_and(|next| next.modified == compacted);
     match versions[..older].last() {
-        Some(newest) if !newest.is_tombstone() && !superseded => &versions[older - 1..],
+        Some(latest) if !latest.is_tombstone() && !superseded => &versions[older - 1..],
         _ => &versions[older..],
     }
 }
@@ -275,7 +277,7 @@ impl OpenBlock {
         }
         // The hint, and for each version its entries in `places` and `order`.
         let size = 4 + versions.len() * (size_of::<VersionPlace>() + 4) + self.heap.len() - start;
-        let tally = Tally::of(key, versions.iter().copied());
+        let tally = BlockStats::of(key, versions.iter().copied());
         self.keys.push(OpenKey { first, size, live: tally.live == 1, tally });
         self.size += size;
     }
@@ -308,10 +310,10 @@ impl OpenBlock {
     }
 
     /// A block of the first `count` keys.
-    fn block(&self, count: usize, continuation: Ties) -> Block {
+    fn block(&self, count: usize, continuation: Continuation) -> Block {
         let (versions, heap) = self.ends(count);
         let (keys, places) = (&self.keys[..count], &self.versions[..versions]);
-        let skip = shared(self.key(0), self.key(count - 1));
+        let skip = common_prefix_len(self.key(0), self.key(count - 1));
         let hints: Vec<u32> = (0..count).map(|k| hint(self.key(k), skip)).collect();
         let mut live = vec![0; count.div_ceil(64)];
         for (k, key) in keys.iter().enumerate() {
@@ -333,7 +335,7 @@ impl OpenBlock {
             tops: tops(&hints),
             hints,
             skip: skip as u32,
-            goes_on: continuation.goes_on,
+            has_next_part: continuation.has_next_part,
             continues: continuation.continues,
         }
     }

@@ -12,12 +12,12 @@ use crate::types::Revision;
 /// Every key with a version before `next` has been collected. Of its versions below `upto`, only
 /// the latest remains, and only if it is live and the key has no version at `upto`.
 #[derive(Default)]
-pub(super) struct Collected {
+pub(super) struct GcProgress {
     upto: Revision,
     next: Position,
 }
 
-impl Collected {
+impl GcProgress {
     pub(super) fn upto(&self) -> Revision {
         self.upto
     }
@@ -93,11 +93,11 @@ impl Store {
         // Keep all versions at `upto`, since a watch may start there. There can be several if a
         // transaction deleted the key and put it again.
         let superseded = versions.before((upto.next(), 0)) > older;
-        let newest = older.checked_sub(1).and_then(|at| versions.get(at)).map(Version::is_live);
-        if superseded || newest.is_some() {
+        let latest = older.checked_sub(1).and_then(|at| versions.get(at)).map(Version::is_live);
+        if superseded || latest.is_some() {
             self.active.set_hidden_garbage(slot);
         }
-        let garbage = match newest {
+        let garbage = match latest {
             None => return (0, true),
             Some(_) if superseded => older,
             Some(true) => older - 1,

@@ -56,30 +56,30 @@ impl Store {
     }
 
     fn live_in_lower_layers(&self, range: &KeyRange) -> i64 {
-        self.frozen().map_or(0, |frozen| frozen.raised(range)) + self.base.live(range)
+        self.frozen().map_or(0, |frozen| frozen.live_delta(range)) + self.base.live(range)
     }
 }
 
 impl Layer {
     /// This layer's net contribution to the number of live keys in `range`.
-    fn raised(&self, range: &KeyRange) -> i64 {
+    fn live_delta(&self, range: &KeyRange) -> i64 {
         let ranks = self.ranks(range);
         ranks.map_or(0, |(first, last)| {
             i64::from(last.live - first.live) - i64::from(last.below - first.below)
         })
     }
 
-    /// Like [`Layer::raised`], at revision `at`, which must not be below this layer's revisions.
+    /// Like [`Layer::live_delta`], at revision `at`, which must not be below this layer's revisions.
     /// Returns `None` if that takes more than `steps_max` steps.
     fn live_delta_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
-        let newest = self.raised(range);
+        let latest = self.live_delta(range);
         if self.revisions.last().is_none_or(|(position, _)| position.0 <= at) {
-            return Some(newest);
+            return Some(latest);
         }
         let Some((first, last)) = self.ranks(range) else { return Some(0) };
         let keys = (last.keys - first.keys) as usize;
         if let Some(change) = self.change_since(range, at, keys.min(steps_max)) {
-            return Some(newest - change);
+            return Some(latest - change);
         }
         if keys > steps_max {
             return None;

@@ -47,19 +47,19 @@ impl VersionRef<'_> {
     /// Writes the encoded message.
     #[inline]
     pub fn put_kv(&self, out: &mut impl BufMut) {
-        self.put_after(Small::default(), out);
+        self.put_after(FieldBuffer::default(), out);
     }
 
     /// Writes the message, whose length is `len`, as field `tag` of an enclosing message.
     #[inline]
     pub fn put_field(&self, tag: u8, len: usize, out: &mut impl BufMut) {
-        let mut fields = Small::default();
+        let mut fields = FieldBuffer::default();
         fields.length(tag, len);
         self.put_after(fields, out);
     }
 
     #[inline]
-    fn put_after(&self, mut fields: Small, out: &mut impl BufMut) {
+    fn put_after(&self, mut fields: FieldBuffer, out: &mut impl BufMut) {
         fields.put_bytes(KEY, self.key, out);
         fields.number(CREATE, self.create.0);
         fields.number(MODIFIED, self.modified.0);
@@ -88,7 +88,7 @@ impl VersionRef<'_> {
 
 /// Batches short fields into one write, because every write to a growable buffer checks its
 /// capacity.
-struct Small {
+struct FieldBuffer {
     bytes: [u8; FIELD_BUFFER_BYTES],
     len: usize,
 }
@@ -97,14 +97,14 @@ struct Small {
 /// most 11 bytes.
 const FIELD_BUFFER_BYTES: usize = 4 * 11;
 
-impl Default for Small {
+impl Default for FieldBuffer {
     #[inline]
-    fn default() -> Small {
-        Small { bytes: [0; FIELD_BUFFER_BYTES], len: 0 }
+    fn default() -> FieldBuffer {
+        FieldBuffer { bytes: [0; FIELD_BUFFER_BYTES], len: 0 }
     }
 }
 
-impl Small {
+impl FieldBuffer {
     #[inline]
     fn push(&mut self, byte: u8) {
         self.bytes[self.len] = byte;

@@ -9,21 +9,21 @@
 use std::sync::Arc;
 
 use super::Store;
-use super::base::{Base, Corrupt};
+use super::base::{Base, CorruptBlock};
 use super::layer::Layer;
 use crate::types::{KeyRange, LeaseId, Revision};
 
 /// The data that a new checkpoint replaced. Dropping the last reference is slow: about 30 µs per
 /// MiB for a large checkpoint.
 #[derive(Debug)]
-pub struct Replaced {
+pub struct ReplacedLayers {
     pub layer: Arc<Layer>,
     /// The previous checkpoint.
     pub base: Option<Arc<Base>>,
 }
 
 /// The frozen layer, while a checkpoint is built from it.
-pub(super) struct Frozen {
+pub(super) struct FrozenLayer {
     pub(super) layer: Arc<Layer>,
     /// Its versions are at or below this revision, those of the active layer above.
     pub(super) at: Revision,
@@ -45,7 +45,7 @@ impl Store {
             above.push(popped);
         }
         let layer = Arc::new(std::mem::replace(&mut self.active, Layer::new()));
-        self.frozen = Some(Frozen { layer, at });
+        self.frozen = Some(FrozenLayer { layer, at });
         for popped in above.into_iter().rev() {
             let position = popped.version.position();
             let found = self.active.locate(&popped.key);
@@ -63,13 +63,13 @@ impl Store {
     ///
     /// # Panics
     /// If no layer was frozen at the checkpoint's revision.
-    pub fn swap(&mut self, base: Arc<Base>) -> Replaced {
-        let Frozen { layer, at } = self.frozen.take().expect("a layer was frozen");
+    pub fn swap(&mut self, base: Arc<Base>) -> ReplacedLayers {
+        let FrozenLayer { layer, at } = self.frozen.take().expect("a layer was frozen");
         assert_eq!(at, base.at(), "the checkpoint has the revision of the frozen layer");
         // The store may later take ownership of keys that exist only in the checkpoint.
         self.highest = self.highest.max(at);
         let before = self.base.set(base, self.collected.upto());
-        Replaced { layer, base: before }
+        ReplacedLayers { layer, base: before }
     }
 
     /// Sets the initial checkpoint. The store must be empty.
@@ -94,13 +94,13 @@ impl Store {
 
     /// Visits every key whose latest version in the base has a lease. Reads only blocks that
     /// contain such keys.
-    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corrupt> {
+    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), CorruptBlock> {
         self.base.leased(visit)
     }
 
     /// Verifies every base block that an operation on the latest versions in `range` could read, so
     /// that the operation itself cannot fail.
-    pub fn touch(&self, range: &KeyRange) -> Result<(), Corrupt> {
+    pub fn touch(&self, range: &KeyRange) -> Result<(), CorruptBlock> {
         match range.as_single() {
             Some(key) if self.active.find(key).is_some() => Ok(()),
             _ => self.base.touch(range),
@@ -109,12 +109,12 @@ impl Store {
 
     /// The first corrupt block that any of the member's stores has read. Its keys are missing from
     /// all later results.
-    pub fn fault(&self) -> Option<Corrupt> {
+    pub fn fault(&self) -> Option<CorruptBlock> {
         self.base.get()?.fault()
     }
 
     /// Checks that the latest version of `key` is not in a corrupt block.
-    pub fn touch_key(&self, key: &[u8]) -> Result<(), Corrupt> {
+    pub fn touch_key(&self, key: &[u8]) -> Result<(), CorruptBlock> {
         match self.base.get() {
             Some(base) if self.active.find(key).is_none() => base.touch_key(key),
             _ => Ok(()),

@@ -92,7 +92,9 @@ impl Layer {
         if keys == 0 {
             return None;
         }
-        if keys <= MERGE_KEYS_MAX && self.revisions.about(from, through, merge_cost) >= merge_cost {
+        if keys <= MERGE_KEYS_MAX
+            && self.revisions.estimate_count(from, through, merge_cost) >= merge_cost
+        {
             self.merge_history(range, from, through, each)
         } else {
             self.walk_history(range, from, through, skipped_max, each)

@@ -14,12 +14,12 @@ mod tests;
 pub(super) use cursor::IndexCursor;
 use leaf::Leaf;
 use node_keys::{FANOUT, NodeKeys};
-pub(super) use node_keys::{hint, shared};
+pub(super) use node_keys::{common_prefix_len, hint};
 
 use super::slots::{SlotId, Slots};
 
 /// A node with fewer entries is merged with a sibling, if the result has at most [`JOINED_MAX`].
-const SMALL: usize = 32;
+const MERGE_THRESHOLD: usize = 32;
 /// Less than a full node, so that a merged node does not split on the next insert.
 const JOINED_MAX: usize = 96;
 
@@ -482,7 +482,7 @@ impl Inner {
             }
             len => {
                 self.refresh_first(child, slots);
-                if len < SMALL {
+                if len < MERGE_THRESHOLD {
                     self.join(child, change);
                 }
             }

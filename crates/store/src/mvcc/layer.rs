@@ -11,7 +11,7 @@
 
 use std::fmt;
 
-use super::hidden::HiddenBytes;
+use super::hidden_bytes::HiddenBytes;
 use super::index::{self, Bits, Finger, Index, InsertPath, Visit};
 use super::revisions::Revisions;
 use super::slots::{KeyEntry, SlotId, Slots};
@@ -46,8 +46,8 @@ impl LowerVersion {
     /// No version, or a tombstone. This layer's readers cannot tell them apart.
     pub(super) const NOTHING: LowerVersion = LowerVersion { live: false, bytes: 0 };
 
-    pub(super) fn of(newest: Option<VersionRef<'_>>) -> LowerVersion {
-        newest.filter(|v| !v.is_tombstone()).map_or(LowerVersion::NOTHING, |version| LowerVersion {
+    pub(super) fn of(latest: Option<VersionRef<'_>>) -> LowerVersion {
+        latest.filter(|v| !v.is_tombstone()).map_or(LowerVersion::NOTHING, |version| LowerVersion {
             live: true,
             bytes: version.key.len() + version.value.len(),
         })
@@ -178,10 +178,10 @@ impl Layer {
         match found {
             Ok(slot) => {
                 let entry = self.slots.get_mut(slot);
-                let newest = entry.versions.newest().map(Version::position);
+                let latest = entry.versions.latest().map(Version::position);
                 assert!(
-                    newest < Some(at),
-                    "{at:?} after {newest:?}: a key's positions must be ascending"
+                    latest < Some(at),
+                    "{at:?} after {latest:?}: a key's positions must be ascending"
                 );
                 let was_live = entry.is_live();
                 self.heap_bytes -= entry.frame_bytes();
@@ -215,7 +215,7 @@ impl Layer {
         let entry = self.slots.get_mut(slot);
         let was_live = entry.is_live();
         self.heap_bytes -= entry.frame_bytes();
-        let version = entry.versions.pop_newest().expect("the revision index is exact");
+        let version = entry.versions.pop_latest().expect("the revision index is exact");
         self.heap_bytes += entry.frame_bytes();
         assert_eq!(version.position(), position, "must be its key's latest version");
         self.uncount(slot, &version);
@@ -223,8 +223,8 @@ impl Layer {
         if was_live != entry.is_live() {
             self.index.set_live(self.slots.key(slot), !was_live, &self.slots);
         }
-        let lower = match self.slots.get(slot).versions.newest() {
-            Some(newest) => LowerVersion::of(Some(newest.view(self.slots.key(slot)))),
+        let lower = match self.slots.get(slot).versions.latest() {
+            Some(latest) => LowerVersion::of(Some(latest.view(self.slots.key(slot)))),
             None => self.lower_version(slot),
         };
         let key = self.slots.key(slot).into();
@@ -260,23 +260,23 @@ impl Layer {
     }
 
     /// Removes from the key index every range in `owners` whose store index satisfies the
-    /// predicate. The caller must then remove each key with [`Layer::give`], and its versions from
+    /// predicate. The caller must then remove each key with [`Layer::extract`], and its versions from
     /// the revision index.
-    pub(super) fn dismiss(
+    pub(super) fn unindex_ranges(
         &mut self,
-        goes: impl Fn(u16) -> bool,
+        is_moving_to: impl Fn(u16) -> bool,
         owners: &[(KeyRange, u16)],
     ) -> Vec<MovingKey> {
         let mut moving = Vec::new();
-        for (range, to) in owners.iter().filter(|(_, to)| goes(*to)) {
+        for (range, to) in owners.iter().filter(|(_, to)| is_moving_to(*to)) {
             let mut take = |slot, bits| moving.push(MovingKey { slot, to: *to, bits });
             self.index.remove_range(&range.start, range.end.as_deref(), &self.slots, &mut take);
         }
         moving
     }
 
-    /// Takes a key returned by [`Layer::dismiss`] out of its slot, with all its versions.
-    pub(super) fn give(
+    /// Takes a key returned by [`Layer::unindex_ranges`] out of its slot, with all its versions.
+    pub(super) fn extract(
         &mut self,
         &MovingKey { slot, bits, .. }: &MovingKey,
     ) -> (KeyEntry, LowerVersion) {
@@ -291,7 +291,7 @@ impl Layer {
 
     /// Adds a key from another layer, merging the versions if the key already exists. The caller
     /// must add the versions to `revisions`.
-    pub(super) fn take_in(
+    pub(super) fn adopt(
         &mut self,
         finger: &mut Finger,
         mut entry: KeyEntry,

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::layer::LayerCursor;
-use super::owned::OwnedKeys;
+use super::owned_base::OwnedKeys;
 use super::slots::KeyEntry;
 use super::{Store, VersionRef};
 use crate::types::{KeyRange, Revision};

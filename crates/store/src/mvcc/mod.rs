@@ -22,12 +22,12 @@ mod count;
 mod encode;
 mod freeze;
 mod hash;
-mod hidden;
+mod hidden_bytes;
 mod history;
 mod index;
+mod key_chunk;
 mod merge;
-mod owned;
-mod piece;
+mod owned_base;
 mod redistribute;
 mod replay;
 mod revisions;
@@ -35,26 +35,26 @@ mod slots;
 #[cfg(test)]
 mod tests;
 #[allow(unsafe_code)]
-mod thin;
+mod thin_bytes;
 mod version;
 
-pub use freeze::Replaced;
+pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
+pub use key_chunk::KeyChunk;
 pub use layer::Layer;
-pub use piece::Piece;
 pub use replay::Batch;
 pub use version::{Position, VersionRef};
 
 use std::fmt;
 
-use crate::redo::SeenChange;
+use crate::redo::ChangeRef;
 use crate::types::{KeyRange, LeaseId, Revision};
-use compact::Collected;
-use freeze::Frozen;
+use compact::GcProgress;
+use freeze::FrozenLayer;
 use index::InsertPath;
 use layer::LowerVersion;
 use merge::LayerMerge;
-use owned::OwnedBase;
+use owned_base::OwnedBase;
 use slots::SlotId;
 use version::Version;
 
@@ -68,11 +68,11 @@ pub const VERSION_BYTES: usize = 110;
 /// revision. Returned values borrow from the store.
 pub struct Store {
     active: Layer,
-    frozen: Option<Frozen>,
+    frozen: Option<FrozenLayer>,
     base: OwnedBase,
     highest: Revision,
     compacted: Revision,
-    collected: Collected,
+    collected: GcProgress,
     put_bytes: u64,
     grown_bytes: u64,
 }
@@ -102,7 +102,7 @@ impl Store {
             base: OwnedBase::default(),
             highest: Revision::ZERO,
             compacted: Revision::ZERO,
-            collected: Collected::default(),
+            collected: GcProgress::default(),
             put_bytes: 0,
             grown_bytes: 0,
         }
@@ -141,17 +141,17 @@ impl Store {
     }
 
     /// Applies a change from a redo record.
-    pub fn install(&mut self, at: Position, key: &[u8], change: SeenChange<'_>) {
+    pub fn apply(&mut self, at: Position, key: &[u8], change: ChangeRef<'_>) {
         match change {
-            SeenChange::Put { value, create, version, lease } => {
-                self.install_put(at, key, value, create, version, lease);
+            ChangeRef::Put { value, create, version, lease } => {
+                self.apply_put(at, key, value, create, version, lease);
             }
-            SeenChange::Delete => self.install_delete(at, key),
+            ChangeRef::Delete => self.apply_delete(at, key),
         }
     }
 
     /// Applies a deletion from a redo record. The record implies that the key was live.
-    pub fn install_delete(&mut self, at: Position, key: &[u8]) {
+    pub fn apply_delete(&mut self, at: Position, key: &[u8]) {
         let found = self.active.locate(key);
         let lower =
             if found.is_ok() { LowerVersion::NOTHING } else { self.deleted_lower_version(key) };
@@ -159,7 +159,7 @@ impl Store {
     }
 
     /// Applies a put from a redo record, which supplies the create revision and version number.
-    pub fn install_put(
+    pub fn apply_put(
         &mut self,
         at: Position,
         key: &[u8],
@@ -180,7 +180,7 @@ impl Store {
     }
 
     /// The latest version of `key`, unless it is a tombstone.
-    pub fn newest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
+    pub fn latest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         match self.active.entry(key) {
             Some(entry) => entry.live(),
             None => self.lower_version(key).filter(|v| !v.is_tombstone()),
@@ -253,7 +253,7 @@ impl Store {
             }
             return None;
         }
-        let behind = |key: &[u8]| Some([key, &[0]].concat());
+        let successor = |key: &[u8]| Some([key, &[0]].concat());
         let relevant_only = at >= self.highest;
         let (mut seen, mut next) = (0, None);
         if self.is_single() {
@@ -265,7 +265,7 @@ impl Store {
                 seen += 1;
                 let keep_going = entry.live_at(at).is_none_or(&mut *each);
                 if !keep_going {
-                    next = behind(entry.key());
+                    next = successor(entry.key());
                 }
                 keep_going
             });
@@ -279,7 +279,7 @@ impl Store {
             seen += 1;
             match keys.next(at) {
                 None => return None,
-                Some(Some(version)) if !each(version) => return behind(version.key),
+                Some(Some(version)) if !each(version) => return successor(version.key),
                 Some(_) => {}
             }
         }

@@ -30,7 +30,8 @@ impl Store {
         }
         let mut incoming: Vec<Vec<(Position, SlotId)>> = vec![Vec::new(); stores.len()];
         for from in 0..stores.len() {
-            let mut going = stores[from].active.dismiss(|to| usize::from(to) != from, owners);
+            let mut going =
+                stores[from].active.unindex_ranges(|to| usize::from(to) != from, owners);
             if going.is_empty() {
                 continue;
             }
@@ -40,8 +41,8 @@ impl Store {
             for (number, going) in (0..).zip(&mut going) {
                 given[going.slot as usize] = number;
                 let to = usize::from(going.to);
-                let (entry, lower) = stores[from].active.give(going);
-                going.slot = stores[to].active.take_in(&mut fingers[to], entry, lower);
+                let (entry, lower) = stores[from].active.extract(going);
+                going.slot = stores[to].active.adopt(&mut fingers[to], entry, lower);
             }
             stores[from].active.revisions.retain(|position, slot| {
                 let number = given[slot as usize];

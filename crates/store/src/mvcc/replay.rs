@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::index::{Finger, shared};
+use super::index::{Finger, common_prefix_len};
 use super::layer::LowerVersion;
 use super::version::{Pack, Position, Version, VersionStats};
 use super::{Store, VERSION_BYTES};
@@ -20,7 +20,7 @@ pub struct Batch {
     /// Indexes into `changes`, sorted by key and then position. Empty until [`Batch::sort`].
     order: Vec<u32>,
     bytes: usize,
-    binds: bool,
+    has_leases: bool,
 }
 
 /// A version, as offsets into the batch's key and version buffers.
@@ -50,7 +50,7 @@ impl Batch {
         lease: LeaseId,
     ) {
         self.bytes += value.len();
-        self.binds |= lease.is_some();
+        self.has_leases |= lease.is_some();
         let place = self.versions.put(at, create, version, lease, value);
         self.push(at, key, place, version == 1);
     }
@@ -84,11 +84,11 @@ impl Batch {
     }
 
     /// Whether any version has a lease.
-    pub fn binds(&self) -> bool {
-        self.binds
+    pub fn has_leases(&self) -> bool {
+        self.has_leases
     }
 
-    /// Sorts the versions by key. [`Store::install_all`] calls this if needed.
+    /// Sorts the versions by key. [`Store::apply_batch`] calls this if needed.
     pub fn sort(&mut self) {
         let Some(first) = self.changes.first() else { return };
         if !self.order.is_empty() {
@@ -99,7 +99,7 @@ impl Batch {
         let skip = self
             .changes
             .iter()
-            .fold(first.len(), |skip, change| shared(&first[..skip], self.key(change)));
+            .fold(first.len(), |skip, change| common_prefix_len(&first[..skip], self.key(change)));
         // Pack hint and index into one integer for fast comparisons.
         let hinted = |number: u32| (hint(&key(number)[skip..]), number);
         let order = (0..self.changes.len() as u32).map(hinted);
@@ -121,7 +121,7 @@ impl Batch {
 
 impl Store {
     /// Applies a batch. Its versions share one allocation, which is freed with the last of them.
-    pub fn install_all(&mut self, mut batch: Batch) {
+    pub fn apply_batch(&mut self, mut batch: Batch) {
         let Some(first) = batch.changes.first() else { return };
         assert!(first.at.0 > self.floor(), "{:?} is not above the frozen layer", first.at);
         batch.sort();

@@ -58,7 +58,7 @@ impl Revisions {
         // dominates the cost.
         if let Some(mut last) = self.chunks.last_entry()
             && last.get().len() < CHUNK_MAX
-            && last.get().last().is_some_and(|newest| newest.position() < position)
+            && last.get().last().is_some_and(|latest| latest.position() < position)
         {
             last.get_mut().push(entry);
             return;
@@ -100,9 +100,9 @@ impl Revisions {
     }
 
     /// Keeps the versions for which the predicate returns true, visiting them in ascending order.
-    pub(super) fn retain(&mut self, mut stays: impl FnMut(Position, SlotId) -> bool) {
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(Position, SlotId) -> bool) {
         self.chunks.retain(|_, chunk| {
-            chunk.retain(|entry| stays(entry.position(), entry.slot));
+            chunk.retain(|entry| keep(entry.position(), entry.slot));
             !chunk.is_empty()
         });
         self.len = self.chunks.values().map(Vec::len).sum();
@@ -140,7 +140,7 @@ impl Revisions {
 
     /// Estimates the number of versions in `from..=through`, stopping at `enough`. Counts whole
     /// chunks, so it may overestimate.
-    pub(super) fn about(&self, from: Position, through: Revision, enough: usize) -> usize {
+    pub(super) fn estimate_count(&self, from: Position, through: Revision, enough: usize) -> usize {
         let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
         let mut count = 0;
         for (bound, chunk) in self.chunks.range(bound..) {

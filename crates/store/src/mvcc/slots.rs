@@ -41,7 +41,7 @@ enum KeyBytes {
 
 /// A key's versions. The latest is stored separately, because most reads need only that one.
 pub(super) struct Versions {
-    newest: Version,
+    latest: Version,
     /// All others, ascending; `None` if there are none.
     #[expect(clippy::box_collection, reason = "an inline list would add 24 bytes per key")]
     older: Option<Box<VecDeque<Version>>>,
@@ -133,7 +133,7 @@ impl KeyEntry {
         } else {
             KeyBytes::Heap(key.into())
         };
-        KeyEntry { key, versions: Versions { newest: Version::Absent, older: None } }
+        KeyEntry { key, versions: Versions { latest: Version::Absent, older: None } }
     }
 
     #[inline]
@@ -146,7 +146,7 @@ impl KeyEntry {
 
     /// The latest version, unless it is a tombstone.
     pub(super) fn live(&self) -> Option<VersionRef<'_>> {
-        self.versions.newest().filter(|v| v.is_live()).map(|v| v.view(self.key()))
+        self.versions.latest().filter(|v| v.is_live()).map(|v| v.view(self.key()))
     }
 
     /// The version visible at `at`, unless it is a tombstone.
@@ -156,7 +156,7 @@ impl KeyEntry {
     }
 
     pub(super) fn is_live(&self) -> bool {
-        self.versions.newest().is_some_and(Version::is_live)
+        self.versions.latest().is_some_and(Version::is_live)
     }
 
     /// The version at exactly `position`.
@@ -188,41 +188,41 @@ impl KeyEntry {
 }
 
 impl Versions {
-    fn before_newest(&self) -> usize {
+    fn before_latest(&self) -> usize {
         self.older.as_ref().map_or(0, |older| older.len())
     }
 
     /// In ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Version> {
-        self.older.iter().flat_map(|older| older.iter()).chain(self.newest())
+        self.older.iter().flat_map(|older| older.iter()).chain(self.latest())
     }
 
     pub(super) fn len(&self) -> usize {
-        self.before_newest() + usize::from(!self.is_empty())
+        self.before_latest() + usize::from(!self.is_empty())
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        matches!(self.newest, Version::Absent)
+        matches!(self.latest, Version::Absent)
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&Version> {
         match &self.older {
             Some(older) if index < older.len() => older.get(index),
-            _ => self.newest().filter(|_| index == self.before_newest()),
+            _ => self.latest().filter(|_| index == self.before_latest()),
         }
     }
 
     #[inline]
-    pub(super) fn newest(&self) -> Option<&Version> {
-        (!self.is_empty()).then_some(&self.newest)
+    pub(super) fn latest(&self) -> Option<&Version> {
+        (!self.is_empty()).then_some(&self.latest)
     }
 
     /// The latest version at or before `at`.
     #[inline]
     pub(super) fn at(&self, at: Revision) -> Option<&Version> {
-        let newest = self.newest()?;
-        if newest.modified() <= at {
-            return Some(newest);
+        let latest = self.latest()?;
+        if latest.modified() <= at {
+            return Some(latest);
         }
         let older = self.older.as_ref()?;
         let after = older.partition_point(|v| v.modified() <= at);
@@ -231,7 +231,7 @@ impl Versions {
 
     /// The number of versions before `position`: the index of the one at it, or of the next one.
     pub(super) fn before(&self, position: Position) -> usize {
-        if self.newest().is_some_and(|newest| newest.position() < position) {
+        if self.latest().is_some_and(|latest| latest.position() < position) {
             return self.len();
         }
         self.older.as_ref().map_or(0, |older| older.partition_point(|v| v.position() < position))
@@ -239,7 +239,7 @@ impl Versions {
 
     /// Appends a new latest version.
     pub(super) fn push(&mut self, version: Version) {
-        let before = std::mem::replace(&mut self.newest, version);
+        let before = std::mem::replace(&mut self.latest, version);
         if !matches!(before, Version::Absent) {
             // Most keys with several versions have two.
             let older = self.older.get_or_insert_with(|| Box::new(VecDeque::with_capacity(1)));
@@ -257,14 +257,14 @@ impl Versions {
         all.into_iter().for_each(|version| self.push(version));
     }
 
-    pub(super) fn pop_newest(&mut self) -> Option<Version> {
+    pub(super) fn pop_latest(&mut self) -> Option<Version> {
         let before = self.pop_older(VecDeque::pop_back).unwrap_or(Version::Absent);
-        let newest = std::mem::replace(&mut self.newest, before);
-        (!matches!(newest, Version::Absent)).then_some(newest)
+        let latest = std::mem::replace(&mut self.latest, before);
+        (!matches!(latest, Version::Absent)).then_some(latest)
     }
 
     pub(super) fn pop_oldest(&mut self) -> Option<Version> {
-        self.pop_older(VecDeque::pop_front).or_else(|| self.pop_newest())
+        self.pop_older(VecDeque::pop_front).or_else(|| self.pop_latest())
     }
 
     /// Removes one of the older versions with `end`, if there are any.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::thin::{LENGTH_BYTES, Thin};
+use super::thin_bytes::{LENGTH_BYTES, ThinBytes};
 use crate::types::{LeaseId, Revision};
 
 /// A version's place in the global write order: revision and sub-revision.
@@ -26,7 +26,7 @@ pub(super) enum Version {
     /// A placeholder, used only inside [`super::slots`].
     Absent,
     /// The version has its own allocation.
-    Alone(Thin),
+    Alone(ThinBytes),
     /// The version is in a pack, at this offset.
     Shared(u32, Arc<Pack>),
 }
@@ -91,10 +91,10 @@ impl Pack {
     }
 
     #[inline]
-    fn packed(&self, at: u32) -> Packed<'_> {
+    fn packed(&self, at: u32) -> PackedVersion<'_> {
         let (length, rest) =
             self.bytes[at as usize..].split_first_chunk().expect("the offset of a version");
-        Packed(&rest[..u32::from_ne_bytes(*length) as usize])
+        PackedVersion(&rest[..u32::from_ne_bytes(*length) as usize])
     }
 }
 
@@ -154,7 +154,7 @@ impl Header {
 ///
 /// Most keys are written once and have no lease, so most headers are 13 bytes. With a 256-byte
 /// value and the length prefix, such a version fits in a 288-byte glibc allocation.
-struct Packed<'a>(&'a [u8]);
+struct PackedVersion<'a>(&'a [u8]);
 
 impl Version {
     pub(super) fn put(
@@ -164,17 +164,17 @@ impl Version {
         lease: LeaseId,
         value: &[u8],
     ) -> Version {
-        Version::Alone(Thin::concat(Header::put(at, create, version, lease).bytes(), value))
+        Version::Alone(ThinBytes::concat(Header::put(at, create, version, lease).bytes(), value))
     }
 
     pub(super) fn tombstone(at: Position) -> Version {
-        Version::Alone(Thin::concat(Header::tombstone(at).bytes(), &[]))
+        Version::Alone(ThinBytes::concat(Header::tombstone(at).bytes(), &[]))
     }
 
     #[inline]
-    fn packed(&self) -> Packed<'_> {
+    fn packed(&self) -> PackedVersion<'_> {
         match self {
-            Version::Alone(bytes) => Packed(bytes),
+            Version::Alone(bytes) => PackedVersion(bytes),
             Version::Shared(at, pack) => pack.packed(*at),
             Version::Absent => unreachable!("placeholders are never read"),
         }
@@ -210,7 +210,7 @@ impl Version {
     }
 }
 
-impl<'a> Packed<'a> {
+impl<'a> PackedVersion<'a> {
     fn position(&self) -> Position {
         let sub = self.0[SUB_AT..FLAGS_AT].try_into().expect("four bytes");
         (Revision(self.number(0)), u32::from_le_bytes(sub))

@@ -96,7 +96,7 @@ impl Chunks {
         }
     }
 
-    pub fn writes(&self) -> impl Iterator<Item = super::SeenWrite<'_>> {
+    pub fn writes(&self) -> impl Iterator<Item = super::WriteRef<'_>> {
         self.chunks.iter().flat_map(Chunk::writes)
     }
 

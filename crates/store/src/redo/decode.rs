@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::fields::{Field, Reader, Tagged};
 use super::{
-    Change, Configuration, Control, DELETE, EPOCH, MARKED_MEMBERS, MEMBERS, NO_OP, PART, PUT, Part,
-    REVOKE, Record, WRITE, Write,
+    Change, Configuration, Control, DELETE, EPOCH, MEMBERS, MEMBERS_WITH_IDS, NO_OP, PART, PUT,
+    Part, REVOKE, Record, WRITE, Write,
 };
 use crate::format_version::{RECORDS, Release};
 use crate::types::{LeaseId, Revision};
@@ -13,7 +13,7 @@ use crate::types::{LeaseId, Revision};
 /// The bytes are not a record or message that this release knows. They have passed a checksum, so
 /// the cause is not disk or network corruption.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum Malformed {
+pub enum DecodeError {
     #[error("a record of a newer release, with tag {tag}")]
     Newer { tag: u8 },
     /// No release produces these bytes.
@@ -26,7 +26,7 @@ pub enum Malformed {
 
 /// A decoded record. The common kinds borrow from the input.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Seen<'a> {
+pub enum RecordRef<'a> {
     /// A [`Record::Write`], or one [part](Writes::part) of a large revision.
     Write {
         revision: Revision,
@@ -45,7 +45,7 @@ pub enum Seen<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Writes<'a> {
     /// The first write, kept decoded because most records have only one.
-    first: Option<SeenWrite<'a>>,
+    first: Option<WriteRef<'a>>,
     /// The number of writes after that, and their encoding.
     left: usize,
     bytes: &'a [u8],
@@ -54,39 +54,39 @@ pub struct Writes<'a> {
 }
 
 /// A key and its new version.
-pub type SeenWrite<'a> = (&'a [u8], SeenChange<'a>);
+pub type WriteRef<'a> = (&'a [u8], ChangeRef<'a>);
 
 /// The borrowed form of [`Change`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SeenChange<'a> {
+pub enum ChangeRef<'a> {
     Put { value: &'a [u8], create: Revision, version: i64, lease: LeaseId },
     Delete,
 }
 
 impl Change {
-    pub fn borrowed(&self) -> SeenChange<'_> {
+    pub fn borrowed(&self) -> ChangeRef<'_> {
         match *self {
             Change::Put { ref value, create, version, lease } => {
-                SeenChange::Put { value, create, version, lease }
+                ChangeRef::Put { value, create, version, lease }
             }
-            Change::Delete => SeenChange::Delete,
+            Change::Delete => ChangeRef::Delete,
         }
     }
 }
 
-impl<'a> SeenChange<'a> {
+impl<'a> ChangeRef<'a> {
     fn value(&self) -> &'a [u8] {
         match self {
-            SeenChange::Put { value, .. } => value,
-            SeenChange::Delete => &[],
+            ChangeRef::Put { value, .. } => value,
+            ChangeRef::Delete => &[],
         }
     }
 
     /// The key's lease after the change.
     pub fn lease(&self) -> LeaseId {
         match self {
-            SeenChange::Put { lease, .. } => *lease,
-            SeenChange::Delete => LeaseId::NONE,
+            ChangeRef::Put { lease, .. } => *lease,
+            ChangeRef::Delete => LeaseId::NONE,
         }
     }
 }
@@ -98,12 +98,12 @@ impl<'a> Writes<'a> {
     }
 
     /// Whether these are the last writes of their revision.
-    pub fn completes(&self) -> bool {
+    pub fn is_last_part(&self) -> bool {
         self.part.is_none_or(|part| part.is_last)
     }
 
     /// The writes with their sub-revisions.
-    pub fn numbered(self) -> impl Iterator<Item = (u32, SeenWrite<'a>)> {
+    pub fn numbered(self) -> impl Iterator<Item = (u32, WriteRef<'a>)> {
         (self.part.map_or(0, |part| part.first_sub)..).zip(self)
     }
 
@@ -121,10 +121,10 @@ impl<'a> Writes<'a> {
     pub fn to_vec(self) -> Vec<Write> {
         let owned = self.map(|(key, change)| {
             let change = match change {
-                SeenChange::Put { value, create, version, lease } => {
+                ChangeRef::Put { value, create, version, lease } => {
                     Change::Put { value: Bytes::copy_from_slice(value), create, version, lease }
                 }
-                SeenChange::Delete => Change::Delete,
+                ChangeRef::Delete => Change::Delete,
             };
             Write { key: Bytes::copy_from_slice(key), change }
         });
@@ -133,10 +133,10 @@ impl<'a> Writes<'a> {
 }
 
 impl<'a> Iterator for Writes<'a> {
-    type Item = SeenWrite<'a>;
+    type Item = WriteRef<'a>;
 
     #[inline]
-    fn next(&mut self) -> Option<SeenWrite<'a>> {
+    fn next(&mut self) -> Option<WriteRef<'a>> {
         if let Some(first) = self.first.take() {
             return Some(first);
         }
@@ -156,51 +156,51 @@ pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
 
 impl<'a> Reader<'a> {
     /// Decodes the next record, or returns `None` at the end.
-    pub fn record(&mut self) -> Result<Option<Seen<'a>>, Malformed> {
+    pub fn record(&mut self) -> Result<Option<RecordRef<'a>>, DecodeError> {
         if self.is_at_end() {
             return Ok(None);
         }
         let record = match self.byte()? {
-            WRITE => Seen::Write { revision: Field::get(self)?, writes: self.writes()? },
+            WRITE => RecordRef::Write { revision: Field::get(self)?, writes: self.writes()? },
             PART => {
                 let (revision, part) = self.part()?;
-                Seen::Write { revision, writes: Writes { part: Some(part), ..self.writes()? } }
+                RecordRef::Write { revision, writes: Writes { part: Some(part), ..self.writes()? } }
             }
-            REVOKE => Seen::Revoke {
+            REVOKE => RecordRef::Revoke {
                 at: Field::get(self)?,
                 lease: Field::get(self)?,
                 writes: self.writes()?,
             },
-            NO_OP => Seen::Other(Record::NoOp { epoch: Field::get(self)? }),
-            EPOCH => Seen::Other(Record::Epoch {
+            NO_OP => RecordRef::Other(Record::NoOp { epoch: Field::get(self)? }),
+            EPOCH => RecordRef::Other(Record::Epoch {
                 epoch: Field::get(self)?,
-                cut: Field::get(self)?,
+                resume_revision: Field::get(self)?,
                 barriers: Field::get(self)?,
             }),
-            tag @ (MEMBERS | MARKED_MEMBERS) => {
+            tag @ (MEMBERS | MEMBERS_WITH_IDS) => {
                 let (version, members, joining) =
                     (Field::get(self)?, Field::get(self)?, Field::get(self)?);
                 let mut configuration =
                     Configuration { version, members, joining, ..Configuration::default() };
-                if tag == MARKED_MEMBERS {
-                    configuration.birth = Field::get(self)?;
+                if tag == MEMBERS_WITH_IDS {
+                    configuration.incarnation = Field::get(self)?;
                     configuration.marks = Vec::get(self)?.into_iter().collect();
                 }
                 if !configuration.is_valid() {
                     return Err(self.malformed());
                 }
-                Seen::Other(Record::Members(configuration))
+                RecordRef::Other(Record::Members(configuration))
             }
-            tag if !Release::own().knows(RECORDS, tag) => return Err(Malformed::Newer { tag }),
+            tag if !Release::own().knows(RECORDS, tag) => return Err(DecodeError::Newer { tag }),
             tag => {
                 let stamp = Field::get(self)?;
-                Seen::Other(Record::Control { stamp, control: self.control(tag)? })
+                RecordRef::Other(Record::Control { stamp, control: self.control(tag)? })
             }
         };
         Ok(Some(record))
     }
 
-    fn control(&mut self, tag: u8) -> Result<Control, Malformed> {
+    fn control(&mut self, tag: u8) -> Result<Control, DecodeError> {
         if let [grant, next] = super::GRANTS
             && tag == next
         {
@@ -218,20 +218,20 @@ impl<'a> Reader<'a> {
             }
             // Later records may use formats that this release does not know.
             Control::Version(version) if version.release > Release::own() => {
-                return Err(Malformed::Newer { tag });
+                return Err(DecodeError::Newer { tag });
             }
             _ => {}
         }
         Ok(control)
     }
 
-    fn part(&mut self) -> Result<(Revision, Part), Malformed> {
+    fn part(&mut self) -> Result<(Revision, Part), DecodeError> {
         let revision = Field::get(self)?;
         let first_sub = u32::try_from(self.number()?).map_err(|_| self.malformed())?;
         Ok((revision, Part { first_sub, is_last: Field::get(self)? }))
     }
 
-    fn writes(&mut self) -> Result<Writes<'a>, Malformed> {
+    fn writes(&mut self) -> Result<Writes<'a>, DecodeError> {
         let count = self.count()?;
         let first = if count > 0 { Some(self.write()?) } else { None };
         let (from, left) = (self.at, count.saturating_sub(1));
@@ -242,17 +242,17 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    fn write(&mut self) -> Result<SeenWrite<'a>, Malformed> {
+    fn write(&mut self) -> Result<WriteRef<'a>, DecodeError> {
         let tag = self.byte()?;
         let key = self.string()?;
         let change = match tag {
-            PUT => SeenChange::Put {
+            PUT => ChangeRef::Put {
                 value: self.string()?,
                 create: Field::get(self)?,
                 version: Field::get(self)?,
                 lease: Field::get(self)?,
             },
-            DELETE => SeenChange::Delete,
+            DELETE => ChangeRef::Delete,
             _ => return Err(self.malformed()),
         };
         Ok((key, change))

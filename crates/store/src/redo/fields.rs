@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use cored_proto::{authpb, etcdserverpb as pb};
 use prost::Message;
 
-use super::Malformed;
+use super::DecodeError;
 use crate::format_version::{ClusterVersion, Downgrade, Release};
 use crate::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
 
@@ -24,7 +24,7 @@ pub trait Field: Sized {
     fn put(&self, out: &mut Vec<u8>);
 
     /// Decodes a value.
-    fn get(from: &mut Reader<'_>) -> Result<Self, Malformed>;
+    fn get(from: &mut Reader<'_>) -> Result<Self, DecodeError>;
 }
 
 /// An enum whose variants are identified by a tag.
@@ -35,7 +35,7 @@ pub trait Tagged: Sized {
     fn put_fields(&self, out: &mut Vec<u8>);
 
     /// Decodes the fields of the variant with this tag. Fails if the tag is unknown.
-    fn get_fields(tag: u8, from: &mut Reader<'_>) -> Result<Self, Malformed>;
+    fn get_fields(tag: u8, from: &mut Reader<'_>) -> Result<Self, DecodeError>;
 }
 
 impl<T: Tagged> Field for T {
@@ -44,7 +44,7 @@ impl<T: Tagged> Field for T {
         self.put_fields(out);
     }
 
-    fn get(from: &mut Reader<'_>) -> Result<T, Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<T, DecodeError> {
         let tag = from.byte()?;
         T::get_fields(tag, from)
     }
@@ -63,7 +63,7 @@ macro_rules! fields {
             #[inline]
             fn get(
                 from: &mut $crate::redo::Reader<'_>,
-            ) -> Result<$name, $crate::redo::Malformed> {
+            ) -> Result<$name, $crate::redo::DecodeError> {
                 Ok($name { $($field: $crate::redo::fields::Field::get(from)?),+ })
             }
         }
@@ -104,7 +104,7 @@ macro_rules! variants {
             fn get_fields(
                 tag: u8,
                 from: &mut $crate::redo::Reader<'_>,
-            ) -> Result<$name, $crate::redo::Malformed> {
+            ) -> Result<$name, $crate::redo::DecodeError> {
                 Ok(match tag {
                     $($tag => {
                         $($(let $item = $crate::codec_fn!(get $($item_by)?)(from)?;)+)?
@@ -137,7 +137,7 @@ macro_rules! written_as {
             #[inline]
             fn get(
                 from: &mut $crate::redo::Reader<'_>,
-            ) -> Result<$name, $crate::redo::Malformed> {
+            ) -> Result<$name, $crate::redo::DecodeError> {
                 let convert: fn($other) -> Option<$name> = $from;
                 convert($crate::redo::fields::Field::get(from)?).ok_or_else(|| from.malformed())
             }
@@ -200,12 +200,12 @@ impl<'a> Reader<'a> {
     }
 
     /// An error at the current offset.
-    pub fn malformed(&self) -> Malformed {
-        Malformed::At { offset_bytes: self.at }
+    pub fn malformed(&self) -> DecodeError {
+        DecodeError::At { offset_bytes: self.at }
     }
 
     #[inline]
-    pub fn byte(&mut self) -> Result<u8, Malformed> {
+    pub fn byte(&mut self) -> Result<u8, DecodeError> {
         let byte = *self.bytes.get(self.at).ok_or_else(|| self.malformed())?;
         self.at += 1;
         Ok(byte)
@@ -213,7 +213,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a varint.
     #[inline]
-    pub fn number(&mut self) -> Result<u64, Malformed> {
+    pub fn number(&mut self) -> Result<u64, DecodeError> {
         let mut n = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -227,7 +227,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a length-prefixed byte string without copying it.
     #[inline]
-    pub fn string(&mut self) -> Result<&'a [u8], Malformed> {
+    pub fn string(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.count()?;
         let from = self.at;
         self.at += len;
@@ -237,7 +237,7 @@ impl<'a> Reader<'a> {
     /// Reads a length or item count. Every item takes at least one byte, so the count is checked
     /// against the remaining input and cannot cause a huge allocation.
     #[inline]
-    pub(super) fn count(&mut self) -> Result<usize, Malformed> {
+    pub(super) fn count(&mut self) -> Result<usize, DecodeError> {
         let count = self.number()?;
         if count > (self.bytes.len() - self.at) as u64 {
             return Err(self.malformed());
@@ -246,7 +246,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a protobuf message.
-    pub(super) fn message<M: Message + Default>(&mut self) -> Result<M, Malformed> {
+    pub(super) fn message<M: Message + Default>(&mut self) -> Result<M, DecodeError> {
         M::decode(self.string()?).map_err(|_| self.malformed())
     }
 }
@@ -280,7 +280,7 @@ impl Field for u64 {
     }
 
     #[inline]
-    fn get(from: &mut Reader<'_>) -> Result<u64, Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<u64, DecodeError> {
         from.number()
     }
 }
@@ -294,7 +294,7 @@ macro_rules! strings {
                 string(out, self[..].as_ref());
             }
 
-            fn get(from: &mut Reader<'_>) -> Result<$name, Malformed> {
+            fn get(from: &mut Reader<'_>) -> Result<$name, DecodeError> {
                 let convert: fn(&[u8]) -> Option<$name> = $from;
                 convert(from.string()?).ok_or_else(|| from.malformed())
             }
@@ -319,7 +319,7 @@ macro_rules! messages {
                 self.encode(out).expect("a vector grows as needed");
             }
 
-            fn get(from: &mut Reader<'_>) -> Result<$name, Malformed> {
+            fn get(from: &mut Reader<'_>) -> Result<$name, DecodeError> {
                 from.message()
             }
         }
@@ -337,7 +337,7 @@ impl<T: Field> Field for Vec<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    fn get(from: &mut Reader<'_>) -> Result<Vec<T>, Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<Vec<T>, DecodeError> {
         (0..from.count()?).map(|_| T::get(from)).collect()
     }
 }
@@ -348,7 +348,7 @@ impl<T: Field> Field for Option<T> {
         self.iter().for_each(|value| value.put(out));
     }
 
-    fn get(from: &mut Reader<'_>) -> Result<Option<T>, Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<Option<T>, DecodeError> {
         if bool::get(from)? { T::get(from).map(Some) } else { Ok(None) }
     }
 }
@@ -363,7 +363,7 @@ macro_rules! deletable {
                 string(out, &self.as_ref().map_or_else(Vec::new, Message::encode_to_vec));
             }
 
-            fn get(from: &mut Reader<'_>) -> Result<Option<$name>, Malformed> {
+            fn get(from: &mut Reader<'_>) -> Result<Option<$name>, DecodeError> {
                 let is_deleted = from.clone().number()? == 0;
                 from.message().map(|record| (!is_deleted).then_some(record))
             }
@@ -378,7 +378,7 @@ impl<T: Field> Field for Arc<T> {
         (**self).put(out);
     }
 
-    fn get(from: &mut Reader<'_>) -> Result<Arc<T>, Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<Arc<T>, DecodeError> {
         T::get(from).map(Arc::new)
     }
 }
@@ -389,7 +389,7 @@ impl Field for Arc<[u64]> {
         self.iter().for_each(|n| number(out, *n));
     }
 
-    fn get(from: &mut Reader<'_>) -> Result<Arc<[u64]>, Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<Arc<[u64]>, DecodeError> {
         Vec::get(from).map(Arc::from)
     }
 }
@@ -400,7 +400,7 @@ impl<A: Field, B: Field> Field for (A, B) {
         self.1.put(out);
     }
 
-    fn get(from: &mut Reader<'_>) -> Result<(A, B), Malformed> {
+    fn get(from: &mut Reader<'_>) -> Result<(A, B), DecodeError> {
         Ok((A::get(from)?, B::get(from)?))
     }
 }

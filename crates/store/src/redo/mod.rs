@@ -11,7 +11,7 @@ pub mod fields;
 mod text;
 
 pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};
-pub use decode::{Malformed, Seen, SeenChange, SeenWrite, Writes, part_in};
+pub use decode::{ChangeRef, DecodeError, RecordRef, WriteRef, Writes, part_in};
 pub use fields::Reader;
 
 use std::collections::BTreeMap;
@@ -72,12 +72,12 @@ pub enum Record {
     /// A leader logs this in every lane after a membership change, because committing it proves
     /// that the lane has a quorum under the new membership (R15).
     NoOp { epoch: u64 },
-    /// Starts an epoch. Records of earlier epochs with a revision above `cut` are void (lane 0,
+    /// Starts an epoch. Records of earlier epochs with a revision above `resume_revision` are void (lane 0,
     /// R5).
     Epoch {
         epoch: u64,
         /// The resume revision (P in R5).
-        cut: Revision,
+        resume_revision: Revision,
         /// For each lane, the index and term of the entry that opens the epoch.
         barriers: Vec<(u64, u64)>,
     },
@@ -101,7 +101,7 @@ pub struct Configuration {
     /// The incarnation ID: the ID of the directory in which the first membership with directory IDs
     /// was created. It distinguishes clusters created with the same flags. 0 if `marks` is not in
     /// use yet.
-    pub birth: u64,
+    pub incarnation: u64,
 }
 
 impl Configuration {
@@ -124,7 +124,7 @@ impl Configuration {
     /// A new member starts with a membership that has no directory IDs. Such a membership never
     /// supersedes one that has them, and is superseded by the same version with them.
     pub fn replaces(&self, known: &Configuration) -> bool {
-        match (self.birth != 0, known.birth != 0) {
+        match (self.incarnation != 0, known.incarnation != 0) {
             (false, true) => false,
             (true, false) => self.version >= known.version,
             _ => self.version > known.version,
@@ -243,7 +243,7 @@ const REVOKE: u8 = 2;
 const NO_OP: u8 = 7;
 const EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
-const MARKED_MEMBERS: u8 = 13;
+const MEMBERS_WITH_IDS: u8 = 13;
 const PART: u8 = 15;
 /// The tag of a grant, and of the simulated next release's grant, which has an extra dummy field.
 const GRANTS: [u8; 2] = [3, 20];
@@ -323,19 +323,19 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
             out.push(NO_OP);
             epoch.put(out);
         }
-        Record::Epoch { epoch, cut, barriers } => {
+        Record::Epoch { epoch, resume_revision, barriers } => {
             out.push(EPOCH);
             epoch.put(out);
-            cut.put(out);
+            resume_revision.put(out);
             barriers.put(out);
         }
-        Record::Members(Configuration { version, members, joining, marks, birth }) => {
-            out.push(if *birth == 0 { MEMBERS } else { MARKED_MEMBERS });
+        Record::Members(Configuration { version, members, joining, marks, incarnation }) => {
+            out.push(if *incarnation == 0 { MEMBERS } else { MEMBERS_WITH_IDS });
             version.put(out);
             members.put(out);
             joining.put(out);
-            if *birth != 0 {
-                birth.put(out);
+            if *incarnation != 0 {
+                incarnation.put(out);
                 marks.iter().map(|(member, mark)| (*member, *mark)).collect::<Vec<_>>().put(out);
             }
         }

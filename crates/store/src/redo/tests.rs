@@ -60,15 +60,23 @@ fn samples() -> Vec<Record> {
             }),
         },
         Record::NoOp { epoch: 4 },
-        Record::Epoch { epoch: 4, cut: Revision(199), barriers: vec![(5, 2), (900, 3)] },
+        Record::Epoch {
+            epoch: 4,
+            resume_revision: Revision(199),
+            barriers: vec![(5, 2), (900, 3)],
+        },
     ]
 }
 
-fn owned(seen: Seen<'_>) -> Record {
+fn owned(seen: RecordRef<'_>) -> Record {
     match seen {
-        Seen::Write { revision, writes } => Record::Write { revision, writes: writes.to_vec() },
-        Seen::Revoke { at, lease, writes } => Record::Revoke { at, lease, writes: writes.to_vec() },
-        Seen::Other(record) => record,
+        RecordRef::Write { revision, writes } => {
+            Record::Write { revision, writes: writes.to_vec() }
+        }
+        RecordRef::Revoke { at, lease, writes } => {
+            Record::Revoke { at, lease, writes: writes.to_vec() }
+        }
+        RecordRef::Other(record) => record,
     }
 }
 
@@ -90,9 +98,9 @@ fn a_truncated_record_is_an_error_not_a_panic() {
     for record in samples() {
         let mut bytes = Vec::new();
         encode(&mut bytes, &record, Release::OWN);
-        for cut in 1..bytes.len() {
-            let read = Reader::new(&bytes[..cut]).record();
-            assert!(read.is_err(), "{record:?} truncated to {cut}");
+        for len in 1..bytes.len() {
+            let read = Reader::new(&bytes[..len]).record();
+            assert!(read.is_err(), "{record:?} truncated to {len}");
         }
     }
 }
@@ -126,12 +134,12 @@ fn records_display_as_one_line_without_values_or_passwords() {
 
 #[test]
 fn a_record_from_a_newer_release_is_reported_as_such() {
-    let newer = Release::OWN.newest(RECORDS) + 1;
+    let newer = Release::OWN.latest(RECORDS) + 1;
     let read = |bytes: &[u8]| Reader::new(bytes).record().map(|_| ());
-    assert_eq!(read(&[newer, 1, 1]), Err(Malformed::Newer { tag: newer }));
+    assert_eq!(read(&[newer, 1, 1]), Err(DecodeError::Newer { tag: newer }));
     let release = Release::from_number(Release::OWN.number() + 1);
     let control = Control::Version(ClusterVersion { release, ..ClusterVersion::default() });
     let mut bytes = Vec::new();
     encode(&mut bytes, &Record::Control { stamp: Revision(4), control }, Release::OWN);
-    assert_eq!(read(&bytes), Err(Malformed::Newer { tag: 14 }));
+    assert_eq!(read(&bytes), Err(DecodeError::Newer { tag: 14 }));
 }

@@ -5,29 +5,29 @@ use std::fmt;
 
 use cored_proto::etcdserverpb as pb;
 
-use super::{Auth, Configuration, Control, FOLLOWS, FULL_DISK, Part, Record, Seen, SeenChange};
+use super::{Auth, ChangeRef, Configuration, Control, FOLLOWS, FULL_DISK, Part, Record, RecordRef};
 use crate::format_version::{ClusterVersion, Downgrade};
-use crate::types::{LeaseId, Revision, ShownKey};
+use crate::types::{DisplayKey, LeaseId, Revision};
 
 /// Longer lists are truncated to this many items.
 const ITEMS_MAX: usize = 8;
 
-impl Seen<'_> {
+impl RecordRef<'_> {
     /// The record's revision or stamp, if it has one.
     pub fn at(&self) -> Option<Revision> {
         match self {
-            Seen::Write { revision, .. } => Some(*revision),
-            Seen::Revoke { at, .. } => Some(*at),
-            Seen::Other(record) => record.at(),
+            RecordRef::Write { revision, .. } => Some(*revision),
+            RecordRef::Revoke { at, .. } => Some(*at),
+            RecordRef::Other(record) => record.at(),
         }
     }
 }
 
 /// For example `write at 7: put "a" (5 bytes), delete "b"`.
-impl fmt::Display for Seen<'_> {
+impl fmt::Display for RecordRef<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Seen::Write { revision, writes } => {
+            RecordRef::Write { revision, writes } => {
                 write!(out, "write at {revision}")?;
                 if let Some(Part { first_sub, is_last }) = writes.part {
                     let last = if is_last { "last " } else { "" };
@@ -36,18 +36,20 @@ impl fmt::Display for Seen<'_> {
                 out.write_str(": ")?;
                 list(out, *writes, change)
             }
-            Seen::Revoke { at, lease, writes } => {
+            RecordRef::Revoke { at, lease, writes } => {
                 write!(out, "lease revoked at {at}: {:x}", lease.0)?;
                 out.write_str(if writes.is_empty() { "" } else { ", " })?;
                 list(out, *writes, change)
             }
-            Seen::Other(Record::Control { stamp, control }) => show_control(out, *stamp, control),
-            Seen::Other(Record::NoOp { epoch }) => write!(out, "no-op: epoch {epoch}"),
-            Seen::Other(Record::Epoch { epoch, cut, .. }) => {
-                write!(out, "epoch: {epoch}, earlier records above {cut} are void")
+            RecordRef::Other(Record::Control { stamp, control }) => {
+                show_control(out, *stamp, control)
             }
-            Seen::Other(Record::Members(configuration)) => show_members(out, configuration),
-            Seen::Other(Record::Write { .. } | Record::Revoke { .. }) => {
+            RecordRef::Other(Record::NoOp { epoch }) => write!(out, "no-op: epoch {epoch}"),
+            RecordRef::Other(Record::Epoch { epoch, resume_revision, .. }) => {
+                write!(out, "epoch: {epoch}, earlier records above {resume_revision} are void")
+            }
+            RecordRef::Other(Record::Members(configuration)) => show_members(out, configuration),
+            RecordRef::Other(Record::Write { .. } | Record::Revoke { .. }) => {
                 unreachable!("the reader returns these as other variants")
             }
         }
@@ -70,15 +72,15 @@ fn list<T>(
     }
 }
 
-fn change(out: &mut fmt::Formatter<'_>, (key, change): (&[u8], SeenChange<'_>)) -> fmt::Result {
+fn change(out: &mut fmt::Formatter<'_>, (key, change): (&[u8], ChangeRef<'_>)) -> fmt::Result {
     match change {
-        SeenChange::Put { value, lease: LeaseId::NONE, .. } => {
-            write!(out, "put {} ({} bytes)", ShownKey(key), value.len())
+        ChangeRef::Put { value, lease: LeaseId::NONE, .. } => {
+            write!(out, "put {} ({} bytes)", DisplayKey(key), value.len())
         }
-        SeenChange::Put { value, lease, .. } => {
-            write!(out, "put {} ({} bytes, lease {:x})", ShownKey(key), value.len(), lease.0)
+        ChangeRef::Put { value, lease, .. } => {
+            write!(out, "put {} ({} bytes, lease {:x})", DisplayKey(key), value.len(), lease.0)
         }
-        SeenChange::Delete => write!(out, "delete {}", ShownKey(key)),
+        ChangeRef::Delete => write!(out, "delete {}", DisplayKey(key)),
     }
 }
 
@@ -111,7 +113,7 @@ fn show_control(out: &mut fmt::Formatter<'_>, stamp: Revision, control: &Control
         Control::Map { version, ranges } => {
             write!(out, "range map at {stamp}: version {version}, ")?;
             list(out, ranges.iter(), |out, (start, lane)| {
-                write!(out, "from {} lane {}", ShownKey(start), lane.0)
+                write!(out, "from {} lane {}", DisplayKey(start), lane.0)
             })
         }
         Control::Auth(auth) => show_auth(out, stamp, auth),
@@ -139,7 +141,7 @@ fn show_auth(out: &mut fmt::Formatter<'_>, stamp: Revision, auth: &Auth) -> fmt:
     let users = users.iter().map(|(name, user)| ("user", name, user.is_none()));
     let roles = roles.iter().map(|(name, role)| ("role", name, role.is_none()));
     list(out, users.chain(roles), |out, (kind, name, is_deleted)| {
-        write!(out, "{kind} {}", ShownKey(name))?;
+        write!(out, "{kind} {}", DisplayKey(name))?;
         out.write_str(if is_deleted { " deleted" } else { "" })
     })
 }

@@ -61,8 +61,8 @@ impl Verdicts {
 /// equal to everything, and an unknown operator is always satisfied.
 fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
     let union = compare.target_union.as_ref();
-    let number = |field: fn(&VersionRef<'_>) -> i64, theirs: Option<i64>| {
-        row.map_or(0, field).cmp(&theirs.unwrap_or(0))
+    let number = |field: fn(&VersionRef<'_>) -> i64, operand: Option<i64>| {
+        row.map_or(0, field).cmp(&operand.unwrap_or(0))
     };
     let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Value) => match (row, union) {

@@ -52,7 +52,7 @@ const WEIGHTED_BYTES_MAX: usize = 16 << 20;
 const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
 /// The memory to reserve for a write request of this size until its response is sent.
-pub fn written(request_bytes: usize) -> usize {
+pub fn write_reservation(request_bytes: usize) -> usize {
     match request_bytes {
         ..=SHORT_BYTES => 0,
         large => (WEIGHT * large).min(WEIGHTED_BYTES_MAX).max(large).min(WRITTEN_BYTES_MAX),
@@ -60,12 +60,12 @@ pub fn written(request_bytes: usize) -> usize {
 }
 
 /// Estimated memory for a put's response.
-pub fn put_answer(put: &pb::PutRequest) -> usize {
+pub fn put_response(put: &pb::PutRequest) -> usize {
     if put.prev_kv { UNKNOWN_ROW_BYTES } else { 0 }
 }
 
 /// Estimated memory for a delete's response.
-pub fn delete_answer(delete: &pb::DeleteRangeRequest) -> usize {
+pub fn delete_response(delete: &pb::DeleteRangeRequest) -> usize {
     match delete.prev_kv {
         true if delete.range_end.is_empty() => UNKNOWN_ROW_BYTES,
         true => RANGE_BYTES,
@@ -74,23 +74,23 @@ pub fn delete_answer(delete: &pb::DeleteRangeRequest) -> usize {
 }
 
 /// Estimated memory for a transaction's response, assuming the branch with the larger one.
-pub fn txn_answer(txn: &pb::TxnRequest) -> usize {
-    let answer = |op: &pb::RequestOp| match &op.request {
+pub fn txn_response(txn: &pb::TxnRequest) -> usize {
+    let response = |op: &pb::RequestOp| match &op.request {
         Some(Request::RequestRange(range)) if range.count_only => 0,
         Some(Request::RequestRange(range)) if range.range_end.is_empty() => UNKNOWN_ROW_BYTES,
         Some(Request::RequestRange(_)) => RANGE_BYTES,
-        Some(Request::RequestPut(put)) => put_answer(put),
-        Some(Request::RequestDeleteRange(delete)) => delete_answer(delete),
-        Some(Request::RequestTxn(nested)) => txn_answer(nested),
+        Some(Request::RequestPut(put)) => put_response(put),
+        Some(Request::RequestDeleteRange(delete)) => delete_response(delete),
+        Some(Request::RequestTxn(nested)) => txn_response(nested),
         None => 0,
     };
-    let branch = |ops: &[pb::RequestOp]| ops.iter().map(answer).sum::<usize>().min(RANGE_BYTES);
+    let branch = |ops: &[pb::RequestOp]| ops.iter().map(response).sum::<usize>().min(RANGE_BYTES);
     branch(&txn.success).max(branch(&txn.failure))
 }
 
 /// Whether a transaction is read-only, and so is not logged. As in etcd, a nested transaction
 /// counts as a write.
-pub fn only_reads(txn: &pb::TxnRequest) -> bool {
+pub fn is_read_only(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
@@ -134,9 +134,9 @@ mod tests {
 
     #[test]
     fn an_empty_transaction_is_read_only_but_a_nested_one_is_not() {
-        assert!(only_reads(&pb::TxnRequest::default()));
+        assert!(is_read_only(&pb::TxnRequest::default()));
         assert!(!is_serializable(&pb::TxnRequest::default()), "it may have compares");
         let nested = op(Request::RequestTxn(pb::TxnRequest::default()));
-        assert!(!only_reads(&pb::TxnRequest { failure: vec![nested], ..Default::default() }));
+        assert!(!is_read_only(&pb::TxnRequest { failure: vec![nested], ..Default::default() }));
     }
 }

@@ -9,14 +9,14 @@ mod compare;
 pub mod cost;
 mod duplicates;
 mod footprint;
-pub mod gathered;
+pub mod gathered_state;
 pub mod reads;
 mod select;
 
 pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
 pub use footprint::Footprint;
-pub use select::{RowOrder, Selection, row_bytes, shown, version_of};
+pub use select::{RowOrder, Selection, row_bytes, version_of, visible_row};
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -34,7 +34,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 
 /// Maximum key and value bytes in a transaction's response, which is built in memory in one step.
 /// The API reads larger responses from the history instead.
-pub const ANSWER_BYTES_MAX: usize = 16 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Limit on the values that a transaction preserves with `ignore_value`. They are not in the
 /// request, but are copied into its record. The largest one is exempt, so that any value that could
@@ -74,7 +74,7 @@ pub trait State {
 
 /// Why a transaction or single operation is rejected. It has had no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum TxnError {
     /// `ignore_value` or `ignore_lease` on an absent key.
     #[error("key not found")]
     KeyNotFound,
@@ -87,15 +87,15 @@ pub enum Refusal {
     /// A read at a revision that does not exist yet.
     #[error("required revision is a future revision")]
     FutureRevision,
-    /// The response would exceed [`ANSWER_BYTES_MAX`].
+    /// The response would exceed [`RESPONSE_BYTES_MAX`].
     #[error("response is too large")]
-    TooLong,
+    ResponseTooLarge,
     /// The transaction reads the same keys too often; see [`Limits::txn_repeated_keys`].
     #[error("too many operations in txn request")]
-    ReadsTooMuch,
+    TooManyRepeatedReads,
     /// The values preserved with `ignore_value` are too large for one record.
     #[error("request is too large")]
-    KeepsTooMuch,
+    KeptValuesTooLarge,
 }
 
 /// The branch taken by a transaction and each nested one, in execution order. True means success.
@@ -124,7 +124,7 @@ impl Plan {
 
 /// Chooses the branches and validates their operations. As in etcd, the error is that of the first
 /// invalid operation.
-pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, Refusal> {
+pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, TxnError> {
     let plan = choose(txn, &|compare| holds(state, compare));
     check(state, txn, &plan)?;
     Ok(plan)
@@ -138,13 +138,13 @@ fn choose(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool) -> Plan {
 }
 
 /// Validates the operations on the chosen branches.
-pub fn check(state: &impl State, txn: &pb::TxnRequest, plan: &Plan) -> Result<(), Refusal> {
+pub fn check(state: &impl State, txn: &pb::TxnRequest, plan: &Plan) -> Result<(), TxnError> {
     check_operations(state, txn, &plan.path)?;
-    check_answer(state, txn, &plan.path)
+    check_response(state, txn, &plan.path)
 }
 
 #[derive(Debug)]
-pub struct Executed {
+pub struct TxnOutcome {
     /// Operations before the first write have revision 0 in their headers until [`fill_headers`]
     /// sets it.
     pub response: pb::TxnResponse,
@@ -158,10 +158,10 @@ pub fn execute(
     txn: &pb::TxnRequest,
     plan: &Plan,
     take: &mut dyn FnMut() -> Revision,
-) -> Executed {
+) -> TxnOutcome {
     let mut run = Run { state, take, revision: None };
     let response = run.txn(txn, &mut plan.path.iter());
-    Executed { response, revision: run.revision }
+    TxnOutcome { response, revision: run.revision }
 }
 
 /// Sets the header revision of operations before the first write to `begin`, the revision before
@@ -209,13 +209,13 @@ fn holds(state: &impl State, compare: &pb::Compare) -> bool {
 
 /// Checks that the put's lease exists, and that its key exists if `ignore_value` or `ignore_lease`
 /// is set.
-pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), Refusal> {
+pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), TxnError> {
     let lease = LeaseId(put.lease);
     if lease.is_some() && !state.has_lease(lease) {
-        return Err(Refusal::LeaseNotFound);
+        return Err(TxnError::LeaseNotFound);
     }
     if (put.ignore_value || put.ignore_lease) && state.get(&put.key).is_none() {
-        return Err(Refusal::KeyNotFound);
+        return Err(TxnError::KeyNotFound);
     }
     Ok(())
 }
@@ -225,8 +225,8 @@ pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), Refusal
 fn for_each_operation<'a>(
     txn: &'a pb::TxnRequest,
     path: &mut std::slice::Iter<'_, bool>,
-    each: &mut dyn FnMut(&'a Request) -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
+    each: &mut dyn FnMut(&'a Request) -> Result<(), TxnError>,
+) -> Result<(), TxnError> {
     let succeeded = *path.next().expect("one choice for each transaction");
     for op in branch(txn, succeeded) {
         match &op.request {
@@ -243,7 +243,7 @@ fn check_operations(
     state: &impl State,
     txn: &pb::TxnRequest,
     path: &[bool],
-) -> Result<(), Refusal> {
+) -> Result<(), TxnError> {
     let mut deleted = KeySet::default();
     let (mut kept_bytes, mut largest_bytes) = (0, 0);
     for_each_operation(txn, &mut path.iter(), &mut |request| match request {
@@ -253,13 +253,13 @@ fn check_operations(
                 let bytes = state.get(&put.key).map_or(0, |row| row.value.len());
                 (kept_bytes, largest_bytes) = (kept_bytes + bytes, largest_bytes.max(bytes));
                 if kept_bytes - largest_bytes > KEPT_BYTES_MAX {
-                    return Err(Refusal::KeepsTooMuch);
+                    return Err(TxnError::KeptValuesTooLarge);
                 }
             }
             // As in etcd, the duplicate check ignores a `range_end` of "\0". A put can therefore
             // follow a delete of its key, which leaves no value or lease to preserve.
             let keeps = put.ignore_value || put.ignore_lease;
-            if keeps && deleted.contains(&put.key) { Err(Refusal::KeyNotFound) } else { Ok(()) }
+            if keeps && deleted.contains(&put.key) { Err(TxnError::KeyNotFound) } else { Ok(()) }
         }
         Request::RequestDeleteRange(delete) => {
             deleted.add(KeyRange::from_request(&delete.key, &delete.range_end));
@@ -272,35 +272,35 @@ fn check_operations(
 
 /// Checks that a transaction can read at `revision`; 0 means latest. As in etcd, a negative
 /// revision counts as compacted here, although it means latest in a standalone range request.
-pub fn check_revision(state: &impl State, revision: i64) -> Result<(), Refusal> {
+pub fn check_revision(state: &impl State, revision: i64) -> Result<(), TxnError> {
     if revision == 0 {
         Ok(())
     } else if Revision(revision) > state.current() {
-        Err(Refusal::FutureRevision)
+        Err(TxnError::FutureRevision)
     } else if Revision(revision) < state.compacted() {
-        Err(Refusal::Compacted)
+        Err(TxnError::Compacted)
     } else {
         Ok(())
     }
 }
 
 /// Checks the response size before the response is built.
-fn check_answer(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), Refusal> {
+fn check_response(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), TxnError> {
     let (mut bytes, mut written) = (0, KeySet::default());
     let mut puts = Puts::default();
     for_each_operation(txn, &mut path.iter(), &mut |request| {
         let mut add = |row: VersionRef<'_>| {
             bytes += row_bytes(&row);
-            bytes <= ANSWER_BYTES_MAX
+            bytes <= RESPONSE_BYTES_MAX
         };
         match request {
             Request::RequestRange(range) if !range.count_only => {
                 let (keys, at) = read_by(range);
-                let mut selection = Selection::new(range, ANSWER_BYTES_MAX);
+                let mut selection = Selection::new(range, RESPONSE_BYTES_MAX);
                 state.scan(&keys, at, &mut |row| {
                     at.is_none() && written.contains(row.key) || selection.add(row)
                 });
-                for row in selection.into_answer().0 {
+                for row in selection.into_response().0 {
                     add(row);
                 }
                 if at.is_none() {
@@ -327,7 +327,7 @@ fn check_answer(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Resu
             }
             _ => {}
         }
-        if bytes > ANSWER_BYTES_MAX { Err(Refusal::TooLong) } else { Ok(()) }
+        if bytes > RESPONSE_BYTES_MAX { Err(TxnError::ResponseTooLarge) } else { Ok(()) }
     })
 }
 
@@ -348,7 +348,7 @@ impl Puts {
         request: &pb::RangeRequest,
         keys: &KeyRange,
         limits: &Limits,
-    ) -> Result<usize, Refusal> {
+    ) -> Result<usize, TxnError> {
         if keys.is_empty() {
             return Ok(0);
         }
@@ -360,7 +360,7 @@ impl Puts {
         let mut found: Vec<usize> = found.map(bytes).collect();
         self.read += found.len();
         if self.read > limits.txn_repeated_keys {
-            return Err(Refusal::ReadsTooMuch);
+            return Err(TxnError::TooManyRepeatedReads);
         }
         found.sort_unstable_by(|a, b| b.cmp(a));
         let limit = usize::try_from(request.limit).unwrap_or(0);
@@ -450,7 +450,7 @@ impl<S: State> Run<'_, S> {
         if !request.count_only {
             self.state.scan(&keys, at, &mut |row| selection.add(row));
         }
-        let (rows, more) = selection.into_answer();
+        let (rows, more) = selection.into_response();
         let kvs = rows.iter().map(|row| row.to_kv()).collect();
         let count = self.state.count(&keys, at);
         pb::RangeResponse { header: self.header(), kvs, more, count }
@@ -464,7 +464,7 @@ fn read_by(request: &pb::RangeRequest) -> (KeyRange, Option<Revision>) {
 }
 
 /// Whether the response is sorted or filtered, rather than simply the first keys in the range.
-pub fn is_arranged(request: &pb::RangeRequest) -> bool {
+pub fn is_sorted_or_filtered(request: &pb::RangeRequest) -> bool {
     is_sorted(request) || is_filtered(request)
 }
 
@@ -488,12 +488,12 @@ pub fn is_filtered(request: &pb::RangeRequest) -> bool {
 pub fn read_max(request: &pb::RangeRequest) -> usize {
     match usize::try_from(request.limit) {
         // One extra row determines `more`.
-        Ok(limit @ 1..) if !is_arranged(request) => limit.saturating_add(1),
+        Ok(limit @ 1..) if !is_sorted_or_filtered(request) => limit.saturating_add(1),
         _ => usize::MAX,
     }
 }
 
-pub fn passes(request: &pb::RangeRequest, create: Revision, modified: Revision) -> bool {
+pub fn passes_filters(request: &pb::RangeRequest, create: Revision, modified: Revision) -> bool {
     let within =
         |at: Revision, min: i64, max: i64| (min == 0 || at.0 >= min) && (max == 0 || at.0 <= max);
     within(modified, request.min_mod_revision, request.max_mod_revision)
@@ -502,7 +502,7 @@ pub fn passes(request: &pb::RangeRequest, create: Revision, modified: Revision) 
 
 /// Sorts the response rows, applies the limit, and strips values for `keys_only`. The rows must be
 /// in key order, and there must be at least [`read_max`] of them unless the range has fewer.
-pub fn arrange(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+pub fn sort_and_limit(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     let kvs = &mut response.kvs;
     kvs.truncate(read_max(request));
     if is_sorted(request) {

@@ -19,8 +19,8 @@ use cored_proto::etcdserverpb as pb;
 use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
-use super::gathered::{Gathered, OwnedRow, version};
-use super::{Footprint, Plan, Refusal, Selection, Verdicts};
+use super::gathered_state::{GatheredState, OwnedRow, version};
+use super::{Footprint, Plan, Selection, TxnError, Verdicts};
 use crate::mvcc::{Store, VersionRef};
 use crate::redo::{CHUNK_BYTES, Chunk};
 use crate::types::set::KeySet;
@@ -43,7 +43,7 @@ pub struct TxnReads {
     /// Deleted ranges whose keys the current shard has yet to list.
     unlisted: VecDeque<KeyRange>,
     /// The shards' revisions and leases. The rows are added at the end.
-    pub state: Gathered,
+    pub state: GatheredState,
 }
 
 /// The rows that one operation needs.
@@ -95,7 +95,8 @@ impl Budget {
 
 impl TxnReads {
     pub fn new(txn: pb::TxnRequest, footprint: Footprint, limits: Limits) -> TxnReads {
-        let state = Gathered { compacted: Revision::NEVER, limits, ..Gathered::default() };
+        let state =
+            GatheredState { compacted: Revision::NEVER, limits, ..GatheredState::default() };
         let mut reads = TxnReads { txn: Arc::new(txn), footprint, state, ..TxnReads::default() };
         let mut compares = 0;
         for_each_compare(&reads.txn, &mut |_| compares += 1);
@@ -127,7 +128,7 @@ impl TxnReads {
     /// Reads from the next shard. `owned` is its latched key ranges, sorted and disjoint. While
     /// [`TxnReads::has_unlisted`] is true, this must be the same shard again, and `owned` is
     /// ignored.
-    pub fn ask(&mut self, store: &Store, owned: &[KeyRange]) {
+    pub fn visit_shard(&mut self, store: &Store, owned: &[KeyRange]) {
         if self.has_unlisted() {
             return self.list(store);
         }
@@ -202,18 +203,18 @@ impl TxnReads {
     }
 
     /// The limit that the transaction exceeded, if any. The rows are then incomplete.
-    pub fn refusal(&self) -> Option<Refusal> {
+    pub fn rejection(&self) -> Option<TxnError> {
         if self.repeated_keys > self.state.limits.txn_repeated_keys {
-            return Some(Refusal::ReadsTooMuch);
+            return Some(TxnError::TooManyRepeatedReads);
         }
-        (self.bytes > self.state.limits.txn_read_bytes).then_some(Refusal::TooLong)
+        (self.bytes > self.state.limits.txn_read_bytes).then_some(TxnError::ResponseTooLarge)
     }
 
     /// Returns the transaction, its chosen branches, and a state to run them on.
     ///
     /// # Panics
     /// If the branches have not been chosen yet.
-    pub fn finish(self) -> (Arc<pb::TxnRequest>, Plan, Gathered) {
+    pub fn finish(self) -> (Arc<pb::TxnRequest>, Plan, GatheredState) {
         let TxnReads { txn, plan, reads, mut state, .. } = self;
         let (mut counts, mut written) = (Vec::new(), KeySet::default());
         for OperationRead { request, writes, count, rows, .. } in reads {

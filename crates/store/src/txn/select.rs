@@ -7,7 +7,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use pb::range_request::{SortOrder, SortTarget};
 
-use super::{ROW_BYTES, is_sorted, passes};
+use super::{ROW_BYTES, is_sorted, passes_filters};
 use crate::mvcc::VersionRef;
 use crate::types::{LeaseId, Revision};
 
@@ -16,7 +16,7 @@ pub struct Selection<'r, 'a> {
     request: &'r pb::RangeRequest,
     rows: Vec<VersionRef<'a>>,
     /// The limit plus one. The extra row determines `more`.
-    most: usize,
+    rows_max: usize,
     /// Whether a later row can displace an earlier one, because the limit applies after sorting.
     replaces: bool,
     bytes: usize,
@@ -27,45 +27,45 @@ impl<'r, 'a> Selection<'r, 'a> {
     /// Creates an empty selection. It may stop early once its rows exceed `bytes_max`.
     pub fn new(request: &'r pb::RangeRequest, bytes_max: usize) -> Selection<'r, 'a> {
         let limit = usize::try_from(request.limit).unwrap_or(0);
-        let most = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
+        let rows_max = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
         // This many rows exceed `bytes_max` even if they are empty.
-        let most = most.min(bytes_max / ROW_BYTES + 2);
+        let rows_max = rows_max.min(bytes_max / ROW_BYTES + 2);
         let replaces = limit > 0 && is_sorted(request);
-        Selection { request, rows: Vec::new(), most, replaces, bytes: 0, bytes_max }
+        Selection { request, rows: Vec::new(), rows_max, replaces, bytes: 0, bytes_max }
     }
 
     /// Adds the next row in key order. Returns whether more rows may be needed.
     pub fn add(&mut self, row: VersionRef<'a>) -> bool {
-        if !passes(self.request, row.create, row.modified) {
+        if !passes_filters(self.request, row.create, row.modified) {
             return true;
         }
         self.rows.push(row);
         if self.replaces {
             // Sort only occasionally, to amortize the cost.
-            if self.rows.len() / 2 >= self.most {
-                self.cut();
+            if self.rows.len() / 2 >= self.rows_max {
+                self.sort_and_truncate();
             }
             return true;
         }
-        self.bytes += row_bytes(&shown(self.request, row));
-        self.rows.len() < self.most && self.bytes <= self.bytes_max
+        self.bytes += row_bytes(&visible_row(self.request, row));
+        self.rows.len() < self.rows_max && self.bytes <= self.bytes_max
     }
 
-    fn cut(&mut self) {
+    fn sort_and_truncate(&mut self) {
         sort(self.request, &mut self.rows, |row| *row);
-        self.rows.truncate(self.most);
+        self.rows.truncate(self.rows_max);
     }
 
     /// The rows to carry over to a later selection: those of the response, plus one.
     pub fn into_rows(mut self) -> Vec<VersionRef<'a>> {
         if self.replaces {
-            self.cut();
+            self.sort_and_truncate();
         }
         self.rows
     }
 
     /// The response rows as the client sees them, and whether the limit cut any off.
-    pub fn into_answer(mut self) -> (Vec<VersionRef<'a>>, bool) {
+    pub fn into_response(mut self) -> (Vec<VersionRef<'a>>, bool) {
         if is_sorted(self.request) {
             sort(self.request, &mut self.rows, |row| *row);
         }
@@ -74,7 +74,7 @@ impl<'r, 'a> Selection<'r, 'a> {
         if more {
             self.rows.truncate(limit);
         }
-        self.rows.iter_mut().for_each(|row| *row = shown(self.request, *row));
+        self.rows.iter_mut().for_each(|row| *row = visible_row(self.request, *row));
         (self.rows, more)
     }
 }
@@ -85,7 +85,7 @@ pub fn row_bytes(row: &VersionRef<'_>) -> usize {
 }
 
 /// Strips the value if the request is `keys_only`.
-pub fn shown<'a>(request: &pb::RangeRequest, row: VersionRef<'a>) -> VersionRef<'a> {
+pub fn visible_row<'a>(request: &pb::RangeRequest, row: VersionRef<'a>) -> VersionRef<'a> {
     if request.keys_only { VersionRef { value: b"", ..row } } else { row }
 }
 

@@ -1,12 +1,13 @@
 use bytes::Bytes;
 
-use super::gathered::{Gathered, OwnedRow};
+use super::gathered_state::{GatheredState, OwnedRow};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 use super::*;
 
-fn state(keys: &[(&str, &str)]) -> Gathered {
-    let mut state = Gathered { current: Revision(9), limits: Limits::SMALL, ..Gathered::default() };
+fn state(keys: &[(&str, &str)]) -> GatheredState {
+    let mut state =
+        GatheredState { current: Revision(9), limits: Limits::SMALL, ..GatheredState::default() };
     for (key, value) in keys {
         let row = OwnedRow {
             value: Bytes::copy_from_slice(value.as_bytes()),
@@ -15,7 +16,7 @@ fn state(keys: &[(&str, &str)]) -> Gathered {
             version: 2,
             lease: LeaseId::NONE,
         };
-        state.newest.insert(Bytes::copy_from_slice(key.as_bytes()), row);
+        state.latest.insert(Bytes::copy_from_slice(key.as_bytes()), row);
     }
     state
 }
@@ -59,7 +60,7 @@ fn version_is(key: &str, version: i64) -> pb::Compare {
     compare(key, CompareTarget::Version, CompareResult::Equal, version)
 }
 
-fn run(state: &mut Gathered, txn: &pb::TxnRequest) -> Result<Executed, Refusal> {
+fn run(state: &mut GatheredState, txn: &pb::TxnRequest) -> Result<TxnOutcome, TxnError> {
     let plan = plan(state, txn)?;
     Ok(execute(state, txn, &plan, &mut || Revision(10)))
 }
@@ -75,7 +76,10 @@ fn values_kept_by_ignore_value_are_limited() {
     let txn = |success| pb::TxnRequest { success, ..Default::default() };
     let nested = op(Request::RequestTxn(txn(vec![keep("c"), keep("d")])));
     let too_much = txn(vec![put("e", "1"), keep("a"), keep("b"), nested]);
-    assert_eq!(run(&mut state, &too_much).expect_err("one byte more"), Refusal::KeepsTooMuch);
+    assert_eq!(
+        run(&mut state, &too_much).expect_err("one byte more"),
+        TxnError::KeptValuesTooLarge
+    );
     assert_eq!(state.writes.writes().count(), 0);
     let mut fits = txn(vec![keep("a"), keep("b"), keep("c")]);
     fits.failure = too_much.success;
@@ -189,13 +193,13 @@ fn an_invalid_operation_rejects_the_transaction_before_any_write() {
         ..Default::default()
     }));
     let txn = pb::TxnRequest { success: vec![put("x", "1"), future], ..Default::default() };
-    assert_eq!(run(&mut state, &txn).map(|_| ()), Err(Refusal::FutureRevision));
+    assert_eq!(run(&mut state, &txn).map(|_| ()), Err(TxnError::FutureRevision));
     assert_eq!(state.writes.writes().count(), 0);
 }
 
 #[test]
 fn the_first_invalid_operation_determines_the_error() {
-    let refusal = |ops: Vec<pb::RequestOp>| {
+    let rejection = |ops: Vec<pb::RequestOp>| {
         let txn = pb::TxnRequest { success: ops, ..Default::default() };
         run(&mut state(&[("a", "1")]), &txn).map(|_| ())
     };
@@ -209,10 +213,10 @@ fn the_first_invalid_operation_determines_the_error() {
     };
     let nested =
         |ops| op(Request::RequestTxn(pb::TxnRequest { success: ops, ..Default::default() }));
-    assert_eq!(refusal(vec![leased("a", false), at(99)]), Err(Refusal::LeaseNotFound));
-    assert_eq!(refusal(vec![at(99), leased("a", false)]), Err(Refusal::FutureRevision));
-    assert_eq!(refusal(vec![nested(vec![at(99)]), at(-1)]), Err(Refusal::FutureRevision));
-    assert_eq!(refusal(vec![leased("b", true)]), Err(Refusal::LeaseNotFound));
+    assert_eq!(rejection(vec![leased("a", false), at(99)]), Err(TxnError::LeaseNotFound));
+    assert_eq!(rejection(vec![at(99), leased("a", false)]), Err(TxnError::FutureRevision));
+    assert_eq!(rejection(vec![nested(vec![at(99)]), at(-1)]), Err(TxnError::FutureRevision));
+    assert_eq!(rejection(vec![leased("b", true)]), Err(TxnError::LeaseNotFound));
 }
 
 #[test]
@@ -237,7 +241,7 @@ fn a_negative_revision_counts_as_compacted_in_a_transaction() {
         ..Default::default()
     }));
     let txn = pb::TxnRequest { success: vec![past], ..Default::default() };
-    assert_eq!(run(&mut state, &txn).map(|_| ()), Err(Refusal::Compacted));
+    assert_eq!(run(&mut state, &txn).map(|_| ()), Err(TxnError::Compacted));
 }
 
 /// This transaction makes etcd 3.7.3 panic, immediately and on every restart.
@@ -251,7 +255,7 @@ fn ignore_value_after_an_unbounded_delete_is_key_not_found() {
     }));
     let txn = pb::TxnRequest { success: vec![delete("a", "\0"), keep], ..Default::default() };
     assert!(!has_duplicates(&txn), "etcd's check misses this");
-    assert_eq!(run(&mut state, &txn).map(|_| ()), Err(Refusal::KeyNotFound));
+    assert_eq!(run(&mut state, &txn).map(|_| ()), Err(TxnError::KeyNotFound));
     assert_eq!(state.writes.writes().count(), 0);
     let txn =
         pb::TxnRequest { success: vec![delete("a", "\0"), put("b", "2")], ..Default::default() };
@@ -302,31 +306,31 @@ fn a_range_is_sorted_before_it_is_limited() {
         pb::TxnRequest { success: vec![op(Request::RequestRange(request))], ..Default::default() };
     let executed = run(&mut state, &txn).expect("runs");
     assert_eq!(executed.revision, None);
-    let Some(Response::ResponseRange(answer)) = &executed.response.responses[0].response else {
+    let Some(Response::ResponseRange(response)) = &executed.response.responses[0].response else {
         panic!("expected a range response")
     };
-    let keys: Vec<_> = answer.kvs.iter().map(|kv| &kv.key[..]).collect();
-    assert_eq!((keys, answer.more, answer.count), (vec![&b"a"[..], b"c"], true, 3));
-    assert!(answer.kvs.iter().all(|kv| kv.value.is_empty()));
+    let keys: Vec<_> = response.kvs.iter().map(|kv| &kv.key[..]).collect();
+    assert_eq!((keys, response.more, response.count), (vec![&b"a"[..], b"c"], true, 3));
+    assert!(response.kvs.iter().all(|kv| kv.value.is_empty()));
 }
 
 /// Runs `request` over all keys. Returns the resulting keys and the `more` flag.
-fn arranged(request: pb::RangeRequest) -> (String, bool) {
+fn run_range(request: pb::RangeRequest) -> (String, bool) {
     let mut state = state(&[("a", "3"), ("b", "1"), ("c", "2"), ("d", "1")]);
     let request = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..request };
     let success = vec![op(Request::RequestRange(request))];
     let executed = run(&mut state, &pb::TxnRequest { success, ..Default::default() });
     let response = executed.expect("runs").response.responses.remove(0).response;
-    let Some(Response::ResponseRange(answer)) = response else { panic!("expected a range") };
-    let keys = answer.kvs.iter().flat_map(|kv| kv.key.to_vec());
-    (String::from_utf8(keys.collect()).expect("text"), answer.more)
+    let Some(Response::ResponseRange(reply)) = response else { panic!("expected a range") };
+    let keys = reply.kvs.iter().flat_map(|kv| kv.key.to_vec());
+    (String::from_utf8(keys.collect()).expect("text"), reply.more)
 }
 
 #[test]
 fn a_sort_target_without_an_order_sorts_ascending() {
     let by_value = |limit, order: SortOrder| {
         let sort_target = SortTarget::Value as i32;
-        arranged(pb::RangeRequest {
+        run_range(pb::RangeRequest {
             limit,
             sort_order: order as i32,
             sort_target,
@@ -341,8 +345,8 @@ fn a_sort_target_without_an_order_sorts_ascending() {
 
 #[test]
 fn only_returned_rows_count_toward_the_response_size() {
-    let long = "v".repeat(ANSWER_BYTES_MAX / 2);
-    let state = state(&[("a", &long), ("b", &long), ("c", &long)]);
+    let large = "v".repeat(RESPONSE_BYTES_MAX / 2);
+    let state = state(&[("a", &large), ("b", &large), ("c", &large)]);
     let all = |request: pb::RangeRequest| {
         let request = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..request };
         op(Request::RequestRange(request))
@@ -358,13 +362,13 @@ fn only_returned_rows_count_toward_the_response_size() {
         (vec![delete("a", "c"), range("a", "z")], true),
         (vec![delete("a", "b"), range("a", "z")], false),
         (vec![range("a", "z"), delete("a", "z")], false),
-        (vec![put("x", &long), range("x", "z")], true),
-        (vec![put("x", &long), range("x", "z"), range("x", "")], false),
+        (vec![put("x", &large), range("x", "z")], true),
+        (vec![put("x", &large), range("x", "z"), range("x", "")], false),
         (vec![keep(), range("a", "")], true),
         (vec![keep(), range("a", ""), range("a", "")], false),
     ] {
         let txn = pb::TxnRequest { success: ops, ..Default::default() };
-        let expected = if fits { Ok(()) } else { Err(Refusal::TooLong) };
+        let expected = if fits { Ok(()) } else { Err(TxnError::ResponseTooLarge) };
         assert_eq!(plan(&state, &txn).map(drop), expected, "{txn:?}");
     }
 }
@@ -378,7 +382,7 @@ fn reading_back_own_writes_is_limited() {
     for (reads, expected) in [
         (single, Ok(())),
         (vec![range("0", "1"); 10], Ok(())),
-        (vec![range("0", "1"); 11], Err(Refusal::ReadsTooMuch)),
+        (vec![range("0", "1"); 11], Err(TxnError::TooManyRepeatedReads)),
     ] {
         let success = [puts.clone(), reads].concat();
         let txn = pb::TxnRequest { success, ..Default::default() };

@@ -64,7 +64,7 @@ impl<V: Default> Intervals<V> {
     }
 
     /// Visits the values of all ranges that contain `key`, in range order. O(log n · (1 + found)).
-    pub fn holding(&self, key: &[u8], visit: &mut impl FnMut(&V)) {
+    pub fn for_each_containing(&self, key: &[u8], visit: &mut impl FnMut(&V)) {
         self.visit_containing(self.root, key, visit);
     }
 
@@ -80,9 +80,9 @@ impl<V: Default> Intervals<V> {
     pub fn find_overlapping<T>(
         &self,
         range: &KeyRange,
-        look: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
+        probe: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
     ) -> Option<T> {
-        self.search_overlapping(self.root, range, look)
+        self.search_overlapping(self.root, range, probe)
     }
 
     fn visit_containing(&self, at: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
@@ -103,15 +103,15 @@ impl<V: Default> Intervals<V> {
         &self,
         at: u32,
         range: &KeyRange,
-        look: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
+        probe: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
     ) -> Option<T> {
         let node = self.node(at).filter(|node| self.reaches_beyond(node, &range.start))?;
-        let found = self.search_overlapping(node.left, range, look);
+        let found = self.search_overlapping(node.left, range, probe);
         if found.is_some() || range.end.as_ref().is_some_and(|end| node.range.start >= *end) {
             return found;
         }
-        let here = node.range.overlaps(range).then(|| look(&node.range, &node.value)).flatten();
-        here.or_else(|| self.search_overlapping(node.right, range, look))
+        let here = node.range.overlaps(range).then(|| probe(&node.range, &node.value)).flatten();
+        here.or_else(|| self.search_overlapping(node.right, range, probe))
     }
 
     /// Whether any range in the subtree ends after `key`.
@@ -165,7 +165,7 @@ impl<V: Default> Intervals<V> {
             let right = self.insert(self.nodes[at as usize].right, node);
             self.nodes[at as usize].right = right;
         }
-        self.balanced(at)
+        self.rebalance(at)
     }
 
     /// Removes the node of `range` from the subtree at `at`; returns the subtree's new root.
@@ -181,10 +181,10 @@ impl<V: Default> Intervals<V> {
                 let (first, rest) = self.take_first(right);
                 self.nodes[first as usize].left = left;
                 self.nodes[first as usize].right = rest;
-                return self.balanced(first);
+                return self.rebalance(first);
             }
         }
-        self.balanced(at)
+        self.rebalance(at)
     }
 
     /// Removes the first node of a subtree; returns it, and the subtree's new root.
@@ -195,12 +195,12 @@ impl<V: Default> Intervals<V> {
         }
         let (first, rest) = self.take_first(left);
         self.nodes[at as usize].left = rest;
-        (first, self.balanced(at))
+        (first, self.rebalance(at))
     }
 
     /// Restores the balance of a subtree whose children differ in height by at most two; returns
     /// its new root.
-    fn balanced(&mut self, at: u32) -> u32 {
+    fn rebalance(&mut self, at: u32) -> u32 {
         let Node { left, right, .. } = self.nodes[at as usize];
         let (of_left, of_right) = (self.height(left), self.height(right));
         if of_left > of_right + 1 {
@@ -311,7 +311,7 @@ mod tests {
             map.check(map.root);
             let key = [next(64) as u8, next(2) as u8];
             let mut found = Vec::new();
-            map.holding(&key, &mut |value| found.push(*value));
+            map.for_each_containing(&key, &mut |value| found.push(*value));
             let expected = model.iter().filter(|(range, _)| range.contains(&key));
             assert_eq!(found, expected.map(|(_, value)| *value).collect::<Vec<_>>());
 

@@ -159,9 +159,9 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 
 /// Displays a key quoted and escaped, and truncated if it is long.
 #[derive(Clone, Copy, Debug)]
-pub struct ShownKey<'a>(pub &'a [u8]);
+pub struct DisplayKey<'a>(pub &'a [u8]);
 
-impl fmt::Display for ShownKey<'_> {
+impl fmt::Display for DisplayKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const BYTES_MAX: usize = 48;
         match self.0.get(..BYTES_MAX) {
@@ -190,9 +190,9 @@ mod tests {
 
     #[test]
     fn a_long_key_is_truncated_for_display() {
-        assert_eq!(ShownKey(b"a\"\xff").to_string(), r#""a\"\xff""#);
+        assert_eq!(DisplayKey(b"a\"\xff").to_string(), r#""a\"\xff""#);
         let shown = format!("\"{}…\" (100 bytes)", "x".repeat(48));
-        assert_eq!(ShownKey(&[b'x'; 100]).to_string(), shown);
+        assert_eq!(DisplayKey(&[b'x'; 100]).to_string(), shown);
     }
 
     #[test]

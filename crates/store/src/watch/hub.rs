@@ -21,11 +21,11 @@ use cored_proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 
-use super::response::{Head, ResponseMemory};
+use super::response::{EncodedHeader, ResponseMemory};
 use super::shares::Shares;
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
-use super::{Matched, StreamId, WatchInput, WatcherId};
+use super::{MatchedEvent, StreamId, WatchInput, WatcherId};
 use crate::auth::Principal;
 use crate::mvcc::Position;
 use crate::types::{CoreId, KeyRange, Revision};
@@ -33,7 +33,7 @@ use assembly::Assembly;
 use pins::{HistoryPins, Pin};
 
 /// The watch ID of responses that address no watcher, or all of a stream's watchers.
-const NOBODY: i64 = -1;
+const NO_WATCH_ID: i64 = -1;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -149,7 +149,7 @@ pub struct Hub {
     watchers: NumberedSlots<Watcher>,
     /// Events above the watermark, for live and registering watchers. Bounded by the number of
     /// writes in flight.
-    pending: BTreeMap<Position, Matched>,
+    pending: BTreeMap<Position, MatchedEvent>,
     /// Holds the watchers in phase `Queued`.
     shares: Shares,
     /// Watcher numbers of the in-flight reads that may return a lot of data.
@@ -164,9 +164,9 @@ pub struct Hub {
     /// Watchers in phase `Ahead`, each with the watermark that it awaits.
     awaiting_watermark: Vec<(Revision, u64)>,
     /// Streams with an outstanding progress request.
-    asking: BTreeSet<StreamId>,
+    progress_requests: BTreeSet<StreamId>,
     /// When to check those requests next.
-    look_due_ms: u64,
+    progress_check_due_ms: u64,
     /// The lowest watermark at which one of them can be served.
     progress_at: Option<Revision>,
     /// When each stream's next progress notifications are due.
@@ -194,8 +194,8 @@ impl Hub {
             awaiting_assembly: VecDeque::new(),
             awaiting_compaction: Vec::new(),
             awaiting_watermark: Vec::new(),
-            asking: BTreeSet::new(),
-            look_due_ms: 0,
+            progress_requests: BTreeSet::new(),
+            progress_check_due_ms: 0,
             progress_at: None,
             progress_due: BTreeSet::new(),
             sent_events: 0,
@@ -219,10 +219,10 @@ impl Hub {
         if is_request
             && let Some(stream) = self.streams.get_mut(&id)
             // Apply backpressure: further responses would use unbounded memory.
-            && (stream.waiting_bytes > 2 * self.config.waiting_bytes_max || !stream.later.is_empty())
+            && (stream.waiting_bytes > 2 * self.config.waiting_bytes_max || !stream.deferred.is_empty())
         {
-            if stream.later.len() < DEFERRED_MAX {
-                stream.later.push_back(input);
+            if stream.deferred.len() < DEFERRED_MAX {
+                stream.deferred.push_back(input);
             }
             return;
         }
@@ -230,11 +230,11 @@ impl Hub {
             WatchInput::Open { client } => self.open(id, client, now.now_ms),
             WatchInput::Identified(principal) => {
                 if let Some(stream) = self.streams.get_mut(&id) {
-                    stream.by = Some(principal);
+                    stream.principal = Some(principal);
                 }
             }
             WatchInput::Request(request) => self.request(id, request, now, out),
-            WatchInput::Refused(reason) => self.refuse(id, reason, now.watermark, out),
+            WatchInput::Rejected(reason) => self.reject(id, reason, now.watermark, out),
             WatchInput::Sent { bytes } => self.sent(id, bytes, now, out),
             WatchInput::Close => self.close(id, out),
         }
@@ -264,7 +264,7 @@ impl Hub {
 
     fn close(&mut self, id: StreamId, out: &mut Vec<Action>) {
         let Some(mut stream) = self.streams.remove(&id) else { return };
-        self.asking.remove(&id);
+        self.progress_requests.remove(&id);
         self.progress_due.remove(&(stream.progress_due_ms, id));
         stream.received(stream.waiting_bytes);
         for &index in stream.watchers.values() {
@@ -272,7 +272,7 @@ impl Hub {
         }
         self.shares.close(stream.unread);
         for index in stream.watchers.into_values() {
-            self.forget(index, out);
+            self.remove_watcher(index, out);
         }
         self.start_reads(out);
     }
@@ -292,7 +292,7 @@ impl Hub {
             }
             // As in etcd, a stream without watchers gets no response.
             Some(RequestUnion::ProgressRequest(_)) if !stream.watchers.is_empty() => {
-                self.asking.insert(id);
+                self.progress_requests.insert(id);
             }
             _ => {}
         }
@@ -309,7 +309,7 @@ impl Hub {
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         let range = KeyRange::from_request(key, &request.range_end);
         let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
-        let refusal = if request.start_revision < 0 {
+        let rejection = if request.start_revision < 0 {
             Some(COMPACTED)
         } else if range.is_empty() {
             Some(EMPTY_RANGE)
@@ -320,8 +320,8 @@ impl Hub {
         } else {
             None
         };
-        if let Some(reason) = refusal {
-            return self.refuse(stream_id, reason.to_owned(), now.watermark, out);
+        if let Some(reason) = rejection {
+            return self.reject(stream_id, reason.to_owned(), now.watermark, out);
         }
         let watch_id = match request.watch_id {
             0 => pick_id(stream),
@@ -361,27 +361,27 @@ impl Hub {
     }
 
     /// Whether this stream has requests deferred by backpressure.
-    pub fn has_later(&self, id: StreamId) -> bool {
-        self.streams.get(&id).is_some_and(|stream| !stream.later.is_empty())
+    pub fn has_deferred(&self, id: StreamId) -> bool {
+        self.streams.get(&id).is_some_and(|stream| !stream.deferred.is_empty())
     }
 
-    fn refuse(&mut self, id: StreamId, reason: String, w: Revision, out: &mut Vec<Action>) {
+    fn reject(&mut self, id: StreamId, reason: String, w: Revision, out: &mut Vec<Action>) {
         if self.streams.contains_key(&id) {
-            let refused = pb::WatchResponse {
-                watch_id: NOBODY,
+            let rejected = pb::WatchResponse {
+                watch_id: NO_WATCH_ID,
                 created: true,
                 canceled: true,
                 cancel_reason: reason,
                 ..pb::WatchResponse::default()
             };
-            self.send_control(id, w, &refused, out);
+            self.send_control(id, w, &rejected, out);
         }
     }
 
     /// Cancels every watcher whose user and key range the predicate rejects.
     pub fn cancel_forbidden(
         &mut self,
-        may_go_on: impl Fn(Option<&Principal>, &KeyRange) -> bool,
+        is_allowed: impl Fn(Option<&Principal>, &KeyRange) -> bool,
         reason: &str,
         out: &mut Vec<Action>,
     ) {
@@ -390,21 +390,21 @@ impl Hub {
             let is_forbidden = |index: &usize| {
                 let Watcher { range, phase, .. } = self.watchers.get(*index);
                 // The client already knows that this watcher is canceled.
-                !matches!(phase, Phase::Ended) && !may_go_on(stream.by.as_ref(), range)
+                !matches!(phase, Phase::Canceled) && !is_allowed(stream.principal.as_ref(), range)
             };
             forbidden.extend(stream.watchers.values().copied().filter(is_forbidden));
         }
         for index in forbidden {
             let cancel_reason = reason.to_owned();
             let canceled = pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() };
-            self.send_end(index, canceled, out);
+            self.send_canceled(index, canceled, out);
             self.drop_watcher(index, out);
         }
     }
 
     /// The auth revision at which the stream's client last authenticated.
-    pub fn identified_at(&self, id: StreamId) -> Option<u64> {
-        self.streams.get(&id)?.by.as_ref().map(|by| by.revision)
+    pub fn authenticated_at(&self, id: StreamId) -> Option<u64> {
+        self.streams.get(&id)?.principal.as_ref().map(|by| by.revision)
     }
 
     fn cancel(&mut self, id: StreamId, watch_id: i64, w: Revision, out: &mut Vec<Action>) {
@@ -423,17 +423,17 @@ impl Hub {
         stream.watchers.remove(id);
         stream.unread.remove_watcher(range);
         stream.stalled.remove(&index);
-        self.forget(index, out);
+        self.remove_watcher(index, out);
     }
 
-    fn forget(&mut self, index: usize, out: &mut Vec<Action>) {
+    fn remove_watcher(&mut self, index: usize, out: &mut Vec<Action>) {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
         self.pins.release(index);
         // A registering watcher is unregistered later by `registered`, because some shards may not
         // have added it yet.
         if matches!(watcher.phase, Phase::Live) {
-            out.push(Action::Unregister { watcher: self.name(number) });
+            out.push(Action::Unregister { watcher: self.watcher_id(number) });
         }
     }
 
@@ -444,7 +444,8 @@ impl Hub {
             for index in std::mem::take(&mut stream.stalled) {
                 self.queue(index, out);
             }
-            let later = self.streams.get_mut(&id).map(|stream| std::mem::take(&mut stream.later));
+            let later =
+                self.streams.get_mut(&id).map(|stream| std::mem::take(&mut stream.deferred));
             for input in later.into_iter().flatten() {
                 self.input(id, input, now, out);
             }
@@ -463,12 +464,12 @@ impl Hub {
         send(&mut self.streams, stream, bytes, out);
     }
 
-    fn head(&self, revision: Revision) -> Head {
+    fn head(&self, revision: Revision) -> EncodedHeader {
         let HubConfig { cluster_id, member_id, .. } = self.config;
-        Head::new(cluster_id, member_id, self.term, revision, &self.memory)
+        EncodedHeader::new(cluster_id, member_id, self.term, revision, &self.memory)
     }
 
-    fn name(&self, number: u64) -> WatcherId {
+    fn watcher_id(&self, number: u64) -> WatcherId {
         WatcherId { core: self.core, number }
     }
 

@@ -17,7 +17,7 @@ mod watcher;
 
 pub use event::Event;
 pub use hub::{Action, Counts, Hub, HubConfig, Now};
-pub use registry::{Registry, WatcherPiece};
+pub use registry::{Registry, WatcherRange};
 
 use cored_proto::etcdserverpb as pb;
 
@@ -41,7 +41,7 @@ pub struct WatcherId {
 
 /// An event and its recipients on one core.
 #[derive(Clone, Debug)]
-pub struct Matched {
+pub struct MatchedEvent {
     pub event: Event,
     /// The [`WatcherId::number`]s of the recipients.
     pub watchers: Vec<u64>,
@@ -59,7 +59,7 @@ pub enum WatchInput {
     Identified(Principal),
     Request(pb::WatchRequest),
     /// A create request was rejected with this etcd error text.
-    Refused(String),
+    Rejected(String),
     /// The client has received this many bytes of responses.
     Sent {
         bytes: usize,

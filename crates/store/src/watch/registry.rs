@@ -12,7 +12,7 @@ type Watchers = BTreeMap<WatcherId, bool>;
 
 /// The part of a watcher's range that moves to another shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WatcherPiece {
+pub struct WatcherRange {
     pub watcher: WatcherId,
     pub range: KeyRange,
     pub prev_kv: bool,
@@ -24,17 +24,17 @@ pub struct Registry {
     singles: BTreeMap<Vec<u8>, Watchers>,
     ranges: Intervals<Watchers>,
     /// Each watcher's disjoint ranges. There is usually one, but range moves can split it.
-    pieces: BTreeMap<WatcherId, Vec<KeyRange>>,
+    by_watcher: BTreeMap<WatcherId, Vec<KeyRange>>,
 }
 
 impl Registry {
     pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.by_watcher.is_empty()
     }
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.pieces.len()
+        self.by_watcher.len()
     }
 
     /// Adds a range to a watcher. O(log watchers).
@@ -48,13 +48,13 @@ impl Registry {
             None => self.ranges.entry(&range),
         }
         .insert(watcher, prev_kv);
-        self.pieces.entry(watcher).or_default().push(range);
+        self.by_watcher.entry(watcher).or_default().push(range);
     }
 
     /// Removes a watcher and all its ranges, if present.
     pub fn remove(&mut self, watcher: WatcherId) {
-        for range in self.pieces.remove(&watcher).unwrap_or_default() {
-            self.unhook(watcher, &range);
+        for range in self.by_watcher.remove(&watcher).unwrap_or_default() {
+            self.unindex(watcher, &range);
         }
     }
 
@@ -64,7 +64,7 @@ impl Registry {
         if let Some(watchers) = self.singles.get(key) {
             found(watchers);
         }
-        self.ranges.holding(key, &mut found);
+        self.ranges.for_each_containing(key, &mut found);
     }
 
     /// Like [`Registry::matching`], for any key in `range`. A watcher may appear more than once.
@@ -77,7 +77,7 @@ impl Registry {
 
     /// Removes `range` from all watchers, and returns the removed parts for another shard to
     /// import.
-    pub fn export(&mut self, range: &KeyRange) -> Vec<WatcherPiece> {
+    pub fn export(&mut self, range: &KeyRange) -> Vec<WatcherRange> {
         let mut hit: Vec<(KeyRange, Watchers)> = Vec::new();
         if !range.is_empty() {
             let singles = self.singles.range(range.start.clone()..);
@@ -94,15 +94,15 @@ impl Registry {
                 self.remove_range(watcher, &whole);
                 let staying = outside(&whole, &moving);
                 staying.into_iter().for_each(|part| self.add(watcher, part, prev_kv));
-                exported.push(WatcherPiece { watcher, range: moving.clone(), prev_kv });
+                exported.push(WatcherRange { watcher, range: moving.clone(), prev_kv });
             }
         }
         exported
     }
 
     /// Adds the watchers that another shard has exported.
-    pub fn import(&mut self, pieces: Vec<WatcherPiece>) {
-        for WatcherPiece { watcher, range, prev_kv } in pieces {
+    pub fn import(&mut self, by_watcher: Vec<WatcherRange>) {
+        for WatcherRange { watcher, range, prev_kv } in by_watcher {
             self.add(watcher, range, prev_kv);
         }
     }
@@ -111,13 +111,13 @@ impl Registry {
     /// moves would fragment a range without bound.
     fn join(&mut self, watcher: WatcherId, mut range: KeyRange) -> KeyRange {
         loop {
-            let pieces = self.pieces.get(&watcher).map_or(&[][..], Vec::as_slice);
+            let by_watcher = self.by_watcher.get(&watcher).map_or(&[][..], Vec::as_slice);
             let touches = |other: &&KeyRange| {
                 other.overlaps(&range)
                     || other.end.as_ref() == Some(&range.start)
                     || range.end.as_ref() == Some(&other.start)
             };
-            let Some(other) = pieces.iter().find(touches).cloned() else { return range };
+            let Some(other) = by_watcher.iter().find(touches).cloned() else { return range };
             self.remove_range(watcher, &other);
             let end = match (range.end, other.end) {
                 (Some(a), Some(b)) => Some(a.max(b)),
@@ -128,15 +128,15 @@ impl Registry {
     }
 
     fn remove_range(&mut self, watcher: WatcherId, range: &KeyRange) {
-        let pieces = self.pieces.get_mut(&watcher).expect("the watcher is registered");
-        pieces.retain(|piece| piece != range);
-        if pieces.is_empty() {
-            self.pieces.remove(&watcher);
+        let by_watcher = self.by_watcher.get_mut(&watcher).expect("the watcher is registered");
+        by_watcher.retain(|chunk| chunk != range);
+        if by_watcher.is_empty() {
+            self.by_watcher.remove(&watcher);
         }
-        self.unhook(watcher, range);
+        self.unindex(watcher, range);
     }
 
-    fn unhook(&mut self, watcher: WatcherId, range: &KeyRange) {
+    fn unindex(&mut self, watcher: WatcherId, range: &KeyRange) {
         if let Some(key) = range.as_single() {
             let of_key = self.singles.get_mut(key).expect("the key is indexed");
             of_key.remove(&watcher);
@@ -178,7 +178,7 @@ mod tests {
         KeyRange { start: start.to_vec(), end: (!end.is_empty()).then(|| end.to_vec()) }
     }
 
-    fn who(registry: &Registry, key: &[u8]) -> Vec<(WatcherId, bool)> {
+    fn watchers_of(registry: &Registry, key: &[u8]) -> Vec<(WatcherId, bool)> {
         let mut found = Vec::new();
         registry.matching(key, &mut found);
         found.sort_unstable();
@@ -193,8 +193,8 @@ mod tests {
         registry.add(id(3), KeyRange::all(), false);
         registry.add(id(4), range(b"c", b"b"), false);
         assert_eq!(registry.len(), 3, "an empty range is not registered");
-        assert_eq!(who(&registry, b"b"), [(id(3), false), (id(1), true), (id(2), false)]);
-        assert_eq!(who(&registry, b"c"), [(id(3), false)]);
+        assert_eq!(watchers_of(&registry, b"b"), [(id(3), false), (id(1), true), (id(2), false)]);
+        assert_eq!(watchers_of(&registry, b"c"), [(id(3), false)]);
         [1, 2, 3, 4].into_iter().for_each(|number| registry.remove(id(number)));
         assert!(registry.is_empty() && registry.singles.is_empty() && registry.ranges.is_empty());
     }
@@ -207,19 +207,19 @@ mod tests {
         let moved = here.export(&range(b"g", b"p"));
         assert_eq!(moved.len(), 2);
         there.import(moved);
-        assert_eq!(who(&here, b"m"), []);
-        assert_eq!(who(&here, b"q"), [(id(1), true)]);
-        assert_eq!(who(&there, b"m"), vec![(id(2), false), (id(1), true)].sorted());
+        assert_eq!(watchers_of(&here, b"m"), []);
+        assert_eq!(watchers_of(&here, b"q"), [(id(1), true)]);
+        assert_eq!(watchers_of(&there, b"m"), vec![(id(2), false), (id(1), true)].sorted());
         here.import(there.export(&KeyRange::all()));
         assert!(there.is_empty());
-        assert_eq!(here.pieces[&id(1)], [range(b"a", b"z")]);
+        assert_eq!(here.by_watcher[&id(1)], [range(b"a", b"z")]);
     }
 
-    trait Sorted {
+    trait IntoSorted {
         fn sorted(self) -> Self;
     }
 
-    impl Sorted for Vec<(WatcherId, bool)> {
+    impl IntoSorted for Vec<(WatcherId, bool)> {
         fn sorted(mut self) -> Self {
             self.sort_unstable();
             self
@@ -263,8 +263,8 @@ mod tests {
                     let to = next(2) as usize;
                     let moved = range(&[a], &[a + 1 + next(6) as u8]);
                     let moved = moved.intersect(&range(&[0], &[24])).expect("a is below 24");
-                    let pieces = shards[1 - to].export(&moved);
-                    shards[to].import(pieces);
+                    let by_watcher = shards[1 - to].export(&moved);
+                    shards[to].import(by_watcher);
                     let hit = (0..24_u8).filter(|at| moved.contains(&[*at]));
                     hit.for_each(|at| owner[usize::from(at)] = to);
                 }
@@ -273,8 +273,8 @@ mod tests {
                 let key = [at];
                 let expected = model.iter().filter(|(_, (range, _))| range.contains(&key));
                 let expected: Vec<_> = expected.map(|(n, (_, p))| (id(*n), *p)).collect();
-                assert_eq!(who(&shards[owner[usize::from(at)]], &key), expected.sorted());
-                assert_eq!(who(&shards[1 - owner[usize::from(at)]], &key), []);
+                assert_eq!(watchers_of(&shards[owner[usize::from(at)]], &key), expected.sorted());
+                assert_eq!(watchers_of(&shards[1 - owner[usize::from(at)]], &key), []);
             }
         }
     }

@@ -54,19 +54,19 @@ impl Drop for CountedBytes {
 
 /// A pre-encoded header field, reused for many responses.
 #[derive(Clone, Debug)]
-pub(super) struct Head {
+pub(super) struct EncodedHeader {
     bytes: Vec<u8>,
     memory: ResponseMemory,
 }
 
-impl Head {
+impl EncodedHeader {
     pub(super) fn new(
         cluster: u64,
         member: u64,
         term: u64,
         revision: Revision,
         memory: &ResponseMemory,
-    ) -> Head {
+    ) -> EncodedHeader {
         let header = pb::ResponseHeader {
             cluster_id: cluster,
             member_id: member,
@@ -75,7 +75,7 @@ impl Head {
         };
         let mut bytes = vec![HEADER_TAG];
         header.encode_length_delimited(&mut bytes).expect("a Vec grows as needed");
-        Head { bytes, memory: memory.clone() }
+        EncodedHeader { bytes, memory: memory.clone() }
     }
 
     /// Encodes a response without events. `response` must have no header.
@@ -167,7 +167,7 @@ impl Head {
 /// The response or fragments for one large revision, encoded incrementally.
 #[derive(Debug)]
 pub(super) struct LargeResponse {
-    head: Head,
+    head: EncodedHeader,
     id: i64,
     previous: bool,
     fragment_bytes: Option<usize>,
@@ -179,8 +179,13 @@ pub(super) struct LargeResponse {
 }
 
 impl LargeResponse {
-    /// See [`Head::responses`] for the parameters.
-    pub(super) fn new(head: Head, id: i64, previous: bool, fragment_bytes: Option<usize>) -> Self {
+    /// See [`EncodedHeader::responses`] for the parameters.
+    pub(super) fn new(
+        head: EncodedHeader,
+        id: i64,
+        previous: bool,
+        fragment_bytes: Option<usize>,
+    ) -> Self {
         let (fragments, last) = (Vec::new(), BytesMut::new());
         LargeResponse { head, id, previous, fragment_bytes, fragments, last, events: 0 }
     }

@@ -24,7 +24,7 @@ const EXAMINED_MAX: usize = 64;
 
 /// A client's unread response bytes and watcher count, with the totals over all clients.
 #[derive(Debug, Default)]
-pub(super) struct Unread {
+pub(super) struct ClientAccount {
     client: u64,
     bytes: Cell<usize>,
     all_bytes: Rc<Cell<usize>>,
@@ -39,7 +39,7 @@ fn weight(keys: &KeyRange) -> usize {
     1 + 5 * (keys.start.len() + keys.end.as_ref().map_or(0, Vec::len)) / 1024
 }
 
-impl Unread {
+impl ClientAccount {
     pub(super) fn add(&self, bytes: usize) {
         self.bytes.update(|unread| unread + bytes);
         self.all_bytes.update(|unread| unread + bytes);
@@ -77,7 +77,7 @@ pub(super) struct Shares {
     /// Counts each response once per client, until that client has received it.
     unread_bytes: Rc<Cell<usize>>,
     watchers: Rc<Cell<usize>>,
-    clients: BTreeMap<u64, Rc<Unread>>,
+    clients: BTreeMap<u64, Rc<ClientAccount>>,
     /// Waiting watcher numbers, by client.
     waiting: BTreeMap<u64, VecDeque<u64>>,
     /// The client served last.
@@ -99,23 +99,23 @@ impl Shares {
     }
 
     /// Returns the client's account for a new stream.
-    pub(super) fn open(&mut self, client: u64) -> Rc<Unread> {
+    pub(super) fn open(&mut self, client: u64) -> Rc<ClientAccount> {
         let account = self.clients.entry(client).or_insert_with(|| {
             let (all_bytes, all_watchers) =
                 (Rc::clone(&self.unread_bytes), Rc::clone(&self.watchers));
-            Rc::new(Unread {
+            Rc::new(ClientAccount {
                 client,
                 all_bytes,
                 all_watchers,
                 watchers_max: self.watchers_max,
-                ..Unread::default()
+                ..ClientAccount::default()
             })
         });
         Rc::clone(account)
     }
 
     /// Releases a closed stream's reference to the account.
-    pub(super) fn close(&mut self, account: Rc<Unread>) {
+    pub(super) fn close(&mut self, account: Rc<ClientAccount>) {
         let client = account.client;
         drop(account);
         if self.clients.get(&client).is_some_and(|account| Rc::strong_count(account) == 1) {
@@ -125,7 +125,7 @@ impl Shares {
     }
 
     /// Whether a client may have `more` additional unread bytes.
-    pub(super) fn may_have(&self, account: &Unread, more: usize) -> bool {
+    pub(super) fn has_room(&self, account: &ClientAccount, more: usize) -> bool {
         let (used, own, small) = (self.used(), account.bytes.get(), self.bytes_max / SMALL_PARTS);
         let reserved = if own <= small { 0 } else { self.bytes_max / 8 };
         used == 0 || own + more <= small || used + own + more + reserved <= self.bytes_max
@@ -138,7 +138,7 @@ impl Shares {
     }
 
     /// Queues a watcher until its client has room.
-    pub(super) fn wait(&mut self, account: &Unread, watcher: u64) {
+    pub(super) fn wait(&mut self, account: &ClientAccount, watcher: u64) {
         self.waiting.entry(account.client).or_default().push_back(watcher);
     }
 
@@ -151,7 +151,7 @@ impl Shares {
         let later = self.waiting.range((Excluded(self.last), Unbounded));
         let clients = later.chain(self.waiting.range(..=self.last)).map(|(client, _)| *client);
         let clients: Vec<u64> = clients.take(EXAMINED_MAX).collect();
-        let client = clients.iter().find(|client| self.may_have(&self.clients[client], more));
+        let client = clients.iter().find(|client| self.has_room(&self.clients[client], more));
         self.last = *client.or(clients.last())?;
         let watchers = self.waiting.get_mut(client?).expect("the client is waiting");
         let next = watchers.pop_front();

@@ -6,7 +6,7 @@ const INDEX_BITS: u32 = 24;
 
 #[derive(Debug)]
 struct NumberedSlot<T> {
-    count: u64,
+    generation: u64,
     entry: Option<T>,
 }
 
@@ -26,12 +26,12 @@ impl<T> NumberedSlots<T> {
     /// Adds an entry and returns its index.
     pub(super) fn insert(&mut self, entry: T) -> usize {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(NumberedSlot { count: 0, entry: None });
+            self.slots.push(NumberedSlot { generation: 0, entry: None });
             self.slots.len() - 1
         });
         assert!(index < 1 << INDEX_BITS, "more than 2^{INDEX_BITS} entries");
         let slot = &mut self.slots[index];
-        slot.count += 1;
+        slot.generation += 1;
         slot.entry = Some(entry);
         index
     }
@@ -39,12 +39,12 @@ impl<T> NumberedSlots<T> {
     /// Gives the entry at `index` a new number, invalidating the old one.
     pub(super) fn renumber(&mut self, index: usize) -> u64 {
         let slot = &mut self.slots[index];
-        slot.count += 1;
-        slot.count << INDEX_BITS | index as u64
+        slot.generation += 1;
+        slot.generation << INDEX_BITS | index as u64
     }
 
     pub(super) fn number(&self, index: usize) -> u64 {
-        self.slots[index].count << INDEX_BITS | index as u64
+        self.slots[index].generation << INDEX_BITS | index as u64
     }
 
     /// The entry's index, or `None` if `number` is stale.
@@ -52,7 +52,7 @@ impl<T> NumberedSlots<T> {
     pub(super) fn find(&self, number: u64) -> Option<usize> {
         let index = (number & ((1 << INDEX_BITS) - 1)) as usize;
         let slot = self.slots.get(index)?;
-        (slot.count == number >> INDEX_BITS && slot.entry.is_some()).then_some(index)
+        (slot.generation == number >> INDEX_BITS && slot.entry.is_some()).then_some(index)
     }
 
     /// The entry at `index`, which must exist.

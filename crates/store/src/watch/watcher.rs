@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use super::shares::Unread;
+use super::shares::ClientAccount;
 use super::{Event, StreamId, WatchInput};
 use crate::auth::Principal;
 use crate::types::{KeyRange, Revision};
@@ -24,7 +24,7 @@ impl WatchOptions {
     }
 
     /// Whether the event is missing data that the watcher must then read from the history.
-    pub(super) fn misses(self, event: &Event) -> bool {
+    pub(super) fn needs_history(self, event: &Event) -> bool {
         event.is_placeholder() || self.previous && event.lacks_previous
     }
 }
@@ -50,7 +50,7 @@ pub(super) enum Phase {
     Compacted,
     /// The client was told that its history is compacted. As in etcd, it stays in the stream and
     /// keeps its ID until the client cancels it.
-    Ended,
+    Canceled,
 }
 
 #[derive(Debug)]
@@ -80,12 +80,12 @@ impl Watcher {
 
     /// Whether it is still catching up.
     pub(super) fn is_slow(&self) -> bool {
-        !matches!(self.phase, Phase::Live | Phase::Ended)
+        !matches!(self.phase, Phase::Live | Phase::Canceled)
     }
 
     /// Whether it cannot be synced to `w`, because it was canceled or starts after `w`.
     pub(super) fn is_beyond(&self, w: Revision) -> bool {
-        matches!(self.phase, Phase::Ended) || self.start > w
+        matches!(self.phase, Phase::Canceled) || self.start > w
     }
 
     /// Whether all events up to `w` were sent.
@@ -97,17 +97,17 @@ impl Watcher {
 #[derive(Debug, Default)]
 pub(super) struct Stream {
     /// The caller, if its last create request was authenticated.
-    pub(super) by: Option<Principal>,
+    pub(super) principal: Option<Principal>,
     /// Watcher indexes by watch ID.
     pub(super) watchers: BTreeMap<i64, usize>,
     pub(super) next_id: i64,
     /// Response bytes that the client has not received yet.
     pub(super) waiting_bytes: usize,
     /// The account shared by all of the client's streams.
-    pub(super) unread: Rc<Unread>,
+    pub(super) unread: Rc<ClientAccount>,
     pub(super) stalled: BTreeSet<usize>,
     /// Requests and authentication results deferred by backpressure.
-    pub(super) later: VecDeque<WatchInput>,
+    pub(super) deferred: VecDeque<WatchInput>,
     pub(super) progress_due_ms: u64,
 }
 

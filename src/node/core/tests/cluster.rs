@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
 
-use cored_store::auth::{Command, Hash, Refusal};
+use cored_store::auth::{AuthError, Command, Hash};
 use cored_store::cluster::Members;
 use cored_store::types::KeyRange;
 
@@ -24,8 +24,12 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
     let configuration = Configuration { members, ..Configuration::default() };
     let run = |(own_id, listener): (u64, TcpListener)| {
         let (configuration, client) = (configuration.clone(), client.clone());
-        let members =
-            Members { cluster_id: 5, own_id, mark: own_id, configuration: configuration.clone() };
+        let members = Members {
+            cluster_id: 5,
+            own_id,
+            directory_id: own_id,
+            configuration: configuration.clone(),
+        };
         std::thread::spawn(move || {
             let cores = 1 + own_id as u16 % 2;
             let listeners = vec![cored_peer::Listener { socket: listener, tls: None }];
@@ -58,7 +62,7 @@ fn every_member_serves_reads_and_writes() {
     let done = Arc::new(AtomicUsize::new(0));
     run_cluster(move |member, queue| async move {
         for n in 0..PUTS {
-            answered(&queue, put(format!("{member}-{n}"))).await;
+            call_with_retry(&queue, put(format!("{member}-{n}"))).await;
         }
         assert!(count(&queue).await >= PUTS, "it has its own keys");
         while count(&queue).await < 3 * PUTS {}
@@ -75,22 +79,22 @@ fn each_member_reads_large_ranges_locally() {
         for n in 0..5 {
             let (key, value) = (format!("{member}-{n}").into(), vec![b'v'; 300 << 10].into());
             let put = pb::PutRequest { key, value, ..Default::default() };
-            answered(&queue, Request::Put(put)).await;
+            call_with_retry(&queue, Request::Put(put)).await;
         }
         let all = Bytes::from_static(&[0]);
         let range = pb::RangeRequest { key: all.clone(), range_end: all, ..Default::default() };
-        let reply = answered(&queue, Request::Range(range)).await.reply;
-        let Reply::LongRange(long) = reply else { panic!("more than 1 MiB") };
+        let body = call_with_retry(&queue, Request::Range(range)).await.body;
+        let ReplyBody::LargeRange(large) = body else { panic!("more than 1 MiB") };
         let (mut keys, mut rows) = (KeyRange::all(), 0);
         loop {
-            let slice = long.slice(keys);
-            let reply = answered(&queue, Request::Slice(Box::new(slice))).await.reply;
-            let Reply::Slice(slice) = reply else { panic!("a slice") };
+            let slice = large.slice(keys);
+            let body = call_with_retry(&queue, Request::Slice(Box::new(slice))).await.body;
+            let ReplyBody::Slice(slice) = body else { panic!("a slice") };
             rows += slice.rows as i64;
             let Some(start) = slice.next else { break };
             keys = KeyRange { start, end: None };
         }
-        assert_eq!(Some(rows), long.count);
+        assert_eq!(Some(rows), large.count);
         together(&done, 3).await;
     });
 }
@@ -100,9 +104,9 @@ fn a_leader_that_exits_is_replaced() {
     let (left, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     run_cluster(move |member, queue| async move {
         while !left.load(SeqCst) {
-            answered(&queue, put("before".to_owned())).await;
-            let serves = match answered(&queue, Request::Status).await.reply {
-                Reply::Status(status) => status.leader == member,
+            call_with_retry(&queue, put("before".to_owned())).await;
+            let serves = match call_with_retry(&queue, Request::Status).await.body {
+                ReplyBody::Status(status) => status.leader == member,
                 other => panic!("{other:?}"),
             };
             if serves && !left.swap(true, SeqCst) {
@@ -112,7 +116,7 @@ fn a_leader_that_exits_is_replaced() {
         let (began, mut longest) = (Instant::now(), Duration::ZERO);
         for n in 0..100 {
             let sent_at = Instant::now();
-            answered(&queue, put(format!("{member}-{n}"))).await;
+            call_with_retry(&queue, put(format!("{member}-{n}"))).await;
             longest = longest.max(sent_at.elapsed());
         }
         println!("member {member}: 100 puts in {:?}, one in {longest:?}", began.elapsed());
@@ -132,14 +136,14 @@ fn a_member_that_has_confirmed_a_revision_knows_all_users() {
             let command = Command::UserAdd { name: name.clone(), password, options };
             let add = Request::Auth { by: None, command };
             loop {
-                match queue.ask(Permit::MEMBER, add.clone()).await {
+                match queue.call(Permit::MEMBER, add.clone()).await {
                     // `UserAlreadyExist`: an earlier attempt, which timed out, has succeeded.
-                    Ok(_) | Err(Error::Auth(Refusal::UserAlreadyExist)) => break,
+                    Ok(_) | Err(Error::Auth(AuthError::UserAlreadyExist)) => break,
                     Err(Error::NoLeader | Error::LeaderChanged | Error::Timeout) => {}
                     Err(error) => panic!("{error}"),
                 }
             }
-            answered(&queue, Request::ReadIndex).await;
+            call_with_retry(&queue, Request::ReadIndex).await;
             assert!(queue.auth().user(&name).is_some(), "member {member} does not know {name}");
         }
         together(&done, 3).await;

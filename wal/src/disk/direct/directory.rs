@@ -173,7 +173,7 @@ pub(super) fn make_direct(file: RawFd) -> bool {
 
 /// Drops the clean pages of a file from the page cache, so that the next read comes from the disk.
 /// After a failed sync, pages that are marked clean may contain bytes that are not on the disk.
-pub(super) fn forget_clean_pages(file: RawFd) {
+pub(super) fn evict_clean_pages(file: RawFd) {
     // SAFETY: the call takes no pointers. It is only advice, so errors are ignored.
     unsafe { libc::posix_fadvise(file, 0, 0, libc::POSIX_FADV_DONTNEED) };
 }

@@ -249,13 +249,13 @@ impl RunningJob {
             (Step::Fill { at }, Ok(written)) => {
                 // A write is short when the disk is almost full. The next one reports the error.
                 if written == 0 || !written.is_multiple_of(BLOCK_BYTES) {
-                    check_whole(written, self.fill_bytes(at))?;
+                    check_complete(written, self.fill_bytes(at))?;
                 }
                 let at = at + written as u64;
                 if at < self.bytes { Step::Fill { at } } else { Step::Header }
             }
             (Step::Header, Ok(written)) => {
-                check_whole(written, BLOCK_BYTES as u32)?;
+                check_complete(written, BLOCK_BYTES as u32)?;
                 Step::Sync
             }
             (Step::Sync, Ok(_)) => Step::Rename,
@@ -336,7 +336,7 @@ impl RunningJob {
     }
 }
 
-fn check_whole(written: usize, bytes: u32) -> io::Result<()> {
+fn check_complete(written: usize, bytes: u32) -> io::Result<()> {
     if written == bytes as usize {
         return Ok(());
     }
@@ -361,8 +361,8 @@ mod tests {
         for (code, is_fatal) in [(libc::EMFILE, false), (libc::ENFILE, false), (libc::EIO, true)] {
             let header = Buffer::zeroed(BLOCK_BYTES);
             let mut job = RunningJob::prepare(2, 1 << 20, header, None, "new", "wal");
-            let refused = job.advance(Err(io::Error::from_raw_os_error(code)));
-            let error = refused.expect_err("there is no file");
+            let rejected = job.advance(Err(io::Error::from_raw_os_error(code)));
+            let error = rejected.expect_err("there is no file");
             assert_eq!(job.finish(Err(error)).is_fatal(), is_fatal);
         }
     }

@@ -62,7 +62,7 @@ unsafe impl Send for Operation {}
 /// Executes operations without blocking the caller. They complete in any order.
 pub(super) trait Backend: Send {
     /// Starts an operation, whose result is later returned with `id`. If this fails, the operation
-    /// is counted by `under_way` only if a result will still follow.
+    /// is counted by `in_flight` only if a result will still follow.
     ///
     /// # Safety
     /// All memory and descriptors that `operation` refers to must stay valid until
@@ -77,7 +77,7 @@ pub(super) trait Backend: Send {
     fn wait(&mut self, at_most: Duration) -> io::Result<()>;
 
     /// The number of operations whose result has not been returned yet.
-    fn under_way(&self) -> usize;
+    fn in_flight(&self) -> usize;
 
     /// A blocking eventfd that is signalled on every completion.
     fn wake_fd(&self) -> RawFd;

@@ -22,7 +22,7 @@ const ENTRIES: u32 = 16;
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The delay before a rejected submission is retried while the caller is blocked on it.
-const AGAIN: Duration = Duration::from_millis(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The opcodes that a log needs, with the Linux version that introduced each.
 const REQUIRED_OPCODES: [(u8, &str); 7] = [
@@ -39,9 +39,9 @@ pub(super) struct Ring {
     ring: IoUring,
     wake: OwnedFd,
     /// Submitted operations whose completion has not been returned yet.
-    under_way: usize,
+    in_flight: usize,
     /// When the kernel started rejecting submissions.
-    refused_since: Option<Instant>,
+    rejected_since: Option<Instant>,
 }
 
 impl Ring {
@@ -64,7 +64,7 @@ impl Ring {
         let wake = super::eventfd().map_err(unsupported("eventfd"))?;
         let registered = ring.submitter().register_eventfd(wake.as_raw_fd());
         registered.map_err(unsupported("io_uring with an eventfd"))?;
-        Ok(Ring { ring, wake, under_way: 0, refused_since: None })
+        Ok(Ring { ring, wake, in_flight: 0, rejected_since: None })
     }
 
     /// Submits the queued operations and waits for `want` completions; may return early. An
@@ -77,7 +77,7 @@ impl Ring {
     /// Filters out transient errors, returning only those that make the ring unusable.
     fn check(&mut self, entered: io::Result<usize>) -> io::Result<()> {
         let Err(error) = entered else {
-            self.refused_since = None;
+            self.rejected_since = None;
             return Ok(());
         };
         match error.raw_os_error() {
@@ -85,7 +85,7 @@ impl Ring {
             Some(libc::ETIME | libc::EINTR) => Ok(()),
             // The kernel is temporarily out of memory.
             Some(libc::EAGAIN | libc::EBUSY) => {
-                let since = self.refused_since.get_or_insert_with(Instant::now);
+                let since = self.rejected_since.get_or_insert_with(Instant::now);
                 if since.elapsed() < SUBMIT_TIMEOUT { Ok(()) } else { Err(error) }
             }
             _ => Err(error),
@@ -98,29 +98,29 @@ impl Backend for Ring {
         let entry = entry(operation).user_data(id);
         // SAFETY: guaranteed by the caller.
         unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
-        self.under_way += 1;
+        self.in_flight += 1;
         self.submit(0)
     }
 
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>> {
         loop {
             if let Some(entry) = self.ring.completion().next() {
-                self.under_way -= 1;
+                self.in_flight -= 1;
                 return Ok(Some((entry.user_data(), result(entry.result()))));
             }
-            if !wait || self.under_way == 0 {
+            if !wait || self.in_flight == 0 {
                 let has_unsubmitted = !self.ring.submission().is_empty();
                 return if has_unsubmitted { self.submit(0).map(|()| None) } else { Ok(None) };
             }
             self.submit(1)?;
-            if self.refused_since.is_some() {
-                thread::sleep(AGAIN);
+            if self.rejected_since.is_some() {
+                thread::sleep(RETRY_INTERVAL);
             }
         }
     }
 
     fn wait(&mut self, at_most: Duration) -> io::Result<()> {
-        if self.under_way == 0 || !self.ring.completion().is_empty() {
+        if self.in_flight == 0 || !self.ring.completion().is_empty() {
             return Ok(());
         }
         let at_most = types::Timespec::from(at_most);
@@ -129,8 +129,8 @@ impl Backend for Ring {
         self.check(entered)
     }
 
-    fn under_way(&self) -> usize {
-        self.under_way
+    fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
     fn wake_fd(&self) -> RawFd {

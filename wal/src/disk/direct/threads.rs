@@ -19,19 +19,19 @@ const THREADS: usize = 3;
 
 pub(super) struct Threads {
     workers: Vec<Worker>,
-    ended: Receiver<Ended>,
+    completed: Receiver<Completed>,
     /// Received by [`Backend::wait`], returned by the next [`Backend::next`].
-    waited_for: Option<Ended>,
+    waited_for: Option<Completed>,
     wake: Arc<OwnedFd>,
 }
 
 struct Worker {
     /// The thread exits when this is dropped.
     operations: Sender<(u64, Operation)>,
-    under_way: usize,
+    in_flight: usize,
 }
 
-struct Ended {
+struct Completed {
     worker: usize,
     id: u64,
     result: io::Result<usize>,
@@ -40,50 +40,50 @@ struct Ended {
 impl Threads {
     pub(super) fn new(log: u16) -> io::Result<Threads> {
         let wake = Arc::new(super::eventfd()?);
-        let (sender, ended) = mpsc::channel();
+        let (sender, completed) = mpsc::channel();
         let mut workers = Vec::new();
         for worker in 0..THREADS {
             let (operations, received) = mpsc::channel();
             let (sender, wake) = (sender.clone(), Arc::clone(&wake));
             let work = move || work(worker, &received, &sender, &wake);
             thread::Builder::new().name(format!("log-{log}-{worker}")).spawn(work)?;
-            workers.push(Worker { operations, under_way: 0 });
+            workers.push(Worker { operations, in_flight: 0 });
         }
-        Ok(Threads { workers, ended, waited_for: None, wake })
+        Ok(Threads { workers, completed, waited_for: None, wake })
     }
 }
 
 impl Backend for Threads {
     unsafe fn start(&mut self, id: u64, operation: Operation) -> io::Result<()> {
-        let worker = self.workers.iter_mut().min_by_key(|worker| worker.under_way);
+        let worker = self.workers.iter_mut().min_by_key(|worker| worker.in_flight);
         let worker = worker.expect("the pool is not empty");
         let sent = worker.operations.send((id, operation));
         sent.map_err(|_| io::Error::other("a WAL I/O thread has exited"))?;
-        worker.under_way += 1;
+        worker.in_flight += 1;
         Ok(())
     }
 
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>> {
-        let ended = match self.waited_for.take() {
-            Some(ended) => Some(ended),
-            None if wait && self.under_way() > 0 => self.ended.recv().ok(),
-            None => self.ended.try_recv().ok(),
+        let completed = match self.waited_for.take() {
+            Some(completed) => Some(completed),
+            None if wait && self.in_flight() > 0 => self.completed.recv().ok(),
+            None => self.completed.try_recv().ok(),
         };
-        Ok(ended.map(|Ended { worker, id, result }| {
-            self.workers[worker].under_way -= 1;
+        Ok(completed.map(|Completed { worker, id, result }| {
+            self.workers[worker].in_flight -= 1;
             (id, result)
         }))
     }
 
     fn wait(&mut self, at_most: Duration) -> io::Result<()> {
-        if self.under_way() > 0 && self.waited_for.is_none() {
-            self.waited_for = self.ended.recv_timeout(at_most).ok();
+        if self.in_flight() > 0 && self.waited_for.is_none() {
+            self.waited_for = self.completed.recv_timeout(at_most).ok();
         }
         Ok(())
     }
 
-    fn under_way(&self) -> usize {
-        self.workers.iter().map(|worker| worker.under_way).sum()
+    fn in_flight(&self) -> usize {
+        self.workers.iter().map(|worker| worker.in_flight).sum()
     }
 
     fn wake_fd(&self) -> RawFd {
@@ -95,13 +95,13 @@ impl Backend for Threads {
 fn work(
     worker: usize,
     operations: &Receiver<(u64, Operation)>,
-    ended: &Sender<Ended>,
+    completed: &Sender<Completed>,
     wake: &OwnedFd,
 ) {
     for (id, operation) in operations {
         // SAFETY: guaranteed by the caller of `Backend::start`.
-        let result = unsafe { carry_out(operation) };
-        if ended.send(Ended { worker, id, result }).is_err() {
+        let result = unsafe { execute(operation) };
+        if completed.send(Completed { worker, id, result }).is_err() {
             return;
         }
         let one = 1_u64.to_ne_bytes();
@@ -113,7 +113,7 @@ fn work(
 
 /// # Safety
 /// The memory, the names and the descriptors of `operation` are valid.
-unsafe fn carry_out(operation: Operation) -> io::Result<usize> {
+unsafe fn execute(operation: Operation) -> io::Result<usize> {
     // SAFETY: guaranteed by the caller.
     let result = unsafe {
         match operation {
@@ -140,11 +140,11 @@ unsafe fn carry_out(operation: Operation) -> io::Result<usize> {
             Operation::Unlink { directory, name } => libc::unlinkat(directory, name, 0) as isize,
         }
     };
-    returned(result)
+    syscall_result(result)
 }
 
 /// # Safety
-/// As [`carry_out`].
+/// As [`execute`].
 unsafe fn write_durably(
     file: RawFd,
     start: *const c_void,
@@ -154,17 +154,18 @@ unsafe fn write_durably(
     let part = libc::iovec { iov_base: start.cast_mut(), iov_len: bytes };
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let written = returned(libc::pwritev2(file, &raw const part, 1, offset, libc::RWF_DSYNC));
+        let written =
+            syscall_result(libc::pwritev2(file, &raw const part, 1, offset, libc::RWF_DSYNC));
         if written.as_ref().is_err_and(is_unsupported) {
             // gVisor does not support the flag.
-            let written = returned(libc::pwrite(file, start, bytes, offset))?;
-            returned(libc::fdatasync(file) as isize)?;
+            let written = syscall_result(libc::pwrite(file, start, bytes, offset))?;
+            syscall_result(libc::fdatasync(file) as isize)?;
             return Ok(written);
         }
         written
     }
 }
 
-fn returned(result: isize) -> io::Result<usize> {
+fn syscall_result(result: isize) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }

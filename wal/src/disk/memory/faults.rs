@@ -8,7 +8,7 @@ use cored_random::Random;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Fails on submission with EIO. Nothing is written.
-    Refused,
+    Rejected,
     /// Completes with EIO. Any subset of a write's sectors may have been written.
     Failed,
     /// Completes with ENOSPC. A prefix of a write may have been written.
@@ -26,7 +26,7 @@ pub enum Fault {
 impl Fault {
     /// Every kind, for tests that try each.
     pub const ALL: [Fault; 7] = [
-        Fault::Refused,
+        Fault::Rejected,
         Fault::Failed,
         Fault::Full,
         Fault::Short,
@@ -36,7 +36,7 @@ impl Fault {
     ];
 
     /// Whether the disk reports the fault. Only silent faults are allowed to lose data.
-    pub fn is_told(self) -> bool {
+    pub fn is_reported(self) -> bool {
         !matches!(self, Fault::Lost | Fault::Misdirected | Fault::Flipped)
     }
 
@@ -50,8 +50,8 @@ impl Fault {
 
 /// The probability of each fault, in millionths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Odds {
-    pub refused: u32,
+pub struct FaultRates {
+    pub rejected: u32,
     pub failed: u32,
     pub full: u32,
     pub short: u32,
@@ -60,10 +60,10 @@ pub struct Odds {
     pub flipped: u32,
 }
 
-impl Odds {
+impl FaultRates {
     pub(super) fn draw(&self, random: &mut Random) -> Option<Fault> {
         let odds = [
-            self.refused,
+            self.rejected,
             self.failed,
             self.full,
             self.short,

@@ -11,25 +11,25 @@ pub(super) const SECTOR_BYTES: usize = 512;
 /// A file's contents. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
-    safe: Arc<Vec<u8>>,
+    durable: Arc<Vec<u8>>,
     /// Sectors that are readable but not yet durable, by sector number.
-    unsafe_sectors: BTreeMap<usize, Vec<u8>>,
+    dirty_sectors: BTreeMap<usize, Vec<u8>>,
 }
 
 impl Image {
     pub(super) fn new(bytes: Vec<u8>) -> Image {
-        Image { safe: Arc::new(bytes), unsafe_sectors: BTreeMap::new() }
+        Image { durable: Arc::new(bytes), dirty_sectors: BTreeMap::new() }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.safe.len()
+        self.durable.len()
     }
 
     /// Copies the beginning of the file and returns the number of bytes.
     pub(super) fn read(&self, to: &mut [u8]) -> usize {
         let bytes = to.len().min(self.len());
-        to[..bytes].copy_from_slice(&self.safe[..bytes]);
-        for (&sector, content) in &self.unsafe_sectors {
+        to[..bytes].copy_from_slice(&self.durable[..bytes]);
+        for (&sector, content) in &self.dirty_sectors {
             let at = sector * SECTOR_BYTES;
             if at < bytes {
                 let end = bytes.min(at + content.len());
@@ -47,8 +47,8 @@ impl Image {
     }
 
     /// Simulates a torn write: nothing, everything, a prefix or a random subset of the sectors is
-    /// written. Unless `safe` is set, a power loss may still undo it.
-    pub(super) fn tear(&mut self, at: usize, bytes: &[u8], safe: bool, random: &mut Random) {
+    /// written. Unless `durable` is set, a power loss may still undo it.
+    pub(super) fn tear(&mut self, at: usize, bytes: &[u8], durable: bool, random: &mut Random) {
         let shape = random.below(4);
         let whole_until = random.below(1 + (bytes.len() / SECTOR_BYTES) as u64) as usize;
         for (index, (sector, content)) in sectors(at, bytes).enumerate() {
@@ -59,14 +59,14 @@ impl Image {
                 _ => random.coin(),
             };
             if written {
-                self.write_sector(sector, content, safe);
+                self.write_sector(sector, content, durable);
             }
         }
     }
 
     /// Simulates a power loss: each sector that is not durable is either written or lost.
     pub(super) fn cut_power(&mut self, random: &mut Random) {
-        for (sector, content) in std::mem::take(&mut self.unsafe_sectors) {
+        for (sector, content) in std::mem::take(&mut self.dirty_sectors) {
             if random.coin() {
                 self.write_sector(sector, &content, true);
             }
@@ -74,27 +74,27 @@ impl Image {
     }
 
     pub(super) fn sync(&mut self) {
-        for (sector, content) in std::mem::take(&mut self.unsafe_sectors) {
+        for (sector, content) in std::mem::take(&mut self.dirty_sectors) {
             self.write_sector(sector, &content, true);
         }
     }
 
     pub(super) fn edit(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
         self.sync();
-        change(Arc::make_mut(&mut self.safe));
+        change(Arc::make_mut(&mut self.durable));
     }
 
-    fn write_sector(&mut self, sector: usize, content: &[u8], safe: bool) {
+    fn write_sector(&mut self, sector: usize, content: &[u8], durable: bool) {
         let at = sector * SECTOR_BYTES;
         if at >= self.len() {
             return;
         }
         let end = self.len().min(at + content.len());
-        if safe {
-            self.unsafe_sectors.remove(&sector);
-            Arc::make_mut(&mut self.safe)[at..end].copy_from_slice(&content[..end - at]);
+        if durable {
+            self.dirty_sectors.remove(&sector);
+            Arc::make_mut(&mut self.durable)[at..end].copy_from_slice(&content[..end - at]);
         } else {
-            self.unsafe_sectors.insert(sector, content[..end - at].to_vec());
+            self.dirty_sectors.insert(sector, content[..end - at].to_vec());
         }
     }
 }

@@ -174,7 +174,7 @@ fn truncated_or_zeroed_files_never_panic() {
     let bytes = written(300, 300);
     for len in (0..bytes.len()).step_by(61) {
         let error = read_all(&bytes[..len]).expect_err("truncated");
-        assert!(matches!(error, Error::Foreign | Error::Damaged { .. }));
+        assert!(matches!(error, Error::NoMetaPage | Error::Corrupt { .. }));
     }
     for from in (0..bytes.len()).step_by(1024) {
         let mut bytes = bytes.clone();
@@ -190,12 +190,12 @@ fn one_meta_page_is_enough() {
     for (lost, kept) in [(0, 1), (1, 0)] {
         let mut bytes = whole.clone();
         bytes[lost * 4096..][..4096].fill(0);
-        assert!(Database::is_one(&bytes));
+        assert!(Database::has_magic(&bytes));
         assert_eq!(read_all(&bytes), read_all(&whole));
         bytes[kept * 4096 + 40] ^= 1;
-        assert_eq!(read_all(&bytes), Err(Error::Foreign));
+        assert_eq!(read_all(&bytes), Err(Error::NoMetaPage));
     }
-    assert!(!Database::is_one(b"") && !Database::is_one(&[7; 9000]));
+    assert!(!Database::has_magic(b"") && !Database::has_magic(&[7; 9000]));
 }
 
 #[test]
@@ -208,12 +208,12 @@ fn detects_page_cycles_and_swapped_children() {
     // The root's first child becomes the root itself.
     let mut bytes = whole.clone();
     bytes[at + 16 + 8..][..8].copy_from_slice(&root.to_le_bytes());
-    assert!(matches!(read_all(&bytes), Err(Error::Damaged { .. })));
+    assert!(matches!(read_all(&bytes), Err(Error::Corrupt { .. })));
     // Two children are swapped.
     let mut bytes = whole.clone();
     let (a, b) = (at + 16 + 8, at + 32 + 8);
     for i in 0..8 {
         bytes.swap(a + i, b + i);
     }
-    assert!(matches!(read_all(&bytes), Err(Error::Damaged { .. })));
+    assert!(matches!(read_all(&bytes), Err(Error::Corrupt { .. })));
 }

@@ -36,7 +36,7 @@ impl<'a> ByKey<'a> {
         while let Some((entry, version)) = versions.next_entry().transpose()? {
             // Each length fits in 32 bits, but their sum may not.
             let entry_bytes = u32::try_from(entry.key.len() + entry.value.len())
-                .map_err(|_| super::wrong("key", &entry, "entry exceeds 4 GiB"))?;
+                .map_err(|_| super::invalid("key", &entry, "entry exceeds 4 GiB"))?;
             let (key_at, entry_at) = (keys.len() as u64, entry.at);
             let key_bytes = version.key.len() as u32;
             rows.push(Row { key_at, entry_at, key_bytes, entry_bytes });

@@ -16,10 +16,10 @@ fn versions<'a>(snapshot: &Snapshot<'a>) -> Vec<VersionRef<'a>> {
 
 /// Computes HashKV at the backup's revision.
 fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
-    let newest: std::collections::BTreeMap<&[u8], Position> =
+    let latest: std::collections::BTreeMap<&[u8], Position> =
         versions.iter().map(|version| (version.key, version.position())).collect();
     let is_shadowed = |version: &VersionRef<'_>| {
-        version.is_tombstone() || newest[version.key] != version.position()
+        version.is_tombstone() || latest[version.key] != version.position()
     };
     let mut digest = cored_store::mvcc::Digest::new();
     for version in versions {
@@ -64,16 +64,16 @@ fn reads_an_etcd_snapshot() {
     assert_eq!(auth.roles().map(|role| &role.name[..]).collect::<Vec<_>>(), [b"reader"]);
 
     let versions = versions(&snapshot);
-    let newest = |key: &str| {
+    let latest = |key: &str| {
         *versions.iter().rev().find(|version| version.key == key.as_bytes()).expect("a key")
     };
-    assert_eq!(newest("key-3").value, b"again");
-    assert_eq!((newest("key-3").version, newest("key-3").create), (2, Revision(4)));
-    assert_eq!(newest("key-7").version, 1);
-    assert_eq!(newest("tx/b").position(), (newest("tx/a").modified, 1));
-    assert!(newest("key-6").is_tombstone() && newest("empty").value.is_empty());
-    assert_eq!(newest("large").value.len(), 9000);
-    assert_eq!(Some(newest("bound").lease), leases.iter().nth(1).map(|(lease, _)| lease));
+    assert_eq!(latest("key-3").value, b"again");
+    assert_eq!((latest("key-3").version, latest("key-3").create), (2, Revision(4)));
+    assert_eq!(latest("key-7").version, 1);
+    assert_eq!(latest("tx/b").position(), (latest("tx/a").modified, 1));
+    assert!(latest("key-6").is_tombstone() && latest("empty").value.is_empty());
+    assert_eq!(latest("large").value.len(), 9000);
+    assert_eq!(Some(latest("bound").lease), leases.iter().nth(1).map(|(lease, _)| lease));
     // The hash that the backed-up etcd member reported.
     assert_eq!(hash(&versions, *compacted), 1_266_446_069);
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use cored_store::lease::Logged;
+use cored_store::lease::LoggedLease;
 use cored_store::mvcc::{VersionRef, revision_key};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message as _;
@@ -24,7 +24,7 @@ pub fn write<'v>(
     let mut sorted: Vec<_> = control.leases.iter().collect();
     sorted.sort_by_key(|(lease, _)| lease.0 as u64);
     let mut leases = file.bucket("lease");
-    for (LeaseId(id), Logged { ttl_s, left_s }) in sorted {
+    for (LeaseId(id), LoggedLease { ttl_s, left_s }) in sorted {
         let record = LeaseRecord { id, ttl: ttl_s, remaining: left_s };
         leases.put(&id.to_be_bytes(), &record.encode_to_vec())?;
     }

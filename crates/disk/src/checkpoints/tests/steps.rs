@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use super::*;
-use crate::files::steps::{self, Happens};
+use crate::files::steps::{self, Fault};
 
 const KEYS: usize = 3_000;
 
@@ -18,13 +18,13 @@ fn second(checkpoints: &Checkpoints) -> CheckpointBuild {
 
 /// Verifies the checkpoint that startup would find, either the first or the second, and returns its
 /// number.
-fn assert_intact(disk: &Disk) -> u64 {
+fn assert_intact(disk: &TestDirectory) -> u64 {
     let found = Checkpoints::read(disk.directory.path(), &disk.identity).expect("a checkpoint");
-    let Found { manifest, base } = newest(&found);
+    let MappedCheckpoint { manifest, base } = latest(&found);
     assert_eq!(base.touch(&KeyRange::all()), Ok(()));
     let is_second = manifest.at > Revision(KEYS as i64 + 1);
     let expected = if is_second { [Some(2), Some(1), Some(2)] } else { [Some(1), Some(1), None] };
-    assert_eq!([0, 1, KEYS].map(|number| value(newest(&found), number)), expected);
+    assert_eq!([0, 1, KEYS].map(|number| value(latest(&found), number)), expected);
     manifest.number
 }
 
@@ -34,15 +34,15 @@ fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
         let mut failed = 0;
         for step in 0.. {
             let (disk, mut checkpoints) = if first {
-                let disk = Disk::new();
+                let disk = TestDirectory::new();
                 let checkpoints = disk.open();
                 (disk, checkpoints)
             } else {
-                Disk::with(KEYS)
+                TestDirectory::with(KEYS)
             };
             let build =
                 if first { changes(&checkpoints, 0..KEYS, 1, true) } else { second(&checkpoints) };
-            steps::plan(Some((step, Happens::Full)));
+            steps::plan(Some((step, Fault::Full)));
             let built = checkpoints.build(&build);
             let taken = steps::taken();
             steps::plan(None);
@@ -59,12 +59,12 @@ fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
                 checkpoints.build(&build).unwrap_or_else(|error| panic!("step {step}: {error}"));
             }
             if first {
-                assert_eq!(newest(&disk.open()).base.keys(), KEYS as u64);
+                assert_eq!(latest(&disk.open()).base.keys(), KEYS as u64);
             } else {
                 assert!(assert_intact(&disk) > 1, "step {step}");
             }
             drop(checkpoints);
-            assert_eq!(newest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
+            assert_eq!(latest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
             if taken <= step {
                 break;
             }
@@ -77,13 +77,13 @@ fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
 fn child_that_is_killed_at_a_step() {
     let Ok(argument) = std::env::var(CHILD) else { return };
     let (step, path) = argument.split_once(' ').expect("a step and a directory");
-    let identity = Disk::new().identity;
+    let identity = TestDirectory::new().identity;
     let mut checkpoints = Checkpoints::open(Path::new(path), &identity).expect("a directory");
-    let build = match checkpoints.newest() {
+    let build = match checkpoints.latest() {
         Some(_) => second(&checkpoints),
         None => changes(&checkpoints, 0..KEYS, 1, true),
     };
-    steps::plan(Some((step.parse().expect("a number"), Happens::Killed)));
+    steps::plan(Some((step.parse().expect("a number"), Fault::Killed)));
     checkpoints.build(&build).expect("a checkpoint");
     drop(build);
     checkpoints.tidy_up();
@@ -93,7 +93,7 @@ fn child_that_is_killed_at_a_step() {
 fn a_kill_at_any_step_leaves_the_old_or_the_new_checkpoint() {
     let mut found = [0; 3];
     for step in 0.. {
-        let (disk, checkpoints) = Disk::with(KEYS);
+        let (disk, checkpoints) = TestDirectory::with(KEYS);
         drop(checkpoints);
         let path = disk.directory.path().display();
         let mut child = Command::new(std::env::current_exe().expect("the test binary"));

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::format_version::Downgrade;
-use cored_store::mvcc::base::{Base, Corrupt};
-use cored_store::mvcc::{Layer, Replaced};
+use cored_store::mvcc::base::{Base, CorruptBlock};
+use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::redo::{self, Record};
 use cored_store::types::{LaneId, Revision};
 
@@ -14,10 +14,10 @@ use super::Message;
 use super::build::CheckpointBuild;
 use super::growth::Growth;
 use super::write_limit;
-use crate::engine::{Core, Decision, Effects, Note, Origin, Then};
+use crate::engine::{Core, Decision, Effects, LogEvent, Origin, WaitAction};
 use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs, Pin};
-use crate::request::{Answer, Reply};
+use crate::request::{Reply, ReplyBody};
 
 /// Delay before a failed build is retried.
 const RETRY_MS: u64 = 5_000;
@@ -61,11 +61,11 @@ const WRITING_LOG_BYTES: u64 = 1 << 20;
 /// The coordinator's checkpoint state: the checkpoint in progress, and the triggers for the next
 /// one.
 #[derive(Default)]
-pub struct Checkpointing {
+pub struct CheckpointDirector {
     /// See `Setup::checkpoint_bytes` and `Setup::memory_bytes_max`.
     pub due: Growth,
-    /// See `Setup::logs_scale`.
-    pub logs_scale: bool,
+    /// See `Setup::scales_wal_limit`.
+    pub scales_wal_limit: bool,
     stage: Stage,
     /// Clients waiting for the current checkpoint.
     waiting: Vec<Origin>,
@@ -107,7 +107,7 @@ enum Stage {
     Idle,
     /// Collecting cuts from `missing` cores. `again` is set if the epoch ended meanwhile, so that
     /// all cores must be asked again.
-    Marking { missing: u16, cuts: Vec<Cut>, reach: Revision, again: bool },
+    CollectingCuts { missing: u16, cuts: Vec<Cut>, reach: Revision, again: bool },
     /// Waiting until W ≥ `reach` and no range move is in progress.
     AwaitingWatermark { cuts: Vec<Cut>, reach: Revision },
     /// Waiting for all cores to freeze their shards. The pin stops garbage collection above R until
@@ -117,18 +117,18 @@ enum Stage {
     Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
     /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
     /// replaced.
-    Swapping { missing: u16, dropped: Vec<Replaced> },
+    Swapping { missing: u16, dropped: Vec<ReplacedLayers> },
 }
 
-impl Checkpointing {
+impl CheckpointDirector {
     /// `base` is the latest checkpoint, if any. `wanted` requests another one before it is due.
     pub fn new(
         base: Option<Arc<Base>>,
         wanted: bool,
         due: Growth,
-        logs_scale: bool,
-    ) -> Checkpointing {
-        Checkpointing { base, wanted, due, logs_scale, ..Checkpointing::default() }
+        scales_wal_limit: bool,
+    ) -> CheckpointDirector {
+        CheckpointDirector { base, wanted, due, scales_wal_limit, ..CheckpointDirector::default() }
     }
 
     /// Whether range moves are blocked because layers are frozen.
@@ -140,7 +140,7 @@ impl Checkpointing {
     }
 
     /// Whether so much data is uncheckpointed that a range move would be slow.
-    pub fn lacks_much(&self) -> bool {
+    pub fn has_large_backlog(&self) -> bool {
         self.grown.memory_bytes > MOVED_BYTES_MAX
     }
 
@@ -177,7 +177,7 @@ impl Checkpointing {
     fn is_early_due(&self, in_use: u64, now_ms: u64) -> bool {
         let store_bytes = in_use.max(self.base_bytes());
         let is_cheap = |since_ms| now_ms >= since_ms + store_bytes / EARLY_BYTES_PER_MS;
-        self.logs_scale
+        self.scales_wal_limit
             && self.grown.log_bytes >= store_bytes + EARLY_LOG_BYTES
             && self.writing_since_ms.is_some_and(is_cheap)
     }
@@ -191,7 +191,7 @@ impl Checkpointing {
     }
 
     /// Returns the error if a read has hit a corrupt checkpoint block since the last call.
-    pub fn new_fault(&mut self, core: &Core) -> Option<Corrupt> {
+    pub fn new_fault(&mut self, core: &Core) -> Option<CorruptBlock> {
         let bad_reads = core.bad_reads();
         let before = std::mem::replace(&mut self.bad_reads, bad_reads);
         if bad_reads == before || bad_reads == 0 {
@@ -225,14 +225,16 @@ impl Checkpointing {
     }
 
     /// Responds to `origin` once a checkpoint contains everything written so far.
-    pub fn ask(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
+    pub fn request(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
         match self.stage {
             Stage::Idle => {
                 self.waiting.push(origin);
                 self.begin_for_clients(core, fx);
             }
             // R is not chosen yet, so this checkpoint will cover the client's writes.
-            Stage::Marking { .. } | Stage::AwaitingWatermark { .. } => self.waiting.push(origin),
+            Stage::CollectingCuts { .. } | Stage::AwaitingWatermark { .. } => {
+                self.waiting.push(origin)
+            }
             _ => {
                 self.next.push(origin);
                 fx.build_percent = 100;
@@ -328,7 +330,7 @@ impl Checkpointing {
     fn decide(&mut self, reason: &'static str, core: &mut Core, fx: &mut Effects) {
         let Growth { log_bytes, memory_bytes } = self.grown;
         let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
-        fx.notes.push(Note::Decision(decision));
+        fx.log_events.push(LogEvent::Decision(decision));
         self.is_early = false;
         self.begin(core, fx);
     }
@@ -342,24 +344,24 @@ impl Checkpointing {
         // clients, it has them all.
         self.is_older = core.is_open() && core.control.version.downgrade == Downgrade::Written;
         let (missing, reach) = (core.core_count, Revision::ZERO);
-        self.stage = Stage::Marking { missing, cuts, reach, again: false };
-        core.send_to_all(|| Message::Mark, fx);
+        self.stage = Stage::CollectingCuts { missing, cuts, reach, again: false };
+        core.send_to_all(|| Message::CollectCuts, fx);
     }
 
     /// Records the cuts reported by one core.
-    pub fn marked(
+    pub fn receive_cuts(
         &mut self,
         core: &mut Core,
-        marks: Vec<(LaneId, Cut)>,
+        lane_cuts: Vec<(LaneId, Cut)>,
         reached: Revision,
         fx: &mut Effects,
     ) {
         self.frozen.add(std::mem::take(&mut self.grown));
         self.writing_since_ms = None;
-        let Stage::Marking { missing, cuts, reach, again } = &mut self.stage else {
+        let Stage::CollectingCuts { missing, cuts, reach, again } = &mut self.stage else {
             unreachable!("cores report cuts only when asked")
         };
-        for (lane, cut) in marks {
+        for (lane, cut) in lane_cuts {
             cuts[usize::from(lane.0)] = cut;
         }
         *reach = reached.max(*reach);
@@ -369,15 +371,15 @@ impl Checkpointing {
         } else if *missing == 0 {
             let (cuts, reach) = (std::mem::take(cuts), *reach);
             self.stage = Stage::AwaitingWatermark { cuts, reach };
-            core.waiting.push(reach, Then::Proceed);
+            core.waiting.push(reach, WaitAction::Proceed);
         }
     }
 
     /// Requests the cuts again after an epoch has ended. Revisions may now be void, so the old cuts
     /// may be invalid and W may never reach the old `reach`.
-    pub fn mark_again(&mut self, core: &mut Core, fx: &mut Effects) {
+    pub fn collect_cuts_again(&mut self, core: &mut Core, fx: &mut Effects) {
         match &mut self.stage {
-            Stage::Marking { again, .. } => *again = true,
+            Stage::CollectingCuts { again, .. } => *again = true,
             Stage::AwaitingWatermark { .. } => self.begin(core, fx),
             _ => {}
         }
@@ -466,7 +468,7 @@ impl Checkpointing {
     pub fn swapped(
         &mut self,
         core: &mut Core,
-        mut replaced: Vec<Replaced>,
+        mut replaced: Vec<ReplacedLayers>,
         fx: &mut Effects,
     ) -> Option<bool> {
         let Stage::Swapping { missing, dropped } = &mut self.stage else {
@@ -482,7 +484,7 @@ impl Checkpointing {
         let done = std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next));
         let revision = core.order.watermark();
         for origin in done {
-            core.respond(origin, Ok(Answer { revision, reply: Reply::Done }), fx);
+            core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);
         }
         Some(!self.waiting.is_empty())
     }
@@ -496,14 +498,14 @@ impl Checkpointing {
         }
         self.stopping += u16::from(last);
         self.limit_writes(core, fx);
-        if last && self.stopping == core.core_count && core.leads() {
+        if last && self.stopping == core.core_count && core.is_leading() {
             self.stop(core, fx);
         }
     }
 
     /// The growth at which the next checkpoint is due.
     fn due(&self) -> Growth {
-        let scaled_bytes = if self.logs_scale { self.base_bytes() / 2 } else { 0 };
+        let scaled_bytes = if self.scales_wal_limit { self.base_bytes() / 2 } else { 0 };
         Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), ..self.due }
     }
 
@@ -515,7 +517,7 @@ impl Checkpointing {
         if limit != self.write_limit {
             let (before, on) = (std::mem::replace(&mut self.write_limit, limit), limit.is_some());
             if before.is_some() != on {
-                fx.notes.push(Note::Decision(Decision::Backpressure { on }));
+                fx.log_events.push(LogEvent::Decision(Decision::Backpressure { on }));
             }
             core.send_to_all(|| Message::Backpressure(limit), fx);
         }
@@ -528,8 +530,8 @@ fn control_at(core: &Core, epochs: &Epochs, at: Revision, cuts: &[Cut]) -> Vec<u
     let mut epochs = epochs.clone();
     epochs.prune(cuts);
     let (mut out, release) = (Vec::new(), core.release());
-    for EpochRecord { epoch, cut, barriers } in epochs.iter().cloned() {
-        redo::encode(&mut out, &Record::Epoch { epoch, cut, barriers }, release);
+    for EpochRecord { epoch, resume_revision, barriers } in epochs.iter().cloned() {
+        redo::encode(&mut out, &Record::Epoch { epoch, resume_revision, barriers }, release);
     }
     redo::encode(&mut out, &Record::Members((*core.members.configuration).clone()), release);
     for control in core.control.controls(at) {

@@ -13,7 +13,7 @@
 //! core 0   Swap ─▶ all cores        each shard replaces both with the new checkpoint, and each core recycles its log
 //! ```
 //!
-//! If the epoch ends before `Freeze`, `Mark` is resent. A range move in progress delays `Freeze`. A
+//! If the epoch ends before `Freeze`, `CollectCuts` is resent. A range move in progress delays `Freeze`. A
 //! failed build is retried after a few seconds. At shutdown, a member waits up to five seconds for
 //! the checkpoint, and only if it is still the leader and the store is small. Once another member's
 //! checkpoint has been copied, all builds fail until the restart.
@@ -46,7 +46,7 @@ pub mod write_limit;
 use std::sync::Arc;
 
 use cored_store::mvcc::base::Base;
-use cored_store::mvcc::{Layer, Replaced};
+use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::types::{CoreId, LaneId, Revision};
 
 use crate::engine::{Effects, Engine, NeedsCheckpoint};
@@ -57,9 +57,9 @@ use growth::Growth;
 #[derive(Debug)]
 pub enum Message {
     /// Starts a checkpoint by requesting the cuts of the receiver's lanes.
-    Mark,
-    /// The reply to [`Message::Mark`].
-    Marked {
+    CollectCuts,
+    /// The reply to [`Message::CollectCuts`].
+    Cuts {
         /// For each lane, the latest entry up to which all records are applied or void.
         cuts: Vec<(LaneId, Cut)>,
         /// An upper bound on the revisions in those entries.
@@ -83,7 +83,7 @@ pub enum Message {
     /// The reply to [`Message::Swap`].
     Swapped {
         /// The data that the checkpoint replaced.
-        dropped: Vec<Replaced>,
+        dropped: Vec<ReplacedLayers>,
     },
     /// The sender's log and memory usage since its last report.
     Grown {
@@ -101,9 +101,9 @@ pub enum Message {
 pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Effects) {
     let core = &mut engine.core;
     match message {
-        Message::Mark => engine.mark(from, fx),
-        Message::Marked { cuts, reach } => {
-            engine.coordinate(|it, core| it.checkpoint.marked(core, cuts, reach, fx));
+        Message::CollectCuts => engine.collect_cuts(from, fx),
+        Message::Cuts { cuts, reach } => {
+            engine.coordinate(|it, core| it.checkpoint.receive_cuts(core, cuts, reach, fx));
         }
         Message::Freeze { at } => steps::freeze(core, from, at, fx),
         Message::Frozen { layers } => {
@@ -126,9 +126,9 @@ pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Eff
 
 impl Engine {
     /// Reports the cuts of this core's lanes for a checkpoint.
-    pub(in crate::engine) fn mark(&mut self, from: CoreId, fx: &mut Effects) {
+    pub(in crate::engine) fn collect_cuts(&mut self, from: CoreId, fx: &mut Effects) {
         let effective = self.effective_index();
-        if steps::mark(&mut self.core, &mut self.follower, effective, from, fx) {
+        if steps::collect_cuts(&mut self.core, &mut self.follower, effective, from, fx) {
             self.growth.begin_checkpoint(&self.core);
         }
     }

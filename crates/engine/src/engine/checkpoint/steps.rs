@@ -12,7 +12,7 @@ use crate::lane::Cut;
 
 /// Reports the cuts of this core's lanes. `effective` is the index in lane 0 up to which all
 /// control records have taken effect. Between epochs, defers the report and returns false.
-pub fn mark(
+pub fn collect_cuts(
     core: &mut Core,
     follower: &mut Follower,
     effective: u64,
@@ -25,7 +25,7 @@ pub fn mark(
         let lane = state.lane();
         let cut = match role {
             EpochRole::Leaving(_) => {
-                follower.mark_later(from);
+                follower.defer_cuts(from);
                 return false;
             }
             EpochRole::Following => follower.merge().passed(lane),
@@ -37,10 +37,10 @@ pub fn mark(
             }
         };
         cuts.push((lane, cut));
-        state.group.repeat_hard_state();
+        state.group.relog_hard_state();
     }
-    let reach = if core.leads() { watermark } else { follower.reached() };
-    core.send(from, Message::Marked { cuts, reach }, fx);
+    let reach = if core.is_leading() { watermark } else { follower.reached() };
+    core.send(from, Message::Cuts { cuts, reach }, fx);
     true
 }
 
@@ -83,9 +83,9 @@ pub fn swap(
 
 /// Evicts applied entries from memory once all members have them, or once they are in the
 /// second-latest checkpoint (or an older one that is being copied) (R14). `effective` is as in
-/// [`mark`].
-pub fn forget_entries(core: &mut Core, follower: &Follower, effective: u64) {
-    let leads = core.leads();
+/// [`collect_cuts`].
+pub fn evict_entries(core: &mut Core, follower: &Follower, effective: u64) {
+    let leads = core.is_leading();
     let watermark = core.order.watermark();
     for state in &mut core.lanes {
         let upto = match leads {
@@ -96,14 +96,14 @@ pub fn forget_entries(core: &mut Core, follower: &Follower, effective: u64) {
         // completes meanwhile.
         let kept_for_others = state.replicated_index.max(state.older_checkpoint_index);
         let upto = if core.members.is_alone { upto } else { upto.min(kept_for_others) };
-        state.group.forget(upto);
-        core.order.set_forgotten(state.lane(), state.group.forgotten());
+        state.group.evict(upto);
+        core.order.set_evicted(state.lane(), state.group.evicted_index());
     }
 }
 
 /// Handles a notice that `member` has the lane's entries up to `kept` only in its checkpoint and
 /// believes that this member is missing them.
-pub fn check_need(core: &mut Core, member: u64, lane: LaneId, kept: u64, fx: &mut Effects) {
+pub fn on_truncation(core: &mut Core, member: u64, lane: LaneId, kept: u64, fx: &mut Effects) {
     let group = &core.lane(lane).group;
     if group.commit_index() < kept {
         let behind = NeedsCheckpoint { member, lane, kept };

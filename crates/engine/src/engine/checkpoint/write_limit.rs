@@ -5,7 +5,7 @@
 use super::growth::Growth;
 
 /// Minimum headroom for the logs beyond the size that makes a checkpoint due.
-const LOG_MORE_BYTES: u64 = 64 << 20;
+const LOG_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// The write rate is set so that the remaining memory and log space last this long. A higher value
 /// throttles earlier but more gently. With small values the space lasts about twice as long,
@@ -26,7 +26,7 @@ pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Op
     let Growth { log_bytes, memory_bytes } = grown;
     let memory_max = (due.memory_bytes.saturating_mul(3).saturating_sub(frozen.memory_bytes))
         .min(due.memory_bytes.saturating_add(due.memory_bytes / 2));
-    let log_max = due.log_bytes.saturating_add(due.log_bytes.max(LOG_MORE_BYTES));
+    let log_max = due.log_bytes.saturating_add(due.log_bytes.max(LOG_HEADROOM_BYTES));
     let log_max = log_max.saturating_sub(frozen.log_bytes);
     if memory_bytes < memory_max / 2 && log_bytes < log_max / 2 {
         return None;

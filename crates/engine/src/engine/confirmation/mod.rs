@@ -11,7 +11,7 @@
 //! core 0      Confirmed ─▶ each core  releases the replies to these requests
 //! ```
 
-pub mod confirming;
+pub mod pending;
 pub mod rounds;
 
 use cored_store::types::CoreId;
@@ -33,8 +33,8 @@ pub enum Message {
 pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Effects) {
     match message {
         Message::Confirm { upto } => {
-            engine.coordinate(|it, core| it.leading.rounds.ask(core, from, upto));
+            engine.coordinate(|it, core| it.leading.rounds.request(core, from, upto));
         }
-        Message::Confirmed { upto } => engine.core.answers.confirmed(upto, fx),
+        Message::Confirmed { upto } => engine.core.replies.confirmed(upto, fx),
     }
 }

@@ -17,7 +17,7 @@ pub struct ConfirmationRounds {
 
 impl ConfirmationRounds {
     /// Queues a core's requests up to `upto` for the next round.
-    pub fn ask(&mut self, core: &mut Core, from: CoreId, upto: u64) {
+    pub fn request(&mut self, core: &mut Core, from: CoreId, upto: u64) {
         self.waiting.push((from, upto));
         core.want_turn();
     }

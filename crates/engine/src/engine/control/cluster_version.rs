@@ -28,7 +28,7 @@ impl VersionChanges {
         let now = core.control.version;
         let release = |member: u64| {
             let last = core.releases.get(&member).copied();
-            let is_reachable = member == core.members.id || core.lanes[0].has_answered(member);
+            let is_reachable = member == core.members.id || core.lanes[0].has_responded(member);
             // An absent member may come back with the older release, which could not rejoin after
             // an upgrade.
             match now.downgrade {
@@ -77,7 +77,7 @@ impl VersionChanges {
 
     /// Called when `version` is in effect on all cores.
     pub fn done(&mut self, version: ClusterVersion) {
-        self.logged.take_if(|newest| *newest == version);
+        self.logged.take_if(|latest| *latest == version);
     }
 }
 

@@ -1,18 +1,18 @@
 //! Client and automatic compactions, on the coordinator.
 
 use cored_store::redo::Control;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::Retention;
 use cored_store::types::{CoreId, Revision};
 
 use super::auto_compact::AutoCompact;
 use super::records::{ControlRecords, OnEffect};
-use crate::engine::{Core, Effects, Note, Origin, Step};
-use crate::request::{Answer, Error, Reply, Request};
+use crate::engine::{Core, Effects, LogEvent, Origin, Step};
+use crate::request::{Error, Reply, ReplyBody, Request};
 
 pub struct Compaction {
     /// The revision of the latest logged compaction.
-    newest: Revision,
+    latest: Revision,
     /// Physical compactions, whose clients are waiting for garbage collection, with their
     /// revisions.
     physical: Vec<(Revision, Origin)>,
@@ -24,7 +24,7 @@ pub struct Compaction {
 impl Compaction {
     pub fn new(core_count: u16, auto_compaction: Option<Retention>) -> Compaction {
         Compaction {
-            newest: Revision::NEVER,
+            latest: Revision::NEVER,
             physical: Vec::new(),
             collected: vec![Revision::ZERO; usize::from(core_count)],
             schedule: auto_compaction.map(AutoCompact::new),
@@ -33,7 +33,7 @@ impl Compaction {
 
     /// Called on becoming leader, with the revision of the last compaction.
     pub fn begin(&mut self, compacted: Revision) {
-        self.newest = compacted;
+        self.latest = compacted;
     }
 
     /// Drops the waiting clients and the compaction in progress when the epoch ends.
@@ -62,7 +62,7 @@ impl Compaction {
     ) {
         let then = OnEffect::Compacted(at, physical, origin);
         if let Err(error) = self.log(core, records, at, then) {
-            core.answer_state(origin, Err(error));
+            core.reply_state(origin, Err(error));
         }
     }
 
@@ -74,13 +74,13 @@ impl Compaction {
         then: OnEffect,
     ) -> Result<(), Error> {
         let watermark = core.order.watermark();
-        if at <= core.control.compacted.max(self.newest) {
-            return Err(Refusal::Compacted.into());
+        if at <= core.control.compacted.max(self.latest) {
+            return Err(TxnError::Compacted.into());
         }
         if at > watermark {
-            return Err(Refusal::FutureRevision.into());
+            return Err(TxnError::FutureRevision.into());
         }
-        self.newest = at;
+        self.latest = at;
         records.log(core, Control::Compact(at), then);
         Ok(())
     }
@@ -88,26 +88,26 @@ impl Compaction {
     /// Starts an automatic compaction if one is due.
     pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords, fx: &mut Effects) {
         let (now_ms, current) = (core.now_ms(), core.order.watermark());
-        if core.control.alarms.follows() {
+        if core.control.alarms.is_standby() {
             return self.watch(core);
         }
         let Some(schedule) = &mut self.schedule else { return };
         let Some(at) = schedule.due(now_ms, current) else { return };
-        self.note(at, Step::Starting, fx);
+        self.log_step(at, Step::Starting, fx);
         let request = Request::Compact { revision: at.0, physical: false };
-        let logged = match core.control.alarms.refuse(&request) {
+        let logged = match core.control.alarms.rejection(&request) {
             Some(error) => Err(error),
             None => self.log(core, records, at, OnEffect::AutoCompacted(at, now_ms)),
         };
         match logged {
             Ok(()) => {}
             // A client has already compacted up to this revision or a later one.
-            Err(Error::Refused(Refusal::Compacted)) => self.auto_compacted(core, at, now_ms, fx),
+            Err(Error::Rejected(TxnError::Compacted)) => self.auto_compacted(core, at, now_ms, fx),
             Err(error) => {
                 let schedule = self.schedule.as_mut().expect("just used");
                 schedule.ended(at, false, now_ms, current);
                 let retry_ms = schedule.interval_ms();
-                self.note(at, Step::Failed { error, retry_ms }, fx);
+                self.log_step(at, Step::Failed { error, retry_ms }, fx);
             }
         }
     }
@@ -118,17 +118,21 @@ impl Compaction {
         if let Some(schedule) = &mut self.schedule {
             schedule.ended(at, true, now_ms, current);
         }
-        self.note(at, Step::Completed { took_ms: now_ms - began_ms }, fx);
+        self.log_step(at, Step::Completed { took_ms: now_ms - began_ms }, fx);
     }
 
-    fn note(&self, at: Revision, step: Step, fx: &mut Effects) {
+    fn log_step(&self, at: Revision, step: Step, fx: &mut Effects) {
         if let Some(schedule) = &self.schedule {
-            fx.notes.push(Note::AutoCompaction { at, retention: schedule.retention(), step });
+            fx.log_events.push(LogEvent::AutoCompaction {
+                at,
+                retention: schedule.retention(),
+                step,
+            });
         }
     }
 
     /// Responds to `origin` once all cores have collected garbage up to revision `at`.
-    pub fn answer_when_collected(
+    pub fn reply_when_collected(
         &mut self,
         core: &mut Core,
         at: Revision,
@@ -136,21 +140,21 @@ impl Compaction {
         fx: &mut Effects,
     ) {
         self.physical.push((at, origin));
-        self.answer_physical(core, fx);
+        self.reply_physical(core, fx);
     }
 
     /// Records that a core has collected all garbage up to revision `upto`.
     pub fn collected(&mut self, core: &mut Core, from: CoreId, upto: Revision, fx: &mut Effects) {
         let known = &mut self.collected[usize::from(from.0)];
         *known = upto.max(*known);
-        self.answer_physical(core, fx);
+        self.reply_physical(core, fx);
     }
 
-    fn answer_physical(&mut self, core: &mut Core, fx: &mut Effects) {
+    fn reply_physical(&mut self, core: &mut Core, fx: &mut Effects) {
         let revision = core.order.watermark();
         let everywhere = self.collected.iter().copied().min().unwrap_or(Revision::ZERO);
         for (_, origin) in self.physical.extract_if(.., |(at, _)| *at <= everywhere) {
-            core.respond(origin, Ok(Answer { revision, reply: Reply::Done }), fx);
+            core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);
         }
     }
 }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use cored_store::redo::FULL_DISK;
 
 use crate::engine::coordinator::Coordinator;
-use crate::engine::{Core, Effects, Note, PeerMessage};
+use crate::engine::{Core, Effects, LogEvent, PeerMessage};
 
 /// Interval at which a member resends its report, because messages can be lost.
 const REPORT_INTERVAL_MS: u64 = 1_000;
@@ -31,8 +31,8 @@ const TRANSFER_RETRY_MS: u64 = 10_000;
 pub struct OwnDisk {
     pub is_full: bool,
     /// The leader that received the last report, and when the next report is due.
-    told: Option<u64>,
-    tell_at_ms: u64,
+    reported: Option<u64>,
+    report_at_ms: u64,
     transfer_at_ms: u64,
 }
 
@@ -40,7 +40,7 @@ pub struct OwnDisk {
 #[derive(Default)]
 pub struct FullDisks {
     /// For each member, whether its disk is full and when it reported that.
-    told: BTreeMap<u64, (bool, u64)>,
+    reported: BTreeMap<u64, (bool, u64)>,
     /// When this epoch started.
     since_ms: u64,
 }
@@ -63,11 +63,11 @@ impl FullDisks {
 
     /// Whether `member` has reported a full disk.
     pub fn is_full(&self, member: u64) -> bool {
-        self.told.get(&member).is_some_and(|(is_full, _)| *is_full)
+        self.reported.get(&member).is_some_and(|(is_full, _)| *is_full)
     }
 
     fn space(&self, member: u64, now_ms: u64) -> Space {
-        match self.told.get(&member) {
+        match self.reported.get(&member) {
             Some((_, at_ms)) if now_ms >= at_ms + SILENT_MS => Space::Silent,
             Some((true, _)) => Space::Full,
             Some((false, _)) => Space::Free,
@@ -81,10 +81,10 @@ impl OwnDisk {
     /// Reports to the leader whether the disk is full.
     fn tell(&mut self, core: &Core, fx: &mut Effects) {
         let leader = core.lanes[0].group.leader().filter(|leader| *leader != core.members.id);
-        if leader == self.told && core.now_ms() < self.tell_at_ms {
+        if leader == self.reported && core.now_ms() < self.report_at_ms {
             return;
         }
-        (self.told, self.tell_at_ms) = (leader, core.now_ms() + REPORT_INTERVAL_MS);
+        (self.reported, self.report_at_ms) = (leader, core.now_ms() + REPORT_INTERVAL_MS);
         fx.peers.extend(leader.map(|to| (to, PeerMessage::Disk { is_full: self.is_full })));
     }
 }
@@ -103,13 +103,19 @@ impl Coordinator {
     }
 
     /// Handles another member's disk report.
-    pub fn disk_told(&mut self, core: &mut Core, member: u64, is_full: bool, fx: &mut Effects) {
-        if !core.leads() || !core.members.others().any(|other| other == member) {
+    pub fn on_disk_report(
+        &mut self,
+        core: &mut Core,
+        member: u64,
+        is_full: bool,
+        fx: &mut Effects,
+    ) {
+        if !core.is_leading() || !core.members.others().any(|other| other == member) {
             return;
         }
-        let before = self.leading.disks.told.insert(member, (is_full, core.now_ms()));
+        let before = self.leading.disks.reported.insert(member, (is_full, core.now_ms()));
         if before.map_or(is_full, |(before, _)| before != is_full) {
-            fx.notes.push(Note::Disk { member: core.named(member), is_full });
+            fx.log_events.push(LogEvent::Disk { member: core.named(member), is_full });
             self.check_disks(core, fx);
         }
     }
@@ -120,11 +126,11 @@ impl Coordinator {
         if self.disk.is_full {
             self.checkpoint.disk_full(core, false, fx);
         }
-        if !core.leads() {
+        if !core.is_leading() {
             return self.disk.tell(core, fx);
         }
         let now_ms = core.now_ms();
-        self.leading.disks.told.insert(core.members.id, (self.disk.is_full, now_ms));
+        self.leading.disks.reported.insert(core.members.id, (self.disk.is_full, now_ms));
         let voters = &core.members.voters.voters;
         let spaces = voters.iter().map(|voter| (*voter, self.leading.disks.space(*voter, now_ms)));
         let spaces: Vec<(u64, Space)> = spaces.collect();
@@ -132,7 +138,7 @@ impl Coordinator {
         let (free, unknown) = (count(Space::Free), count(Space::Unknown));
         let quorum = core.members.quorum();
         if free >= quorum {
-            self.leading.proposed.end_all(core, &mut self.leading.records, FULL_DISK);
+            self.leading.proposed.clear_all(core, &mut self.leading.records, FULL_DISK);
         } else if free + unknown < quorum {
             for (member, _) in spaces.iter().filter(|(_, space)| *space == Space::Full) {
                 let records = &mut self.leading.records;

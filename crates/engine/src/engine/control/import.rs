@@ -1,19 +1,19 @@
 //! Imports the source cluster's revisions into a standby, on the coordinator.
 //!
 //! Each revision keeps its number, and all are logged in lane 0. No latches are needed, because
-//! [`Alarms::refuse`] rejects every other request that would take a revision. The last import
+//! [`Alarms::rejection`] rejects every other request that would take a revision. The last import
 //! promotes the standby.
 //!
-//! [`Alarms::refuse`]: crate::control_state::Alarms::refuse
+//! [`Alarms::rejection`]: crate::control_state::Alarms::rejection
 
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::LaneId;
 
 use crate::engine::coordinator::Coordinator;
 use crate::engine::operations::claims::Claims;
 use crate::engine::reads::all_shards::OperationProgress;
 use crate::engine::{Core, Effects, Engine, Origin};
-use crate::request::{Answer, Error, Import, Reply};
+use crate::request::{Error, Import, Reply, ReplyBody};
 use crate::route::ClaimId;
 
 /// The import being applied, if any. Only one runs at a time.
@@ -32,8 +32,8 @@ impl Imports {
     }
 
     /// Called when a shard has applied its part.
-    pub fn installed(&mut self, core: &mut Core) -> OperationProgress {
-        if !self.0.as_mut().is_some_and(|claims| claims.installed(core)) {
+    pub fn on_applied(&mut self, core: &mut Core) -> OperationProgress {
+        if !self.0.as_mut().is_some_and(|claims| claims.applied(core)) {
             return OperationProgress::Waits;
         }
         self.0 = None;
@@ -54,21 +54,21 @@ impl Coordinator {
         // Not `core.control`: the last import may be logged but not yet in effect.
         let follows = self.leading.proposed.follows();
         let is_next = follows && first == core.order.counter().next();
-        let refused = if epoch != core.epoch() {
+        let rejected = if epoch != core.epoch() {
             Some(Error::NoLeader)
         } else if !is_next {
-            Some(Refusal::FutureRevision.into())
+            Some(TxnError::FutureRevision.into())
         } else if self.imports.0.is_some()
             // An import could attach keys to this lease.
             || self.leases.ends.is_any_ending()
-            || !core.lane(LaneId(0)).proposals.accept_writes()
+            || !core.lane(LaneId(0)).proposals.has_capacity()
         {
             Some(Error::TooManyRequests)
         } else {
             None
         };
-        if let Some(error) = refused {
-            core.answer_state(origin, Err(error));
+        if let Some(error) = rejected {
+            core.reply_state(origin, Err(error));
             return OperationProgress::Ended;
         }
         let take = |writes| (core.order.take(LaneId(0)), writes);
@@ -90,9 +90,9 @@ impl Coordinator {
             self.leases.begin(core);
             self.leading.proposed.end_following(core, &mut self.leading.records, origin);
         } else if let Some(revision) = last {
-            core.respond_at(revision, origin, Ok(Answer { revision, reply: Reply::Done }));
+            core.respond_at(revision, origin, Ok(Reply { revision, body: ReplyBody::Done }));
         } else {
-            core.answer_state(origin, Ok(Reply::Done));
+            core.reply_state(origin, Ok(ReplyBody::Done));
         }
         if last.is_some() { OperationProgress::Waits } else { OperationProgress::Ended }
     }
@@ -101,6 +101,6 @@ impl Coordinator {
 impl Engine {
     /// Whether this cluster is a standby, according to this core's control state.
     pub fn follows(&self) -> bool {
-        self.core.control.alarms.follows()
+        self.core.control.alarms.is_standby()
     }
 }

@@ -1,17 +1,17 @@
 //! Grants and renews leases, and reports and logs their remaining TTL, on the coordinator.
-//! Revocation is in [`lease_end`](super::lease_end).
+//! Revocation is in [`revocation`](super::revocation).
 
 use std::collections::BTreeSet;
 
-use cored_store::lease::{Clock, Logged};
+use cored_store::lease::{Clock, LoggedLease};
 use cored_store::redo::Control;
 use cored_store::types::LeaseId;
 
-use super::lease_end::LeaseEnds;
 use super::records::{ControlRecords, OnEffect};
+use super::revocation::LeaseRevocations;
 use crate::engine::reads::all_shards::ShardsOperation;
 use crate::engine::{Core, Origin};
-use crate::request::{Error, Reply};
+use crate::request::{Error, ReplyBody};
 
 /// Maximum number of leases in one remaining-TTL record.
 const REMAINING_MAX: usize = 1000;
@@ -20,18 +20,18 @@ const REMAINING_MAX: usize = 1000;
 pub struct Leases {
     /// Leases whose grant is logged but not yet in effect.
     granting: BTreeSet<LeaseId>,
-    pub ends: LeaseEnds,
+    pub ends: LeaseRevocations,
 }
 
 impl Leases {
     pub fn new(are_keys_known: bool) -> Leases {
-        Leases { granting: BTreeSet::new(), ends: LeaseEnds::new(are_keys_known) }
+        Leases { granting: BTreeSet::new(), ends: LeaseRevocations::new(are_keys_known) }
     }
 
     /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.
     pub fn begin(&mut self, core: &Core) {
         self.ends.clock = Clock::default();
-        for (lease, Logged { ttl_s, left_s }) in core.control.leases.iter() {
+        for (lease, LoggedLease { ttl_s, left_s }) in core.control.leases.iter() {
             self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms());
         }
     }
@@ -52,7 +52,7 @@ impl Leases {
         ttl_s: i64,
     ) {
         if core.control.leases.contains(lease) || !self.granting.insert(lease) {
-            return core.answer_state(origin, Err(Error::LeaseExists));
+            return core.reply_state(origin, Err(Error::LeaseExists));
         }
         let then = OnEffect::Granted(lease, ttl_s, origin);
         records.log(core, Control::Grant { lease, ttl_s }, then);
@@ -85,7 +85,7 @@ impl Leases {
         };
         let ttls_s = leases.iter().map(renew).collect();
         if to_log.is_empty() {
-            core.answer_state(origin, Ok(Reply::Ttls(ttls_s)));
+            core.reply_state(origin, Ok(ReplyBody::Ttls(ttls_s)));
         } else {
             // By the time the renewal takes effect, the lease may have been revoked at a later
             // revision.
@@ -107,15 +107,15 @@ impl Leases {
         let is_known = core.control.leases.contains(lease);
         let time = self.ends.clock.time_to_live(lease, core.now_ms()).filter(|_| is_known);
         let Some((granted_s, ttl_s)) = time else {
-            let gone = Reply::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() };
-            core.answer_state(origin, Ok(gone));
+            let gone = ReplyBody::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() };
+            core.reply_state(origin, Ok(gone));
             return None;
         };
         if keys && self.ends.are_keys_known {
             return Some(ShardsOperation::KeysOf { lease, granted_s, ttl_s, origin });
         }
-        let reply = Reply::TimeToLive { ttl_s, granted_s, keys: Vec::new() };
-        core.answer_state(origin, if keys { Err(Error::Corrupt) } else { Ok(reply) });
+        let body = ReplyBody::TimeToLive { ttl_s, granted_s, keys: Vec::new() };
+        core.reply_state(origin, if keys { Err(Error::Corrupt) } else { Ok(body) });
         None
     }
 
@@ -130,7 +130,7 @@ impl Leases {
     /// Logs the remaining TTL of all leases, so that they resume from it after a restart.
     pub fn log_all_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
         let remaining = self.ends.clock.all_remaining(core.now_ms());
-        if !remaining.is_empty() && !core.control.alarms.keep_leases() {
+        if !remaining.is_empty() && !core.control.alarms.suspends_lease_expiry() {
             records.log(core, Control::Remaining(remaining), OnEffect::Nothing);
         }
     }

@@ -19,18 +19,18 @@
 //! damage       corrupt checkpoint blocks              full_disks     members whose disk is full
 //! ```
 
+pub mod apply;
 pub mod auto_compact;
 pub mod cluster_version;
 pub mod compaction;
-pub mod damage;
-pub mod effect;
+pub mod corruption;
 pub mod full_disks;
-pub mod garbage;
+pub mod gc;
 pub mod import;
-pub mod lease_end;
 pub mod leases;
-pub mod proposed;
+pub mod proposed_state;
 pub mod records;
+pub mod revocation;
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ pub enum ControlChange {
 }
 
 impl Message {
-    pub fn is_of_epoch(&self) -> bool {
+    pub fn is_epoch_scoped(&self) -> bool {
         matches!(self, Message::Done { .. })
     }
 }

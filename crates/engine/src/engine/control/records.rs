@@ -11,7 +11,7 @@ use cored_store::types::{LaneId, LeaseId, Revision};
 use super::{ControlChange, Message};
 use crate::engine::lanes::proposals::TrackedRecord;
 use crate::engine::moves::RangeMove;
-use crate::engine::{Core, Effects, Origin, Then};
+use crate::engine::{Core, Effects, Origin, WaitAction};
 
 /// What to do once a control record is in effect on all cores.
 pub enum OnEffect {
@@ -26,7 +26,7 @@ pub enum OnEffect {
     /// Respond to a renewal, with each lease's TTL in seconds.
     Renewed(Vec<i64>, Revision, Origin),
     /// Acknowledge or reject a change to users or roles.
-    Auth(Result<(), auth::Refusal>, Origin),
+    Auth(Result<(), auth::AuthError>, Origin),
     /// Respond to an alarm change; `None` if there was no alarm to clear.
     Alarm(Option<pb::AlarmMember>, Origin),
     /// Respond to the operator who changed the cluster version, if any.
@@ -44,7 +44,7 @@ pub enum OnEffect {
 pub struct ControlRecords {
     pending: BTreeMap<u64, PendingRecord>,
     /// The sequence number of the latest record.
-    newest: u64,
+    latest: u64,
 }
 
 struct PendingRecord {
@@ -85,7 +85,7 @@ impl ControlRecords {
     }
 
     /// Logs the revocation of leases without keys.
-    pub fn log_lease_ends(&mut self, core: &mut Core, leases: &[LeaseId]) {
+    pub fn log_revocations(&mut self, core: &mut Core, leases: &[LeaseId]) {
         let at = core.order.counter();
         let number = self.add(at, ControlChange::Ended(leases.into()), OnEffect::LeasesEnded);
         let release = core.release();
@@ -98,10 +98,10 @@ impl ControlRecords {
     }
 
     fn add(&mut self, stamp: Revision, change: ControlChange, then: OnEffect) -> u64 {
-        self.newest += 1;
+        self.latest += 1;
         let pending = PendingRecord { stamp, change, index: None, sent: false, acks: 0, then };
-        self.pending.insert(self.newest, pending);
-        self.newest
+        self.pending.insert(self.latest, pending);
+        self.latest
     }
 
     /// Called when a record is committed at `index` in lane 0. It takes effect once W reaches its
@@ -109,7 +109,7 @@ impl ControlRecords {
     pub fn committed(&mut self, core: &mut Core, number: u64, index: u64) {
         let pending = self.pending.get_mut(&number).expect("logged by this engine");
         pending.index = Some(index);
-        core.waiting.push(pending.stamp, Then::TakeEffect(number));
+        core.waiting.push(pending.stamp, WaitAction::TakeEffect(number));
     }
 
     /// Sends a committed record to all cores once W has reached its stamp. Stamps ascend, so

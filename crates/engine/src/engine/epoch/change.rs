@@ -7,16 +7,16 @@ use cored_store::types::{LaneId, Revision};
 
 use super::Message;
 use crate::engine::lanes::proposals::TrackedRecord;
-use crate::engine::members::changes::add_marks;
+use crate::engine::members::changes::add_directory_ids;
 use crate::engine::transfer::tie_breaker;
-use crate::engine::{Core, Effects, EpochRole, Frontier, Then};
+use crate::engine::{Core, Effects, EpochRole, Frontier, WaitAction};
 use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs};
 use crate::replay::Merge;
 
 /// If lane 0's leader cannot log the epoch record within this time, it transfers lane 0 to another
 /// voter.
-const SERVES_WITHIN_MS: u64 = 5000;
+const EPOCH_START_TIMEOUT_MS: u64 = 5000;
 
 /// The state of an epoch that is starting.
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl EpochStart {
         }
         if is_stopping && !core.members.is_alone {
             // A stopping member transferred lane 0 to this one, which is also stopping.
-            return core.give_up_lead(None, "it is stopping", fx);
+            return core.step_down_as_leader(None, "it is stopping", fx);
         }
         let term = group.term();
         if self.term != term {
@@ -62,7 +62,7 @@ impl EpochStart {
             *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
             core.lanes[0].election.won = term;
         }
-        if core.now_ms() >= self.since_ms + SERVES_WITHIN_MS && self.record.is_none() {
+        if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS && self.record.is_none() {
             // Another voter may have entries that this one cannot get.
             self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
@@ -71,7 +71,7 @@ impl EpochStart {
                 others.max_by_key(|(member, matched)| (*matched, tie_breaker(*member, term)));
             if let Some((member, _)) = next {
                 let reason = "it could not take over all logs within 5 s";
-                return core.give_up_lead(Some(member), reason, fx);
+                return core.step_down_as_leader(Some(member), reason, fx);
             }
         }
         // Until this entry is committed, the latest membership may be unknown here (R4).
@@ -95,30 +95,30 @@ impl EpochStart {
         let opened = &self.opened;
         let Some(opened) = opened.iter().copied().collect::<Option<Vec<u64>>>() else { return };
         let mut lanes = (0..).map(LaneId).zip(&opened);
-        if self.record.is_some() || !lanes.all(|(lane, index)| merge.newest(lane) >= *index) {
+        if self.record.is_some() || !lanes.all(|(lane, index)| merge.latest(lane) >= *index) {
             return;
         }
-        let (epoch, cut) = (self.term, merge.cut());
+        let (epoch, resume_revision) = (self.term, merge.resume_revision());
         let barriers: Vec<_> = opened.into_iter().map(|index| (index, epoch)).collect();
         // Commit the quorum's directory IDs before serving the first client. The membership record
         // and the epoch record must each be first in their entry.
         let mut list = (*core.members.configuration).clone();
-        if add_marks(core, &mut list) {
+        if add_directory_ids(core, &mut list) {
             list.version += 1;
             core.log(LaneId(0), TrackedRecord::Members, &Record::Members(list));
             core.lanes[0].propose();
         }
-        let record = Record::Epoch { epoch, cut, barriers: barriers.clone() };
+        let record = Record::Epoch { epoch, resume_revision, barriers: barriers.clone() };
         core.log(LaneId(0), TrackedRecord::Epoch, &record);
-        self.record = Some(EpochRecord { epoch, cut, barriers });
+        self.record = Some(EpochRecord { epoch, resume_revision, barriers });
     }
 
     /// Tells all cores to apply everything up to P, once the epoch record is committed at `index`
     /// in lane 0.
     pub fn committed(&mut self, core: &mut Core, index: u64, fx: &mut Effects) {
-        let Some(EpochRecord { cut: at, barriers, .. }) = &self.record else { return };
+        let Some(EpochRecord { resume_revision: at, barriers, .. }) = &self.record else { return };
         self.is_recorded = true;
-        core.waiting.push(*at, Then::Proceed);
+        core.waiting.push(*at, WaitAction::Proceed);
         let commits = std::iter::once(index).chain(barriers[1..].iter().map(|(index, _)| *index));
         let (epoch, at, commits) = (self.term, *at, commits.collect());
         let replicated = vec![0; usize::from(core.lane_count)].into();
@@ -128,7 +128,7 @@ impl EpochStart {
 
     /// P, once the epoch record is committed. The member serves when everything up to P is applied.
     fn awaits(&self) -> Option<Revision> {
-        self.record.as_ref().filter(|_| self.is_recorded).map(|record| record.cut)
+        self.record.as_ref().filter(|_| self.is_recorded).map(|record| record.resume_revision)
     }
 
     /// Starts the epoch if all cores have applied everything up to P.
@@ -139,12 +139,16 @@ impl EpochStart {
         watermark: Revision,
         fx: &mut Effects,
     ) {
-        let Some(cut) = self.awaits().filter(|cut| *cut <= watermark) else { return };
+        let Some(resume_revision) =
+            self.awaits().filter(|resume_revision| *resume_revision <= watermark)
+        else {
+            return;
+        };
         if epochs.last().is_none_or(|last| last.epoch != self.term) {
             // The epoch record was committed in this turn, and `merge` has not received it yet.
             return;
         }
-        core.order.serve(self.term, cut);
+        core.order.serve(self.term, resume_revision);
         let epochs = Arc::new(epochs.clone());
         core.send_to_all(|| Message::Serve { epochs: Arc::clone(&epochs) }, fx);
         *self = EpochStart::default();

@@ -10,9 +10,9 @@ use cored_store::types::{CoreId, LaneId, Revision};
 use super::Message;
 use crate::engine::reads::PartRead;
 use crate::engine::{Core, Effects, EpochRole, Frontier, LaneState};
-use crate::lane::{Committed, Contradiction, Cut};
+use crate::lane::{CommittedEntry, Contradiction, Cut};
 use crate::order::{Epochs, OutOfOrder};
-use crate::replay::{CommittedEntries, Item, Merge, Proven, epochs_in};
+use crate::replay::{CommittedEntries, CommittedState, Item, Merge, epochs_in};
 
 /// A member that has been waiting this long for the leader's entries should not be elected.
 const LAG_THRESHOLD_MS: u64 = 1000;
@@ -29,12 +29,12 @@ pub struct Follower {
     /// Records up to this revision may be applied.
     upto: Revision,
     /// Records up to this revision were applied when this turn started.
-    installed: Revision,
+    applied: Revision,
     /// The W at which this member starts serving clients: the revision of the first frontier that
     /// covers everything it may have exposed before the restart.
     opens_at: Option<Revision>,
     /// What the logs prove to be committed.
-    proven: Proven,
+    proven: CommittedState,
     /// The revision up to which they prove it. Known once this core has received those entries.
     proven_at: Option<Revision>,
     /// Control records that take effect when W reaches their stamps.
@@ -44,27 +44,27 @@ pub struct Follower {
     /// Shard reads that arrived between epochs.
     reads: Vec<(CoreId, PartRead)>,
     /// Cores waiting for this core's cuts, which are unknown between epochs.
-    marks: Vec<CoreId>,
+    cut_requests: Vec<CoreId>,
     /// When this core last received or applied a part of a large revision.
     last_part_ms: u64,
 }
 
 impl Follower {
     /// Starts from the recovered state.
-    pub fn new(merge: Merge, proven: Proven) -> Follower {
+    pub fn new(merge: Merge, proven: CommittedState) -> Follower {
         Follower {
             merge,
             frontiers: VecDeque::new(),
             waits_since_ms: None,
             upto: Revision::ZERO,
-            installed: Revision::ZERO,
+            applied: Revision::ZERO,
             opens_at: None,
             proven,
             proven_at: None,
             controls: VecDeque::new(),
             early: Vec::new(),
             reads: Vec::new(),
-            marks: Vec::new(),
+            cut_requests: Vec::new(),
             last_part_ms: 0,
         }
     }
@@ -91,7 +91,7 @@ impl Follower {
     /// Records the applied revision at the start of a turn. Events up to it are already queued on
     /// all watching cores, so W may advance to it (R11).
     pub fn begin_turn(&mut self) {
-        self.installed = self.merge.at();
+        self.applied = self.merge.at();
     }
 
     /// Receives committed entries from one of this member's lanes.
@@ -99,30 +99,31 @@ impl Follower {
         &mut self,
         core: &mut Core,
         lane: LaneId,
-        piece: CommittedEntries,
+        chunk: CommittedEntries,
         fx: &mut Effects,
     ) {
-        let is_after_gap = piece.first().is_some_and(|it| it.index > self.merge.newest(lane) + 1);
+        let is_after_gap = chunk.first().is_some_and(|it| it.index > self.merge.latest(lane) + 1);
         match core.role() {
             // The sender started serving the last epoch later than this core, and sent these before
             // it did. It resends all entries when it starts following.
             EpochRole::Following if is_after_gap => {}
             EpochRole::Following => {
                 if lane == LaneId(0) {
-                    let learned = epochs_in(&piece).try_for_each(|epoch| self.merge.learn(epoch));
+                    let learned =
+                        epochs_in(&chunk).try_for_each(|epoch| self.merge.add_epoch(epoch));
                     if let Err(OutOfOrder { epoch, last }) = learned {
                         fx.contradiction = Some(Contradiction::Epoch { epoch, last });
                     }
                 }
-                if piece.iter().any(|entry| part_in(&entry.data).is_some()) {
+                if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
                     self.last_part_ms = core.now_ms();
                 }
-                self.merge.push(lane, piece);
+                self.merge.push(lane, chunk);
                 core.want_turn();
             }
             // This core applied them before the epoch started.
             EpochRole::Leading(_) => {}
-            EpochRole::Leaving(_) => self.early.push((lane, piece)),
+            EpochRole::Leaving(_) => self.early.push((lane, chunk)),
         }
     }
 
@@ -131,8 +132,8 @@ impl Follower {
         // A delayed frontier from an earlier leader must not replace the latest one, which may not
         // be resent. Also, before the last restart, clients may have seen more than that leader
         // knows.
-        let newest = self.frontiers.back().map_or(self.proven.epoch, |newest| newest.epoch);
-        if next.epoch < newest {
+        let latest = self.frontiers.back().map_or(self.proven.epoch, |latest| latest.epoch);
+        if next.epoch < latest {
             return;
         }
         for state in &mut core.lanes {
@@ -149,7 +150,7 @@ impl Follower {
 
     /// Applies the next records that the frontiers allow. If it returns true, control records may
     /// be ready to take effect.
-    pub fn install_committed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+    pub fn apply_committed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         if !core.follows() || core.lanes.iter().any(LaneState::is_waiting_for_keys) {
             return false;
         }
@@ -198,7 +199,7 @@ impl Follower {
     }
 
     /// Whether this member is missing entries, in any lane, that the leader committed a while ago.
-    pub fn lags(&self, core: &Core) -> bool {
+    pub fn is_lagging(&self, core: &Core) -> bool {
         let since_ms = self.waits_since_ms.filter(|_| core.follows());
         since_ms.is_some_and(|since_ms| core.now_ms() >= since_ms + LAG_THRESHOLD_MS)
     }
@@ -206,11 +207,11 @@ impl Follower {
     /// Whether this core has received every lane's entries up to `commits`.
     fn has_received(&self, commits: &[u64]) -> bool {
         let mut lanes = (0..).map(LaneId).zip(commits);
-        lanes.all(|(lane, index)| self.merge.newest(lane) >= *index)
+        lanes.all(|(lane, index)| self.merge.latest(lane) >= *index)
     }
 
     /// Applies everything up to `at` in one step. All of it must have been received.
-    pub fn install_rest(&mut self, core: &mut Core, at: Revision) {
+    pub fn apply_remaining(&mut self, core: &mut Core, at: Revision) {
         let done = self.apply_upto(core, at, usize::MAX);
         debug_assert!(done, "there is no limit");
     }
@@ -225,14 +226,14 @@ impl Follower {
                     if lane % *core_count == id.0 {
                         let shard = &mut lanes[usize::from(lane / *core_count)].shard;
                         match writes.part {
-                            None => shard.install_seen((at, sub), key, change, outgoing),
+                            None => shard.apply_ref((at, sub), key, change, outgoing),
                             Some(_) => shard.apply_large((at, sub), key, change),
                         }
                     }
                 }
                 if let Some(part) = writes.part {
                     if part.is_last {
-                        lanes.iter_mut().for_each(|state| state.shard.end_large(at, outgoing));
+                        lanes.iter_mut().for_each(|state| state.shard.finish_large(at, outgoing));
                     }
                     *last_part_ms = core.now_ms();
                     core.order.note_applying(at, core.now_ms() + core.limits.applying_ms);
@@ -255,7 +256,7 @@ impl Follower {
 
     /// Advances W to what all cores have applied, and returns it.
     pub fn publish(&self, core: &Core) -> Revision {
-        core.order.install(core.id, self.installed)
+        core.order.apply(core.id, self.applied)
     }
 
     /// Whether `watermark` covers everything that the logs prove to be committed.
@@ -273,13 +274,13 @@ impl Follower {
         self.opens_at.is_some_and(|at| at <= watermark)
     }
 
-    /// Stops following because this member now leads. Everything up to `cut` must be applied.
-    pub fn end(&mut self, core: &Core, cut: Revision, epochs: Epochs) {
+    /// Stops following because this member now leads. Everything up to `resume_revision` must be applied.
+    pub fn end(&mut self, core: &Core, resume_revision: Revision, epochs: Epochs) {
         let cuts = vec![Cut::default(); usize::from(core.lane_count)];
-        self.proven_at.get_or_insert(cut);
-        self.opens_at.get_or_insert(cut);
+        self.proven_at.get_or_insert(resume_revision);
+        self.opens_at.get_or_insert(resume_revision);
         self.waits_since_ms = None;
-        self.merge = Merge::new(cut, &cuts, epochs);
+        self.merge = Merge::new(resume_revision, &cuts, epochs);
     }
 
     /// Defers a shard read until this core is following again.
@@ -288,8 +289,8 @@ impl Follower {
     }
 
     /// Defers reporting this core's cuts until it is following again.
-    pub fn mark_later(&mut self, from: CoreId) {
-        self.marks.push(from);
+    pub fn defer_cuts(&mut self, from: CoreId) {
+        self.cut_requests.push(from);
     }
 
     /// Starts following, once all cores have left the last epoch and removed everything above W
@@ -301,20 +302,21 @@ impl Follower {
         core.follow();
         for place in 0..core.lanes.len() {
             let state = &core.lanes[place];
-            let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
-            let mut entries = state.group.above(cut.index, usize::MAX).expect("still in memory");
+            let (lane, resume_revision) = (state.lane(), cuts[usize::from(state.lane().0)]);
+            let mut entries =
+                state.group.above(resume_revision.index, usize::MAX).expect("still in memory");
             let applied = state.proposals.committed();
             entries.retain(|entry| entry.index <= applied);
-            send_piece(core, lane, &Arc::new(entries), fx);
+            send_chunk(core, lane, &Arc::new(entries), fx);
         }
-        for (lane, piece) in std::mem::take(&mut self.early) {
-            self.receive(core, lane, piece, fx);
+        for (lane, chunk) in std::mem::take(&mut self.early) {
+            self.receive(core, lane, chunk, fx);
         }
     }
 
     /// Takes the deferred reads and cut requests.
     pub fn take_waiting(&mut self) -> (Vec<(CoreId, PartRead)>, Vec<CoreId>) {
-        (std::mem::take(&mut self.reads), std::mem::take(&mut self.marks))
+        (std::mem::take(&mut self.reads), std::mem::take(&mut self.cut_requests))
     }
 }
 
@@ -322,21 +324,21 @@ impl Follower {
 pub fn send_committed(
     core: &mut Core,
     lane_index: usize,
-    entries: Vec<Committed>,
+    entries: Vec<CommittedEntry>,
     fx: &mut Effects,
 ) {
     let (lane, term) = (core.lanes[lane_index].lane(), core.lanes[lane_index].group.term());
     if core.follows() {
-        let piece = Arc::new(entries);
-        send_piece(core, lane, &piece, fx);
-        report_opened(core, lane_index, term, &piece, fx);
+        let chunk = Arc::new(entries);
+        send_chunk(core, lane, &chunk, fx);
+        report_opened(core, lane_index, term, &chunk, fx);
     } else {
         report_opened(core, lane_index, term, &entries, fx);
     }
 }
 
-fn send_piece(core: &mut Core, lane: LaneId, piece: &CommittedEntries, fx: &mut Effects) {
-    core.send_to_all(|| Message::Committed { lane, piece: Arc::clone(piece) }, fx);
+fn send_chunk(core: &mut Core, lane: LaneId, chunk: &CommittedEntries, fx: &mut Effects) {
+    core.send_to_all(|| Message::Committed { lane, chunk: Arc::clone(chunk) }, fx);
 }
 
 /// Notifies the coordinator when a lane led by this member commits the first entry of its term.
@@ -344,7 +346,7 @@ fn report_opened(
     core: &mut Core,
     lane_index: usize,
     term: u64,
-    entries: &[Committed],
+    entries: &[CommittedEntry],
     fx: &mut Effects,
 ) {
     let state = &mut core.lanes[lane_index];

@@ -9,18 +9,18 @@ use crate::engine::{Core, Effects, Frontier, PeerMessage};
 pub struct FrontierSender {
     at: Revision,
     /// Whether to resend it, because messages can be lost.
-    must_repeat: bool,
+    must_resend: bool,
 }
 
 impl FrontierSender {
     /// The next revision to announce, or `None` if there are no followers.
     pub fn awaits(&self, core: &Core) -> Option<Revision> {
-        (core.leads() && !core.members.is_alone).then(|| self.at.next())
+        (core.is_leading() && !core.members.is_alone).then(|| self.at.next())
     }
 
     /// Resends the last frontier in this turn, in case it was lost.
     pub fn repeat(&mut self) {
-        self.must_repeat = true;
+        self.must_resend = true;
     }
 
     /// Sends a frontier if W has advanced or a resend is due.
@@ -28,10 +28,10 @@ impl FrontierSender {
         let Some(next) = self.awaits(core) else { return };
         // Load W before the commit indexes, so that they cover everything up to W.
         let at = core.order.watermark();
-        if at < next && !self.must_repeat {
+        if at < next && !self.must_resend {
             return;
         }
-        *self = FrontierSender { at, must_repeat: false };
+        *self = FrontierSender { at, must_resend: false };
         let (commits, replicated) = core.order.commits();
         let frontier = Frontier { epoch: core.epoch(), at, commits, replicated };
         let message = |to| (to, PeerMessage::Frontier(frontier.clone()));

@@ -8,24 +8,24 @@ use cored_store::limits::Limits;
 
 use crate::engine::members::membership::Membership;
 use crate::engine::{Effects, PeerMessage};
-use crate::lane::{Committed, Cut, Group};
+use crate::lane::{CommittedEntry, Cut, Group};
 
 /// Retry interval for querying the voters: a third of the default election timeout.
-const ASK_AGAIN_MS: u64 = 300;
+const RETRY_MS: u64 = 300;
 
 /// This member's election state for one lane.
 #[derive(Default)]
 pub struct LaneElection {
     /// Set while this member leads lane 0 and is trying to win this lane.
-    taking: Option<Taking>,
+    taking: Option<ElectionAttempt>,
     /// The latest term in which this member won the lane.
     pub won: u64,
 }
 
 /// An attempt to win a lane.
-struct Taking {
+struct ElectionAttempt {
     term: u64,
-    ask_at_ms: u64,
+    retry_at_ms: u64,
     /// Voters whose logs are not ahead of this member's.
     not_ahead: BTreeSet<u64>,
     /// Whether this member has campaigned since it last queried the voters.
@@ -40,7 +40,8 @@ impl LaneElection {
             group.step_down();
         }
         let not_ahead = BTreeSet::new();
-        self.taking = Some(Taking { term, ask_at_ms: 0, not_ahead, has_campaigned: false });
+        self.taking =
+            Some(ElectionAttempt { term, retry_at_ms: 0, not_ahead, has_campaigned: false });
     }
 
     /// Advances the election if the lane is not won yet. Returns whether another turn is needed
@@ -68,26 +69,26 @@ impl LaneElection {
             take.has_campaigned = true;
             return true;
         }
-        if now_ms < take.ask_at_ms {
+        if now_ms < take.retry_at_ms {
             return false;
         }
-        take.ask_at_ms = now_ms + ASK_AGAIN_MS;
+        take.retry_at_ms = now_ms + RETRY_MS;
         take.has_campaigned = false;
         take.not_ahead.clear();
         let (lane, term) = (group.lane(), take.term);
         let (commit, last) = (group.commit_index(), group.last());
-        let query = PeerMessage::AskEntries { lane, term, commit, last };
+        let query = PeerMessage::FetchEntries { lane, term, commit, last };
         fx.peers.extend(members.others().map(|member| (member, query.clone())));
         quorum == 1
     }
 
-    /// Appends the entries from a voter's response to [`PeerMessage::AskEntries`].
+    /// Appends the entries from a voter's response to [`PeerMessage::FetchEntries`].
     pub fn receive_entries(
         &mut self,
         group: &mut Group,
         (from, term): (u64, u64),
         previous: Cut,
-        entries: Vec<Committed>,
+        entries: Vec<CommittedEntry>,
         theirs: Cut,
     ) {
         let Some(taking) = self.taking.as_mut().filter(|taking| taking.term == term) else {
@@ -113,7 +114,7 @@ impl LaneElection {
     }
 }
 
-/// Builds the response to [`PeerMessage::AskEntries`].
+/// Builds the response to [`PeerMessage::FetchEntries`].
 pub fn entries_for(
     group: &Group,
     term: u64,
@@ -132,10 +133,10 @@ pub fn entries_for(
         true => (theirs.index, limits.election_entries_bytes),
         false => (commit, usize::MAX),
     };
-    match group.entries_behind(from, bytes_max) {
+    match group.entries_after(from, bytes_max) {
         Some((previous, entries)) => {
             PeerMessage::SendEntries { lane, term, previous, entries, last }
         }
-        None => PeerMessage::NeedsCheckpoint { lane, kept: group.forgotten() },
+        None => PeerMessage::NeedsCheckpoint { lane, kept: group.evicted_index() },
     }
 }

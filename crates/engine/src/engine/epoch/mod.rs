@@ -87,7 +87,7 @@ pub enum Message {
         cuts: Arc<[Cut]>,
     },
     /// One of the sender's lanes has committed these entries. Sent only on followers.
-    Committed { lane: LaneId, piece: CommittedEntries },
+    Committed { lane: LaneId, chunk: CommittedEntries },
     /// How far the receiver may apply committed records (R8).
     Frontier {
         /// The leader, or `None` if this member is about to lead.
@@ -113,7 +113,7 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
             engine.coordinate(|it, core| it.epoch_end.core_dropped(core, cuts, fx));
         }
         Message::Follow { at, cuts } => engine.follow(at, &cuts, fx),
-        Message::Committed { lane, piece } => engine.follower.receive(core, lane, piece, fx),
+        Message::Committed { lane, chunk } => engine.follower.receive(core, lane, chunk, fx),
         Message::Frontier { by, frontier } => {
             let epoch = frontier.epoch;
             engine.follower.receive_frontier(core, frontier);

@@ -27,7 +27,7 @@ const LISTEN_TICKS: usize = 2;
 pub struct LeaderReplacement {
     /// The lane 0 leader that exited, and when that was noticed. Cleared once there is a new
     /// leader.
-    ended_leader: Option<(u64, u64)>,
+    exited_leader: Option<(u64, u64)>,
     planned: Option<PlannedCampaigns>,
 }
 
@@ -46,7 +46,7 @@ impl LeaderReplacement {
         let wait_ticks = LISTEN_TICKS + steps_to_wait(core, None);
         let left = ELECTION_TICKS.saturating_sub(wait_ticks);
         let planned = PlannedCampaigns { term: core.term(), wait_ticks, left };
-        LeaderReplacement { ended_leader: None, planned: Some(planned) }
+        LeaderReplacement { exited_leader: None, planned: Some(planned) }
     }
 
     /// Handles a member that has exited or is unreachable. Called repeatedly while that lasts, so
@@ -54,18 +54,18 @@ impl LeaderReplacement {
     pub fn member_gone(&mut self, core: &mut Core, gone: u64) {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();
-            core.note_why_lead_ends("its process has exited or is unreachable");
-            self.ended_leader = Some((gone, core.now_ms()));
+            core.set_step_down_reason("its process has exited or is unreachable");
+            self.exited_leader = Some((gone, core.now_ms()));
         }
-        let Some((_, since_ms)) = self.ended_leader.filter(|(member, _)| *member == gone) else {
+        let Some((_, since_ms)) = self.exited_leader.filter(|(member, _)| *member == gone) else {
             return;
         };
         if !can_campaign(core) {
-            self.ended_leader = None;
+            self.exited_leader = None;
         } else if core.now_ms()
             >= since_ms + CAMPAIGN_STAGGER_MS * steps_to_wait(core, Some(gone)) as u64
         {
-            stand(core);
+            start_campaign(core);
         }
     }
 
@@ -87,8 +87,8 @@ impl LeaderReplacement {
             return;
         }
         planned.left -= 1;
-        if !core.lanes[0].group.stands_late() {
-            stand(core);
+        if !core.lanes[0].group.campaigns_late() {
+            start_campaign(core);
         }
     }
 }
@@ -103,12 +103,13 @@ fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
     let (voters, this) = (&core.members.voters.voters, core.members.id);
     let before = voters.iter().filter(|voter| **voter < this && Some(**voter) != without);
     // A member that should not be elected goes after all others.
-    let before = before.count() + if core.lanes[0].group.stands_late() { voters.len() } else { 0 };
+    let before =
+        before.count() + if core.lanes[0].group.campaigns_late() { voters.len() } else { 0 };
     (1 << before.min(8)) - 1
 }
 
 /// Starts a pre-vote, unless this member has already won one and is waiting for votes.
-fn stand(core: &mut Core) {
+fn start_campaign(core: &mut Core) {
     if !core.lanes[0].group.is_candidate() {
         core.lanes[0].group.campaign();
         core.want_turn();

@@ -9,7 +9,7 @@ use crate::order::{EpochRecord, Epochs};
 
 impl Engine {
     /// Advances W to what all cores have applied.
-    pub(in crate::engine) fn publish_installed(&mut self, fx: &mut Effects) -> Revision {
+    pub(in crate::engine) fn publish_applied(&mut self, fx: &mut Effects) -> Revision {
         let watermark = self.follower.publish(&self.core);
         self.take_effect(fx);
         if !self.core.is_open() && self.follower.can_serve(watermark) {
@@ -52,18 +52,18 @@ impl Engine {
 
     /// Starts serving the latest of `epochs`.
     pub(in crate::engine) fn serve(&mut self, epochs: &Epochs, fx: &mut Effects) {
-        let EpochRecord { epoch, cut, .. } =
+        let EpochRecord { epoch, resume_revision, .. } =
             *epochs.last().expect("the starting epoch is recorded");
-        self.follower.install_rest(&mut self.core, cut);
+        self.follower.apply_remaining(&mut self.core, resume_revision);
         self.take_effect(fx);
         let core = &mut self.core;
         for state in &mut core.lanes {
             // Not all committed entries: if this message was delayed, the lane may already have
             // some from the next leader.
-            let installed = self.follower.merge().passed(state.lane());
-            state.proposals.begin(installed.index);
+            let applied = self.follower.merge().passed(state.lane());
+            state.proposals.begin(applied.index);
         }
-        self.follower.end(core, cut, epochs.clone());
+        self.follower.end(core, resume_revision, epochs.clone());
         self.requests.leave();
         self.reads.leave();
         core.lead(epoch);
@@ -73,7 +73,7 @@ impl Engine {
         if core.has_ended(epoch) {
             // The member lost a lane before this core started serving, perhaps before any core did.
             core.order.end_epoch(epoch);
-            core.answers.run_again();
+            core.replies.run_again();
             return self.leave(epoch, fx);
         }
         self.watches.open(core, &mut self.reads, fx);
@@ -87,13 +87,13 @@ impl Engine {
 
     /// Publishes the current leader, and ends the epoch if this core has lost a lane that it had
     /// won.
-    pub(in crate::engine) fn check_lead(&mut self, fx: &mut Effects) {
+    pub(in crate::engine) fn check_leadership(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         if core.is_coordinator() {
             core.order.leader().set(core.lanes[0].group.leader());
         }
         if let Some(coordinator) = &mut self.coordinator {
-            coordinator.leader_notes.proceed(core, fx);
+            coordinator.leader_events.proceed(core, fx);
         }
         let lost = core.lanes.iter().filter_map(LaneState::lost).max().unwrap_or(0);
         if !core.has_ended(lost) {
@@ -114,14 +114,14 @@ impl Engine {
             state.election.give_up(&mut state.group, epoch);
         }
         if has_led && !leads(core) {
-            core.note_why_lead_ends("it has lost leadership of one of its logs");
+            core.set_step_down_reason("it has lost leadership of one of its logs");
         }
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.epoch_start.give_up(epoch);
         }
         core.want_turn();
         if core.role() == EpochRole::Leading(epoch) {
-            core.answers.fail(fx);
+            core.replies.fail(fx);
             self.requests.leave();
             self.reads.leave();
             self.leave(epoch, fx);
@@ -170,9 +170,9 @@ impl Engine {
         for (from, part) in reads {
             self.requests.receive_read(&mut self.core, from, part, fx);
         }
-        marks.into_iter().for_each(|from| self.mark(from, fx));
+        marks.into_iter().for_each(|from| self.collect_cuts(from, fx));
         if let Some(coordinator) = &mut self.coordinator {
-            coordinator.checkpoint.mark_again(&mut self.core, fx);
+            coordinator.checkpoint.collect_cuts_again(&mut self.core, fx);
         }
     }
 }

@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 
 use crate::engine::Effects;
-use crate::request::{Answer, Error, Reply, RequestId};
+use crate::request::{Error, Reply, ReplyBody, RequestId};
 
 /// The pending requests. There are few, because clients cannot issue them.
 #[derive(Default)]
-pub struct PeerDigests(BTreeMap<RequestId, Asked>);
+pub struct PeerDigests(BTreeMap<RequestId, PendingDigest>);
 
-struct Asked {
+struct PendingDigest {
     member: u64,
     /// The request's deadline.
     due_ms: u64,
@@ -22,22 +22,22 @@ struct Asked {
 impl PeerDigests {
     /// Waits for a response from `member` until `due_ms`.
     pub fn expect(&mut self, id: RequestId, member: u64, due_ms: u64) {
-        self.0.insert(id, Asked { member, due_ms });
+        self.0.insert(id, PendingDigest { member, due_ms });
     }
 
     /// Consumes the response to a digest request, and hands back any other response.
     pub fn receive(
         &mut self,
         id: RequestId,
-        answer: Result<Answer, Error>,
+        reply: Result<Reply, Error>,
         fx: &mut Effects,
-    ) -> Option<Result<Answer, Error>> {
+    ) -> Option<Result<Reply, Error>> {
         if self.0.remove(&id).is_none() {
-            return Some(answer);
+            return Some(reply);
         }
-        let is_digest = |answer: &Answer| matches!(answer.reply, Reply::Hash { .. });
-        let answer = answer.and_then(|it| is_digest(&it).then_some(it).ok_or(Error::Timeout));
-        fx.answers.push((id, answer));
+        let is_digest = |reply: &Reply| matches!(reply.body, ReplyBody::Hash { .. });
+        let reply = reply.and_then(|it| is_digest(&it).then_some(it).ok_or(Error::Timeout));
+        fx.replies.push((id, reply));
         None
     }
 
@@ -51,8 +51,8 @@ impl PeerDigests {
         self.fail(|pending| pending.due_ms <= now_ms, fx);
     }
 
-    fn fail(&mut self, is_lost: impl Fn(&Asked) -> bool, fx: &mut Effects) {
+    fn fail(&mut self, is_lost: impl Fn(&PendingDigest) -> bool, fx: &mut Effects) {
         let lost = self.0.extract_if(.., |_, pending| is_lost(pending));
-        fx.answers.extend(lost.map(|(id, _)| (id, Err(Error::Timeout))));
+        fx.replies.extend(lost.map(|(id, _)| (id, Err(Error::Timeout))));
     }
 }

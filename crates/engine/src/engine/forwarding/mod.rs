@@ -17,11 +17,11 @@ pub mod stop_notices;
 
 use std::collections::BTreeSet;
 
-use crate::engine::requests::answers::{
+use crate::engine::requests::replies::{
     FollowerRequest, Intake, READ_INDEX, RequestStage, is_forwarded,
 };
-use crate::engine::{Asker, Core, Effects, Engine, EpochRole, PeerMessage, Then};
-use crate::request::{Answer, Error, Request, RequestId};
+use crate::engine::{Core, Effects, Engine, EpochRole, PeerMessage, RemoteOrigin, WaitAction};
+use crate::request::{Error, Reply, Request, RequestId};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
 
@@ -32,13 +32,13 @@ pub enum Message {
     StopNotice {
         from: u64,
         /// Identifies the notice on that member.
-        asker: Asker,
+        requester: RemoteOrigin,
     },
 }
 
 pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
-    let Message::StopNotice { from, asker } = message;
-    engine.forwarding.receive_stop_notice(&engine.core, from, asker, fx);
+    let Message::StopNotice { from, requester } = message;
+    engine.forwarding.receive_stop_notice(&engine.core, from, requester, fx);
 }
 
 /// A request times out after this long plus two election timeouts, as in etcd.
@@ -59,18 +59,18 @@ const ALONE_AFTER_MS: u64 = 1000;
 const STALLED_DISK_TIMEOUT_MS: u64 = 1000;
 
 /// Retry interval for requesting a confirmed revision from the leader.
-const ASK_AGAIN_MS: u64 = 500;
+const RETRY_MS: u64 = 500;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
 /// revision. The requests themselves are in
-/// [`Answers::as_follower`](crate::engine::requests::answers::Answers::as_follower).
+/// [`Replies::as_follower`](crate::engine::requests::replies::Replies::as_follower).
 #[derive(Default)]
 pub struct Forwarding {
     /// The leader and its epoch.
     leader: Option<(u64, u64)>,
     /// The leader rejected a request because it is not serving yet, or no longer. Requests wait for
     /// the next tick or another leader.
-    has_refused: bool,
+    has_rejected: bool,
     /// When `leader` changed. Set while earlier leaders may still respond to forwarded requests.
     replaced_ms: Option<u64>,
     /// The latest epoch whose leader has sent a stop notice.
@@ -87,10 +87,10 @@ pub struct Forwarding {
     /// Until this member serves clients: since when it has known no leader, and whether it is
     /// serving without one.
     alone_since_ms: Option<u64>,
-    answers_alone: bool,
+    serves_alone: bool,
     /// Counts of failed and of retried requests for a confirmed revision.
-    pub failed_asks: u64,
-    pub slow_asks: u64,
+    pub failed_read_indexes: u64,
+    pub slow_read_indexes: u64,
     /// Changes on every restart, so that responses to requests from an earlier run are ignored.
     session: u64,
 }
@@ -104,7 +104,7 @@ struct ReadIndex {
 }
 
 /// Which member can serve a request.
-enum AnsweredBy {
+enum Responder {
     /// This member, from local data.
     This,
     /// This member, once it has applied a revision confirmed by the leader.
@@ -115,20 +115,20 @@ enum AnsweredBy {
 
 /// Whether any member can serve the request from local data.
 pub fn needs_no_leader(request: &Request) -> bool {
-    matches!(responder(request), AnsweredBy::This)
+    matches!(responder(request), Responder::This)
 }
 
-fn responder(request: &Request) -> AnsweredBy {
+fn responder(request: &Request) -> Responder {
     match request {
-        Request::Range(range) if range.serializable => AnsweredBy::This,
+        Request::Range(range) if range.serializable => Responder::This,
         // The pinned range's revision is already confirmed.
         Request::Slice(_)
         | Request::HashKv { .. }
         | Request::Hash
         | Request::Checkpoint
         | Request::Status
-        | Request::Watermark => AnsweredBy::This,
-        Request::Range(_) | Request::ReadIndex => AnsweredBy::ThisConfirmed,
+        | Request::Watermark => Responder::This,
+        Request::Range(_) | Request::ReadIndex => Responder::ThisConfirmed,
         Request::Put(_)
         | Request::DeleteRange(_)
         | Request::Txn(_)
@@ -145,7 +145,7 @@ fn responder(request: &Request) -> AnsweredBy {
         | Request::Publish(_)
         | Request::Downgrade { .. }
         | Request::Auth { .. }
-        | Request::Import(_) => AnsweredBy::Leader,
+        | Request::Import(_) => Responder::Leader,
     }
 }
 
@@ -159,42 +159,42 @@ impl Forwarding {
     }
 
     fn accepting_leader(&self) -> Option<u64> {
-        self.leader().filter(|_| !self.has_refused)
+        self.leader().filter(|_| !self.has_rejected)
     }
 
     /// Starts a request that is waiting for a leader, if possible. Returns the request if it can be
     /// read locally right away.
     pub fn start(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) -> Option<Request> {
         let is_open = core.is_open();
-        let answers_here = is_open || self.answers_alone;
+        let serves_here = is_open || self.serves_alone;
         let (follows, is_restored) = (core.follows(), core.is_restored());
-        let waiting = core.answers.as_follower.get_mut(&id)?;
+        let waiting = core.replies.as_follower.get_mut(&id)?;
         let is_status = matches!(waiting.request, Request::Status);
         if waiting.stage != RequestStage::Waits || !follows {
             return None;
         }
         let responder = match waiting.request {
             // Another member wants the digest at a revision that this member may not have yet.
-            Request::HashKv { .. } if is_forwarded(id) => AnsweredBy::ThisConfirmed,
+            Request::HashKv { .. } if is_forwarded(id) => Responder::ThisConfirmed,
             _ => responder(&waiting.request),
         };
         match (responder, self.accepting_leader()) {
-            (AnsweredBy::This, _) if answers_here || is_status && is_restored => {
+            (Responder::This, _) if serves_here || is_status && is_restored => {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
             // Until this core is open, its W can be ahead of the leader's, so a later read on
             // another member could return older data (R7).
-            (AnsweredBy::ThisConfirmed, Some(_)) if is_open => {
+            (Responder::ThisConfirmed, Some(_)) if is_open => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);
                 core.want_turn();
             }
-            (AnsweredBy::Leader, Some(leader)) => {
+            (Responder::Leader, Some(leader)) => {
                 waiting.stage = RequestStage::Sent(leader);
                 let request = waiting.request.clone();
-                let asker = Asker { session: self.session, core: core.id, id };
-                fx.peers.push((leader, PeerMessage::Forward { asker, request }));
+                let requester = RemoteOrigin { session: self.session, core: core.id, id };
+                fx.peers.push((leader, PeerMessage::Forward { requester, request }));
             }
             _ => {}
         }
@@ -203,14 +203,14 @@ impl Forwarding {
 
     /// Requests a confirmed revision from the leader, if reads need one and no request is in
     /// flight.
-    pub fn ask_read_index(&mut self, core: &Core, fx: &mut Effects) {
+    pub fn request_read_index(&mut self, core: &Core, fx: &mut Effects) {
         let is_idle = self.read_index.is_some() || self.unconfirmed.is_empty();
         if is_idle || !core.follows() {
             return;
         }
         let Some(leader) = self.accepting_leader() else { return };
         // Some may have timed out.
-        self.unconfirmed.retain(|id| core.answers.as_follower.contains_key(id));
+        self.unconfirmed.retain(|id| core.replies.as_follower.contains_key(id));
         if self.unconfirmed.is_empty() {
             return;
         }
@@ -221,12 +221,12 @@ impl Forwarding {
             RequestId { number: READ_INDEX | self.numbers, permit: core.control.auth.permit() };
         let reads = std::mem::take(&mut self.unconfirmed);
         self.read_index = Some(ReadIndex { id, sent_ms: core.now_ms(), reads });
-        let asker = Asker { session: self.session, core: core.id, id };
-        fx.peers.push((leader, PeerMessage::Forward { asker, request: Request::ReadIndex }));
+        let requester = RemoteOrigin { session: self.session, core: core.id, id };
+        fx.peers.push((leader, PeerMessage::Forward { requester, request: Request::ReadIndex }));
     }
 
     /// Requests another member's digest at `revision`.
-    pub fn ask_digest(
+    pub fn request_digest(
         &mut self,
         core: &Core,
         id: RequestId,
@@ -235,67 +235,67 @@ impl Forwarding {
         fx: &mut Effects,
     ) {
         self.digests.expect(id, member, core.now_ms() + within_ms);
-        let asker = Asker { session: self.session, core: core.id, id };
+        let requester = RemoteOrigin { session: self.session, core: core.id, id };
         let request = Request::HashKv { revision };
-        fx.peers.push((member, PeerMessage::Forward { asker, request }));
+        fx.peers.push((member, PeerMessage::Forward { requester, request }));
     }
 
     /// Handles another member's response. If the old leader rejected the request, returns it so
     /// that this member executes it or forwards it to the new leader.
-    pub fn receive_answer(
+    pub fn receive_reply(
         &mut self,
         core: &mut Core,
-        asker: Asker,
-        answer: Result<Answer, Error>,
+        requester: RemoteOrigin,
+        reply: Result<Reply, Error>,
         fx: &mut Effects,
     ) -> Option<RequestId> {
-        if asker.session != self.session {
+        if requester.session != self.session {
             // A response to a request from before the last restart.
             return None;
         }
-        let (id, watermark) = (asker.id, core.order.watermark());
+        let (id, watermark) = (requester.id, core.order.watermark());
         if is_stop_notice(id) {
-            self.stop_notices.iter_mut().for_each(|notices| notices.answered(id, &answer));
+            self.stop_notices.iter_mut().for_each(|notices| notices.on_reply(id, &reply));
             return None;
         }
         if id.number & READ_INDEX != 0 {
             let ReadIndex { reads, .. } = self.read_index.take_if(|sent| sent.id == id)?;
-            match answer {
-                Ok(Answer { revision, .. }) => {
+            match reply {
+                Ok(Reply { revision, .. }) => {
                     for read in reads {
-                        core.waiting.push(revision, Then::Read(read));
+                        core.waiting.push(revision, WaitAction::Read(read));
                     }
                 }
-                // `ask_read_index` retries on the next tick, or as soon as the leader changes.
+                // `request_read_index` retries on the next tick, or as soon as the leader changes.
                 Err(_) => {
-                    self.failed_asks += 1;
-                    self.has_refused = true;
+                    self.failed_read_indexes += 1;
+                    self.has_rejected = true;
                     self.unconfirmed.extend(reads);
                 }
             }
             core.want_turn();
             return None;
         }
-        let answer = self.digests.receive(id, answer, fx)?;
-        let waiting = core.answers.as_follower.get_mut(&id)?;
+        let reply = self.digests.receive(id, reply, fx)?;
+        let waiting = core.replies.as_follower.get_mut(&id)?;
         let RequestStage::Sent(to) = waiting.stage else { return None };
-        match answer {
+        match reply {
             // A mismatched reply is a bug in the leader, which may still have executed the request.
-            Ok(answer) if !answer.reply.answers(&waiting.request) => {
-                core.answers.answer_as_follower(id, Err(Error::Timeout), fx);
+            Ok(reply) if !reply.body.matches(&waiting.request) => {
+                core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
             }
             // That member did not execute the request.
             Err(Error::NoLeader) => {
                 waiting.stage = RequestStage::Waits;
-                self.has_refused |= self.leader() == Some(to);
+                self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
             }
-            Ok(answer) if answer.revision > watermark => {
+            Ok(reply) if reply.revision > watermark => {
                 waiting.stage = RequestStage::Reads;
-                core.waiting.push(answer.revision, Then::Forwarded(id, Ok(answer)));
+                core.waiting.push(reply.revision, WaitAction::Forwarded(id, Ok(reply)));
                 core.want_turn();
             }
-            answer => core.answers.answer_as_follower(id, answer, fx),
+            reply => core.replies.reply_as_follower(id, reply, fx),
         }
         None
     }
@@ -303,8 +303,8 @@ impl Forwarding {
     /// Records that `member` leads in `epoch`. Returns true if that is new, in which case the
     /// caller must start all requests waiting for a leader.
     pub fn follow(&mut self, core: &Core, member: u64, epoch: u64) -> bool {
-        let is_old = self.leader.is_some_and(|(_, newest)| newest >= epoch);
-        if is_old || epoch <= self.over || core.leads() {
+        let is_old = self.leader.is_some_and(|(_, latest)| latest >= epoch);
+        if is_old || epoch <= self.over || core.is_leading() {
             return false;
         }
         self.set_leader(core, Some((member, epoch)));
@@ -313,9 +313,9 @@ impl Forwarding {
 
     fn set_leader(&mut self, core: &Core, leader: Option<(u64, u64)>) {
         (self.leader, self.replaced_ms) = (leader, Some(core.now_ms()));
-        self.has_refused = false;
+        self.has_rejected = false;
         if let Some(ReadIndex { reads, .. }) = self.read_index.take() {
-            self.failed_asks += 1;
+            self.failed_read_indexes += 1;
             self.unconfirmed.extend(reads);
         }
     }
@@ -326,7 +326,7 @@ impl Forwarding {
         if self.leader() == Some(member) {
             self.set_leader(core, None);
         }
-        core.answers.fail_sent(|to| to == member, fx);
+        core.replies.fail_sent(|to| to == member, fx);
         self.stop_notices.iter_mut().for_each(|notices| notices.member_gone(member));
         self.digests.member_gone(member, fx);
     }
@@ -341,23 +341,29 @@ impl Forwarding {
     /// Whether this member can exit without losing forwarded requests: all peers have acknowledged
     /// its stop notices or timed out. Always true for a single member or a leader, which send no
     /// notices.
-    pub fn may_end(&self, core: &Core) -> bool {
-        let are_answered = |notices: &StopNotices| notices.are_answered(core.now_ms());
+    pub fn can_exit(&self, core: &Core) -> bool {
+        let have_replies = |notices: &StopNotices| notices.have_replies(core.now_ms());
         core.members.is_alone
-            || core.leads()
-            || self.stop_notices.as_ref().is_some_and(are_answered)
+            || core.is_leading()
+            || self.stop_notices.as_ref().is_some_and(have_replies)
     }
 
     /// Stops forwarding requests to a member that is shutting down.
-    pub fn receive_stop_notice(&mut self, core: &Core, from: u64, asker: Asker, fx: &mut Effects) {
+    pub fn receive_stop_notice(
+        &mut self,
+        core: &Core,
+        from: u64,
+        requester: RemoteOrigin,
+        fx: &mut Effects,
+    ) {
         if let Some((leader, epoch)) = self.leader
             && leader == from
         {
             self.over = epoch;
             self.set_leader(core, None);
         }
-        let answer = Ok(StopNotices::answer(core));
-        fx.peers.push((from, PeerMessage::Answered { asker, answer }));
+        let reply = Ok(StopNotices::reply(core));
+        fx.peers.push((from, PeerMessage::Reply { requester, reply }));
     }
 
     /// Called on becoming leader. Returns the waiting requests, which this member must now execute.
@@ -365,31 +371,31 @@ impl Forwarding {
         self.set_leader(core, None);
         self.unconfirmed.clear();
         // The epoch includes every acknowledged write, so these replies are valid.
-        let answers = core.waiting.take_over();
+        let replies = core.waiting.take_over();
         // Requests already sent to an earlier leader still get their response from it.
         let is_here = |_: &_, it: &mut FollowerRequest| !matches!(it.stage, RequestStage::Sent(_));
-        let waiting: Vec<_> = core.answers.as_follower.extract_if(.., is_here).collect();
-        let mut answered = BTreeSet::new();
-        for (id, answer) in answers {
-            answered.insert(id);
-            fx.answers.push((id, answer));
+        let waiting: Vec<_> = core.replies.as_follower.extract_if(.., is_here).collect();
+        let mut replied = BTreeSet::new();
+        for (id, reply) in replies {
+            replied.insert(id);
+            fx.replies.push((id, reply));
         }
-        let waiting = waiting.into_iter().filter(|(id, _)| !answered.contains(id));
+        let waiting = waiting.into_iter().filter(|(id, _)| !replied.contains(id));
         waiting.map(|(id, FollowerRequest { request, .. })| (id, request)).collect()
     }
 
     /// Starts serving without a leader, if none has been known for a while and this member has
     /// everything that it ever exposed. Returns true on that transition; the caller must then start
     /// all waiting requests.
-    pub fn begin_to_answer_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
+    pub fn start_serving_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
         if core.is_open() || core.order.leader().id().is_some() {
-            (self.alone_since_ms, self.answers_alone) = (None, false);
+            (self.alone_since_ms, self.serves_alone) = (None, false);
             return false;
         }
         let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms());
         let has_waited = core.now_ms() >= since_ms + ALONE_AFTER_MS;
-        let is_new = !self.answers_alone && core.is_restored() && is_all_proven && has_waited;
-        self.answers_alone |= is_new;
+        let is_new = !self.serves_alone && core.is_restored() && is_all_proven && has_waited;
+        self.serves_alone |= is_new;
         is_new
     }
 
@@ -405,37 +411,37 @@ impl Forwarding {
     ) -> bool {
         let now_ms = core.now_ms();
         let wait_ms = REQUEST_TIMEOUT_MS + 2 * crate::lane::ELECTION_TICKS as u64 * raft_tick_ms;
-        if core.order.hangs(now_ms) {
+        if core.order.is_stalled(now_ms) {
             let is_late = |id: &RequestId| {
-                let waiting = core.answers.as_follower.get(id);
+                let waiting = core.replies.as_follower.get(id);
                 waiting.is_some_and(|waiting| now_ms >= waiting.since_ms + STALLED_DISK_TIMEOUT_MS)
             };
             let late: Vec<_> = core.waiting.as_follower().filter(is_late).collect();
             for id in late {
-                core.answers.answer_as_follower(id, Err(Error::Timeout), fx);
+                core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
             }
         }
         self.digests.tick(now_ms, fx);
         // Request IDs ascend in arrival order.
-        let waiting = core.answers.as_follower.iter();
+        let waiting = core.replies.as_follower.iter();
         let old = waiting.take_while(|(_, it)| now_ms >= it.since_ms.max(last_part_ms) + wait_ms);
         let is_late = |(id, waiting): &(&RequestId, &FollowerRequest)| match waiting.stage {
             RequestStage::Runs => false,
             _ => !is_forwarded(**id) || now_ms >= waiting.since_ms + DIGEST_TIMEOUT_MS,
         };
         for id in old.filter(is_late).map(|(id, _)| *id).collect::<Vec<_>>() {
-            core.answers.answer_as_follower(id, Err(Error::Timeout), fx);
+            core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
         }
         if self.replaced_ms.take_if(|at_ms| now_ms >= *at_ms + OLD_LEADER_GRACE_MS).is_some() {
             let leader = self.leader();
-            core.answers.fail_sent(|to| leader != Some(to), fx);
+            core.replies.fail_sent(|to| leader != Some(to), fx);
         }
-        let is_late = |sent: &mut ReadIndex| now_ms >= sent.sent_ms + ASK_AGAIN_MS;
+        let is_late = |sent: &mut ReadIndex| now_ms >= sent.sent_ms + RETRY_MS;
         if let Some(ReadIndex { reads, .. }) = self.read_index.take_if(is_late) {
-            self.slow_asks += 1;
+            self.slow_read_indexes += 1;
             self.unconfirmed.extend(reads);
         }
-        std::mem::take(&mut self.has_refused)
+        std::mem::take(&mut self.has_rejected)
     }
 
     /// Accepts a request forwarded by another member and returns its local ID. Rejects it if this
@@ -445,29 +451,29 @@ impl Forwarding {
         &mut self,
         core: &mut Core,
         from: u64,
-        asker: Asker,
+        requester: RemoteOrigin,
         request: &Request,
         fx: &mut Effects,
     ) -> Option<RequestId> {
-        if is_stop_notice(asker.id) {
+        if is_stop_notice(requester.id) {
             // Every core forwards requests to that member, so all must know.
-            core.send_to_all(|| Message::StopNotice { from, asker }, fx);
+            core.send_to_all(|| Message::StopNotice { from, requester }, fx);
             return None;
         }
         let accepts = match core.role() {
             _ if core.is_stopping() => false,
-            EpochRole::Leading(_) => core.answers.intake == Intake::Open,
+            EpochRole::Leading(_) => core.replies.intake == Intake::Open,
             EpochRole::Following => matches!(request, Request::HashKv { .. }),
             EpochRole::Leaving(_) => false,
         };
         self.numbers += 1;
         let accepted = match accepts {
-            true => core.answers.expect_forwarded(from, asker, self.numbers, request),
+            true => core.replies.expect_forwarded(from, requester, self.numbers, request),
             false => None,
         };
         if accepted.is_none() {
-            let answer = Err(if accepts { Error::TooManyRequests } else { Error::NoLeader });
-            fx.peers.push((from, PeerMessage::Answered { asker, answer }));
+            let reply = Err(if accepts { Error::TooManyRequests } else { Error::NoLeader });
+            fx.peers.push((from, PeerMessage::Reply { requester, reply }));
         }
         accepted
     }

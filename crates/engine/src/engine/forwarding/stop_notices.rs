@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 
 use cored_store::types::Revision;
 
-use crate::engine::requests::answers::STOP_NOTICE;
-use crate::engine::{Asker, Core, Effects, PeerMessage};
-use crate::request::{Answer, Error, Reply, Request, RequestId};
+use crate::engine::requests::replies::STOP_NOTICE;
+use crate::engine::{Core, Effects, PeerMessage, RemoteOrigin};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 
 /// How long to wait for the acknowledgements.
 const ACK_TIMEOUT_MS: u64 = 1000;
@@ -43,22 +43,22 @@ impl StopNotices {
             let permit = core.control.auth.permit();
             let id = RequestId { number: STOP_NOTICE | count, permit };
             open.insert(id, StopNotice { to, missing: None });
-            let asker = Asker { session, core: core.id, id };
-            fx.peers.push((to, PeerMessage::Forward { asker, request: Request::ReadIndex }));
+            let requester = RemoteOrigin { session, core: core.id, id };
+            fx.peers.push((to, PeerMessage::Forward { requester, request: Request::ReadIndex }));
         }
         StopNotices { open, sent_ms: core.now_ms() }
     }
 
     /// A core's acknowledgement of a stop notice. Its revision field carries the member's core
     /// count.
-    pub fn answer(core: &Core) -> Answer {
-        Answer { revision: Revision(core.core_count.into()), reply: Reply::Done }
+    pub fn reply(core: &Core) -> Reply {
+        Reply { revision: Revision(core.core_count.into()), body: ReplyBody::Done }
     }
 
     /// Counts an acknowledgement from one of a peer's cores.
-    pub fn answered(&mut self, id: RequestId, answer: &Result<Answer, Error>) {
-        let (Some(notice), Ok(answer)) = (self.open.get_mut(&id), answer) else { return };
-        let Revision(cores) = answer.revision;
+    pub fn on_reply(&mut self, id: RequestId, reply: &Result<Reply, Error>) {
+        let (Some(notice), Ok(reply)) = (self.open.get_mut(&id), reply) else { return };
+        let Revision(cores) = reply.revision;
         let missing = notice.missing.get_or_insert(cores);
         *missing -= 1;
         if *missing <= 0 {
@@ -72,7 +72,7 @@ impl StopNotices {
     }
 
     /// Whether all peers have acknowledged, or the timeout has passed.
-    pub fn are_answered(&self, now_ms: u64) -> bool {
+    pub fn have_replies(&self, now_ms: u64) -> bool {
         self.open.is_empty() || now_ms >= self.sent_ms + ACK_TIMEOUT_MS
     }
 }
@@ -87,14 +87,14 @@ mod tests {
         let notice = |to| StopNotice { to, missing: None };
         let open = [(id(0), notice(2)), (id(1), notice(3)), (id(2), notice(4))].into();
         let mut notices = StopNotices { open, sent_ms: 100 };
-        let of_cores = |cores| Ok(Answer { revision: Revision(cores), reply: Reply::Done });
-        notices.answered(id(0), &of_cores(3));
-        notices.answered(id(1), &of_cores(1));
-        notices.answered(id(0), &of_cores(3));
+        let of_cores = |cores| Ok(Reply { revision: Revision(cores), body: ReplyBody::Done });
+        notices.on_reply(id(0), &of_cores(3));
+        notices.on_reply(id(1), &of_cores(1));
+        notices.on_reply(id(0), &of_cores(3));
         notices.member_gone(4);
-        assert!(!notices.are_answered(101), "a core of member 2 has not acknowledged");
-        assert!(notices.are_answered(100 + ACK_TIMEOUT_MS), "the wait times out");
-        notices.answered(id(0), &of_cores(3));
-        assert!(notices.are_answered(101));
+        assert!(!notices.have_replies(101), "a core of member 2 has not acknowledged");
+        assert!(notices.have_replies(100 + ACK_TIMEOUT_MS), "the wait times out");
+        notices.on_reply(id(0), &of_cores(3));
+        assert!(notices.have_replies(101));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::engine::transfer::disk_comparison::DiskComparison;
 use crate::engine::{Core, Effects, PeerMessage};
-use crate::lane::{Committed, ELECTION_TICKS, Output, RaftMessage};
+use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
 
 pub struct LogWriter {
     /// The number of the last turn that logged records.
@@ -40,7 +40,7 @@ pub struct LaneProgress {
     /// The latest [confirmation round](crate::engine::confirmation::rounds) that a quorum has
     /// confirmed.
     pub confirmed: Option<u64>,
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntry>,
     /// Whether the group may have more output right away.
     pub has_more: bool,
 }
@@ -80,12 +80,12 @@ impl LogWriter {
     }
 
     /// Whether this follower drops the entries in `message` because its disk backlog is too large.
-    pub fn refuses(&self, core: &Core, message: &PeerMessage) -> bool {
+    pub fn rejects(&self, core: &Core, message: &PeerMessage) -> bool {
         self.waiting_bytes > core.limits.log_backlog_bytes && message.entry_bytes() > 0
     }
 
     /// Assigns this turn the number by which the drive loop reports its records as durable.
-    fn number_turn(&mut self, since_ms: u64, fx: &mut Effects) {
+    fn assign_turn_number(&mut self, since_ms: u64, fx: &mut Effects) {
         if fx.turn.is_none() {
             self.turn += 1;
             fx.turn = Some(self.turn);
@@ -109,7 +109,7 @@ impl LogWriter {
             let lane = state.lane();
             if let Some(record) = state.group.commit_record() {
                 fx.records.push((lane, record));
-                self.number_turn(now_ms, fx);
+                self.assign_turn_number(now_ms, fx);
             }
         }
     }
@@ -143,7 +143,7 @@ impl LogWriter {
     /// Sends a peer message once all of this core's records are durable.
     fn send_when_durable(&mut self, to: u64, message: PeerMessage, fx: &mut Effects) {
         match self.unpersisted.back_mut() {
-            Some(newest) => newest.messages.push((to, message)),
+            Some(latest) => latest.messages.push((to, message)),
             None => fx.peers.push((to, message)),
         }
     }
@@ -151,9 +151,9 @@ impl LogWriter {
     /// On the coordinator, notifies `member` if it has been removed. It then exits, so this member
     /// must never need its vote again, even after a restart. The membership must therefore be in
     /// this member's own log, and the message waits until this core's records are durable.
-    pub fn tell_if_removed(&mut self, core: &Core, member: u64, fx: &mut Effects) {
+    pub fn notify_if_removed(&mut self, core: &Core, member: u64, fx: &mut Effects) {
         let is_logged = self.members_version >= core.members.configuration.version;
-        if core.is_coordinator() && is_logged && core.members.voters.is_without(member) {
+        if core.is_coordinator() && is_logged && core.members.voters.excludes(member) {
             let message = PeerMessage::Members(Arc::clone(&core.members.configuration));
             self.send_when_durable(member, message, fx);
         }
@@ -171,7 +171,7 @@ impl LogWriter {
         let lane = group.lane();
         let mut out = Output::default();
         group.drain(&mut out);
-        let kept = group.forgotten();
+        let kept = group.evicted_index();
         let behind =
             out.behind.drain(..).map(|to| (to, PeerMessage::NeedsCheckpoint { lane, kept }));
         fx.peers.extend(behind);
@@ -187,17 +187,17 @@ impl LogWriter {
             fx.peers.extend(messages);
         } else {
             if let Some(last) = out.stored.last() {
-                self.number_turn(now_ms, fx);
+                self.assign_turn_number(now_ms, fx);
                 if let Some(index) = last.entry_index().filter(|_| group.is_leader()) {
                     self.comparison.logged(lane_index, index, self.turn, now_ms);
                 }
             }
-            let newest = self.unpersisted.back_mut().expect("not empty, or just added to");
+            let latest = self.unpersisted.back_mut().expect("not empty, or just added to");
             let entry_bytes: usize = out.stored.iter().map(|stored| stored.body.len()).sum();
-            newest.entry_bytes += entry_bytes;
+            latest.entry_bytes += entry_bytes;
             self.waiting_bytes += entry_bytes;
-            newest.readies.push((lane_index, ready));
-            newest.messages.extend(messages);
+            latest.readies.push((lane_index, ready));
+            latest.messages.extend(messages);
         }
         fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));
         let confirmed = out.confirmed.iter().copied().max();
@@ -211,13 +211,13 @@ impl LogWriter {
     }
 
     pub fn raft_tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) {
-        let hangs = self.hangs(core.now_ms(), raft_tick_ms);
-        self.comparison.tick(core, hangs, fx);
+        let is_stalled = self.is_stalled(core.now_ms(), raft_tick_ms);
+        self.comparison.tick(core, is_stalled, fx);
     }
 
     /// Whether no write has completed within an election timeout. Records also queue behind the
     /// previous write, so a slow disk does not count as stalled while writes keep completing.
-    pub fn hangs(&self, now_ms: u64, raft_tick_ms: u64) -> bool {
+    pub fn is_stalled(&self, now_ms: u64, raft_tick_ms: u64) -> bool {
         let timeout_ms = ELECTION_TICKS as u64 * raft_tick_ms;
         let since_ms = |oldest: &UnpersistedTurn| oldest.since_ms.max(self.persisted_ms);
         self.unpersisted.front().is_some_and(|oldest| now_ms >= since_ms(oldest) + timeout_ms)

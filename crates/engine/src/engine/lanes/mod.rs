@@ -35,7 +35,7 @@ impl Engine {
         let items = core.lanes[lane_index].proposals.commit(index);
         core.lanes[lane_index].group.applied(index);
         core.order.set_committed(lane, index);
-        let mut is_configured = !core.leads() && lane == LaneId(0);
+        let mut is_configured = !core.is_leading() && lane == LaneId(0);
         for (index, item) in items {
             match item {
                 TrackedRecord::Epoch => {
@@ -51,14 +51,14 @@ impl Engine {
             }
         }
         if is_configured
-            && let Some(configuration) = members::changes::newest_configuration(&done.committed)
+            && let Some(configuration) = members::changes::latest_configuration(&done.committed)
         {
             // Without the commit index, a restarted member could request votes from removed
             // members.
             self.log.log_members(&mut self.core, configuration.version, fx);
             members::changes::send_configuration(&mut self.core, configuration, fx);
         }
-        if !self.core.leads() {
+        if !self.core.is_leading() {
             epoch::follower::send_committed(&mut self.core, lane_index, done.committed, fx);
         }
     }

@@ -34,7 +34,7 @@ struct InFlightRevision {
     /// The index of its entry; `u64::MAX` until it is proposed.
     index: u64,
     /// Whether all affected shards have applied it.
-    is_installed: bool,
+    is_applied: bool,
 }
 
 /// An entry that has an index but has not been passed to Raft yet: a part of a large revision, or
@@ -53,7 +53,7 @@ pub struct Proposals {
     /// This turn's records.
     batch: Vec<u8>,
     /// The highest revision or stamp in the batch.
-    newest: Revision,
+    latest: Revision,
     batch_items: Vec<TrackedRecord>,
     /// The tracked records of proposed entries, by index.
     proposed_items: VecDeque<(u64, Vec<TrackedRecord>)>,
@@ -78,9 +78,9 @@ impl Proposals {
         Proposals { window_bytes, ..Proposals::default() }
     }
 
-    /// Called on becoming leader. The entries up to `installed` are applied or void.
-    pub fn begin(&mut self, installed: u64) {
-        self.covered = installed;
+    /// Called on becoming leader. The entries up to `applied` are applied or void.
+    pub fn begin(&mut self, applied: u64) {
+        self.covered = applied;
         // These belong to the previous epoch.
         self.uncovered.clear();
     }
@@ -89,7 +89,7 @@ impl Proposals {
     /// next epoch reuses them.
     pub fn leave(&mut self) {
         self.batch.clear();
-        self.newest = Revision::ZERO;
+        self.latest = Revision::ZERO;
         self.batch_items.clear();
         self.proposed_items.clear();
         self.flights.clear();
@@ -101,8 +101,8 @@ impl Proposals {
 
     /// Returns the latest entry up to which `watermark` covers everything.
     pub fn cover(&mut self, watermark: Revision) -> u64 {
-        while let Some((index, newest)) = self.uncovered.front()
-            && *newest <= watermark
+        while let Some((index, latest)) = self.uncovered.front()
+            && *latest <= watermark
             && *index <= self.committed
         {
             self.covered = *index;
@@ -117,7 +117,7 @@ impl Proposals {
     }
 
     /// Whether another record may be appended. Must be checked before taking a revision (R3).
-    pub fn accept_writes(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.bytes_in_flight + self.queued_bytes + self.batch.len() < IN_FLIGHT_BYTES_MAX
     }
 
@@ -127,22 +127,22 @@ impl Proposals {
         &mut self.batch
     }
 
-    /// Tracks the revision of a record just appended to the batch. Unless `is_installed` is set,
-    /// [`Proposals::installed`] must follow.
-    pub fn add_revision(&mut self, group: &mut Group, revision: Revision, is_installed: bool) {
-        self.newest = self.newest.max(revision);
-        self.flights.push_back(InFlightRevision { revision, index: u64::MAX, is_installed });
+    /// Tracks the revision of a record just appended to the batch. Unless `is_applied` is set,
+    /// [`Proposals::applied`] must follow.
+    pub fn add_revision(&mut self, group: &mut Group, revision: Revision, is_applied: bool) {
+        self.latest = self.latest.max(revision);
+        self.flights.push_back(InFlightRevision { revision, index: u64::MAX, is_applied });
         self.propose_if_large(group);
     }
 
     /// Tracks a record without a revision that was just appended to the batch.
     pub fn add_item(&mut self, group: &mut Group, item: TrackedRecord, stamp: Option<Revision>) {
-        self.newest = self.newest.max(stamp.unwrap_or(Revision::ZERO));
+        self.latest = self.latest.max(stamp.unwrap_or(Revision::ZERO));
         self.batch_items.push(item);
         self.propose_if_large(group);
     }
 
-    /// If this member has just lost the lane, the batch is kept: `Engine::check_lead` ends the
+    /// If this member has just lost the lane, the batch is kept: `Engine::check_leadership` ends the
     /// epoch at the end of this turn.
     fn propose_if_large(&mut self, group: &mut Group) {
         if self.batch.len() > BATCH_BYTES_MAX && group.is_leader() {
@@ -154,12 +154,12 @@ impl Proposals {
     /// Later entries queue behind them, so the lane's revisions still ascend.
     pub fn add_part(&mut self, group: &Group, revision: Revision, part: Part, chunk: Arc<Chunk>) {
         self.enqueue_batch(group);
-        self.newest = self.newest.max(revision);
+        self.latest = self.latest.max(revision);
         if part.is_last {
             self.flights.push_back(InFlightRevision {
                 revision,
                 index: u64::MAX,
-                is_installed: false,
+                is_applied: false,
             });
         }
         let mut header = Vec::new();
@@ -183,7 +183,7 @@ impl Proposals {
     ///
     /// # Panics
     /// If this member does not lead the lane, because the batch's revisions would leave a gap (R3).
-    /// `Engine::check_lead` runs before a turn's batches are proposed.
+    /// `Engine::check_leadership` runs before a turn's batches are proposed.
     pub fn propose(&mut self, group: &mut Group) {
         self.enqueue_batch(group);
         while let Some(QueuedEntry { index, mut data, part }) = self
@@ -212,7 +212,7 @@ impl Proposals {
         let index = self.queue.back().map_or_else(|| group.last_index(), |last| last.index) + 1;
         self.queued_bytes += data.len();
         self.queue.push_back(QueuedEntry { index, data, part });
-        self.uncovered.push_back((index, self.newest));
+        self.uncovered.push_back((index, self.latest));
         for flight in self.flights.iter_mut().rev() {
             if flight.index != u64::MAX {
                 break;
@@ -246,11 +246,11 @@ impl Proposals {
     }
 
     /// Marks revisions `first` to `last` as applied in all shards.
-    pub fn installed(&mut self, first: Revision, last: Revision) {
+    pub fn applied(&mut self, first: Revision, last: Revision) {
         let from = self.flights.partition_point(|flight| flight.revision < first);
         let flights = self.flights.range_mut(from..);
         let flights = flights.take_while(|flight| flight.revision <= last);
-        flights.for_each(|flight| flight.is_installed = true);
+        flights.for_each(|flight| flight.is_applied = true);
     }
 
     /// Finishes the revisions that are committed and applied in all shards (R2). Returns whether
@@ -259,7 +259,7 @@ impl Proposals {
         let before = self.flights.len();
         while let Some(flight) = self.flights.front()
             && flight.index <= self.committed
-            && flight.is_installed
+            && flight.is_applied
         {
             self.flights.pop_front();
         }
@@ -300,11 +300,11 @@ mod tests {
     use cored_store::types::LaneId;
 
     use super::*;
-    use crate::lane::{Recovered, Voters};
+    use crate::lane::{RecoveredLane, Voters};
 
     #[test]
     fn a_lane_that_was_just_lost_keeps_a_large_batch() {
-        let mut group = Group::new(LaneId(0), 1, &Voters::single(1), Recovered::default());
+        let mut group = Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
         let mut proposals = Proposals::new(32);
         proposals.batch().resize(2 * BATCH_BYTES_MAX, 0);
         proposals.add_revision(&mut group, Revision(2), true);

@@ -22,9 +22,9 @@ const UNRESPONSIVE_TICKS: u32 = 50;
 
 /// A request or claim that is waiting for latches.
 #[derive(Debug)]
-pub enum Waiting {
+pub enum LatchWaiter {
     /// A single-shard write.
-    Ask(Origin, Request),
+    Request(Origin, Request),
     /// A claim by a cross-shard operation.
     Claim(ClaimId, Claim, Want),
 }
@@ -43,7 +43,7 @@ pub struct LaneState {
     pub group: Group,
     /// What this member has appended to the lane as leader.
     pub proposals: Proposals,
-    pub latches: Latches<Waiting>,
+    pub latches: Latches<LatchWaiter>,
     pub moving: Option<MoveRole>,
     /// A move whose last chunk arrived before the new range map.
     pub arrived: Option<ClaimId>,
@@ -96,14 +96,14 @@ impl LaneState {
     /// Drops all in-flight records and latches when the epoch ends.
     pub fn leave(&mut self) {
         self.latches = Latches::default();
-        self.awaiting_keys.retain(|(_, message)| !message.is_of_epoch());
+        self.awaiting_keys.retain(|(_, message)| !message.is_epoch_scoped());
         self.proposals.leave();
         self.silent_ticks.clear();
     }
 
     /// See [`Proposals::add_revision`].
-    pub fn add_revision(&mut self, revision: Revision, is_installed: bool) {
-        self.proposals.add_revision(&mut self.group, revision, is_installed);
+    pub fn add_revision(&mut self, revision: Revision, is_applied: bool) {
+        self.proposals.add_revision(&mut self.group, revision, is_applied);
     }
 
     /// See [`Proposals::add_item`].
@@ -132,7 +132,7 @@ impl LaneState {
 
     /// Whether `member` has responded in the last two election timeouts. raft-rs resets its own
     /// activity flags after each one.
-    pub fn has_answered(&self, member: u64) -> bool {
+    pub fn has_responded(&self, member: u64) -> bool {
         self.group.has_heard_from(member)
             || self.group.matched(member) > 0 && !self.is_silent(member)
     }

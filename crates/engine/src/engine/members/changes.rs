@@ -5,15 +5,15 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::cluster::Named;
-use cored_store::redo::{Configuration, Reader, Record, Seen};
+use cored_store::cluster::MemberLabel;
+use cored_store::redo::{Configuration, Reader, Record, RecordRef};
 use cored_store::types::{CoreId, LaneId};
 
 use super::Message;
 use crate::engine::lanes::proposals::TrackedRecord;
-use crate::engine::{Core, Effects, ListChange, Note, Origin, PeerMessage};
-use crate::lane::{Committed, Voters};
-use crate::request::{Answer, Error, MemberChange, MemberError, Reply};
+use crate::engine::{Core, Effects, LogEvent, MembershipChange, Origin, PeerMessage};
+use crate::lane::{CommittedEntry, Voters};
+use crate::request::{Error, MemberChange, MemberError, Reply, ReplyBody};
 
 /// The default of etcd's `--max-learners`.
 const LEARNERS_MAX: usize = 1;
@@ -25,7 +25,7 @@ pub struct MemberChanges {
     waiting: VecDeque<(Origin, MemberChange)>,
     /// Clients waiting for their change to take effect, each with the member that it promotes, if
     /// any.
-    askers: Vec<(Origin, Option<u64>)>,
+    requesters: Vec<(Origin, Option<u64>)>,
     /// Pairs of a joining member and a core on whose lanes it has caught up.
     caught_up: BTreeSet<(u64, CoreId)>,
 }
@@ -34,7 +34,7 @@ pub struct MemberChanges {
 struct MemberChangeProgress {
     /// The client waiting for the configuration to commit, with the member that it promotes, if
     /// any.
-    asker: Option<(Origin, Option<u64>)>,
+    requester: Option<(Origin, Option<u64>)>,
     /// The number of lanes that have not yet committed an entry under the new configuration.
     lanes: u16,
 }
@@ -58,20 +58,20 @@ impl MemberChanges {
             && let Some((origin, change)) = self.waiting.pop_front()
         {
             let lane = &core.lanes[0];
-            let is_new = |member| core.members.voters.is_without(member);
-            let may_answer = |member| !is_new(member) && !lane.is_silent(member);
+            let is_new = |member| core.members.voters.excludes(member);
+            let may_reply = |member| !is_new(member) && !lane.is_silent(member);
             match changed(core, &change) {
                 Ok(changed)
-                    if has_live_quorum(core, &changed, |member| lane.has_answered(member)) =>
+                    if has_live_quorum(core, &changed, |member| lane.has_responded(member)) =>
                 {
                     self.begin(core, origin, &change, changed, fx);
                 }
                 // A new leader serves as soon as it has a quorum, so the others may yet respond.
-                Ok(changed) if has_live_quorum(core, &changed, may_answer) => {
+                Ok(changed) if has_live_quorum(core, &changed, may_reply) => {
                     return self.waiting.push_front((origin, change));
                 }
-                refused => {
-                    let error = refused.err().unwrap_or(MemberError::NotEnoughStarted);
+                rejected => {
+                    let error = rejected.err().unwrap_or(MemberError::NotEnoughStarted);
                     core.respond(origin, Err(Error::Member(error)), fx);
                 }
             }
@@ -104,11 +104,11 @@ impl MemberChanges {
         &mut self,
         core: &mut Core,
         mut configuration: Configuration,
-        asker: Option<(Origin, Option<u64>)>,
+        requester: Option<(Origin, Option<u64>)>,
     ) {
-        add_marks(core, &mut configuration);
+        add_directory_ids(core, &mut configuration);
         configuration.version += 1;
-        self.running = Some(MemberChangeProgress { asker, lanes: core.lane_count });
+        self.running = Some(MemberChangeProgress { requester, lanes: core.lane_count });
         // The configuration must be the first record of its entry. If this member has just lost the
         // lane, it cannot propose, and the epoch ends in this turn anyway.
         if core.lanes[0].group.is_leader() {
@@ -119,9 +119,12 @@ impl MemberChanges {
 
     /// On the leader, logs directory IDs that the membership is missing, unless a change is in
     /// progress.
-    pub fn log_marks(&mut self, core: &mut Core) {
+    pub fn log_directory_ids(&mut self, core: &mut Core) {
         let mut configuration = (*core.members.configuration).clone();
-        if core.leads() && self.running.is_none() && add_marks(core, &mut configuration) {
+        if core.is_leading()
+            && self.running.is_none()
+            && add_directory_ids(core, &mut configuration)
+        {
             self.log(core, configuration, None);
         }
     }
@@ -136,10 +139,10 @@ impl MemberChanges {
         }
         self.caught_up.clear();
         let mut changed = (*core.members.configuration).clone();
-        add_marks(core, &mut changed);
+        add_directory_ids(core, &mut changed);
         // Without its directory ID in the membership, the others could reject it after a restart
         // even though they need its vote (R15). The cores will report again.
-        let is_listed = changed.birth == 0 || changed.marks.contains_key(&member);
+        let is_listed = changed.incarnation == 0 || changed.marks.contains_key(&member);
         if let Some(at) = changed.joining.iter().position(|joining| *joining == member)
             && is_listed
         {
@@ -150,16 +153,16 @@ impl MemberChanges {
 
     /// Responds to the client whose configuration was just committed. The response to a promotion
     /// waits until the member can vote.
-    pub fn answer(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.askers.extend(self.running.as_mut().and_then(|running| running.asker.take()));
+    pub fn reply(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.requesters.extend(self.running.as_mut().and_then(|running| running.requester.take()));
         let configuration = Arc::clone(&core.members.configuration);
-        let done = |asker: &mut (Origin, Option<u64>)| {
-            asker.1.is_none_or(|promoted| !configuration.joining.contains(&promoted))
+        let done = |requester: &mut (Origin, Option<u64>)| {
+            requester.1.is_none_or(|promoted| !configuration.joining.contains(&promoted))
         };
-        for (origin, _) in self.askers.extract_if(.., done) {
+        for (origin, _) in self.requesters.extract_if(.., done) {
             let members = core.control.known_members(&configuration).members;
-            let (revision, reply) = (core.order.watermark(), Reply::Members(members));
-            core.respond(origin, Ok(Answer { revision, reply }), fx);
+            let (revision, body) = (core.order.watermark(), ReplyBody::Members(members));
+            core.respond(origin, Ok(Reply { revision, body }), fx);
         }
     }
 
@@ -178,16 +181,17 @@ impl MemberChanges {
 
 /// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
 /// recorded ID never changes. A single member needs none.
-pub fn add_marks(core: &Core, list: &mut Configuration) -> bool {
-    let Some(own) = core.marks.get(&core.members.id).filter(|_| list.members.len() > 1) else {
+pub fn add_directory_ids(core: &Core, list: &mut Configuration) -> bool {
+    let Some(own) = core.directory_ids.get(&core.members.id).filter(|_| list.members.len() > 1)
+    else {
         return false;
     };
-    if list.birth == 0 {
-        list.birth = *own;
+    if list.incarnation == 0 {
+        list.incarnation = *own;
     }
     let before = list.marks.len();
     for member in &list.members {
-        if let Some(mark) = core.marks.get(&member.id) {
+        if let Some(mark) = core.directory_ids.get(&member.id) {
             list.marks.entry(member.id).or_insert(*mark);
         }
     }
@@ -197,7 +201,7 @@ pub fn add_marks(core: &Core, list: &mut Configuration) -> bool {
 /// The configuration after `change`, with the version not yet incremented.
 fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberError> {
     let configuration = (*core.members.configuration).clone();
-    let Configuration { version, mut members, mut joining, mut marks, birth } = configuration;
+    let Configuration { version, mut members, mut joining, mut marks, incarnation } = configuration;
     let find = |id: u64| members.iter().position(|member| member.id == id);
     let has_url = |url: &String| members.iter().any(|member| member.peer_ur_ls.contains(url));
     match change {
@@ -241,7 +245,7 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
             members[at].peer_ur_ls.clone_from(peer_urls);
         }
     }
-    Ok(Configuration { version, members, joining, marks, birth })
+    Ok(Configuration { version, members, joining, marks, incarnation })
 }
 
 /// Whether this member and those for which `runs` is true form a quorum after the change, both with
@@ -260,8 +264,8 @@ fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> b
 }
 
 /// Reports to the coordinator which joining members have caught up on this core's lanes.
-pub fn tell_caught_up(core: &mut Core, fx: &mut Effects) {
-    if !core.leads() || core.members.configuration.joining.is_empty() {
+pub fn report_caught_up(core: &mut Core, fx: &mut Effects) {
+    if !core.is_leading() || core.members.configuration.joining.is_empty() {
         return;
     }
     for member in core.members.configuration.joining.clone() {
@@ -283,21 +287,24 @@ pub fn note_changes(core: &Core, configuration: &Configuration, fx: &mut Effects
         let urls = || member.peer_ur_ls.clone();
         let has_joined = |list: &Configuration| !list.joining.contains(&member.id);
         let change = match find(&before, member.id) {
-            None => ListChange::Added { urls: urls(), is_learner: member.is_learner },
-            Some(known) if known.is_learner && !member.is_learner => ListChange::Promoted,
-            Some(known) if known.peer_ur_ls != urls() => ListChange::Updated { urls: urls() },
-            Some(_) if has_joined(&after) && !has_joined(&before) => ListChange::Votes,
+            None => MembershipChange::Added { urls: urls(), is_learner: member.is_learner },
+            Some(known) if known.is_learner && !member.is_learner => MembershipChange::Promoted,
+            Some(known) if known.peer_ur_ls != urls() => MembershipChange::Updated { urls: urls() },
+            Some(_) if has_joined(&after) && !has_joined(&before) => MembershipChange::Votes,
             Some(_) => continue,
         };
-        fx.notes.push(Note::Member { member: Named::of(member), change });
+        fx.log_events.push(LogEvent::Member { member: MemberLabel::of(member), change });
     }
     for member in before.members.iter().filter(|member| find(&after, member.id).is_none()) {
-        fx.notes.push(Note::Member { member: Named::of(member), change: ListChange::Removed });
+        fx.log_events.push(LogEvent::Member {
+            member: MemberLabel::of(member),
+            change: MembershipChange::Removed,
+        });
     }
 }
 
 /// On the coordinator, passes the membership to the drive loop, which manages peer connections.
-pub fn tell_members(core: &Core, fx: &mut Effects) {
+pub fn publish_members(core: &Core, fx: &mut Effects) {
     if core.is_coordinator() {
         let known = core.control.known_members(&core.members.configuration);
         fx.members = Some(Arc::new(known));
@@ -306,9 +313,9 @@ pub fn tell_members(core: &Core, fx: &mut Effects) {
 
 /// The latest configuration in lane 0's `entries`. A configuration is always the first record of
 /// its entry.
-pub fn newest_configuration(entries: &[Committed]) -> Option<Configuration> {
+pub fn latest_configuration(entries: &[CommittedEntry]) -> Option<Configuration> {
     entries.iter().rev().find_map(|entry| match Reader::new(&entry.data).record() {
-        Ok(Some(Seen::Other(Record::Members(configuration)))) => Some(configuration),
+        Ok(Some(RecordRef::Other(Record::Members(configuration)))) => Some(configuration),
         _ => None,
     })
 }
@@ -324,7 +331,7 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
 
 /// Sends this member's configuration to its peers if it is a non-voter that has not heard from a
 /// leader for a while, to learn whether it was removed. A voter finds out when it campaigns.
-pub fn ask_whether_removed(core: &Core, fx: &mut Effects) {
+pub fn check_if_removed(core: &Core, fx: &mut Effects) {
     let is_voter = core.members.has_vote();
     if !is_voter && core.is_coordinator() && core.lanes[0].group.misses_leader() {
         let configuration = &core.members.configuration;
@@ -336,7 +343,7 @@ pub fn ask_whether_removed(core: &Core, fx: &mut Effects) {
 /// Handles a peer's configuration. A removed member exits only when a peer says so, because its own
 /// log does not show whether the others still need its vote.
 pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Effects) {
-    let births = (theirs.birth, core.members.configuration.birth);
+    let births = (theirs.incarnation, core.members.configuration.incarnation);
     if births.0 != births.1 && births.0 != 0 && births.1 != 0 {
         // The configuration belongs to another cluster.
         return;
@@ -348,7 +355,7 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
     fx.removed |= is_new && theirs.members.iter().all(|it| it.id != core.members.id);
     // A leader changes its quorum only through its own log: it counts acknowledgements given under
     // the old voters, and the others may already have a new leader.
-    if !core.leads() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
+    if !core.is_leading() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
         send_configuration(core, (**theirs).clone(), fx);
     }
 }

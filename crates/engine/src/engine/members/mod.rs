@@ -12,7 +12,7 @@
 //! a quorum.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
-//! the place of a lost one (`cluster::check_marks`). The first membership with directory IDs is
+//! the place of a lost one (`cluster::check_data_identity`). The first membership with directory IDs is
 //! committed before the cluster serves clients.
 //!
 //! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
@@ -45,7 +45,7 @@ pub enum Message {
 }
 
 impl Message {
-    pub fn is_of_epoch(&self) -> bool {
+    pub fn is_epoch_scoped(&self) -> bool {
         matches!(self, Message::Configured | Message::CaughtUp { .. })
     }
 }
@@ -75,30 +75,30 @@ impl Engine {
         let voters = &core.members.voters;
         core.lanes.iter_mut().for_each(|state| state.group.configure(voters));
         core.want_turn();
-        before.for_each(|member| self.log.tell_if_removed(core, member, fx));
-        changes::tell_members(core, fx);
+        before.for_each(|member| self.log.notify_if_removed(core, member, fx));
+        changes::publish_members(core, fx);
         if !core.members.has_vote() {
             // An earlier leader may have removed this member. raft-rs drops proposals from a leader
             // that is not a member.
             if core.lanes.iter().any(|state| state.group.is_leader()) {
-                core.note_why_lead_ends("it is no longer a voter");
+                core.set_step_down_reason("it is no longer a voter");
             }
             for state in &mut core.lanes {
                 // The others could still elect it.
-                if state.group.is_leader() || state.group.stands_for().is_some() {
+                if state.group.is_leader() || state.group.campaign_term().is_some() {
                     state.group.step_down();
                 }
             }
-            return self.check_lead(fx);
+            return self.check_leadership(fx);
         }
-        if !core.leads() {
+        if !core.is_leading() {
             return;
         }
         if core.members.is_alone {
-            core.answers.confirm_all(fx);
+            core.replies.confirm_all(fx);
         }
         if let Some(coordinator) = &mut self.coordinator {
-            coordinator.leading.members.answer(core, fx);
+            coordinator.leading.members.reply(core, fx);
         }
         let epoch = core.epoch();
         for lane in core.lanes.iter().map(LaneState::lane).collect::<Vec<_>>() {

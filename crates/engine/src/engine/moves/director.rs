@@ -7,7 +7,7 @@ use super::{Message, RangeMove};
 use crate::engine::control::records::ControlRecords;
 use crate::engine::operations::{self, ClaimResult, Want};
 use crate::engine::reports::REPORT_MS;
-use crate::engine::{Core, Decision, Effects, Note};
+use crate::engine::{Core, Decision, Effects, LogEvent};
 use crate::route::balance::{Balancer, LaneLoad, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
@@ -86,8 +86,8 @@ impl RangeMoves {
     }
 
     /// Records a core's load report.
-    pub fn load(&mut self, from: CoreId, asked: u64, loads: Vec<LaneLoad>) {
-        self.balancer.asked(from, asked);
+    pub fn load(&mut self, from: CoreId, requested: u64, loads: Vec<LaneLoad>) {
+        self.balancer.record_requests(from, requested);
         loads.into_iter().for_each(|load| self.balancer.report(load));
     }
 
@@ -132,7 +132,7 @@ impl RangeMoves {
         };
         planned.began_ms = Some(core.now_ms());
         let RangeMove { op, range, from, to } = planned.range_move.clone();
-        fx.notes.push(Note::Decision(Decision::Move { range: range.clone(), from, to }));
+        fx.log_events.push(LogEvent::Decision(Decision::Move { range: range.clone(), from, to }));
         let claim = Claim { ranges: vec![range], ..Claim::default() };
         let (kind, want) = (ClaimKind::First, Want::Latches);
         core.send(

@@ -21,7 +21,7 @@ use cored_store::types::{CoreId, KeyRange, LaneId};
 use crate::engine::{Effects, Engine};
 use crate::route::ClaimId;
 use crate::route::balance::LaneLoad;
-use crate::shard::Moving;
+use crate::shard::MoveChunk;
 
 #[derive(Debug)]
 pub enum Message {
@@ -30,13 +30,13 @@ pub enum Message {
     /// All writes in the range to be moved are committed.
     Settled,
     /// The next chunk of a moving range.
-    Piece { range_move: RangeMove, moving: Moving, last: bool },
+    Chunk { range_move: RangeMove, moving: MoveChunk, last: bool },
     /// The new owner has received the whole range.
     Arrived { op: ClaimId },
     /// The sender's load since its last report.
     Load {
         /// The number of requests.
-        asked: u64,
+        requested: u64,
         loads: Vec<LaneLoad>,
     },
 }
@@ -52,7 +52,7 @@ pub struct RangeMove {
 
 impl Message {
     /// Keys that have left their shard must arrive even after the epoch ends.
-    pub fn is_of_epoch(&self) -> bool {
+    pub fn is_epoch_scoped(&self) -> bool {
         matches!(self, Message::Settle { .. } | Message::Settled)
     }
 }
@@ -63,16 +63,16 @@ pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Eff
         Message::Settled => {
             engine.coordinate(|it, core| it.moves.settled(core, &mut it.leading.records));
         }
-        Message::Piece { range_move, moving, last } => {
-            for (from, message) in engine.core.receive_piece(range_move, moving, last, fx) {
+        Message::Chunk { range_move, moving, last } => {
+            for (from, message) in engine.core.receive_chunk(range_move, moving, last, fx) {
                 engine.message(from, message, fx);
             }
         }
         Message::Arrived { op } => engine.coordinate(|it, core| it.move_ended(core, op, fx)),
-        Message::Load { asked, loads } => {
+        Message::Load { requested, loads } => {
             engine.coordinate(|it, _| {
                 it.silent_cores.heard(from);
-                it.moves.load(from, asked, loads);
+                it.moves.load(from, requested, loads);
             });
         }
     }

@@ -4,14 +4,14 @@ use cored_store::types::CoreId;
 
 use super::{Message, RangeMove};
 use crate::engine::lanes::state::MoveRole;
-use crate::engine::{Core, Effects, Then, message};
-use crate::shard::Moving;
+use crate::engine::{Core, Effects, WaitAction, message};
+use crate::shard::MoveChunk;
 
 impl Core {
     /// Reports to the coordinator once all writes in a latched range are committed.
     pub fn settle(&mut self, range_move: &RangeMove) {
         let at = self.lane(range_move.from).shard.highest();
-        self.waiting.push(at, Then::Settled);
+        self.waiting.push(at, WaitAction::Settled);
     }
 
     /// Called when a new range map takes effect on this core. If it belongs to a move, starts
@@ -45,30 +45,30 @@ impl Core {
         }
     }
 
-    /// Sends the next chunk, of about `piece_bytes`, of each range that is moving away from this
+    /// Sends the next chunk, of about `chunk_bytes`, of each range that is moving away from this
     /// core.
-    pub fn send_pieces(&mut self, piece_bytes: usize, fx: &mut Effects) {
+    pub fn send_chunks(&mut self, chunk_bytes: usize, fx: &mut Effects) {
         for lane_index in 0..self.lanes.len() {
             let state = &mut self.lanes[lane_index];
             let Some(MoveRole::Sending(range_move)) = &state.moving else { continue };
             let range_move = range_move.clone();
-            let (moving, last) = state.shard.export(&range_move.range, piece_bytes);
+            let (moving, last) = state.shard.export(&range_move.range, chunk_bytes);
             if last {
                 state.moving = None;
             } else {
                 self.want_turn();
             }
             let to = self.core_of(range_move.to);
-            self.send(to, Message::Piece { range_move, moving, last }, fx);
+            self.send(to, Message::Chunk { range_move, moving, last }, fx);
         }
     }
 
     /// Imports a chunk of a range. After the last one, returns the messages that were waiting for
     /// it.
-    pub fn receive_piece(
+    pub fn receive_chunk(
         &mut self,
         range_move: RangeMove,
-        moving: Moving,
+        moving: MoveChunk,
         last: bool,
         fx: &mut Effects,
     ) -> Vec<(CoreId, message::Message)> {

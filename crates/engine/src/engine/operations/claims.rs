@@ -19,8 +19,8 @@ use std::sync::Arc;
 use cored_store::redo::{Chunk, Chunks, Part, Write};
 use cored_store::types::{LaneId, Revision};
 
-use super::{Installing, Message, Want};
-use crate::engine::{Core, Effects, Then};
+use super::{Message, RecordToApply, Want};
+use crate::engine::{Core, Effects, WaitAction};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
@@ -57,7 +57,7 @@ struct LoggedRecords {
     /// operation.
     revisions: (Revision, Revision),
     /// The number of shards that have not applied the records yet.
-    installs: usize,
+    applies: usize,
     /// For a large revision, the records not yet sent to the shards.
     unapplied: Option<VecDeque<LoggedChunk>>,
 }
@@ -69,10 +69,10 @@ struct LoggedChunk {
 }
 
 impl LoggedChunk {
-    fn decode(self) -> Installing {
+    fn decode(self) -> RecordToApply {
         let LoggedChunk { at, part, chunk } = self;
         let subs = part.map_or(0, |part| part.first_sub)..;
-        Installing { at, writes: subs.zip(chunk.writes().to_vec()).collect(), ends: None, part }
+        RecordToApply { at, writes: subs.zip(chunk.writes().to_vec()).collect(), ends: None, part }
     }
 }
 
@@ -128,19 +128,19 @@ impl Claims {
         }
         if unapplied.iter().all(|logged| logged.part.is_none()) {
             let records = unapplied.into_iter().map(LoggedChunk::decode).collect();
-            return self.install(core, lane, records, fx);
+            return self.apply(core, lane, records, fx);
         }
         let revisions = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
-        core.waiting.push(revisions.0.prev(), Then::Turn);
+        core.waiting.push(revisions.0.prev(), WaitAction::Turn);
         core.want_turn();
         let unapplied = Some(unapplied);
-        self.logged = Some(LoggedRecords { lane, revisions, installs: 0, unapplied });
+        self.logged = Some(LoggedRecords { lane, revisions, applies: 0, unapplied });
     }
 
     /// Sends the next part of a large revision once the shards have applied the previous one.
     /// Returns true when all parts are applied; the caller must then finish the operation.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        let Some(LoggedRecords { lane, revisions, installs: 0, unapplied: Some(unapplied) }) =
+        let Some(LoggedRecords { lane, revisions, applies: 0, unapplied: Some(unapplied) }) =
             &mut self.logged
         else {
             return false;
@@ -152,7 +152,7 @@ impl Claims {
         let Some(next) = unapplied.pop_front() else {
             // Not in the turn that applies the last part: W would advance before that turn's events
             // are queued (R11).
-            core.lane(*lane).proposals.installed(first, last);
+            core.lane(*lane).proposals.applied(first, last);
             return true;
         };
         core.order.note_applying(last, core.now_ms() + core.limits.applying_ms);
@@ -161,26 +161,26 @@ impl Claims {
     }
 
     /// Sends newly logged records to the shards.
-    pub fn install(
+    pub fn apply(
         &mut self,
         core: &mut Core,
         logged_by: LaneId,
-        records: Vec<Installing>,
+        records: Vec<RecordToApply>,
         fx: &mut Effects,
     ) {
-        let at = |record: Option<&Installing>| record.expect("at least one record").at;
+        let at = |record: Option<&RecordToApply>| record.expect("at least one record").at;
         let revisions = (at(records.first()), at(records.last()));
         let unapplied = None;
-        self.logged = Some(LoggedRecords { lane: logged_by, revisions, installs: 0, unapplied });
+        self.logged = Some(LoggedRecords { lane: logged_by, revisions, applies: 0, unapplied });
         self.send(core, records, fx);
     }
 
     /// Sends records to the shards whose keys they change. A lease revocation goes to all shards,
     /// because every core tracks all leases. So does the last part of a large revision, for the
     /// watchers.
-    fn send(&mut self, core: &mut Core, records: Vec<Installing>, fx: &mut Effects) {
-        let mut per_lane: BTreeMap<LaneId, Vec<Installing>> = BTreeMap::new();
-        for Installing { at, writes, ends, part } in records {
+    fn send(&mut self, core: &mut Core, records: Vec<RecordToApply>, fx: &mut Effects) {
+        let mut per_lane: BTreeMap<LaneId, Vec<RecordToApply>> = BTreeMap::new();
+        for RecordToApply { at, writes, ends, part } in records {
             let mut parts: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
             if ends.is_some() || part.is_some_and(|part| part.is_last) {
                 parts.extend((0..core.lane_count).map(|lane| (LaneId(lane), Vec::new())));
@@ -190,22 +190,22 @@ impl Claims {
                 parts.entry(lane).or_default().push((sub, write));
             }
             for (lane, writes) in parts {
-                per_lane.entry(lane).or_default().push(Installing { at, writes, ends, part });
+                per_lane.entry(lane).or_default().push(RecordToApply { at, writes, ends, part });
             }
         }
-        self.logged.as_mut().expect("records are logged first").installs = per_lane.len();
+        self.logged.as_mut().expect("records are logged first").applies = per_lane.len();
         for (lane, records) in per_lane {
-            core.send(core.core_of(lane), Message::Install { op: self.op, lane, records }, fx);
+            core.send(core.core_of(lane), Message::Apply { op: self.op, lane, records }, fx);
         }
     }
 
     /// Counts a shard that has applied the records. Returns true when all have; the caller must
     /// then finish the operation. For a large revision, [`Claims::proceed`] reports completion
     /// instead.
-    pub fn installed(&mut self, core: &mut Core) -> bool {
+    pub fn applied(&mut self, core: &mut Core) -> bool {
         let logged = self.logged.as_mut().expect("records are logged before they are applied");
-        logged.installs -= 1;
-        if logged.installs > 0 {
+        logged.applies -= 1;
+        if logged.applies > 0 {
             return false;
         }
         if logged.unapplied.is_some() {
@@ -213,7 +213,7 @@ impl Claims {
             return false;
         }
         let (first, last) = logged.revisions;
-        core.lane(logged.lane).proposals.installed(first, last);
+        core.lane(logged.lane).proposals.applied(first, last);
         true
     }
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_store::types::{LaneId, LeaseId};
 
-use super::{ClaimResult, Installing, Message, Want};
-use crate::engine::control::lease_end;
-use crate::engine::lanes::state::Waiting;
+use super::{ClaimResult, Message, RecordToApply, Want};
+use crate::engine::control::revocation;
+use crate::engine::lanes::state::LatchWaiter;
 use crate::engine::requests::writes::{KeyLocation, ranges_of};
 use crate::engine::{Core, Effects};
-use crate::route::latch::{ClaimKind, Granted};
+use crate::route::latch::{ClaimKind, Grant};
 use crate::route::{Claim, ClaimId};
 
 impl Core {
@@ -29,10 +29,10 @@ impl Core {
             return self.lanes[index].awaiting_keys.push((op.core, message.into()));
         }
         let (kept, wanted) = (claim.clone(), want.clone());
-        let waiter = || Waiting::Claim(op, kept, wanted);
+        let waiter = || LatchWaiter::Claim(op, kept, wanted);
         match self.lanes[index].latches.claim(op, claim.clone(), kind, waiter) {
-            Granted::Now => self.grant(op, lane, &claim, want, fx),
-            Granted::Later => {}
+            Grant::Now => self.grant(op, lane, &claim, want, fx),
+            Grant::Later => {}
         }
     }
 
@@ -52,7 +52,7 @@ impl Core {
                         // This is the only reference, so nothing is copied.
                         let reads = Arc::make_mut(&mut reads);
                         shard.read_for_txn(reads, &claim.ranges, context);
-                        reads.state.highest = reads.state.highest.max(control.newest_lease_end());
+                        reads.state.highest = reads.state.highest.max(control.latest_revocation());
                     });
                     whole.map_or(ClaimResult::Corrupt, |()| ClaimResult::Reads(reads))
                 }
@@ -78,7 +78,7 @@ impl Core {
             // Other keys belong to claims that are not granted yet, so they can still be deleted or
             // attached to another lease.
             let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
-            let keys_max = lease_end::first_keys(keys(), &self.limits).unwrap_or(usize::MAX);
+            let keys_max = revocation::first_keys(keys(), &self.limits).unwrap_or(usize::MAX);
             let keys: Vec<Bytes> = keys().take(keys_max).map(Bytes::copy_from_slice).collect();
             count += keys.len();
             found.push(keys);
@@ -93,7 +93,7 @@ impl Core {
         self.lanes[index].latches.release(op);
         while let Some((_, waiting)) = self.lanes[index].latches.next_granted() {
             match waiting {
-                Waiting::Ask(origin, request) => {
+                LatchWaiter::Request(origin, request) => {
                     // Its keys may have moved to another shard meanwhile, and may even be moving
                     // back.
                     let ranges = ranges_of(&request);
@@ -102,22 +102,22 @@ impl Core {
                         self.evaluate(index, origin, request, fx);
                     }
                 }
-                Waiting::Claim(op, claim, want) => self.grant(op, lane, &claim, want, fx),
+                LatchWaiter::Claim(op, claim, want) => self.grant(op, lane, &claim, want, fx),
             }
         }
     }
 
     /// Applies an operation's record to a local shard.
-    pub fn install(&mut self, lane: LaneId, record: &Installing) {
+    pub fn apply(&mut self, lane: LaneId, record: &RecordToApply) {
         let index = self.lane_index(lane);
-        self.lanes[index].shard.install(record.at, record.part, &record.writes, &mut self.outgoing);
+        self.lanes[index].shard.apply(record.at, record.part, &record.writes, &mut self.outgoing);
         if let Some(lease) = record.ends {
-            self.control.end_lease(lease, record.at);
+            self.control.revoke_lease_at(lease, record.at);
         }
     }
 
     /// Reports that a local shard has applied an operation's records.
-    pub fn report_installed(&mut self, op: ClaimId) {
-        self.send_after_events(op.core, Message::Installed { op });
+    pub fn report_applied(&mut self, op: ClaimId) {
+        self.send_after_events(op.core, Message::Applied { op });
     }
 }

@@ -49,15 +49,15 @@ pub enum Message {
     /// The reply to [`Message::Claim`].
     Claimed { op: ClaimId, result: ClaimResult },
     /// Applies logged records to the shard of `lane`.
-    Install {
+    Apply {
         /// The operation that logged the records.
         op: ClaimId,
         lane: LaneId,
         /// This shard's share of each record.
-        records: Vec<Installing>,
+        records: Vec<RecordToApply>,
     },
     /// A shard has applied an operation's records.
-    Installed { op: ClaimId },
+    Applied { op: ClaimId },
     /// Releases all of an operation's latches on the shard of `lane`.
     Release { op: ClaimId, lane: LaneId },
 }
@@ -92,7 +92,7 @@ pub enum ClaimResult {
 
 /// A logged record, or one shard's share of it.
 #[derive(Debug)]
-pub struct Installing {
+pub struct RecordToApply {
     pub at: Revision,
     /// The changes with their sub-revisions.
     pub writes: Vec<(u32, Write)>,
@@ -112,21 +112,21 @@ pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
             core.claim(op, lane, claim, kind, want, fx);
         }
         Message::Claimed { op, result } => match &mut engine.coordinator {
-            Some(it) if it.directs(op) => it.claimed(core, op, result, fx),
+            Some(it) if it.owns_operation(op) => it.claimed(core, op, result, fx),
             _ => engine.transactions.claimed(core, op, result, fx),
         },
-        Message::Install { op, lane, records } => {
+        Message::Apply { op, lane, records } => {
             for record in &records {
-                core.install(lane, record);
+                core.apply(lane, record);
                 if let (Some(lease), Some(it)) = (record.ends, &mut engine.coordinator) {
                     it.leases.ends.gone(core, lease);
                 }
             }
-            core.report_installed(op);
+            core.report_applied(op);
         }
-        Message::Installed { op } => match &mut engine.coordinator {
-            Some(it) if it.directs(op) => it.installed(core, op, fx),
-            _ => engine.transactions.installed(core, op, fx),
+        Message::Applied { op } => match &mut engine.coordinator {
+            Some(it) if it.owns_operation(op) => it.on_applied(core, op, fx),
+            _ => engine.transactions.on_applied(core, op, fx),
         },
         Message::Release { op, lane } => core.release_latches(op, lane, fx),
     }

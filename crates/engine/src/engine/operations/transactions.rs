@@ -13,7 +13,7 @@ use super::claims::{ClaimStep, Claims};
 use super::{ClaimResult, Message, Want};
 use crate::engine::requests::writes::{as_txn, delete_reply};
 use crate::engine::{Core, Effects, Origin};
-use crate::request::{Answer, Error, Reply, Request};
+use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::{Claim, ClaimId};
 
 /// The transactions that this core directs.
@@ -34,7 +34,7 @@ struct CrossShardTransaction {
     /// the rows.
     left: std::vec::IntoIter<(LaneId, Claim)>,
     /// The most recently queried lane.
-    asked: LaneId,
+    queried_lane: LaneId,
     origin: Origin,
     /// The original request, for restarting the transaction if keys have moved.
     request: Request,
@@ -43,9 +43,9 @@ struct CrossShardTransaction {
 }
 
 impl CrossShardTransaction {
-    fn ask(&mut self, core: &mut Core, lane: LaneId, claim: Claim, fx: &mut Effects) {
+    fn send_claim(&mut self, core: &mut Core, lane: LaneId, claim: Claim, fx: &mut Effects) {
         let want = Want::Reads(std::mem::take(&mut self.reads));
-        self.asked = lane;
+        self.queried_lane = lane;
         self.claims.add(vec![ClaimStep { lane, claim, want }]);
         self.claims.claim_next(core, fx);
     }
@@ -66,8 +66,8 @@ impl CrossShardTransactions {
     pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
         // Imports take no latches, so this transaction would have read stale keys if the last
         // import arrived before it was evaluated.
-        if core.control.alarms.follows()
-            && let Some(error) = core.control.alarms.refuse(&request)
+        if core.control.alarms.is_standby()
+            && let Some(error) = core.control.alarms.rejection(&request)
         {
             return core.respond(origin, Err(error), fx);
         }
@@ -88,8 +88,9 @@ impl CrossShardTransactions {
         let op = claims.op;
         let left = parts.clone().into_iter();
         let reads = Arc::new(TxnReads::new(txn, footprint, core.limits));
-        let asked = lowest;
-        let running = CrossShardTransaction { claims, parts, left, asked, origin, request, reads };
+        let queried_lane = lowest;
+        let running =
+            CrossShardTransaction { claims, parts, left, queried_lane, origin, request, reads };
         self.running.insert(op, running);
         self.query_next(core, op, fx);
     }
@@ -99,8 +100,8 @@ impl CrossShardTransactions {
         let running = self.running.get_mut(&op).expect("a running operation");
         match result {
             ClaimResult::Reads(reads) => {
-                if let Some(refusal) = reads.refusal() {
-                    return self.refuse(core, op, refusal.into(), fx);
+                if let Some(rejection) = reads.rejection() {
+                    return self.reject(core, op, rejection.into(), fx);
                 }
                 running.reads = reads;
                 if running.reads.has_unlisted() {
@@ -111,9 +112,9 @@ impl CrossShardTransactions {
             ClaimResult::WrongOwner(version) => {
                 // Keys have moved. Restart with this range map or a newer one.
                 let (origin, request) = self.end(core, op, fx);
-                return core.when_map(version, Message::CrossShard { origin, request });
+                return core.defer_until_map(version, Message::CrossShard { origin, request });
             }
-            ClaimResult::Corrupt => return self.refuse(core, op, Error::Corrupt, fx),
+            ClaimResult::Corrupt => return self.reject(core, op, Error::Corrupt, fx),
             ClaimResult::Latches | ClaimResult::Keys(_) => {
                 unreachable!("a transaction reads rows")
             }
@@ -126,7 +127,7 @@ impl CrossShardTransactions {
         if let Some(op) = self.listing.pop_front() {
             let running = self.running.get_mut(&op).expect("a running operation");
             // The keys are already latched.
-            running.ask(core, running.asked, Claim::default(), fx);
+            running.send_claim(core, running.queried_lane, Claim::default(), fx);
             core.want_turn_if(!self.listing.is_empty());
         }
         let is_applied = |op: &ClaimId| {
@@ -139,9 +140,9 @@ impl CrossShardTransactions {
 
     /// Counts a shard that has applied a transaction's record, and finishes the transaction after
     /// the last one.
-    pub fn installed(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
+    pub fn on_applied(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let running = self.running.get_mut(&op).expect("a running operation");
-        if running.claims.installed(core) {
+        if running.claims.applied(core) {
             self.end(core, op, fx);
         }
     }
@@ -157,7 +158,7 @@ impl CrossShardTransactions {
         let Some((lane, claim)) = running.left.next() else {
             return self.execute(core, op, fx);
         };
-        running.ask(core, lane, claim, fx);
+        running.send_claim(core, lane, claim, fx);
     }
 
     /// Removes a transaction, releases its latches, and returns its request.
@@ -169,7 +170,7 @@ impl CrossShardTransactions {
     }
 
     /// Fails a transaction before it is evaluated.
-    fn refuse(&mut self, core: &mut Core, op: ClaimId, error: Error, fx: &mut Effects) {
+    fn reject(&mut self, core: &mut Core, op: ClaimId, error: Error, fx: &mut Effects) {
         let (origin, _) = self.end(core, op, fx);
         core.respond(origin, Err(error), fx);
     }
@@ -183,13 +184,13 @@ impl CrossShardTransactions {
         let lane_index = core.lane_index(lane);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish();
         let seen = state.highest.max(state.current);
-        let wrap = |reply: Reply| if is_delete { delete_reply(reply) } else { reply };
-        if !core.lanes[lane_index].proposals.accept_writes() {
-            return self.refuse(core, op, Error::TooManyRequests, fx);
+        let wrap = |body: ReplyBody| if is_delete { delete_reply(body) } else { body };
+        if !core.lanes[lane_index].proposals.has_capacity() {
+            return self.reject(core, op, Error::TooManyRequests, fx);
         }
         let admitted = core.control.auth.admit(origin.id.permit);
-        let refused = core.control.alarms.refuse(request).or(admitted.err().map(Error::from));
-        let checked = match refused {
+        let rejected = core.control.alarms.rejection(request).or(admitted.err().map(Error::from));
+        let checked = match rejected {
             Some(error) => Err(error),
             None => txn::check(&state, &txn, &plan).map_err(Error::from),
         };
@@ -202,13 +203,13 @@ impl CrossShardTransactions {
         let mut executed = txn::execute(&mut state, &txn, &plan, &mut take);
         let Some(revision) = executed.revision else {
             txn::fill_headers(&mut executed.response, seen);
-            let reply = wrap(Reply::Txn(executed.response));
+            let body = wrap(ReplyBody::Txn(executed.response));
             self.end(core, op, fx);
-            return core.respond_at(seen, origin, Ok(Answer { revision: seen, reply }));
+            return core.respond_at(seen, origin, Ok(Reply { revision: seen, body }));
         };
         txn::fill_headers(&mut executed.response, revision.prev());
-        let reply = wrap(Reply::Txn(executed.response));
-        core.respond_at(revision, origin, Ok(Answer { revision, reply }));
+        let body = wrap(ReplyBody::Txn(executed.response));
+        core.respond_at(revision, origin, Ok(Reply { revision, body }));
         claims.log(core, lane, vec![(revision, state.writes)], fx);
         self.logged.insert(op);
     }
@@ -222,10 +223,10 @@ fn parts_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
     footprint.ranges.iter().chain(past).for_each(|range| keys.add(range.clone()));
     let mut parts: Vec<(LaneId, Claim)> = Vec::new();
     for range in keys.ranges() {
-        for (piece, lane) in core.control.map.pieces(&range) {
+        for (chunk, lane) in core.control.map.split(&range) {
             match parts.last_mut() {
-                Some((last, claim)) if *last == lane => claim.ranges.push(piece),
-                _ => parts.push((lane, Claim { ranges: vec![piece], ..Claim::default() })),
+                Some((last, claim)) if *last == lane => claim.ranges.push(chunk),
+                _ => parts.push((lane, Claim { ranges: vec![chunk], ..Claim::default() })),
             }
         }
     }

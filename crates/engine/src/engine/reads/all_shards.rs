@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_store::mvcc::{Digest, Position};
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, LeaseId, Revision};
 
 use super::Message;
 use super::queries::{LeasedSearch, ShardsQuery, ShardsReply};
 use crate::engine::{Core, Effects, Origin};
-use crate::request::{Answer, Error, Import, Reply};
+use crate::request::{Error, Import, Reply, ReplyBody};
 
 /// An operation over all shards. It may have to wait for a move to finish.
 #[derive(Debug)]
@@ -88,21 +88,21 @@ impl ShardsOperations {
     pub fn hash(core: &mut Core, origin: Origin, revision: i64) -> Option<ShardsOperation> {
         let watermark = core.order.watermark();
         let compact_revision = core.control.compacted.0;
-        let answer = match revision {
+        let reply = match revision {
             0 => return Some(ShardsOperation::Hash { at: watermark, kept_at: watermark, origin }),
             ..0 => {
                 // There are no versions at negative revisions.
                 let hash = Digest::new().value();
-                Ok(Reply::Hash { hash, compact_revision, hash_revision: revision })
+                Ok(ReplyBody::Hash { hash, compact_revision, hash_revision: revision })
             }
-            at if at > watermark.0 => Err(Refusal::FutureRevision.into()),
-            at if at < compact_revision => Err(Refusal::Compacted.into()),
+            at if at > watermark.0 => Err(TxnError::FutureRevision.into()),
+            at if at < compact_revision => Err(TxnError::Compacted.into()),
             at => {
                 let at = Revision(at);
                 return Some(ShardsOperation::Hash { at, kept_at: at, origin });
             }
         };
-        core.answer_state(origin, answer);
+        core.reply_state(origin, reply);
         None
     }
 
@@ -124,7 +124,7 @@ impl ShardsOperations {
                 unreachable!("not a read-only operation")
             }
         };
-        self.ask_all(core, operation, watermark, query, fx);
+        self.query_all(core, operation, watermark, query, fx);
         OperationProgress::Waits
     }
 
@@ -139,15 +139,15 @@ impl ShardsOperations {
         let compacted = core.control.compacted;
         if at < compacted {
             // The revision was compacted while the digest was queued.
-            core.answer_state(origin, Err(Error::Refused(Refusal::Compacted)));
+            core.reply_state(origin, Err(Error::Rejected(TxnError::Compacted)));
             return OperationProgress::Ended;
         }
         let query = ShardsQuery::Records { at, kept_at, compacted };
-        self.ask_all(core, ShardsOperation::Hash { at, kept_at, origin }, at, query, fx);
+        self.query_all(core, ShardsOperation::Hash { at, kept_at, origin }, at, query, fx);
         OperationProgress::Waits
     }
 
-    fn ask_all(
+    fn query_all(
         &mut self,
         core: &mut Core,
         operation: ShardsOperation,
@@ -171,7 +171,7 @@ impl ShardsOperations {
             overtaken: false,
         };
         self.reads.insert(op, read);
-        core.send_to_all(|| Message::AskAll { op, query: query.clone() }, fx);
+        core.send_to_all(|| Message::QueryAll { op, query: query.clone() }, fx);
     }
 
     /// Handles one core's reply.
@@ -224,7 +224,7 @@ impl ShardsOperations {
         if read.corrupt || overtaken {
             let corrupt = read.corrupt;
             self.reads.remove(&op);
-            core.send_to_all(|| Message::AskAll { op, query: ShardsQuery::Forget }, fx);
+            core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Forget }, fx);
             if !corrupt {
                 return self.begin_digest(core, at, at, origin, fx);
             }
@@ -246,7 +246,7 @@ impl ShardsOperations {
             read.missing = behind.len() as u16;
             for to in behind {
                 let query = ShardsQuery::Records { at, kept_at, compacted };
-                core.send(to, Message::AskAll { op, query }, fx);
+                core.send(to, Message::QueryAll { op, query }, fx);
             }
             return OperationProgress::Waits;
         }
@@ -256,10 +256,10 @@ impl ShardsOperations {
         }
         let (hash, compact_revision) = (read.digest.value(), compacted.0);
         self.reads.remove(&op);
-        let reply = Reply::Hash { hash, compact_revision, hash_revision: at.0 };
+        let body = ReplyBody::Hash { hash, compact_revision, hash_revision: at.0 };
         // As in etcd, the header carries the current revision and the body the digest's.
         let revision = core.order.watermark();
-        core.respond(origin, Ok(Answer { revision, reply }), fx);
+        core.respond(origin, Ok(Reply { revision, body }), fx);
         OperationProgress::Ended
     }
 
@@ -273,13 +273,13 @@ impl ShardsOperations {
             }
             ShardsOperation::KeysOf { granted_s, ttl_s, origin, .. } => {
                 read.keys.sort_unstable();
-                let reply = Reply::TimeToLive { ttl_s, granted_s, keys: read.keys };
-                core.respond(origin, Ok(Answer { revision: read.at, reply }), fx);
+                let body = ReplyBody::TimeToLive { ttl_s, granted_s, keys: read.keys };
+                core.respond(origin, Ok(Reply { revision: read.at, body }), fx);
             }
             ShardsOperation::Search { search, origin } => {
-                let refusal = search.forbidden.why;
-                let answer = if read.found { Err(refusal.into()) } else { Ok(Reply::Done) };
-                core.answer_state(origin, answer);
+                let rejection = search.forbidden.why;
+                let reply = if read.found { Err(rejection.into()) } else { Ok(ReplyBody::Done) };
+                core.reply_state(origin, reply);
             }
             ShardsOperation::Hash { .. }
             | ShardsOperation::EndLeases

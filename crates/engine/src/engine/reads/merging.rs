@@ -58,13 +58,13 @@ pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>) -> RangeRepl
     if request.count_only {
         return RangeReply { count, ..RangeReply::default() };
     }
-    if txn::is_arranged(request) {
+    if txn::is_sorted_or_filtered(request) {
         let mut response = pb::RangeResponse::default();
         for rows in parts {
             // Encoded `kvs` fields are a valid `RangeResponse` without other fields.
             response.merge(rows.kvs.freeze()).expect("encoded by a shard of this member");
         }
-        txn::arrange(request, &mut response);
+        txn::sort_and_limit(request, &mut response);
         let mut kvs = BytesMut::new();
         encode_kvs(&response.kvs, &mut kvs);
         return RangeReply { kvs, more: response.more, count };

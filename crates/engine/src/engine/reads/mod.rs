@@ -28,7 +28,7 @@ use cored_store::watch::WatcherId;
 use crate::engine::{Effects, Engine};
 use crate::order::Pin;
 use crate::request::ReadLimits;
-use crate::shard::{HistoryReply, Rows, TooLong};
+use crate::shard::{HistoryReply, RangeTooLarge, Rows};
 use queries::{ShardsQuery, ShardsReply};
 
 /// Read messages between cores. Valid in every epoch.
@@ -44,12 +44,12 @@ pub enum Message {
         found: ShardReadReply,
     },
     /// A query to all of the receiver's shards.
-    AskAll {
+    QueryAll {
         /// The operation's ID on the sender.
         op: u64,
         query: ShardsQuery,
     },
-    /// The reply to [`Message::AskAll`].
+    /// The reply to [`Message::QueryAll`].
     All {
         /// The operation's ID on the receiver.
         op: u64,
@@ -108,7 +108,7 @@ pub enum ShardRead {
 #[derive(Debug)]
 pub enum ShardReadReply {
     /// For [`ShardRead::Range`].
-    Rows(Result<Rows, TooLong>),
+    Rows(Result<Rows, RangeTooLarge>),
     /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
     /// For [`ShardRead::Register`]: the existing events do not fit in one reply, so the watcher was
@@ -126,22 +126,22 @@ pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Eff
     let core = &mut engine.core;
     match message {
         // The shards still hold revisions above W. Defer the read until they are removed (R6).
-        Message::Read(part) if core.leaves() => engine.follower.read_later(from, part),
+        Message::Read(part) if core.is_leaving() => engine.follower.read_later(from, part),
         Message::Read(part) => engine.requests.receive_read(core, from, part, fx),
         Message::ReadReply { op, part, found } => {
             let result = engine.reads.receive(core, op, part, found, fx);
             engine.watches.read_done(core, &mut engine.reads, result, fx);
         }
-        Message::AskAll { op, query: ShardsQuery::Stats } => {
+        Message::QueryAll { op, query: ShardsQuery::Stats } => {
             let found = ShardsReply::Stats(engine.stats());
             engine.core.send(from, Message::All { op, found }, fx);
         }
-        Message::AskAll { op, query } => engine.queries.receive(core, from, op, query, fx),
+        Message::QueryAll { op, query } => engine.queries.receive(core, from, op, query, fx),
         Message::All { op, found: ShardsReply::Stats(stats) } => {
             engine.reads.receive_stats(core, op, stats, fx);
         }
         Message::All { op, found } => {
-            engine.coordinate(|it, core| it.query_answered(core, from, op, found, fx));
+            engine.coordinate(|it, core| it.on_query_reply(core, from, op, found, fx));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_store::auth::Forbidden;
+use cored_store::auth::ForbiddenKeys;
 use cored_store::mvcc::{HashWalk, Position};
 use cored_store::types::{CoreId, LeaseId, Revision};
 
@@ -38,7 +38,7 @@ pub enum ShardsQuery {
 pub struct LeasedSearch {
     /// `None` searches all leases.
     pub leases: Option<Vec<LeaseId>>,
-    pub forbidden: Arc<Forbidden>,
+    pub forbidden: Arc<ForbiddenKeys>,
 }
 
 /// A core's reply to a [`ShardsQuery`], covering all its shards.
@@ -86,7 +86,7 @@ impl ShardsQueries {
             self.waiting.push_back((from, op, query));
             core.want_turn();
         } else {
-            self.answer(core, from, op, query, fx);
+            self.reply(core, from, op, query, fx);
         }
     }
 
@@ -94,7 +94,7 @@ impl ShardsQueries {
     /// of large stores.
     pub fn process_next(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some((from, op, query)) = self.waiting.pop_front() {
-            self.answer(core, from, op, query, fx);
+            self.reply(core, from, op, query, fx);
             core.want_turn_if(!self.waiting.is_empty());
         }
     }
@@ -104,7 +104,7 @@ impl ShardsQueries {
         self.digests.values_mut().flatten().for_each(HashWalk::base_changed);
     }
 
-    fn answer(
+    fn reply(
         &mut self,
         core: &mut Core,
         from: CoreId,

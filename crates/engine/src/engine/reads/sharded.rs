@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::Position;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, Revision};
 use cored_store::watch::WatcherId;
 
@@ -14,10 +14,10 @@ use super::merging::{WatcherRead, merge_history, merge_rows};
 use super::queries::ShardsQuery;
 use super::{Message, PartRead, ShardRead, ShardReadReply};
 use crate::engine::reports::stats::CoreStats;
-use crate::engine::requests::shard::{pin_long_range, read_revision};
+use crate::engine::requests::shard::{pin_large_range, read_revision};
 use crate::engine::{Core, Effects, Origin};
 use crate::order::Pin;
-use crate::request::{Answer, Error, ReadLimits, Reply, RequestId, StatusReply};
+use crate::request::{Error, ReadLimits, Reply, ReplyBody, RequestId, StatusReply};
 
 /// The reads in progress, by operation ID.
 #[derive(Default)]
@@ -62,12 +62,12 @@ impl ShardedReads {
         let watermark = core.order.watermark();
         let at = match read_revision(&request, watermark, core.control.compacted) {
             Ok(at) => at,
-            Err(error) => return core.answer(id, Err(error), fx),
+            Err(error) => return core.reply(id, Err(error), fx),
         };
         let keys = KeyRange::from_request(&request.key, &request.range_end);
         let request = Arc::new(request);
         // The parts form one response, so they share its limits.
-        let parts = core.control.map.pieces(&keys).len().max(1);
+        let parts = core.control.map.split(&keys).len().max(1);
         let ReadLimits { keys: keys_max, bytes } = ReadLimits::RANGE;
         let limits = ReadLimits { keys: keys_max / parts, bytes: bytes / parts };
         let read = ShardRead::Range { request: Arc::clone(&request), at, limits };
@@ -86,7 +86,7 @@ impl ShardedReads {
         fx: &mut Effects,
     ) -> WatcherResult {
         let through = core.turn_watermark();
-        let max_bytes = max_bytes / core.control.map.pieces(range).len().max(1);
+        let max_bytes = max_bytes / core.control.map.split(range).len().max(1);
         let read = ShardRead::History { from, through, previous, max_bytes, pin };
         self.begin(core, ReadPurpose::History { watcher }, range, read, fx)
     }
@@ -109,7 +109,7 @@ impl ShardedReads {
         let op = core.new_operation();
         let (stats, missing) = (CoreStats::default(), core.core_count);
         self.statuses.insert(op, StatusRequest { id, stats, missing });
-        core.send_to_all(|| Message::AskAll { op, query: ShardsQuery::Stats }, fx);
+        core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Stats }, fx);
     }
 
     fn begin(
@@ -131,7 +131,7 @@ impl ShardedReads {
     fn add_parts(&mut self, core: &mut Core, op: u64, keys: &KeyRange, fx: &mut Effects) {
         let running = self.reads.get_mut(&op).expect("a running read");
         let read = running.read.clone();
-        for (range, lane) in core.control.map.pieces(keys) {
+        for (range, lane) in core.control.map.split(keys) {
             let part = running.parts.len();
             running.parts.push((range.clone(), None));
             running.missing += 1;
@@ -174,7 +174,7 @@ impl ShardedReads {
             } else {
                 // Retry once this core has the newer range map.
                 running.missing += 1;
-                core.when_map(version, Message::ReadReply { op, part, found });
+                core.defer_until_map(version, Message::ReadReply { op, part, found });
             }
         } else {
             running.parts[part].1 = Some(found);
@@ -202,7 +202,7 @@ impl ShardedReads {
             ReadPurpose::Register { watcher } => {
                 let read = match merge_history(parts) {
                     WatcherRead::History(events, _) => WatcherRead::Registered(events),
-                    refused => refused,
+                    rejected => rejected,
                 };
                 Some((watcher, read))
             }
@@ -219,16 +219,16 @@ impl ShardedReads {
         fx: &mut Effects,
     ) {
         let mut rows = Vec::new();
-        // `count` is `None` if a part is too large to count its keys. `too_long` is set if any part
+        // `count` is `None` if a part is too large to count its keys. `too_large` is set if any part
         // is too large to read in one step.
-        let (mut count, mut too_long) = (Some(0), false);
+        let (mut count, mut too_large) = (Some(0), false);
         for part in parts {
             match part {
                 ShardReadReply::Rows(part) => {
                     let more =
                         part.as_ref().map_or_else(|long| long.count, |rows| Some(rows.count));
                     count = count.zip(more).map(|(count, more)| count + more);
-                    too_long |= part.is_err();
+                    too_large |= part.is_err();
                     rows.extend(part);
                 }
                 ShardReadReply::Compacted(_) if request.revision <= 0 => {
@@ -236,20 +236,20 @@ impl ShardedReads {
                     // revision, so retry at that one.
                     return self.begin_range(core, id, request.as_ref().clone(), fx);
                 }
-                ShardReadReply::Corrupt => return core.answer(id, Err(Error::Corrupt), fx),
-                _ => return core.answer(id, Err(Refusal::Compacted.into()), fx),
+                ShardReadReply::Corrupt => return core.reply(id, Err(Error::Corrupt), fx),
+                _ => return core.reply(id, Err(TxnError::Compacted.into()), fx),
             }
         }
-        if let Err(refusal) = core.control.auth.admit(id.permit) {
-            return core.answer(id, Err(refusal.into()), fx);
+        if let Err(rejection) = core.control.auth.admit(id.permit) {
+            return core.reply(id, Err(rejection.into()), fx);
         }
-        let answer = if too_long {
-            pin_long_range(core, request, watermark, at, count)
+        let reply = if too_large {
+            pin_large_range(core, request, watermark, at, count)
         } else {
-            let reply = Reply::Range(merge_rows(&request, rows));
-            Ok(Answer { revision: watermark, reply })
+            let body = ReplyBody::Range(merge_rows(&request, rows));
+            Ok(Reply { revision: watermark, body })
         };
-        core.answer(id, answer, fx);
+        core.reply(id, reply, fx);
     }
 
     /// Adds one core's statistics, and responds to the client after the last core.
@@ -281,6 +281,6 @@ impl ShardedReads {
         };
         let revision = core.order.watermark();
         let origin = Origin { core: core.id, id };
-        core.respond(origin, Ok(Answer { revision, reply: Reply::Status(status) }), fx);
+        core.respond(origin, Ok(Reply { revision, body: ReplyBody::Status(status) }), fx);
     }
 }

@@ -1,10 +1,10 @@
 //! Logs leader changes and elections for operators, including why a leader was lost.
 
-use crate::engine::{Core, Effects, Note};
+use crate::engine::{Core, Effects, LogEvent};
 
 /// The state that was last logged.
 #[derive(Default)]
-pub struct LeaderNotes {
+pub struct LeaderEvents {
     leader: Option<u64>,
     /// The term of `leader`.
     term: u64,
@@ -14,12 +14,12 @@ pub struct LeaderNotes {
     why_lost: Option<&'static str>,
 }
 
-impl LeaderNotes {
+impl LeaderEvents {
     /// Logs what has changed in lane 0 since the last call.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         let group = &core.lanes[0].group;
-        let (leader, term, stands) = (group.leader(), group.term(), group.stands_for());
-        let known = core.take_why_lead_ends();
+        let (leader, term, stands) = (group.leader(), group.term(), group.campaign_term());
+        let known = core.take_step_down_reason();
         if leader != self.leader || (leader.is_some() && term != self.term) {
             if let Some(lost) = self.leader {
                 let reason = known.unwrap_or(match (lost == core.members.id, term > self.term) {
@@ -28,17 +28,17 @@ impl LeaderNotes {
                     (false, true) if stands.is_some() => "it has asked this member to take over",
                     (_, true) => "another member has started an election",
                 });
-                fx.notes.push(Note::LeaderLost { leader: core.named(lost), reason });
+                fx.log_events.push(LogEvent::LeaderLost { leader: core.named(lost), reason });
                 self.why_lost = Some(reason);
             }
             if let Some(leader) = leader {
-                fx.notes.push(Note::Leads { leader: core.named(leader), term });
+                fx.log_events.push(LogEvent::Leads { leader: core.named(leader), term });
             }
             (self.leader, self.term, self.stands) = (leader, term, false);
         }
         if let Some(term) = stands.filter(|_| !self.stands) {
             self.stands = true;
-            fx.notes.push(Note::Election { term, why_lost: self.why_lost });
+            fx.log_events.push(LogEvent::Election { term, why_lost: self.why_lost });
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A core's periodic reports of its load and its bytes in use.
 
 pub mod leader;
-pub mod note;
+pub mod log_event;
 pub mod stats;
 
 use cored_store::types::CoreId;
@@ -40,8 +40,8 @@ impl Reports {
                 state.shard.sampler().load(lane)
             })
             .collect();
-        let asked = std::mem::take(&mut self.requests);
-        core.send(CoreId(0), moves::Message::Load { asked, loads }, fx);
+        let requested = std::mem::take(&mut self.requests);
+        core.send(CoreId(0), moves::Message::Load { requested, loads }, fx);
         true
     }
 

@@ -62,8 +62,8 @@ impl Engine {
             has_newer_formats: coordinator
                 .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core)),
             late_heartbeats: self.late_heartbeats,
-            read_indexes_failed: self.forwarding.failed_asks,
-            read_indexes_slow: self.forwarding.slow_asks,
+            read_indexes_failed: self.forwarding.failed_read_indexes,
+            read_indexes_slow: self.forwarding.slow_read_indexes,
             ..CoreStats::default()
         };
         for state in &self.core.lanes {

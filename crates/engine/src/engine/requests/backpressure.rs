@@ -26,7 +26,7 @@ const BURST_MS: u64 = 200;
 const ALWAYS_ACCEPTED_BYTES: usize = 1024;
 
 /// Writes up to this size have their own token bucket, so that they do not queue behind large ones.
-const SHORT_BYTES: usize = 4096;
+const SMALL_WRITE_BYTES: usize = 4096;
 
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
 /// client requests.
@@ -35,12 +35,12 @@ pub struct Backpressure {
     /// `None` if there is no limit.
     bytes_per_s: Option<u64>,
     /// The buckets for small and for large writes.
-    shares: [Share; 2],
+    shares: [TokenBucket; 2],
 }
 
 /// A token bucket with a queue. If both have waiting requests, each gets half the rate.
 #[derive(Default)]
-struct Share {
+struct TokenBucket {
     /// Bytes that may be written now. Negative after a large request.
     credit: i64,
     credited_ms: u64,
@@ -69,9 +69,9 @@ impl Backpressure {
     }
 
     /// Whether this follower drops the entries in `message`.
-    pub fn refuses(&mut self, core: &Core, message: &PeerMessage) -> bool {
+    pub fn rejects(&mut self, core: &Core, message: &PeerMessage) -> bool {
         let is_used_up = self.bytes_per_s.is_some_and(|left| left <= WRITE_BYTES_MIN);
-        if !is_used_up || core.leads() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
+        if !is_used_up || core.is_leading() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
         !self.take(message.version_bytes(), core.now_ms())
@@ -94,8 +94,8 @@ impl Backpressure {
         })
     }
 
-    fn share(&mut self, bytes: usize) -> &mut Share {
-        &mut self.shares[usize::from(bytes > SHORT_BYTES)]
+    fn share(&mut self, bytes: usize) -> &mut TokenBucket {
+        &mut self.shares[usize::from(bytes > SMALL_WRITE_BYTES)]
     }
 
     /// Charges `bytes` and returns true if they can be written now.

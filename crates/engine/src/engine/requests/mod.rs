@@ -16,8 +16,8 @@
 //! answers   pending replies                        backpressure   throttles writes during a checkpoint build
 //! ```
 
-pub mod answers;
 pub mod backpressure;
+pub mod replies;
 pub mod shard;
 pub mod writes;
 
@@ -27,19 +27,19 @@ use cored_store::types::{CoreId, KeyRange, LaneId};
 
 use crate::control_state::cost_bytes;
 use crate::engine::{Effects, Engine, Origin, operations};
-use crate::request::{Answer, Error, Reply, Request, RequestId};
-use answers::{FollowerRequest, RequestStage, is_forwarded};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 use backpressure::STARTED_MAX;
+use replies::{FollowerRequest, RequestStage, is_forwarded};
 
 /// Requests and replies between cores. All are valid only within their epoch.
 #[derive(Debug)]
 pub enum Message {
     /// A request for the shard of `lane`.
-    Ask { id: RequestId, lane: LaneId, request: Request },
+    Request { id: RequestId, lane: LaneId, request: Request },
     /// A request for the coordinator.
     Command { id: RequestId, request: Request },
     /// The reply to one of the receiver's requests.
-    Answer { id: RequestId, answer: Result<Answer, Error> },
+    Reply { id: RequestId, reply: Result<Reply, Error> },
     /// Sends a request back because another shard owns the keys as of this range map version.
     WrongOwner { id: RequestId, request: Request, version: u64 },
 }
@@ -47,17 +47,17 @@ pub enum Message {
 pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Effects) {
     let core = &mut engine.core;
     match message {
-        Message::Ask { id, lane, request } => {
+        Message::Request { id, lane, request } => {
             engine.requests.receive(core, Origin { core: from, id }, lane, request, fx);
         }
         Message::Command { id, request } => {
             let origin = Origin { core: from, id };
             engine.coordinate(|it, core| it.command(core, origin, request, fx));
         }
-        Message::Answer { id, answer } => core.answer(id, answer, fx),
+        Message::Reply { id, reply } => core.reply(id, reply, fx),
         Message::WrongOwner { id, request, version } => {
             if core.control.map.version() < version {
-                core.when_map(version, Message::WrongOwner { id, request, version });
+                core.defer_until_map(version, Message::WrongOwner { id, request, version });
             } else {
                 // This is not a new request, so it is not throttled or registered again.
                 engine.dispatch(id, request, fx);
@@ -83,30 +83,30 @@ impl Engine {
     pub(in crate::engine) fn request(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
         let core = &mut self.core;
         if core.is_stopping() {
-            return core.answers.deliver(id, Err(Error::Stopped), fx);
+            return core.replies.deliver(id, Err(Error::Stopped), fx);
         }
         if let Request::PeerHash { member, revision, within_ms } = request {
-            return self.forwarding.ask_digest(core, id, (member, within_ms), revision, fx);
+            return self.forwarding.request_digest(core, id, (member, within_ms), revision, fx);
         }
         if matches!(request, Request::Status) && core.is_restored() {
             // The status is available without a leader.
             return self.reads.begin_status(core, id, fx);
         }
-        if !core.leads() || core.answers.holds_back(id) {
+        if !core.is_leading() || core.replies.holds_back(id) {
             // On a standby, only the replicator writes, and it must learn that it has to stop.
-            let changes = core.control.alarms.follows() && cost_bytes(&request).is_some();
+            let changes = core.control.alarms.is_standby() && cost_bytes(&request).is_some();
             if changes || matches!(request, Request::Import(_)) {
-                return core.answers.deliver(id, Err(Error::NoLeader), fx);
+                return core.replies.deliver(id, Err(Error::NoLeader), fx);
             }
             let (since_ms, stage) = (core.now_ms(), RequestStage::Waits);
-            core.answers.as_follower.insert(id, FollowerRequest { request, since_ms, stage });
+            core.replies.as_follower.insert(id, FollowerRequest { request, since_ms, stage });
             return self.start_if_possible(id, fx);
         }
-        core.answers.expect(id);
+        core.replies.expect(id);
         if !core.members.is_alone {
-            core.answers.confirming.add(id, &request);
+            core.replies.confirming.add(id, &request);
         }
-        if core.control.alarms.refuse(&request).is_none()
+        if core.control.alarms.rejection(&request).is_none()
             && self.backpressure.holds_back(&request, core.now_ms())
         {
             return self.backpressure.wait(id, request);
@@ -123,17 +123,17 @@ impl Engine {
 
     /// Restarts a request that the old leader rejected.
     pub(in crate::engine) fn restart(&mut self, id: RequestId, fx: &mut Effects) {
-        if !self.core.leads() {
+        if !self.core.is_leading() {
             return self.start_if_possible(id, fx);
         }
-        if let Some(waiting) = self.core.answers.as_follower.remove(&id) {
+        if let Some(waiting) = self.core.replies.as_follower.remove(&id) {
             self.request(id, waiting.request, fx);
         }
     }
 
     /// Starts all requests that are waiting for a leader, if possible.
     pub(in crate::engine) fn start_waiting(&mut self, fx: &mut Effects) {
-        let waiting: Vec<_> = self.core.answers.as_follower.keys().copied().collect();
+        let waiting: Vec<_> = self.core.replies.as_follower.keys().copied().collect();
         waiting.into_iter().for_each(|id| self.start_if_possible(id, fx));
     }
 
@@ -151,12 +151,13 @@ impl Engine {
         self.reports.requests += 1;
         // The shard checks this again, but on a follower only this core is known to have the auth
         // state that the read waited for.
-        if let (Request::Range(_), Err(refusal)) = (&request, core.control.auth.admit(id.permit)) {
-            return core.answer(id, Err(refusal.into()), fx);
+        if let (Request::Range(_), Err(rejection)) = (&request, core.control.auth.admit(id.permit))
+        {
+            return core.reply(id, Err(rejection.into()), fx);
         }
         if let Request::Slice(slice) = &mut request {
             // Each slice is read from one shard.
-            slice.keys = core.control.map.first_piece(&slice.keys);
+            slice.keys = core.control.map.first_subrange(&slice.keys);
         }
         let origin = Origin { core: core.id, id };
         match self.route(&request) {
@@ -164,7 +165,7 @@ impl Engine {
                 to if to == self.core.id => {
                     self.requests.receive(&mut self.core, origin, lane, request, fx);
                 }
-                to => self.core.post(to, Message::Ask { id, lane, request }, fx),
+                to => self.core.post(to, Message::Request { id, lane, request }, fx),
             },
             RequestRoute::ShardedRead => {
                 let Request::Range(range) = request else { unreachable!("it reads a range") };
@@ -183,11 +184,11 @@ impl Engine {
                 // Another member uses this reply to serve reads and checks permissions itself, so
                 // reject it until that member has the same users and roles.
                 let admitted = match is_forwarded(id) && id.permit != auth.permit() {
-                    true => Err(auth::Refusal::OldRevision.into()),
+                    true => Err(auth::AuthError::OldRevision.into()),
                     false => auth.admit(id.permit).map_err(Error::from),
                 };
-                let answer = admitted.map(|()| Answer { revision, reply: Reply::Done });
-                self.core.answer(id, answer, fx);
+                let reply = admitted.map(|()| Reply { revision, body: ReplyBody::Done });
+                self.core.reply(id, reply, fx);
             }
         }
     }
@@ -239,7 +240,7 @@ impl Engine {
         for range in ranges {
             match map.sole_owner(range) {
                 Some(lane) => lanes.push(lane),
-                None => lanes.extend(map.pieces(range).into_iter().map(|(_, lane)| lane)),
+                None => lanes.extend(map.split(range).into_iter().map(|(_, lane)| lane)),
             }
         }
         let lowest = lanes.iter().copied().min().unwrap_or(LaneId(0));
@@ -251,11 +252,11 @@ impl Engine {
     }
 
     /// Starts as many throttled requests as the write limit allows.
-    pub(in crate::engine) fn start_held_back(&mut self, fx: &mut Effects) {
+    pub(in crate::engine) fn start_throttled(&mut self, fx: &mut Effects) {
         for _ in 0..STARTED_MAX {
             let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };
             if self.core.is_stopping() {
-                self.core.answers.deliver(id, Err(Error::Stopped), fx);
+                self.core.replies.deliver(id, Err(Error::Stopped), fx);
             } else {
                 self.dispatch(id, request, fx);
             }

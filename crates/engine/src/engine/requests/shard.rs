@@ -7,19 +7,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 
 use super::writes::{KeyLocation, leases_of, ranges_of};
-use crate::engine::lanes::state::Waiting;
+use crate::engine::lanes::state::LatchWaiter;
 use crate::engine::reads::{self, PartRead, ShardRead, ShardReadReply};
 use crate::engine::{Core, Effects, Origin};
 use crate::order::Pin;
 use crate::request::{
-    Answer, Error, LongRange, RangeReply, ReadLimits, Reply, Request, RequestId, Slice,
+    Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, RequestId, Slice,
 };
 use crate::route::Claim;
-use crate::shard::{Coverage, Rows, TooLong};
+use crate::shard::{Coverage, RangeTooLarge, Rows};
 
 /// Copying this many bytes costs as much as reading one key.
 const BYTES_PER_KEY: usize = 512;
@@ -39,7 +39,7 @@ pub struct ShardRequests {
 /// A queued read of one shard.
 enum WaitingRead {
     /// A client request.
-    Ask(Origin, LaneId, Request),
+    Request(Origin, LaneId, Request),
     /// A part of the given core's operation.
     Part(CoreId, PartRead),
 }
@@ -68,7 +68,7 @@ impl ShardRequests {
         fx: &mut Effects,
     ) {
         if reads_range(&request) {
-            return self.waiting.push_back(WaitingRead::Ask(origin, lane, request));
+            return self.waiting.push_back(WaitingRead::Request(origin, lane, request));
         }
         self.process(core, origin, lane, request, fx);
     }
@@ -95,7 +95,7 @@ impl ShardRequests {
             && let Some(next) = self.waiting.pop_front()
         {
             match next {
-                WaitingRead::Ask(origin, lane, request) => {
+                WaitingRead::Request(origin, lane, request) => {
                     self.process(core, origin, lane, request, fx);
                 }
                 WaitingRead::Part(from, part) => self.process_read(core, from, part, fx),
@@ -107,9 +107,8 @@ impl ShardRequests {
     /// Removes a request from the queue, if it is still there, because its client is gone.
     pub fn abandoned(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
         let origin = Origin { core: core.id, id };
-        let asks =
-            |next: &WaitingRead| matches!(next, WaitingRead::Ask(asker, ..) if *asker == origin);
-        if let Some(place) = self.waiting.iter().position(asks) {
+        let requests = |next: &WaitingRead| matches!(next, WaitingRead::Request(requester, ..) if *requester == origin);
+        if let Some(place) = self.waiting.iter().position(requests) {
             self.waiting.remove(place);
             // Nobody reads this reply, but it frees the memory reserved for the real one.
             core.respond(origin, Err(Error::TooManyRequests), fx);
@@ -136,7 +135,7 @@ impl ShardRequests {
         let ranges = ranges_of(&request);
         let here = core.keep_if_here(index, origin, request, &ranges, fx);
         let Some(request) = here else { return };
-        let answer = match &request {
+        let reply = match &request {
             Request::Range(range) => {
                 let admitted = core.control.auth.admit(origin.id.permit).map_err(Error::from);
                 Some(admitted.and_then(|()| self.range(core, index, range)))
@@ -145,13 +144,13 @@ impl ShardRequests {
             Request::Slice(slice) => Some(self.slice(core, index, slice)),
             _ => None,
         };
-        if let Some(answer) = answer {
-            return core.respond(origin, answer, fx);
+        if let Some(reply) = reply {
+            return core.respond(origin, reply, fx);
         }
         let claim = Claim { ranges, binds: leases_of(&request), ..Claim::default() };
         let latches = &mut core.lanes[index].latches;
         if !latches.may_pass(&claim) {
-            return latches.wait(claim, Waiting::Ask(origin, request));
+            return latches.wait(claim, LatchWaiter::Request(origin, request));
         }
         core.evaluate(index, origin, request, fx);
     }
@@ -163,7 +162,7 @@ impl ShardRequests {
         core: &mut Core,
         index: usize,
         request: &pb::RangeRequest,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Reply, Error> {
         let watermark = core.order.watermark();
         let revision = read_revision(request, watermark, core.control.compacted)?;
         let keys = KeyRange::from_request(&request.key, &request.range_end);
@@ -176,19 +175,19 @@ impl ShardRequests {
         match rows {
             Ok(rows) => {
                 let reply = RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count };
-                Ok(Answer { revision: watermark, reply: Reply::Range(reply) })
+                Ok(Reply { revision: watermark, body: ReplyBody::Range(reply) })
             }
-            Err(TooLong { count }) => {
-                pin_long_range(core, Arc::new(request.clone()), watermark, revision, count)
+            Err(RangeTooLarge { count }) => {
+                pin_large_range(core, Arc::new(request.clone()), watermark, revision, count)
             }
         }
     }
 
-    fn slice(&mut self, core: &mut Core, index: usize, slice: &Slice) -> Result<Answer, Error> {
+    fn slice(&mut self, core: &mut Core, index: usize, slice: &Slice) -> Result<Reply, Error> {
         let sliced = core.unless_corrupt(|core| core.lanes[index].shard.slice(slice));
         let sliced = sliced.ok_or(Error::Corrupt)?;
         self.spend(sliced.keys, sliced.cost_bytes);
-        Ok(Answer { revision: slice.at, reply: Reply::Slice(sliced) })
+        Ok(Reply { revision: slice.at, body: ReplyBody::Slice(sliced) })
     }
 
     fn process_read(&mut self, core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effects) {
@@ -260,7 +259,7 @@ impl ShardRequests {
     }
 
     /// Charges the cost of a range read, using an estimate if the range was too large.
-    fn spend_range(&mut self, rows: &Result<Rows, TooLong>) {
+    fn spend_range(&mut self, rows: &Result<Rows, RangeTooLarge>) {
         let tried = ReadLimits::RANGE.keys / 4;
         let (keys, bytes) = rows.as_ref().map_or((tried, 0), |rows| (rows.rows, rows.kvs.len()));
         self.spend(keys, bytes);
@@ -269,22 +268,22 @@ impl ShardRequests {
 
 /// Pins the revision of a range that is too large for one turn. The client's core then reads it in
 /// slices.
-pub fn pin_long_range(
+pub fn pin_large_range(
     core: &Core,
     request: Arc<pb::RangeRequest>,
     mut watermark: Revision,
     mut at: Revision,
     mut count: Option<i64>,
-) -> Result<Answer, Error> {
+) -> Result<Reply, Error> {
     loop {
         if let Some(pin) = core.order.pins().pin(at) {
-            let reply = Reply::LongRange(LongRange { request, pin, count });
-            return Ok(Answer { revision: watermark, reply });
+            let body = ReplyBody::LargeRange(LargeRange { request, pin, count });
+            return Ok(Reply { revision: watermark, body });
         }
         // Another core has collected garbage since the watermark was loaded, so `at` is no longer
         // readable.
         if request.revision > 0 {
-            return Err(Refusal::Compacted.into());
+            return Err(TxnError::Compacted.into());
         }
         watermark = core.order.watermark();
         (at, count) = (watermark, None);
@@ -300,8 +299,8 @@ pub fn read_revision(
 ) -> Result<Revision, Error> {
     match request.revision {
         ..=0 => Ok(watermark),
-        at if at > watermark.0 => Err(Refusal::FutureRevision.into()),
-        at if at < compacted.0 => Err(Refusal::Compacted.into()),
+        at if at > watermark.0 => Err(TxnError::FutureRevision.into()),
+        at if at < compacted.0 => Err(TxnError::Compacted.into()),
         at => Ok(Revision(at)),
     }
 }

@@ -8,7 +8,7 @@ use pb::response_op::Response;
 
 use super::Message;
 use crate::engine::{Core, Effects, Origin, operations};
-use crate::request::{Answer, Error, Reply, Request};
+use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::shard::{Outcome, Shard};
 
 /// Where some keys are, relative to a local shard.
@@ -64,7 +64,7 @@ impl Core {
             KeyLocation::Here => return Some(request),
             KeyLocation::Arriving => {
                 let state = &mut self.lanes[index];
-                let message = Message::Ask { id, lane: state.lane(), request };
+                let message = Message::Request { id, lane: state.lane(), request };
                 state.awaiting_keys.push((core, message.into()));
             }
             KeyLocation::Elsewhere => {
@@ -78,10 +78,10 @@ impl Core {
     /// Evaluates a write whose keys the shard owns and no latch blocks. A large deletion becomes a
     /// latched operation that takes many turns (R16).
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
-        if !self.lanes[index].proposals.accept_writes() {
+        if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
         }
-        if self.lanes[index].shard.deletes_much(&request) {
+        if self.lanes[index].shard.has_large_delete(&request) {
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
         let state = &mut self.lanes[index];
@@ -94,7 +94,7 @@ impl Core {
         let outgoing = &mut self.outgoing;
         let (alarms, auth) = (&self.control.alarms, &self.control.auth);
         let mut evaluate = || {
-            if let Some(error) = alarms.refuse(&request) {
+            if let Some(error) = alarms.rejection(&request) {
                 return Err(error);
             }
             auth.admit(origin.id.permit)?;
@@ -112,7 +112,12 @@ impl Core {
             outcome.map_err(Error::from)
         };
         let outcome = evaluate();
-        self.respond_to_write(index, origin, outcome, current.max(self.control.newest_lease_end()));
+        self.respond_to_write(
+            index,
+            origin,
+            outcome,
+            current.max(self.control.latest_revocation()),
+        );
     }
 
     /// Queues the reply behind its gate (R1): its own revision, or the highest one that it may
@@ -124,15 +129,17 @@ impl Core {
         outcome: Result<Outcome, Error>,
         seen: Revision,
     ) {
-        let (gate, answer) = match outcome {
-            Ok(Outcome { reply, revision: Some(revision) }) => {
+        let (gate, response) = match outcome {
+            Ok(Outcome { reply: body, revision: Some(revision) }) => {
                 self.lanes[index].add_revision(revision, true);
-                (revision, Ok(Answer { revision, reply }))
+                (revision, Ok(Reply { revision, body }))
             }
-            Ok(Outcome { reply, revision: None }) => (seen, Ok(Answer { revision: seen, reply })),
+            Ok(Outcome { reply: body, revision: None }) => {
+                (seen, Ok(Reply { revision: seen, body }))
+            }
             Err(error) => (seen, Err(error)),
         };
-        self.respond_at(gate, origin, answer);
+        self.respond_at(gate, origin, response);
     }
 }
 
@@ -184,12 +191,14 @@ fn unwrap_delete(outcome: Outcome) -> Outcome {
     Outcome { reply: delete_reply(outcome.reply), revision: outcome.revision }
 }
 
-pub fn delete_reply(reply: Reply) -> Reply {
-    let Reply::Txn(mut txn) = reply else { unreachable!("a transaction has a transaction reply") };
+pub fn delete_reply(body: ReplyBody) -> ReplyBody {
+    let ReplyBody::Txn(mut txn) = body else {
+        unreachable!("a transaction has a transaction reply")
+    };
     match txn.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseDeleteRange(mut delete)) => {
             delete.header = None;
-            Reply::DeleteRange(delete)
+            ReplyBody::DeleteRange(delete)
         }
         other => unreachable!("{other:?} is not a delete response"),
     }

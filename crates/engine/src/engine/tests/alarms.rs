@@ -6,8 +6,8 @@ use pb::alarm_request::AlarmAction;
 
 fn alarm(node: &mut Node, core: usize, action: AlarmAction, alarm: i32, member_id: u64) -> String {
     let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
-    let answer = node.ask(core, Request::Alarm(request)).expect("a reply");
-    let Reply::Alarms(alarms) = answer.reply else { panic!("alarms") };
+    let reply = node.call(core, Request::Alarm(request)).expect("a reply");
+    let ReplyBody::Alarms(alarms) = reply.body else { panic!("alarms") };
     let texts = alarms.iter().map(|alarm| format!("{}:{}", alarm.member_id, alarm.alarm));
     texts.collect::<Vec<_>>().join(" ")
 }
@@ -59,16 +59,16 @@ fn alarms_are_raised_listed_and_cleared_as_in_etcd() {
     assert_eq!(alarm(&mut node, 0, Deactivate, 0, 0), "", "0 does not mean all alarms here");
     assert_eq!(alarm(&mut node, 1, Deactivate, no_space, 0), "0:1");
     assert_eq!(alarm(&mut node, 1, Deactivate, no_space, 0), "", "it is not raised");
-    let noted = |note: &Note| match note {
-        Note::Alarm { alarm, on } => Some((alarm.member_id, alarm.alarm, *on)),
+    let noted = |event: &LogEvent| match event {
+        LogEvent::Alarm { alarm, on } => Some((alarm.member_id, alarm.alarm, *on)),
         _ => None,
     };
-    let noted: Vec<_> = node.notes.iter().filter_map(noted).collect();
+    let noted: Vec<_> = node.log_events.iter().filter_map(noted).collect();
     assert_eq!(noted, [(0, 1, true), (5, 1, true), (9, 7, true), (0, 1, false)]);
     let mut node = node.restart();
     assert_eq!(get(&mut node, 1), "5:1 9:7");
-    let answer = node.ask(1, Request::Status).expect("a status");
-    let Reply::Status(status) = answer.reply else { panic!("a status") };
+    let reply = node.call(1, Request::Status).expect("a status");
+    let ReplyBody::Status(status) = reply.body else { panic!("a status") };
     assert_eq!(status.alarms.len(), 2);
 }
 
@@ -78,25 +78,25 @@ fn a_full_store_rejects_requests_that_would_grow_it() {
     for key in ["a", "b", "x"] {
         node.put(0, key, "1");
     }
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
     alarm(&mut node, 0, AlarmAction::Activate, AlarmType::Nospace as i32, 1);
     let mut node = node.restart();
     let full = Some(Error::NoSpace);
     for core in [0, 1] {
-        assert_eq!(node.ask(core, request_put("a")).err(), full);
-        assert_eq!(node.ask(core, txn_of(vec![put_op("a")])).err(), full);
-        assert_eq!(node.ask(core, txn_of(vec![delete_op("a"), put_op("x")])).err(), full);
+        assert_eq!(node.call(core, request_put("a")).err(), full);
+        assert_eq!(node.call(core, txn_of(vec![put_op("a")])).err(), full);
+        assert_eq!(node.call(core, txn_of(vec![delete_op("a"), put_op("x")])).err(), full);
         let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 };
-        assert_eq!(node.ask(core, grant).err(), full, "rejected before the ID is checked");
+        assert_eq!(node.call(core, grant).err(), full, "rejected before the ID is checked");
         let unknown = node.put_leased(core, "a", "1", 99);
         assert_eq!(unknown.err(), full, "rejected before the lease is checked");
     }
     assert_eq!(node.all(1), "a=1@2 b=1@3 x=1@4");
-    node.ask(1, txn_of(vec![delete_op("a"), delete_op("x")])).expect("deletes");
-    node.ask(1, request_delete("b", "c")).expect("a delete");
-    node.ask(0, Request::LeaseRevoke { id: LeaseId(7), forbidden: Arc::default() })
+    node.call(1, txn_of(vec![delete_op("a"), delete_op("x")])).expect("deletes");
+    node.call(1, request_delete("b", "c")).expect("a delete");
+    node.call(0, Request::LeaseRevoke { id: LeaseId(7), forbidden: Arc::default() })
         .expect("revoked");
-    node.ask(0, Request::Compact { revision: 6, physical: true }).expect("compacted");
+    node.call(0, Request::Compact { revision: 6, physical: true }).expect("compacted");
     alarm(&mut node, 0, AlarmAction::Deactivate, AlarmType::Nospace as i32, 1);
     assert_eq!(node.put(1, "x", "2"), 7);
 }
@@ -105,12 +105,12 @@ fn a_full_store_rejects_requests_that_would_grow_it() {
 fn a_corrupt_store_is_read_only() {
     let mut node = two();
     node.put(0, "a", "1");
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a grant");
     node.put_leased(0, "x", "1", 7).expect("attached");
     for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
         alarm(&mut node, 0, AlarmAction::Activate, kind as i32, 1);
     }
-    let refused = [
+    let rejected = [
         request_put("a"),
         request_delete("a", "z"),
         txn_of(vec![delete_op("a")]),
@@ -119,12 +119,12 @@ fn a_corrupt_store_is_read_only() {
         Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 },
         Request::LeaseRevoke { id: LeaseId(8), forbidden: Arc::default() },
     ];
-    for (core, request) in refused.into_iter().enumerate() {
-        assert_eq!(node.ask(core % 2, request).err(), Some(Error::Corrupt));
+    for (core, request) in rejected.into_iter().enumerate() {
+        assert_eq!(node.call(core % 2, request).err(), Some(Error::Corrupt));
     }
     let read = pb::request_op::Request::RequestRange(everything());
-    node.ask(1, txn_of(vec![read])).expect("it only reads");
-    node.ask(1, Request::HashKv { revision: 0 }).expect("a digest");
+    node.call(1, txn_of(vec![read])).expect("it only reads");
+    node.call(1, Request::HashKv { revision: 0 }).expect("a digest");
     for _ in 0..100 {
         node.tick(100);
     }
@@ -146,8 +146,8 @@ fn an_alarm_reply_does_not_overtake_an_earlier_change() {
         .map(|action| node.send(0, request(action)));
     node.settle();
     for id in ids {
-        let answer = node.answers.remove(&id).expect("a reply").expect("done");
-        assert!(matches!(answer.reply, Reply::Alarms(alarms) if alarms.len() == 1));
+        let reply = node.replies.remove(&id).expect("a reply").expect("done");
+        assert!(matches!(reply.body, ReplyBody::Alarms(alarms) if alarms.len() == 1));
     }
     assert_eq!(get(&mut node, 1), "");
 }
@@ -171,8 +171,8 @@ fn quota_usage_is_published_after_every_turn() {
     let mut node = node.restart();
     let full = in_use(&node);
     assert!(full > empty + 100_000);
-    node.ask(0, request_delete("a", "z")).expect("a delete");
-    node.ask(0, Request::Compact { revision: 102, physical: true }).expect("compacted");
+    node.call(0, request_delete("a", "z")).expect("a delete");
+    node.call(0, Request::Compact { revision: 102, physical: true }).expect("compacted");
     assert!(in_use(&node) < empty + 10_000, "deleting and compacting is enough");
     let collected: u64 = node.engines.iter().map(|engine| engine.stats().collected).sum();
     assert_eq!(collected, 100, "all but the two tombstones of the compacted revision");
@@ -191,15 +191,15 @@ fn a_single_member_with_a_full_disk_rejects_new_data_until_it_has_space() {
     let no_space = AlarmType::Nospace as i32;
     assert_eq!(get(&mut node, 1), "1:1");
     assert_eq!(node.builds, 1, "a checkpoint frees space in the logs");
-    assert_eq!(node.ask(1, request_put("b")).err(), Some(Error::NoSpace));
-    assert!(node.ask(1, request_delete("a", "")).is_ok(), "deletes are allowed");
+    assert_eq!(node.call(1, request_put("b")).err(), Some(Error::NoSpace));
+    assert!(node.call(1, request_delete("a", "")).is_ok(), "deletes are allowed");
     assert_eq!(node.all(1), "");
     assert_eq!(alarm(&mut node, 1, Deactivate, no_space, 1), "1:1");
     node.tick(100);
     assert_eq!((get(&mut node, 1), node.builds), ("1:1".to_owned(), 1), "the disk is still full");
     full(&mut node, false);
     assert_eq!(get(&mut node, 0), "");
-    assert!(node.ask(1, request_put("b")).is_ok());
+    assert!(node.call(1, request_put("b")).is_ok());
 
     alarm(&mut node, 0, Activate, no_space, 1);
     full(&mut node, true);
@@ -208,5 +208,5 @@ fn a_single_member_with_a_full_disk_rejects_new_data_until_it_has_space() {
     full(&mut node, true);
     let mut node = node.restart();
     alarm(&mut node, 0, Deactivate, no_space, 1);
-    assert!(node.ask(1, request_put("c")).is_ok(), "the new process has found space");
+    assert!(node.call(1, request_put("c")).is_ok(), "the new process has found space");
 }

@@ -2,7 +2,7 @@
 //! requests authorized before it are rejected after it.
 
 use cored_proto::authpb::{Permission, permission::Type};
-use cored_store::auth::{Access, Command, Forbidden, Hash, Permit, Principal, ROOT, Refusal};
+use cored_store::auth::{Access, AuthError, Command, ForbiddenKeys, Hash, Permit, Principal, ROOT};
 
 use super::*;
 
@@ -11,15 +11,15 @@ impl Node {
         let user = by.into();
         let revision = self.engines[core].auth().revision();
         let by = Some(Principal { user, revision });
-        self.ask(core, Request::Auth { by, command }).map(drop)
+        self.call(core, Request::Auth { by, command }).map(drop)
     }
 
-    fn ask_with(&mut self, core: usize, permit: Permit, request: Request) -> Result<Answer, Error> {
+    fn call_with(&mut self, core: usize, permit: Permit, request: Request) -> Result<Reply, Error> {
         let number = self.next;
         self.next += 1;
         self.turn(core, vec![Input::Request(RequestId { number, permit }, request)]);
         self.settle();
-        self.answers.remove(&(core as u16, number)).expect("a reply")
+        self.replies.remove(&(core as u16, number)).expect("a reply")
     }
 }
 
@@ -33,7 +33,7 @@ fn grant(user: &str, role: &str) -> Command {
 
 /// A node with two shards and the user `ann`, who may read and write all keys from `x` on.
 /// Authentication is enabled.
-fn guarded() -> Node {
+fn node_with_auth() -> Node {
     let mut node = two();
     let permission =
         Permission { perm_type: Type::Readwrite as i32, key: "x".into(), range_end: "\0".into() };
@@ -60,7 +60,7 @@ fn put(key: &str) -> Request {
 /// in between.
 #[test]
 fn a_request_authorized_before_an_auth_change_is_rejected_after_it() {
-    let mut node = guarded();
+    let mut node = node_with_auth();
     let requests = || {
         let success = vec![put_op("a", 0), put_op("x", 0)];
         let across = pb::TxnRequest { success, ..Default::default() };
@@ -70,35 +70,35 @@ fn a_request_authorized_before_an_auth_change_is_rejected_after_it() {
     let old = node.engines[0].auth().permit();
     for core in 0..2 {
         for request in requests() {
-            node.ask_with(core, old, request).expect("permitted");
+            node.call_with(core, old, request).expect("permitted");
         }
     }
     node.change_users(1, ROOT, user("bob")).expect("added");
     let before = node.all(0);
     for core in 0..2 {
         for request in requests() {
-            let refused = node.ask_with(core, old, request.clone()).err();
-            assert_eq!(refused, Some(Refusal::OldRevision.into()), "{request:?}");
+            let rejected = node.call_with(core, old, request.clone()).err();
+            assert_eq!(rejected, Some(AuthError::OldRevision.into()), "{request:?}");
         }
     }
     let auth_disabled = Node::new(1, 1).engines[0].auth().permit();
-    assert_eq!(node.ask_with(0, auth_disabled, put("x")).err(), Some(Refusal::UserEmpty.into()));
+    assert_eq!(node.call_with(0, auth_disabled, put("x")).err(), Some(AuthError::UserEmpty.into()));
     assert_eq!(node.all(0), before);
-    assert_eq!(node.change_users(0, "bob", user("eve")), Err(Refusal::PermissionDenied.into()));
+    assert_eq!(node.change_users(0, "bob", user("eve")), Err(AuthError::PermissionDenied.into()));
 }
 
 #[test]
 fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
-    let mut node = guarded();
+    let mut node = node_with_auth();
     let by = Some(Principal { user: ROOT.into(), revision: 0 });
     let commands = [user("bob"), user("bob"), grant("bob", "r"), grant("bob", "r")];
-    let asked = commands.map(|command| {
+    let ids = commands.map(|command| {
         let by = by.clone();
         node.send(1, Request::Auth { by, command })
     });
     node.settle();
-    let answers = asked.map(|id| node.answers.remove(&id).expect("a reply").map(drop));
-    assert_eq!(answers, [Ok(()), Err(Refusal::UserAlreadyExist.into()), Ok(()), Ok(())]);
+    let replies = ids.map(|id| node.replies.remove(&id).expect("a reply").map(drop));
+    assert_eq!(replies, [Ok(()), Err(AuthError::UserAlreadyExist.into()), Ok(()), Ok(())]);
     for _ in 0..2 {
         for engine in &node.engines {
             assert!(engine.auth().is_enabled());
@@ -111,36 +111,36 @@ fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
 
 #[test]
 fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
-    let mut node = guarded();
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600 }).expect("a grant");
+    let mut node = node_with_auth();
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600 }).expect("a grant");
     node.put_leased(0, "x", "1", 7).expect("attached");
     let ann = Principal { user: "ann".into(), revision: node.engines[0].auth().revision() };
     let forbidden = node.engines[0].auth().forbidden(Some(&ann), Access::Write);
     let forbidden = Arc::new(forbidden);
-    let spare = |forbidden: &Arc<Forbidden>| {
+    let check_keys = |forbidden: &Arc<ForbiddenKeys>| {
         let forbidden = Arc::clone(forbidden);
         Request::CheckLeaseKeys { leases: Some(vec![LeaseId(7)]), forbidden }
     };
-    let revoke = |forbidden: &Arc<Forbidden>| {
+    let revoke = |forbidden: &Arc<ForbiddenKeys>| {
         let forbidden = Arc::clone(forbidden);
         Request::LeaseRevoke { id: LeaseId(7), forbidden }
     };
-    let denied = Some(Refusal::PermissionDenied.into());
-    node.ask(1, spare(&forbidden)).expect("only x");
+    let denied = Some(AuthError::PermissionDenied.into());
+    node.call(1, check_keys(&forbidden)).expect("only x");
     node.put_leased(0, "a", "1", 7).expect("attached");
-    assert_eq!(node.ask(1, spare(&forbidden)).err(), denied);
+    assert_eq!(node.call(1, check_keys(&forbidden)).err(), denied);
     // The second request waits for the first, which is rejected, and is then permitted.
-    let asked = [node.send(0, revoke(&forbidden)), node.send(1, revoke(&Arc::default()))];
+    let ids = [node.send(0, revoke(&forbidden)), node.send(1, revoke(&Arc::default()))];
     node.settle();
-    let [first, second] = asked.map(|id| node.answers.remove(&id).expect("a reply").err());
+    let [first, second] = ids.map(|id| node.replies.remove(&id).expect("a reply").err());
     assert_eq!((first, second), (denied, None));
     assert_eq!(node.all(1), "");
-    assert_eq!(node.ask(1, spare(&forbidden)).err(), None);
+    assert_eq!(node.call(1, check_keys(&forbidden)).err(), None);
 }
 
 #[test]
 fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
-    let mut node = guarded();
+    let mut node = node_with_auth();
     let revision = node.engines[1].auth().revision();
     let watch = |key: &str| {
         let create = pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() };
@@ -176,10 +176,10 @@ fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
 /// only on the first.
 #[test]
 fn a_read_is_rejected_even_if_the_shards_core_has_stale_users() {
-    let mut node = guarded();
+    let mut node = node_with_auth();
     let before = Arc::<cored_store::auth::Store>::default();
     let permit = before.permit();
     node.engines[0].core.control.auth = before;
     let read = Request::Range(pb::RangeRequest { key: "a".into(), ..Default::default() });
-    assert_eq!(node.ask_with(1, permit, read).err(), Some(Refusal::UserEmpty.into()));
+    assert_eq!(node.call_with(1, permit, read).err(), Some(AuthError::UserEmpty.into()));
 }

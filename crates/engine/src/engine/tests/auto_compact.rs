@@ -5,7 +5,7 @@ use cored_store::types::Retention;
 use super::*;
 use crate::engine::control::auto_compact::AutoCompact;
 
-fn keeping(retention: Retention) -> Node {
+fn node_with_retention(retention: Retention) -> Node {
     let mut node = two();
     let coordinator = node.engines[0].coordinator.as_mut().expect("the core of lane 0");
     coordinator.compaction.schedule = Some(AutoCompact::new(retention));
@@ -17,17 +17,17 @@ fn compacted(node: &Node) -> [i64; 2] {
 }
 
 fn steps(node: &mut Node) -> Vec<(i64, Step)> {
-    let step = |note| match note {
-        Note::AutoCompaction { at, step, .. } => Some((at.0, step)),
+    let step = |event| match event {
+        LogEvent::AutoCompaction { at, step, .. } => Some((at.0, step)),
         _ => None,
     };
-    node.notes.drain(..).filter_map(step).collect()
+    node.log_events.drain(..).filter_map(step).collect()
 }
 
 #[test]
 fn a_period_of_history_is_kept() {
     let retention = Retention::Period { ms: 2000 };
-    let mut node = keeping(retention);
+    let mut node = node_with_retention(retention);
     for n in 0..60 {
         node.put(n % 2, ["a", "x"][n % 2], "1");
         node.tick(100);
@@ -41,12 +41,12 @@ fn a_period_of_history_is_kept() {
 
 #[test]
 fn a_revision_that_a_client_already_compacted_counts_as_completed() {
-    let mut node = keeping(Retention::Period { ms: 1000 });
+    let mut node = node_with_retention(Retention::Period { ms: 1000 });
     for _ in 0..5 {
         node.put(0, "a", "1");
         node.tick(100);
     }
-    node.ask(1, Request::Compact { revision: 6, physical: false }).expect("compacted");
+    node.call(1, Request::Compact { revision: 6, physical: false }).expect("compacted");
     for _ in 0..8 {
         node.tick(100);
     }
@@ -56,7 +56,7 @@ fn a_revision_that_a_client_already_compacted_counts_as_completed() {
 
 #[test]
 fn a_number_of_revisions_is_kept() {
-    let mut node = keeping(Retention::Revisions(10));
+    let mut node = node_with_retention(Retention::Revisions(10));
     for n in 0..30 {
         node.put(n % 2, "a", "1");
     }
@@ -69,10 +69,10 @@ fn a_number_of_revisions_is_kept() {
 
 #[test]
 fn a_corrupt_store_keeps_its_history() {
-    let mut node = keeping(Retention::Period { ms: 1000 });
+    let mut node = node_with_retention(Retention::Period { ms: 1000 });
     let alarm = pb::AlarmRequest { action: 1, member_id: 1, alarm: pb::AlarmType::Corrupt as i32 };
     node.put(0, "a", "1");
-    node.ask(0, Request::Alarm(alarm)).expect("raised");
+    node.call(0, Request::Alarm(alarm)).expect("raised");
     for _ in 0..12 {
         node.tick(100);
     }

@@ -11,7 +11,7 @@ fn a_large_move_waits_for_one_checkpoint() {
     let mut node = Node::start(2, 2, vec![Vec::new(); 2], None);
     let core = &mut node.engines[0].core;
     let mut moves = RangeMoves::new(2, 2);
-    let mut second = |moves: &mut RangeMoves, sends_much| {
+    let mut run_one_second = |moves: &mut RangeMoves, sends_much| {
         let keys = (0..100).map(|n| format!("k{n:02}").into()).collect();
         let busy = LaneLoad { lane: LaneId(0), operations: 50_000, keys };
         let idle = LaneLoad { lane: LaneId(1), operations: 0, keys: Vec::new() };
@@ -22,10 +22,10 @@ fn a_large_move_waits_for_one_checkpoint() {
     };
     let mut outcomes = Vec::new();
     while outcomes.last() != Some(&Balance::Move) {
-        outcomes.push(second(&mut moves, true));
+        outcomes.push(run_one_second(&mut moves, true));
     }
     outcomes.retain(|it| *it != Balance::Nothing);
     assert_eq!(outcomes, [Balance::Checkpoint, Balance::Move]);
     let mut moves = RangeMoves::new(2, 2);
-    while second(&mut moves, false) != Balance::Move {}
+    while run_one_second(&mut moves, false) != Balance::Move {}
 }

@@ -61,7 +61,7 @@ fn void_records_in_the_logs_trigger_a_checkpoint() {
         assert_eq!(node.builds, 1);
     }
     let build = node.build.take().expect("a requested build");
-    node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
+    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
     node.settle();
     node.tick(100);
     assert_eq!(node.builds, 1, "one checkpoint is enough");
@@ -73,9 +73,9 @@ fn a_build_speeds_up_under_heavy_writes() {
     fill(&mut node, 15);
     assert!(node.build.take().is_some());
     fill(&mut node, 2);
-    assert_eq!(node.hurried, 0);
+    assert_eq!(node.speedups, 0);
     fill(&mut node, 10);
-    assert!(node.hurried > 0);
+    assert!(node.speedups > 0);
     // The first checkpoint is still in progress. The next starts when it finishes.
     assert!(node.build.is_none());
 }
@@ -86,12 +86,12 @@ fn a_build_runs_at_full_speed_when_a_client_waits_for_it() {
     node.send(0, Request::Checkpoint);
     node.settle();
     assert!(node.build.take().is_some());
-    assert_eq!(std::mem::take(&mut node.hurried), 1);
+    assert_eq!(std::mem::take(&mut node.speedups), 1);
     // The next client needs another checkpoint, which cannot start until this one finishes.
     node.put(0, "a", "1");
     node.send(0, Request::Checkpoint);
     node.settle();
-    assert_eq!(node.hurried, 1);
+    assert_eq!(node.speedups, 1);
 }
 
 #[test]
@@ -99,12 +99,12 @@ fn writes_are_throttled_when_they_outrun_a_build() {
     let mut node = limited();
     let waits = node.send(0, large_put("a"));
     node.tick(100);
-    assert!(!node.answers.contains_key(&waits));
+    assert!(!node.replies.contains_key(&waits));
     let delete = pb::DeleteRangeRequest { key: "key0".into(), ..Default::default() };
-    node.ask(1, Request::DeleteRange(delete)).expect("deletes do not wait");
+    node.call(1, Request::DeleteRange(delete)).expect("deletes do not wait");
     assert_eq!(node.range(0, everything()).expect("reads do not wait").count, 21);
     (0..40).for_each(|_| node.tick(100));
-    assert!(node.answers.remove(&waits).expect("writes do not stop").is_ok());
+    assert!(node.replies.remove(&waits).expect("writes do not stop").is_ok());
 }
 
 #[test]
@@ -112,11 +112,11 @@ fn throttling_stops_when_the_build_finishes() {
     let mut node = limited();
     let waits = node.send(0, large_put("a"));
     node.settle();
-    assert!(!node.answers.contains_key(&waits));
+    assert!(!node.replies.contains_key(&waits));
     let build = node.build.take().expect("a requested build");
-    node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
+    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
     node.settle();
-    assert!(node.answers.remove(&waits).expect("a reply").is_ok());
+    assert!(node.replies.remove(&waits).expect("a reply").is_ok());
 }
 
 #[test]
@@ -124,10 +124,10 @@ fn throttling_stops_when_the_build_fails() {
     let mut node = limited();
     let waits = [0, 1].map(|core| node.send(core, large_put("a")));
     node.settle();
-    assert!(waits.iter().all(|id| !node.answers.contains_key(id)));
+    assert!(waits.iter().all(|id| !node.replies.contains_key(id)));
     node.turn(0, vec![Input::Built(None)]);
     node.settle();
-    assert!(waits.iter().all(|id| node.answers[id].is_ok()));
+    assert!(waits.iter().all(|id| node.replies[id].is_ok()));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn shutdown_fails_throttled_requests() {
     node.settle();
     (0..2).for_each(|core| node.turn(core, vec![Input::Stop]));
     node.settle();
-    assert_eq!(node.answers.remove(&waits).expect("a reply").err(), Some(Error::Stopped));
+    assert_eq!(node.replies.remove(&waits).expect("a reply").err(), Some(Error::Stopped));
 }
 
 /// More requests are queued than one turn processes, and the coordinator, which is not stopping
@@ -147,14 +147,14 @@ fn a_stopping_core_ignores_backpressure() {
     let mut node = limited();
     let waits: Vec<_> = (0..100).map(|_| node.send(1, large_put("a"))).collect();
     node.turn(1, vec![Input::Stop]);
-    assert!(waits.iter().any(|id| !node.answers.contains_key(id)));
+    assert!(waits.iter().any(|id| !node.replies.contains_key(id)));
     node.mesh[1].push_back((
         CoreId(0),
         CoreMessage { epoch: 1, message: checkpoint::Message::Backpressure(Some(1)).into() },
     ));
     node.settle();
     for id in waits {
-        assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Stopped));
+        assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Stopped));
     }
 }
 
@@ -171,14 +171,14 @@ fn small_writes_do_not_wait_for_large_ones() {
         let value = vec![7; bytes].into();
         Request::Put(pb::PutRequest { key: "k".into(), value, ..Default::default() })
     };
-    let (long, short) = (put(1 << 20), put(8));
+    let (large, small) = (put(1 << 20), put(8));
     backpressure.limit(core, Some(256 << 10));
     let mut now_ms = core.now_ms() + 10;
     for number in 1000..1500 {
-        if backpressure.holds_back(&long, now_ms) {
-            backpressure.wait(RequestId::of_member(number), long.clone());
+        if backpressure.holds_back(&large, now_ms) {
+            backpressure.wait(RequestId::of_member(number), large.clone());
         }
-        assert!(!backpressure.holds_back(&short, now_ms), "{number}");
+        assert!(!backpressure.holds_back(&small, now_ms), "{number}");
         now_ms += 10;
         while backpressure.next(now_ms).is_some() {}
     }

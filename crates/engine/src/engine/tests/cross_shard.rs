@@ -1,7 +1,7 @@
 //! Cross-shard transactions must give the same responses as single-shard ones.
 
 use cored_store::limits::Limits;
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
@@ -45,11 +45,11 @@ fn values(result: CompareResult, value: &str) -> pb::Compare {
 }
 
 /// Runs `txn` on both nodes, asserts that the responses match, and returns one.
-fn answer(nodes: &mut [Node; 2], txn: &pb::TxnRequest) -> pb::TxnResponse {
+fn reply(nodes: &mut [Node; 2], txn: &pb::TxnRequest) -> pb::TxnResponse {
     let [one, several] = nodes.each_mut().map(|node| {
-        let answer = node.ask(1, Request::Txn(txn.clone())).expect("a reply");
-        let Reply::Txn(response) = answer.reply else { panic!("a transaction") };
-        (answer.revision, response)
+        let reply = node.call(1, Request::Txn(txn.clone())).expect("a reply");
+        let ReplyBody::Txn(response) = reply.body else { panic!("a transaction") };
+        (reply.revision, response)
     });
     assert!(one == several, "{txn:?}");
     several.1
@@ -73,7 +73,7 @@ fn only_what_a_transaction_needs_is_copied() {
     }
     for request in requests {
         let success = vec![put_op("zz", 0), read(request)];
-        answer(&mut nodes, &pb::TxnRequest { success, ..Default::default() });
+        reply(&mut nodes, &pb::TxnRequest { success, ..Default::default() });
     }
 }
 
@@ -86,7 +86,7 @@ fn values_are_compared_in_their_own_shard() {
     {
         let (success, failure) = (vec![put_op("zz", 0)], vec![put_op("aa", 0)]);
         let txn = pb::TxnRequest { compare, success, failure };
-        assert_eq!(answer(&mut nodes, &txn).succeeded, holds);
+        assert_eq!(reply(&mut nodes, &txn).succeeded, holds);
     }
 }
 
@@ -98,7 +98,7 @@ fn a_range_sees_earlier_writes_in_its_transaction() {
         vec![delete("a", "x20"), first(), delete("x20", "z"), first()],
         vec![put_op("a00", 0), first(), put_op("a", 0), first()],
     ] {
-        answer(&mut filled(), &pb::TxnRequest { success, ..Default::default() });
+        reply(&mut filled(), &pb::TxnRequest { success, ..Default::default() });
     }
 }
 
@@ -107,7 +107,7 @@ fn a_range_sees_earlier_writes_in_its_transaction() {
 fn ranges_without_keys_need_no_shard() {
     let success = vec![delete("z", "y"), delete("b", "a")];
     let txn = pb::TxnRequest { success, ..Default::default() };
-    assert_eq!(answer(&mut [Node::new(2, 2), two()], &txn).responses.len(), 2);
+    assert_eq!(reply(&mut [Node::new(2, 2), two()], &txn).responses.len(), 2);
 }
 
 #[test]
@@ -121,8 +121,8 @@ fn repeated_reads_of_the_same_keys_are_limited() {
     // Each range covers 40 keys, and so does the compare.
     let most = Limits::SMALL.txn_repeated_keys / 40;
     for mut node in filled() {
-        let written = node.ask(1, txn(most)).expect("not too many").revision;
-        assert_eq!(node.ask(1, txn(most + 1)).err(), Some(Refusal::ReadsTooMuch.into()));
+        let written = node.call(1, txn(most)).expect("not too many").revision;
+        assert_eq!(node.call(1, txn(most + 1)).err(), Some(TxnError::TooManyRepeatedReads.into()));
         assert_eq!(node.put(0, "a", ""), written.0 + 1, "no revision was taken");
     }
 }

@@ -4,10 +4,10 @@ use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::redo;
 use raft::eraftpb::{Entry, MessageType};
 
-use super::image::build_damaged_image;
+use super::corruption::build_corrupt_checkpoint;
 use super::*;
 use crate::engine::message::Message;
-use crate::lane::{Cut, ELECTION_TICKS, RaftMessage, StoredKind};
+use crate::lane::{Cut, ELECTION_TICKS, LogRecordKind, RaftMessage};
 use crate::order::{EpochRecord, Epochs};
 use crate::request::{MemberChange, MemberError};
 
@@ -48,7 +48,9 @@ impl Node {
     fn lead_too_late(&mut self, epoch: u64) {
         let at = self.order.watermark();
         let mut epochs = Epochs::default();
-        epochs.push(EpochRecord { epoch, cut: at, barriers: vec![(0, 0); 2] }).expect("the first");
+        epochs
+            .push(EpochRecord { epoch, resume_revision: at, barriers: vec![(0, 0); 2] })
+            .expect("the first");
         let epochs = Arc::new(epochs);
         self.order.serve(epoch, at);
         let from_first =
@@ -62,10 +64,10 @@ impl Node {
     }
 
     /// Takes the only request that was sent to another member.
-    fn forwarded(&mut self) -> (u64, Asker, Request) {
+    fn forwarded(&mut self) -> (u64, RemoteOrigin, Request) {
         match self.sent.pop() {
-            Some((to, PeerMessage::Forward { asker, request })) if self.sent.is_empty() => {
-                (to, asker, request)
+            Some((to, PeerMessage::Forward { requester, request })) if self.sent.is_empty() => {
+                (to, requester, request)
             }
             other => panic!("not one request: {other:?} and {:?}", self.sent),
         }
@@ -75,7 +77,7 @@ impl Node {
 /// Removes the commit indexes from the records of all lanes.
 fn clear_commit_indexes(log: &mut [Vec<(u8, Bytes)>]) {
     for (kind, record) in log.iter_mut().flatten() {
-        let at = if *kind == StoredKind::HardState as u8 { 16 } else { 24 };
+        let at = if *kind == LogRecordKind::HardState as u8 { 16 } else { 24 };
         let mut bytes = record.to_vec();
         bytes[at..at + 8].fill(0);
         *record = bytes.into();
@@ -88,9 +90,9 @@ fn a_serializable_read_completes_as_soon_as_a_starting_member_can_serve() {
     for request in [Request::Range(read), Request::Watermark] {
         let mut node = starting(None);
         let id = node.send(0, request);
-        assert!(!node.answers.contains_key(&id), "its data may be older than before the restart");
+        assert!(!node.replies.contains_key(&id), "its data may be older than before the restart");
         node.receive_leader_frontier();
-        assert!(node.answers.remove(&id).is_some_and(|answer| answer.is_ok()));
+        assert!(node.replies.remove(&id).is_some_and(|reply| reply.is_ok()));
         assert!(node.sent.is_empty(), "the leader is not asked");
     }
 }
@@ -109,10 +111,10 @@ fn a_member_without_a_leader_serves_all_its_earlier_data_or_nothing() {
         let id = node.send(1, read());
         node.tick(0);
         node.tick(999);
-        assert!(!node.answers.contains_key(&id), "there may be a leader soon");
+        assert!(!node.replies.contains_key(&id), "there may be a leader soon");
         node.tick(1);
-        let answer = node.answers.remove(&id);
-        (node.order.watermark(), answer.map(|answer| answer.expect("a range").revision))
+        let reply = node.replies.remove(&id);
+        (node.order.watermark(), reply.map(|reply| reply.expect("a range").revision))
     };
     // The last entry's commit index was not logged.
     assert_eq!(alone(&before.log), (Revision(3), None));
@@ -150,7 +152,7 @@ fn an_old_frontier_does_not_expose_stale_data_after_a_restart() {
     assert!(!serves_at(&before.log, 2, first), "revision 3 was visible");
     assert!(serves_at(&before.log, 3, second));
 
-    before.ask(0, Request::Compact { revision: 3, physical: false }).expect("compacted");
+    before.call(0, Request::Compact { revision: 3, physical: false }).expect("compacted");
     assert!(!serves_at(&before.log, 3, second), "the compaction was in effect");
     assert!(serves_at(&before.log, 3, commits(&before)));
 }
@@ -173,12 +175,12 @@ fn a_linearizable_read_after_a_restart_is_not_ahead_of_the_leader() {
             let (commits, replicated) = (commits.into(), [0; 2].into());
             node.hear(LEADER, PeerMessage::Frontier(Frontier { epoch, at, commits, replicated }));
             for (_, message) in std::mem::take(&mut node.sent) {
-                if let PeerMessage::Forward { asker, .. } = message {
-                    let answer = Ok(Answer { revision: at, reply: Reply::Done });
-                    node.hear(LEADER, PeerMessage::Answered { asker, answer });
+                if let PeerMessage::Forward { requester, .. } = message {
+                    let reply = Ok(Reply { revision: at, body: ReplyBody::Done });
+                    node.hear(LEADER, PeerMessage::Reply { requester, reply });
                 }
             }
-            node.answers.remove(&id).map(|answer| answer.expect("a read").revision)
+            node.replies.remove(&id).map(|reply| reply.expect("a read").revision)
         };
         assert_eq!(read_with_leader_at(Revision(2)), None);
         assert_eq!(read_with_leader_at(Revision(3)), Some(Revision(3)));
@@ -202,9 +204,9 @@ fn log_commits(node: &mut Node) {
 fn a_follower_keeps_no_lease_timers() {
     let mut node = following(None);
     let grant = redo::Control::Grant { lease: LeaseId(7), ttl_s: 60 };
-    node.engines[0].change_control(grant, None, &mut Effects::default());
+    node.engines[0].apply_control(grant, None, &mut Effects::default());
     let coordinator = node.engines[0].coordinator.as_ref().expect("on the core of lane 0");
-    assert_eq!(coordinator.leases.ends.clock.by_end().count(), 0, "nothing would remove them");
+    assert_eq!(coordinator.leases.ends.clock.by_expiry().count(), 0, "nothing would remove them");
 }
 
 /// The leader resends them, or this member copies a checkpoint.
@@ -243,10 +245,10 @@ fn requests_that_run_locally_on_a_follower_do_not_time_out() {
     for _ in 0..100 {
         node.tick(100);
     }
-    assert!(!node.answers.contains_key(&id), "it is still being built");
-    node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
+    assert!(!node.replies.contains_key(&id), "it is still being built");
+    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
     node.settle();
-    assert!(node.answers.remove(&id).expect("a reply").is_ok());
+    assert!(node.replies.remove(&id).expect("a reply").is_ok());
 }
 
 /// Its control state shows a downgrade, but its log still receives entries from before that.
@@ -259,11 +261,11 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     let has_newer_formats_after_checkpoint = |node: &mut Node| {
         node.tick(0);
         let build = node.build.take().expect("a checkpoint");
-        node.turn(0, vec![Input::Built(Some(image_of(&build, |_, _| ())))]);
+        node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
         node.settle();
         node.engines[0].stats().has_newer_formats
     };
-    node.order.ask_checkpoint();
+    node.order.request_checkpoint();
     assert!(has_newer_formats_after_checkpoint(&mut node));
     node.receive_leader_frontier();
     assert!(!has_newer_formats_after_checkpoint(&mut node));
@@ -271,7 +273,7 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     for downgrade in [Downgrade::Begun, Downgrade::Written] {
         let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
         let version = redo::Control::Version(version);
-        node.engines[0].change_control(version, None, &mut Effects::default());
+        node.engines[0].apply_control(version, None, &mut Effects::default());
     }
     assert!(node.engines[0].stats().has_newer_formats);
 }
@@ -289,8 +291,8 @@ fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
     node.hear(LEADER, PeerMessage::Raft(LaneId(1), append));
     node.lead_too_late(6);
     // Core 1 sent later entries before it started serving, and they only arrive now.
-    let piece = vec![crate::lane::Committed { index: 3, term: 7, data: Bytes::new() }].into();
-    let message = epoch::Message::Committed { lane: LaneId(1), piece }.into();
+    let chunk = vec![crate::lane::CommittedEntry { index: 3, term: 7, data: Bytes::new() }].into();
+    let message = epoch::Message::Committed { lane: LaneId(1), chunk }.into();
     node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
     let (commits, replicated) = ([0, 1].into(), [0; 2].into());
     let frontier = Frontier { epoch: 7, at: revision, commits, replicated };
@@ -309,14 +311,14 @@ fn a_read_interrupted_by_an_epoch_change_is_restarted() {
 
     // Core 0 has already started serving when the read arrives.
     node.lead_too_late(6);
-    assert!(node.answers.remove(&id).is_some_and(|answer| answer.is_ok()));
+    assert!(node.replies.remove(&id).is_some_and(|reply| reply.is_ok()));
 }
 
 #[test]
 fn a_follower_retries_a_request_that_the_leader_rejected() {
     let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
     let read = Request::Range(everything());
-    let behind = Error::Auth(cored_store::auth::Refusal::OldRevision);
+    let behind = Error::Auth(cored_store::auth::AuthError::OldRevision);
     for (request, sent, error) in [
         (put.clone(), put, Error::NoLeader),
         (read.clone(), Request::ReadIndex, Error::NoLeader),
@@ -324,10 +326,10 @@ fn a_follower_retries_a_request_that_the_leader_rejected() {
     ] {
         let mut node = following(None);
         node.send(0, request);
-        let (_, asker, first) = node.forwarded();
+        let (_, requester, first) = node.forwarded();
         assert_eq!(first, sent);
         // The leader is not serving on all cores yet, or has newer users.
-        node.hear(LEADER, PeerMessage::Answered { asker, answer: Err(error) });
+        node.hear(LEADER, PeerMessage::Reply { requester, reply: Err(error) });
         node.send(0, Request::Range(everything()));
         assert!(node.sent.is_empty(), "not before the next tick");
         node.tick(100);
@@ -344,7 +346,7 @@ fn a_follower_with_a_corrupt_block_requests_the_alarm_and_a_peers_checkpoint() {
     before.put(0, "a", "value");
     before.send(0, Request::Checkpoint);
     before.settle();
-    let base = build_damaged_image(&mut before);
+    let base = build_corrupt_checkpoint(&mut before);
     let mut node = following(Some(base));
     node.tick(100);
     assert_eq!((node.corrupt, &node.repairs[..]), (0, &[][..]), "the block was not read yet");
@@ -353,7 +355,7 @@ fn a_follower_with_a_corrupt_block_requests_the_alarm_and_a_peers_checkpoint() {
     assert_eq!(node.range(0, read).err(), Some(Error::Corrupt));
     node.tick(100);
     assert_eq!((node.corrupt, &node.repairs[..]), (1, &[LEADER][..]));
-    assert!(node.notes.iter().any(|note| matches!(note, Note::Corrupt { .. })));
+    assert!(node.log_events.iter().any(|event| matches!(event, LogEvent::Corrupt { .. })));
     node.tick(100);
     assert_eq!((node.corrupt, node.repairs.len()), (1, 1), "not in every turn");
     for _ in 0..200 {
@@ -369,7 +371,7 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
     let revisions = ["1", "2", "3"].map(|value| before.put(1, "x", value));
     let [_, second, third] = revisions.map(Revision);
     let compact = Request::Compact { revision: third.0, physical: false };
-    before.ask(0, compact).expect("a compaction");
+    before.call(0, compact).expect("a compaction");
     let lanes = before.engines.iter().flat_map(|engine| &engine.core.lanes);
     let commits: Arc<[u64]> = lanes.map(|state| state.group.last_index()).collect();
     let (epoch, replicated) = (before.order.epoch(), vec![0; 2].into());
@@ -385,7 +387,7 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
 
     // Core 0 starts a checkpoint at the second revision, but its message has not reached core 1
     // yet.
-    node.order.ask_checkpoint();
+    node.order.request_checkpoint();
     node.turn(0, Vec::new());
     node.turn(1, Vec::new());
     node.turn(0, vec![Input::Peer(LEADER, frontier(third))]);
@@ -421,7 +423,7 @@ fn a_new_member_is_not_removed_by_a_membership_from_before_it_was_added() {
     let mut node = Node::start_among(list, 1, 1, vec![Vec::new()], None);
     let without_it = |version| {
         let members = three().members.split_off(1);
-        let list = Configuration { version, members, birth: 7, ..Configuration::default() };
+        let list = Configuration { version, members, incarnation: 7, ..Configuration::default() };
         PeerMessage::Members(Arc::new(list))
     };
     node.hear(3, without_it(1));
@@ -448,10 +450,10 @@ fn a_leader_changes_its_quorum_only_by_its_own_log() {
 fn a_mismatched_reply_leaves_the_outcome_unknown() {
     let mut node = following(None);
     let id = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
-    let (_, asker, _) = node.forwarded();
-    let answer = Ok(Answer { revision: node.order.watermark(), reply: Reply::Done });
-    node.hear(LEADER, PeerMessage::Answered { asker, answer });
-    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Timeout));
+    let (_, requester, _) = node.forwarded();
+    let reply = Ok(Reply { revision: node.order.watermark(), body: ReplyBody::Done });
+    node.hear(LEADER, PeerMessage::Reply { requester, reply });
+    assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Timeout));
 }
 
 #[test]
@@ -459,41 +461,41 @@ fn a_reply_that_arrives_after_its_epoch_has_ended_is_dropped() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
     let (epoch, id) = (5, RequestId::of_member(7));
     node.engines[1].core.lead(epoch);
-    node.engines[1].core.answers.confirming.add(id, &Request::ReadIndex);
-    let answer = Ok(Answer { revision: Revision::FIRST, reply: Reply::Done });
+    node.engines[1].core.replies.confirming.add(id, &Request::ReadIndex);
+    let reply = Ok(Reply { revision: Revision::FIRST, body: ReplyBody::Done });
     for message in
-        [epoch::Message::Ended { epoch }.into(), requests::Message::Answer { id, answer }.into()]
+        [epoch::Message::Ended { epoch }.into(), requests::Message::Reply { id, reply }.into()]
     {
         node.mesh[1].push_back((CoreId(0), CoreMessage { epoch, message }));
     }
     node.turn(1, Vec::new());
-    assert!(node.answers.is_empty(), "no quorum has confirmed that this member led");
+    assert!(node.replies.is_empty(), "no quorum has confirmed that this member led");
 }
 
 #[test]
 fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
     let mut node = following(None);
     let id = RequestId::of_member(7);
-    let asker = Asker { session: 9, core: CoreId(0), id };
-    node.hear(3, PeerMessage::Forward { asker, request: Request::HashKv { revision: 0 } });
+    let requester = RemoteOrigin { session: 9, core: CoreId(0), id };
+    node.hear(3, PeerMessage::Forward { requester, request: Request::HashKv { revision: 0 } });
     // It first asks the leader for a confirmed revision.
     let (to, question, request) = node.forwarded();
     assert_eq!((to, request), (LEADER, Request::ReadIndex));
-    let answer = Ok(Answer { revision: node.order.watermark(), reply: Reply::Done });
-    node.hear(LEADER, PeerMessage::Answered { asker: question, answer });
-    let Some((3, PeerMessage::Answered { asker: answered, answer })) = node.sent.pop() else {
+    let reply = Ok(Reply { revision: node.order.watermark(), body: ReplyBody::Done });
+    node.hear(LEADER, PeerMessage::Reply { requester: question, reply });
+    let Some((3, PeerMessage::Reply { requester: replied, reply })) = node.sent.pop() else {
         panic!("no response")
     };
-    assert_eq!(answered, asker);
-    assert!(matches!(answer.expect("a digest").reply, Reply::Hash { .. }));
+    assert_eq!(replied, requester);
+    assert!(matches!(reply.expect("a digest").body, ReplyBody::Hash { .. }));
 
     let put = pb::PutRequest { key: "a".into(), ..Default::default() };
-    node.hear(3, PeerMessage::Forward { asker, request: Request::Put(put) });
-    let refused = node.sent.pop();
-    let refused = refused.is_some_and(|(_, message)| {
-        matches!(message, PeerMessage::Answered { answer: Err(Error::NoLeader), .. })
+    node.hear(3, PeerMessage::Forward { requester, request: Request::Put(put) });
+    let rejected = node.sent.pop();
+    let rejected = rejected.is_some_and(|(_, message)| {
+        matches!(message, PeerMessage::Reply { reply: Err(Error::NoLeader), .. })
     });
-    assert!(refused, "only the leader accepts anything else");
+    assert!(rejected, "only the leader accepts anything else");
 }
 
 #[test]
@@ -501,22 +503,22 @@ fn a_peer_digest_request_completes_or_times_out() {
     let mut node = following(None);
     let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000 };
     let id = node.send(0, want.clone());
-    let (to, asker, request) = node.forwarded();
+    let (to, requester, request) = node.forwarded();
     assert_eq!((to, request), (3, Request::HashKv { revision: 4 }));
-    let reply = Reply::Hash { hash: 8, compact_revision: -1, hash_revision: 4 };
-    let answer = Ok(Answer { revision: Revision(5), reply });
-    node.hear(3, PeerMessage::Answered { asker, answer });
-    let answer = node.answers.remove(&id).expect("a reply").expect("a digest");
-    assert_eq!(answer.revision, Revision(5));
+    let body = ReplyBody::Hash { hash: 8, compact_revision: -1, hash_revision: 4 };
+    let reply = Ok(Reply { revision: Revision(5), body });
+    node.hear(3, PeerMessage::Reply { requester, reply });
+    let reply = node.replies.remove(&id).expect("a reply").expect("a digest");
+    assert_eq!(reply.revision, Revision(5));
 
     let lost = node.send(0, want.clone());
     node.turn(0, vec![Input::PeerGone(3)]);
-    assert_eq!(node.answers.remove(&lost).expect("a reply").err(), Some(Error::Timeout));
+    assert_eq!(node.replies.remove(&lost).expect("a reply").err(), Some(Error::Timeout));
     let late = node.send(0, want);
     node.tick(999);
-    assert!(!node.answers.contains_key(&late));
+    assert!(!node.replies.contains_key(&late));
     node.tick(1);
-    assert_eq!(node.answers.remove(&late).expect("a reply").err(), Some(Error::Timeout));
+    assert_eq!(node.replies.remove(&late).expect("a reply").err(), Some(Error::Timeout));
 }
 
 #[test]
@@ -546,15 +548,15 @@ fn requests_on_all_cores_fail_early_when_one_log_stalls() {
     let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
     node.hear(LEADER, PeerMessage::Frontier(frontier));
     let id = node.send(1, Request::Range(everything()));
-    let (_, asker, _) = node.forwarded();
-    let answer = Ok(Answer { revision: at.next(), reply: Reply::Done });
-    node.turn(1, vec![Input::Peer(LEADER, PeerMessage::Answered { asker, answer })]);
+    let (_, requester, _) = node.forwarded();
+    let reply = Ok(Reply { revision: at.next(), body: ReplyBody::Done });
+    node.turn(1, vec![Input::Peer(LEADER, PeerMessage::Reply { requester, reply })]);
     // Core 0's disk has stalled, so it cannot log this revision.
-    node.order.note_hang(900);
+    node.order.note_stall(900);
     node.tick(999);
-    assert!(!node.answers.contains_key(&id));
+    assert!(!node.replies.contains_key(&id));
     node.tick(1);
-    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::Timeout));
+    assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Timeout));
 }
 
 #[test]
@@ -567,7 +569,7 @@ fn a_learner_that_lags_in_another_lane_is_not_promoted() {
         let message = transfer::Message::Behind { core: CoreId(1), members }.into();
         node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
         node.turn(0, Vec::new());
-        refusal(&mut node, MemberChange::Promote(3)).1
+        rejection(&mut node, MemberChange::Promote(3)).1
     };
     assert_eq!(promote(&[3]), MemberError::LearnerNotReady);
     assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "the others do not respond");
@@ -576,19 +578,19 @@ fn a_learner_that_lags_in_another_lane_is_not_promoted() {
 /// A leader that is being removed forwards that request to its successor immediately.
 #[test]
 fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
-    let (ticks, error) = refusal(&mut starting(None), MemberChange::Remove(LEADER));
+    let (ticks, error) = rejection(&mut starting(None), MemberChange::Remove(LEADER));
     assert_eq!((ticks, error), (ELECTION_TICKS + 1, MemberError::NotEnoughStarted));
 }
 
 /// Requests a change as if this member had just become leader and no peer responds. Returns after
 /// how many ticks it is rejected, and why.
-fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
+fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
     let Engine { core, coordinator, .. } = &mut node.engines[0];
     let (id, mut fx) = (RequestId::of_member(7), Effects::default());
     let members = &mut coordinator.as_mut().expect("on the core of lane 0").leading.members;
     members.change(core, Origin { core: CoreId(0), id }, change, &mut fx);
     for ticks in 0..100 {
-        if let Some((_, Err(Error::Member(error)))) = fx.answers.pop() {
+        if let Some((_, Err(Error::Member(error)))) = fx.replies.pop() {
             return (ticks, error);
         }
         core.lanes[0].update_replicated(0);
@@ -598,9 +600,9 @@ fn refusal(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
 }
 
 /// Advances one Raft tick and returns whether the member campaigned.
-fn stands(node: &mut Node) -> bool {
+fn campaigns_on_next_tick(node: &mut Node) -> bool {
     node.tick(100);
-    std::mem::take(&mut node.has_stood)
+    std::mem::take(&mut node.has_campaigned)
 }
 
 /// A pre-vote request from a member whose last entry in lane 0 is `last`.
@@ -614,9 +616,9 @@ fn pre_vote(from: u64, to: u64, last: Cut) -> PeerMessage {
 #[test]
 fn a_starting_member_without_a_leader_campaigns_before_the_election_timeout() {
     let mut node = starting(None);
-    assert_eq!([(); 4].map(|()| stands(&mut node)), [false, false, true, true]);
+    assert_eq!([(); 4].map(|()| campaigns_on_next_tick(&mut node)), [false, false, true, true]);
     node.turn(0, vec![Input::Stop]);
-    assert!(!stands(&mut node), "it would not lead for long");
+    assert!(!campaigns_on_next_tick(&mut node), "it would not lead for long");
 }
 
 #[test]
@@ -629,12 +631,12 @@ fn a_member_campaigns_early_if_its_log_is_ahead_of_the_candidates() {
     let (msg_type, term) = (MessageType::MsgHeartbeat, last.term);
     let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term, ..Default::default() };
     node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
-    assert!(!stands(&mut node));
+    assert!(!campaigns_on_next_tick(&mut node));
     node.engines[0].lose(LaneId(0));
     node.hear(3, pre_vote(3, 1, last));
-    assert!(!stands(&mut node), "the other one can be elected");
+    assert!(!campaigns_on_next_tick(&mut node), "the other one can be elected");
     node.hear(3, pre_vote(3, 1, Cut { index: last.index - 1, ..last }));
-    assert_eq!([(); 2].map(|()| stands(&mut node)), [true, false]);
+    assert_eq!([(); 2].map(|()| campaigns_on_next_tick(&mut node)), [true, false]);
 }
 
 #[test]
@@ -648,7 +650,7 @@ fn a_lagging_member_lets_others_campaign_first() {
     };
     node.hear(LEADER, PeerMessage::Frontier(frontier));
     node.tick(999);
-    assert!(!node.engines[0].core.lanes[0].group.stands_late());
+    assert!(!node.engines[0].core.lanes[0].group.campaigns_late());
     node.tick(1);
-    assert!(node.engines[0].core.lanes[0].group.stands_late());
+    assert!(node.engines[0].core.lanes[0].group.campaigns_late());
 }

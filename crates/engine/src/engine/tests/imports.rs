@@ -4,7 +4,7 @@ use cored_proto::authpb;
 use cored_store::auth::Store;
 use cored_store::redo::Chunks;
 use cored_store::redo::{self, Change, FOLLOWS, Write};
-use cored_store::txn::Refusal;
+use cored_store::txn::TxnError;
 use pb::compare::{CompareTarget, TargetUnion};
 
 use super::*;
@@ -35,7 +35,7 @@ fn import(node: &Node, first: i64, revisions: &[&[&str]], is_last: bool) -> Requ
 fn a_standby_replaces_its_users_and_roles() {
     let mut node = two();
     let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
-    node.ask(1, Request::Alarm(follows)).expect("raised");
+    node.call(1, Request::Alarm(follows)).expect("raised");
     let mut replace = |names: [&str; 2], enabled| {
         let mut source = Store::default();
         let users = names.map(|name| {
@@ -47,7 +47,7 @@ fn a_standby_replaces_its_users_and_roles() {
         let users = Some(Arc::new(source.clone()));
         let (epoch, first) = (node.order.epoch(), Revision(2));
         let import = Import { epoch, first, revisions: Vec::new(), users, is_last: false };
-        node.ask(0, Request::Import(Box::new(import))).expect("imported");
+        node.call(0, Request::Import(Box::new(import))).expect("imported");
         assert!(node.engines.iter().all(|engine| engine.auth().record() == source.record()));
     };
     replace(["root", "ann"], true);
@@ -57,23 +57,23 @@ fn a_standby_replaces_its_users_and_roles() {
 #[test]
 fn imported_revisions_keep_their_numbers_until_the_last_one() {
     let mut node = two();
-    let not_next = Some(Error::Refused(Refusal::FutureRevision));
+    let not_next = Some(Error::Rejected(TxnError::FutureRevision));
     assert_eq!(
-        node.ask(0, import(&node, 2, &[&["a=1"]], false)).err(),
+        node.call(0, import(&node, 2, &[&["a=1"]], false)).err(),
         not_next,
         "it is not a standby"
     );
     let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
-    node.ask(1, Request::Alarm(follows)).expect("raised");
-    node.ask(1, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(1, Request::Alarm(follows)).expect("raised");
+    node.call(1, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
     let first: &[&[&str]] = &[&["a=1", "x=1"], &["a"], &["b=2", "y=leased"]];
     assert_eq!(
-        node.ask(1, import(&node, 2, first, false)).expect("imported").revision,
+        node.call(1, import(&node, 2, first, false)).expect("imported").revision,
         Revision(4)
     );
     assert_eq!(node.all(0), "b=2@4 x=1@2 y=leased@4");
     assert_eq!(
-        node.ask(0, import(&node, 4, &[&["c=1"]], false)).err(),
+        node.call(0, import(&node, 4, &[&["c=1"]], false)).err(),
         not_next,
         "4 is here already"
     );
@@ -82,7 +82,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
     let mut node = node.restart();
     assert!(node.engines.iter().all(Engine::follows));
     let is_late = Some(Error::NoLeader);
-    assert_eq!(node.ask(0, earlier).err(), is_late, "another leader may have served meanwhile");
+    assert_eq!(node.call(0, earlier).err(), is_late, "another leader may have served meanwhile");
     for _ in 0..300 {
         node.tick(100);
     }
@@ -90,12 +90,12 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
     let last = node.send(0, import(&node, 5, &[&["b"]], true));
     let late = node.send(0, import(&node, 6, &[], false));
     node.settle();
-    node.answers.remove(&last).expect("a reply").expect("the last one");
-    let late = node.answers.remove(&late).expect("a reply").err();
+    node.replies.remove(&last).expect("a reply").expect("the last one");
+    let late = node.replies.remove(&late).expect("a reply").err();
     assert_eq!(late, not_next, "the last one was logged, though it was not in effect");
     assert!(!node.engines.iter().any(Engine::follows));
     assert_eq!(node.put(1, "c", "1"), 6);
-    assert_eq!(node.ask(0, import(&node, 7, &[&["a=1"]], false)).err(), not_next);
+    assert_eq!(node.call(0, import(&node, 7, &[&["a=1"]], false)).err(), not_next);
     node.tick(9_000);
     assert_eq!(node.all(1), "c=1@6 x=1@2 y=leased@4", "the lease has its full TTL again");
     (0..20).for_each(|_| node.tick(100));
@@ -106,7 +106,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
 fn a_transaction_from_before_the_last_import_does_not_use_stale_reads() {
     let mut node = two();
     let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
-    node.ask(1, Request::Alarm(follows)).expect("raised");
+    node.call(1, Request::Alarm(follows)).expect("raised");
     let absent = pb::Compare {
         key: "a".into(),
         target: CompareTarget::Create.into(),
@@ -118,8 +118,8 @@ fn a_transaction_from_before_the_last_import_does_not_use_stale_reads() {
     let id = node.send(0, Request::Txn(txn));
     node.send(0, import(&node, 2, &[&["a=1"]], true));
     // The other core, which owns the second key, is delayed.
-    (0..20).for_each(|_| node.turn_of_disk(0));
+    (0..20).for_each(|_| node.persist_and_turn(0));
     node.settle();
-    assert_eq!(node.answers.remove(&id).expect("a reply").err(), Some(Error::NoLeader));
+    assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::NoLeader));
     assert_eq!(node.all(0), "a=1@2");
 }

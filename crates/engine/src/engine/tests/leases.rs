@@ -15,15 +15,15 @@ fn with_keys(lease: i64) -> Request {
 fn an_expired_lease_deletes_its_keys_in_one_revision() {
     let mut node = two();
     let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 };
-    node.ask(1, grant.clone()).expect("a grant");
-    assert_eq!(node.ask(0, grant).err(), Some(Error::LeaseExists));
+    node.call(1, grant.clone()).expect("a grant");
+    assert_eq!(node.call(0, grant).err(), Some(Error::LeaseExists));
     node.put_leased(0, "a", "1", 7).expect("attached");
     node.put_leased(0, "x", "1", 7).expect("attached");
     node.put(0, "y", "1");
     let error = node.put_leased(0, "z", "1", 8).expect_err("no such lease");
-    assert_eq!(error, Error::Refused(cored_store::txn::Refusal::LeaseNotFound));
-    let answer = node.ask(1, with_keys(7)).expect("known");
-    let Reply::TimeToLive { keys, granted_s, .. } = answer.reply else { panic!("a TTL") };
+    assert_eq!(error, Error::Rejected(cored_store::txn::TxnError::LeaseNotFound));
+    let reply = node.call(1, with_keys(7)).expect("known");
+    let ReplyBody::TimeToLive { keys, granted_s, .. } = reply.body else { panic!("a TTL") };
     assert_eq!((keys.len(), granted_s), (2, 10));
     let mut node = node.restart();
     for _ in 0..300 {
@@ -31,17 +31,17 @@ fn an_expired_lease_deletes_its_keys_in_one_revision() {
     }
     assert_eq!(node.all(0), "y=1@4");
     assert_eq!(node.put(0, "w", "1"), 6, "both keys were deleted in one revision");
-    let gone = node.ask(0, revoke(7)).err();
-    assert_eq!(gone, Some(Error::Refused(cored_store::txn::Refusal::LeaseNotFound)));
+    let gone = node.call(0, revoke(7)).err();
+    assert_eq!(gone, Some(Error::Rejected(cored_store::txn::TxnError::LeaseNotFound)));
 }
 
 #[test]
 fn a_lease_without_keys_is_revoked_without_a_revision() {
     let mut node = two();
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
-    node.ask(1, revoke(7)).expect("revoked");
-    let answer = node.ask(1, Request::LeaseLeases).expect("leases");
-    assert!(matches!(answer.reply, Reply::Leases(leases) if leases.is_empty()));
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(1, revoke(7)).expect("revoked");
+    let reply = node.call(1, Request::LeaseLeases).expect("leases");
+    assert!(matches!(reply.body, ReplyBody::Leases(leases) if leases.is_empty()));
     assert_eq!(node.put(0, "a", "1"), 2);
 }
 
@@ -51,25 +51,25 @@ fn a_lease_is_revoked_while_a_digest_runs_and_a_range_is_about_to_move() {
     for n in 0..5000 {
         node.put(0, &format!("a{n}"), "1");
     }
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
     let digest = node.send(0, Request::HashKv { revision: 0 });
     node.move_range("a", Some("b"), 1);
     let end = node.send(0, revoke(7));
-    while !node.answers.contains_key(&end) {
-        assert!(!node.answers.contains_key(&digest), "the lease did not wait for the digest");
-        (0..2).for_each(|core| node.turn_of_disk(core));
+    while !node.replies.contains_key(&end) {
+        assert!(!node.replies.contains_key(&digest), "the lease did not wait for the digest");
+        (0..2).for_each(|core| node.persist_and_turn(core));
     }
     node.settle();
-    assert!(node.answers.remove(&digest).expect("a reply").is_ok());
+    assert!(node.replies.remove(&digest).expect("a reply").is_ok());
 }
 
 #[test]
 fn leases_count_toward_the_quota() {
     let mut node = two();
     let before = node.order.usage().bytes_in_use();
-    node.ask(1, Request::LeaseGrant { id: LeaseId(5), ttl_s: 10 }).expect("a grant");
+    node.call(1, Request::LeaseGrant { id: LeaseId(5), ttl_s: 10 }).expect("a grant");
     assert_eq!(node.order.usage().bytes_in_use(), before + 256);
-    node.ask(1, revoke(5)).expect("revoked");
+    node.call(1, revoke(5)).expect("revoked");
     assert_eq!(node.order.usage().bytes_in_use(), before);
 }
 
@@ -79,7 +79,7 @@ fn leases_count_toward_the_quota() {
 fn leases_revoked_together_take_a_revision_each_if_they_have_keys() {
     let mut node = two();
     for lease in 1..=6 {
-        node.ask(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10 }).expect("a grant");
+        node.call(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10 }).expect("a grant");
     }
     for (key, lease) in [("a", 1), ("x", 1), ("b", 3), ("c", 3), ("y", 3), ("z", 4), ("d", 6)] {
         node.put_leased(0, key, "1", lease).expect("attached");
@@ -87,13 +87,13 @@ fn leases_revoked_together_take_a_revision_each_if_they_have_keys() {
     node.put(0, "e", "1");
     node.tick(5_000);
     assert_eq!(node.put(0, "e", "2"), 10);
-    let asked = node.send(1, revoke(5));
+    let id = node.send(1, revoke(5));
     node.tick(6_000);
-    assert!(node.answers.remove(&asked).expect("a reply").is_ok());
+    assert!(node.replies.remove(&id).expect("a reply").is_ok());
     assert_eq!(node.all(0), "e=2@10");
     assert_eq!(node.put(0, "e", "3"), 15);
-    let answer = node.ask(1, Request::LeaseLeases).expect("leases");
-    assert!(matches!(answer.reply, Reply::Leases(leases) if leases.is_empty()));
+    let reply = node.call(1, Request::LeaseLeases).expect("leases");
+    assert!(matches!(reply.body, ReplyBody::Leases(leases) if leases.is_empty()));
 }
 
 /// Lease 7 has more keys than one operation deletes. Lease 8 need not wait for all of them.
@@ -101,7 +101,7 @@ fn leases_revoked_together_take_a_revision_each_if_they_have_keys() {
 fn a_lease_with_very_many_keys_is_revoked_in_several_steps() {
     let mut node = two();
     for lease in [7, 8] {
-        node.ask(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10 }).expect("a grant");
+        node.call(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10 }).expect("a grant");
     }
     for key in ["a", "b", "c", "d", "e", "x", "y", "z"] {
         node.put_leased(0, key, "1", 7).expect("attached");
@@ -109,11 +109,11 @@ fn a_lease_with_very_many_keys_is_revoked_in_several_steps() {
     node.put_leased(0, "f", "1", 8).expect("attached");
     let [seven, eight] = [7, 8].map(|lease| node.send(1, revoke(lease)));
     node.settle();
-    let revisions = [seven, eight].map(|id| node.answers.remove(&id).unwrap().unwrap().revision.0);
+    let revisions = [seven, eight].map(|id| node.replies.remove(&id).unwrap().unwrap().revision.0);
     assert_eq!(revisions, [13, 12]);
     assert_eq!(node.all(0), "");
-    let answer = node.ask(1, Request::LeaseLeases).expect("leases");
-    assert!(matches!(answer.reply, Reply::Leases(leases) if leases.is_empty()));
+    let reply = node.call(1, Request::LeaseLeases).expect("leases");
+    assert!(matches!(reply.body, ReplyBody::Leases(leases) if leases.is_empty()));
 }
 
 /// A transaction claims the lease only in the shard of its lowest key, here lane 1. The revocation
@@ -123,13 +123,13 @@ fn a_key_attached_during_a_revocation_is_deleted_too() {
     let mut node = Node::new(2, 2);
     node.move_range("", Some("m"), 1);
     node.settle();
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
     let success = vec![put_op("a", 0), put_op("x", 7)];
     let txn = pb::TxnRequest { success, ..Default::default() };
     let txn = node.send(0, Request::Txn(txn));
     let revoke = node.send(0, revoke(7));
     node.settle();
-    let revisions = [txn, revoke].map(|id| node.answers.remove(&id).unwrap().unwrap().revision.0);
+    let revisions = [txn, revoke].map(|id| node.replies.remove(&id).unwrap().unwrap().revision.0);
     assert_eq!(revisions, [2, 3]);
     assert_eq!(node.all(0), "a=t@2");
 }
@@ -140,7 +140,7 @@ fn half_granted() -> (Node, (u16, u64), VecDeque<(CoreId, CoreMessage)>) {
     let mut node = two();
     let grant = node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 });
     while !node.engines[0].core.control.leases.contains(LeaseId(7)) {
-        node.turn_of_disk(0);
+        node.persist_and_turn(0);
     }
     node.turn(1, Vec::new());
     let sent = std::mem::take(&mut node.mesh[0]);
@@ -157,8 +157,8 @@ fn half_granted() -> (Node, (u16, u64), VecDeque<(CoreId, CoreMessage)>) {
 fn a_lease_is_visible_as_soon_as_a_key_can_be_attached_to_it() {
     let (mut node, ..) = half_granted();
     node.put_leased(1, "x", "1", 7).expect("attached");
-    let answer = node.ask(0, with_keys(7)).expect("a reply");
-    let Reply::TimeToLive { ttl_s, keys, .. } = answer.reply else { panic!("a TTL") };
+    let reply = node.call(0, with_keys(7)).expect("a reply");
+    let ReplyBody::TimeToLive { ttl_s, keys, .. } = reply.body else { panic!("a TTL") };
     assert_eq!((ttl_s, keys), (10, vec![Bytes::from("x")]));
 }
 
@@ -166,22 +166,22 @@ fn a_lease_is_visible_as_soon_as_a_key_can_be_attached_to_it() {
 fn a_lease_revoked_before_its_grant_is_acknowledged_stays_revoked() {
     let (mut node, grant, done) = half_granted();
     node.put_leased(0, "a", "1", 7).expect("attached");
-    node.ask(0, revoke(7)).expect("revoked");
+    node.call(0, revoke(7)).expect("revoked");
     node.mesh[0].extend(done);
     node.settle();
-    assert!(node.answers.remove(&grant).expect("a reply").is_ok());
-    let answer = node.ask(0, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] }).expect("a reply");
-    assert!(matches!(&answer.reply, Reply::Ttls(ttls) if *ttls == [0]), "{answer:?}");
+    assert!(node.replies.remove(&grant).expect("a reply").is_ok());
+    let reply = node.call(0, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] }).expect("a reply");
+    assert!(matches!(&reply.body, ReplyBody::Ttls(ttls) if *ttls == [0]), "{reply:?}");
 }
 
 /// Core 1 is slow to acknowledge a revocation. Meanwhile a new lease gets the same ID.
 #[test]
 fn a_revocation_does_not_affect_a_new_lease_with_the_same_id() {
     let mut node = two();
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
     node.send(0, revoke(7));
     for _ in 0..20 {
-        node.turn_of_disk(0);
+        node.persist_and_turn(0);
         if !node.engines[0].core.control.leases.contains(LeaseId(7)) {
             break;
         }
@@ -189,11 +189,11 @@ fn a_revocation_does_not_affect_a_new_lease_with_the_same_id() {
     }
     node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 20 });
     node.settle();
-    let answer = node.ask(1, with_keys(7)).expect("a reply");
-    let Reply::TimeToLive { ttl_s, .. } = answer.reply else { panic!("a TTL") };
+    let reply = node.call(1, with_keys(7)).expect("a reply");
+    let ReplyBody::TimeToLive { ttl_s, .. } = reply.body else { panic!("a TTL") };
     assert_eq!(ttl_s, 20);
-    let answer = node.ask(1, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] }).expect("a reply");
-    assert!(matches!(&answer.reply, Reply::Ttls(ttls) if *ttls == [20]), "{answer:?}");
+    let reply = node.call(1, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] }).expect("a reply");
+    assert!(matches!(&reply.body, ReplyBody::Ttls(ttls) if *ttls == [20]), "{reply:?}");
 }
 
 /// Lane 0 has two ranges with keys of the lease, which are claimed separately. Until the second is
@@ -203,7 +203,7 @@ fn a_key_detached_during_a_revocation_is_kept() {
     let mut node = Node::new(2, 2);
     node.move_range("m", Some("x"), 1);
     node.settle();
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
     for key in ["a", "n", "y"] {
         node.put_leased(0, key, "1", 7).expect("attached");
     }
@@ -223,7 +223,7 @@ fn a_key_detached_during_a_revocation_is_kept() {
 #[test]
 fn a_revocation_does_not_wait_for_a_checkpoint() {
     let mut node = two();
-    node.ask(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
     node.put_leased(0, "a", "1", 7).expect("attached");
     node.send(0, Request::Checkpoint);
     // All shards now report their cuts. The next inputs arrive just before the coordinator receives
@@ -240,7 +240,7 @@ fn a_revocation_does_not_wait_for_a_checkpoint() {
     );
     node.settle();
     assert!(node.build.is_some(), "the checkpoint is not built yet");
-    assert!(node.answers[&(0, 100)].is_ok());
-    assert_eq!(node.answers.get(&(0, 101)).map(Result::is_ok), Some(true));
+    assert!(node.replies[&(0, 100)].is_ok());
+    assert_eq!(node.replies.get(&(0, 101)).map(Result::is_ok), Some(true));
     assert_eq!(node.all(1), "");
 }

@@ -9,10 +9,10 @@ use crate::request::MemberChange;
 #[test]
 fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
     let mut node = Node::new(1, 1);
-    node.turn(0, vec![Input::Mark { member: 1, mark: 71 }]);
+    node.turn(0, vec![Input::DirectoryId { member: 1, mark: 71 }]);
     node.settle();
     let new = pb::Member { id: 2, ..Default::default() };
-    node.ask(0, Request::Members(MemberChange::Add(new))).expect("a new member");
+    node.call(0, Request::Members(MemberChange::Add(new))).expect("a new member");
     let votes_after_copy = |node: &mut Node| {
         let message = Message::CaughtUp { core: CoreId(0), member: 2 };
         receive(&mut node.engines[0], message, &mut Effects::default());
@@ -20,7 +20,7 @@ fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
         node.engines[0].core.members.is_voter(2)
     };
     assert!(!votes_after_copy(&mut node));
-    node.turn(0, vec![Input::Mark { member: 2, mark: 72 }]);
+    node.turn(0, vec![Input::DirectoryId { member: 2, mark: 72 }]);
     node.settle();
     assert!(votes_after_copy(&mut node));
     assert_eq!(node.engines[0].core.members.configuration.marks, [(1, 71), (2, 72)].into());

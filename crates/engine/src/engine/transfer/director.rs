@@ -2,10 +2,10 @@
 
 use super::Message;
 use crate::engine::control::full_disks::FullDisks;
-use crate::engine::{Core, Effects, Note};
+use crate::engine::{Core, Effects, LogEvent};
 
 /// How long to wait for earlier requests to drain. The rest fail with "leader changed".
-const WITHIN_MS: u64 = 1000;
+const DRAIN_TIMEOUT_MS: u64 = 1000;
 
 /// A slow disk triggers a transfer only after leading this long, so that leadership does not flap
 /// when disks are intermittently slow.
@@ -22,7 +22,7 @@ pub struct LeaderTransfer {
 struct TransferProgress {
     /// The target, or `None` for the voter with the most entries.
     to: Option<u64>,
-    by_ms: u64,
+    deadline_ms: u64,
     /// The number of cores that have drained.
     drained: u16,
 }
@@ -43,7 +43,7 @@ impl LeaderTransfer {
         &mut self,
         core: &mut Core,
         term: u64,
-        hangs: bool,
+        is_stalled: bool,
         faster: &[u64],
         fx: &mut Effects,
     ) {
@@ -53,18 +53,18 @@ impl LeaderTransfer {
         }
         let others = group.followers().filter(|(member, _)| faster.contains(member));
         let Some((to, _)) = others.max_by_key(|(_, matched)| *matched) else { return };
-        if hangs {
-            core.give_up_lead(Some(to), "a write to its disk has stalled", fx);
+        if is_stalled {
+            core.step_down_as_leader(Some(to), "a write to its disk has stalled", fx);
             self.progress = None;
         } else if self.is_idle()
-            && core.leads()
+            && core.is_leading()
             && core.now_ms() >= self.leads_since_ms + MIN_TENURE_MS
         {
             core.order.leader().hand_to(Some(to));
         } else {
             return;
         }
-        fx.notes.push(Note::DiskBehind { to: core.named(to), hangs });
+        fx.log_events.push(LogEvent::SlowDisk { to: core.named(to), is_stalled });
         core.want_turn();
     }
 
@@ -79,17 +79,19 @@ impl LeaderTransfer {
     /// Advances a transfer, or starts one if requested. Returns whether one just started.
     pub fn proceed(&mut self, core: &mut Core, disks: &FullDisks, fx: &mut Effects) -> bool {
         if let Some(to) = core.order.leader().take_successor()
-            && core.leads()
+            && core.is_leading()
             && self.is_idle()
             && successor(core, disks, to).is_some()
         {
-            let by_ms = core.now_ms() + WITHIN_MS;
-            self.progress = Some(TransferProgress { to, by_ms, drained: 0 });
+            let deadline_ms = core.now_ms() + DRAIN_TIMEOUT_MS;
+            self.progress = Some(TransferProgress { to, deadline_ms, drained: 0 });
             core.send_to_all(|| Message::HoldRequests, fx);
             return true;
         }
-        let Some(TransferProgress { to, by_ms, drained }) = &self.progress else { return false };
-        let is_late = core.now_ms() >= *by_ms;
+        let Some(TransferProgress { to, deadline_ms, drained }) = &self.progress else {
+            return false;
+        };
+        let is_late = core.now_ms() >= *deadline_ms;
         if *drained < core.core_count && !is_late {
             return false;
         }
@@ -105,7 +107,7 @@ impl LeaderTransfer {
             Some(_) => "it was asked to transfer leadership",
             None => "it is stopping, being removed or out of disk space",
         };
-        core.give_up_lead(successor.map(|(member, _)| member), reason, fx);
+        core.step_down_as_leader(successor.map(|(member, _)| member), reason, fx);
         self.progress = None;
         false
     }
@@ -120,7 +122,7 @@ fn successor(core: &Core, disks: &FullDisks, to: Option<u64>) -> Option<(u64, u6
         .followers()
         .filter(|(member, _)| core.members.is_voter(*member) && to.is_none_or(|to| to == *member));
     let is_good = |member| {
-        core.has_caught_up(member) && core.lanes[0].has_answered(member) && !disks.is_full(member)
+        core.has_caught_up(member) && core.lanes[0].has_responded(member) && !disks.is_full(member)
     };
     others.max_by_key(|(member, matched)| (is_good(*member), *matched))
 }

@@ -88,20 +88,20 @@ impl DiskComparison {
         };
     }
 
-    /// Notifies the coordinator if another member should lead. Called on every Raft tick. `hangs`
+    /// Notifies the coordinator if another member should lead. Called on every Raft tick. `is_stalled`
     /// is set if no write has completed within an election timeout.
-    pub fn tick(&self, core: &mut Core, hangs: bool, fx: &mut Effects) {
+    pub fn tick(&self, core: &mut Core, is_stalled: bool, fx: &mut Effects) {
         let leading = |state: &&LaneState| state.group.is_leader();
         let mut lanes = core.lanes.iter().filter(leading);
-        let found = if hangs {
+        let found = if is_stalled {
             lanes.find_map(|LaneState { group, .. }| {
                 let faster = quorum_with(core, group, group.durable_index() + 1)?;
-                Some(Message::DiskBehind { term: group.term(), hangs: true, faster })
+                Some(Message::DiskBehind { term: group.term(), is_stalled: true, faster })
             })
         } else if self.slow_entries == SLOW_ENTRIES {
             let term = lanes.next().map(|state| state.group.term());
             let faster = self.faster.clone();
-            term.map(|term| Message::DiskBehind { term, hangs: false, faster })
+            term.map(|term| Message::DiskBehind { term, is_stalled: false, faster })
         } else {
             None
         };

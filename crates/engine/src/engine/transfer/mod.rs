@@ -19,7 +19,7 @@
 
 pub mod director;
 pub mod disk_comparison;
-pub mod silent_cores;
+pub mod stall_detector;
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ pub enum Message {
     DiskBehind {
         term: u64,
         /// Whether no write has completed within an election timeout.
-        hangs: bool,
+        is_stalled: bool,
         /// The voters with faster disks.
         faster: Vec<u64>,
     },
@@ -50,7 +50,7 @@ pub enum Message {
 }
 
 impl Message {
-    pub fn is_of_epoch(&self) -> bool {
+    pub fn is_epoch_scoped(&self) -> bool {
         matches!(self, Message::HoldRequests | Message::Drained | Message::Behind { .. })
     }
 }
@@ -58,12 +58,12 @@ impl Message {
 pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
     match message {
         Message::HoldRequests => {
-            engine.core.answers.hold_requests();
+            engine.core.replies.hold_requests();
             engine.core.want_turn();
         }
         Message::Drained => engine.coordinate(|it, core| it.leading.transfer.core_drained(core)),
-        Message::DiskBehind { term, hangs, faster } => engine.coordinate(|it, core| {
-            it.leading.transfer.disk_behind(core, term, hangs, &faster, fx);
+        Message::DiskBehind { term, is_stalled, faster } => engine.coordinate(|it, core| {
+            it.leading.transfer.disk_behind(core, term, is_stalled, &faster, fx);
         }),
         Message::Behind { core, members } => _ = engine.core.note_behind(core, &members),
     }
@@ -76,7 +76,7 @@ pub fn tie_breaker(member: u64, term: u64) -> u64 {
 }
 
 /// Reports lagging members to the coordinator. Called on each of the leader's Raft ticks.
-pub fn tell_behind(core: &mut Core, fx: &mut Effects) {
+pub fn report_lagging(core: &mut Core, fx: &mut Effects) {
     let is_far_behind = |member: &u64| !core.lanes.iter().all(|it| it.group.has_caught_up(*member));
     let members: BTreeSet<u64> = core.members.others().filter(is_far_behind).collect();
     if core.note_behind(core.id, &members) {
@@ -87,7 +87,7 @@ pub fn tell_behind(core: &mut Core, fx: &mut Effects) {
 impl Engine {
     /// Advances a leadership transfer, which waits for all cores to drain their requests.
     pub(in crate::engine) fn continue_transfer(&mut self, fx: &mut Effects) {
-        if self.core.answers.finish_draining() {
+        if self.core.replies.finish_draining() {
             self.core.send(CoreId(0), Message::Drained, fx);
             self.run_local(fx);
         }

@@ -32,7 +32,7 @@ impl Node {
     fn second(&mut self, operations: u64, next: &mut dyn FnMut() -> Vec<u8>) {
         for _ in 0..operations {
             let key = next();
-            self.samplers[usize::from(self.map.lane_of(&key).0)].note(&key);
+            self.samplers[usize::from(self.map.lane_of(&key).0)].record(&key);
         }
         self.operations.clear();
         for (lane, sampler) in (0..).map(LaneId).zip(&mut self.samplers) {
@@ -164,32 +164,32 @@ fn under_low_load_ranges_move_to_the_clients_core() {
     // Clients on both cores: nothing moves.
     let moves = node.moves;
     for _ in 0..12 {
-        node.balancer.asked(CoreId(0), 1000);
-        node.balancer.asked(CoreId(1), 500);
+        node.balancer.record_requests(CoreId(0), 1000);
+        node.balancer.record_requests(CoreId(1), 500);
         node.second(1500, &mut || key(random.below(1000)));
     }
     assert_eq!(node.moves, moves);
     // Clients on one core only: the ranges move there, then stay.
     for home in [1, 0] {
         for _ in 0..12 {
-            node.balancer.asked(CoreId(home), 1500);
-            node.balancer.asked(CoreId(1 - home), 0);
+            node.balancer.record_requests(CoreId(home), 1500);
+            node.balancer.record_requests(CoreId(1 - home), 0);
             node.second(1500, &mut || key(random.below(1000)));
         }
         let at_one = if home == 1 { share(&node) } else { 1.0 - share(&node) };
         assert!(at_one > 0.98, "on core {home}: {:?}", node.operations);
         let moves = node.moves;
         for _ in 0..20 {
-            node.balancer.asked(CoreId(home), 1500);
-            node.balancer.asked(CoreId(1 - home), 3);
+            node.balancer.record_requests(CoreId(home), 1500);
+            node.balancer.record_requests(CoreId(1 - home), 3);
             node.second(1500, &mut || key(random.below(1000)));
         }
         assert_eq!(node.moves, moves, "no further moves");
     }
     // Under high load the ranges spread again, whichever core has the clients.
     for _ in 0..12 {
-        node.balancer.asked(CoreId(0), 60_000);
-        node.balancer.asked(CoreId(1), 0);
+        node.balancer.record_requests(CoreId(0), 60_000);
+        node.balancer.record_requests(CoreId(1), 0);
         node.second(60_000, &mut || key(random.below(1000)));
     }
     assert!((0.3..0.7).contains(&share(&node)), "{:?}", node.operations);
@@ -225,7 +225,7 @@ fn sampling_is_even_bounded_and_deterministic() {
     let run = || {
         let mut sampler = Sampler::default();
         // 64 keys round-robin: sampling every 64th operation would see only one of them.
-        (0..1_000_000_u64).for_each(|n| sampler.note(&key(n % 64)));
+        (0..1_000_000_u64).for_each(|n| sampler.record(&key(n % 64)));
         sampler.load(LaneId(0))
     };
     let load = run();
@@ -236,7 +236,7 @@ fn sampling_is_even_bounded_and_deterministic() {
     assert!(distinct.len() > 32, "{} of 64 keys", distinct.len());
 
     let mut sampler = Sampler::default();
-    sampler.note(&[b'k'; 100_000]);
+    sampler.record(&[b'k'; 100_000]);
     assert_eq!(sampler.load(LaneId(0)).keys[0].len(), SAMPLE_BYTES_MAX);
     assert_eq!(sampler.load(LaneId(0)), LaneLoad::default(), "a report resets the sampler");
 }

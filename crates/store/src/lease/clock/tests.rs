@@ -15,10 +15,10 @@ fn an_expired_lease_is_reported_once_unless_retried() {
     clock.grant(A, 10, 0, 1_000);
     clock.grant(B, 5, 0, 1_000);
     assert_eq!(clock.expired(5_999, 9), []);
-    assert!(clock.by_end().eq([B, A]));
+    assert!(clock.by_expiry().eq([B, A]));
     assert_eq!(clock.time_to_live(B, 5_999), Some((5, 0)));
     assert_eq!(clock.expired(20_000, 1), [B], "earliest deadline first");
-    assert!(clock.by_end().eq([B, A]), "includes leases being revoked");
+    assert!(clock.by_expiry().eq([B, A]), "includes leases being revoked");
     assert_eq!(clock.expired(20_000, 9), [A]);
     assert_eq!(clock.expired(20_000, 9), []);
     assert_eq!(clock.renew(A, 20_000), None, "it is being revoked");
@@ -36,7 +36,7 @@ fn an_expired_lease_is_reported_once_unless_retried() {
 fn renewal_fails_after_the_deadline() {
     let mut clock = Clock::default();
     clock.grant(A, 10, 0, 0);
-    assert_eq!(clock.renew(A, 9_999), Some(Renewed { ttl_s: 10, must_log: false }));
+    assert_eq!(clock.renew(A, 9_999), Some(Renewal { ttl_s: 10, must_log: false }));
     assert_eq!(clock.renew(A, 19_999), None, "expired, though not revoked yet");
     assert_eq!(clock.renew(B, 0), None);
     assert_eq!(clock.expired(19_999, 9), [A]);
@@ -50,12 +50,12 @@ fn a_renewal_must_be_logged_once_a_shorter_ttl_was_logged() {
     assert_eq!(clock.take_times_to_log(9_999, 9), [], "less than a tenth has elapsed");
     assert_eq!(clock.take_times_to_log(10_000, 9), [(A, 90)], "B is too short-lived to be logged");
     assert_eq!(clock.take_times_to_log(10_000, 9), []);
-    let must_log = Some(Renewed { ttl_s: 100, must_log: true });
+    let must_log = Some(Renewal { ttl_s: 100, must_log: true });
     assert_eq!(clock.renew(A, 10_001), must_log, "an in-flight record counts too");
     clock.logged(&[(A, 90)]);
     assert_eq!(clock.renew(A, 10_002), must_log);
     clock.logged(&[(A, 0)]);
-    assert_eq!(clock.renew(A, 10_003), Some(Renewed { ttl_s: 100, must_log: false }));
+    assert_eq!(clock.renew(A, 10_003), Some(Renewal { ttl_s: 100, must_log: false }));
     assert_eq!(clock.take_times_to_log(20_002, 9), []);
     assert_eq!(clock.take_times_to_log(20_003, 9), [(A, 90)]);
     clock.logged(&[(LeaseId(77), 5)]);
@@ -74,7 +74,7 @@ fn a_clean_shutdown_logs_the_remaining_ttls() {
 }
 
 #[derive(Clone, Copy)]
-struct Known {
+struct ModelLease {
     ttl_s: i64,
     deadline_ms: u64,
     /// The remaining TTL that the lease would get after a crash.
@@ -93,7 +93,7 @@ fn run_random_history(seed: u64) {
     let mut random = Random::new(seed);
     let mut next = |below| random.below(below);
     let mut clock = Clock::default();
-    let mut model: BTreeMap<LeaseId, Known> = BTreeMap::new();
+    let mut model: BTreeMap<LeaseId, ModelLease> = BTreeMap::new();
     // Records that are not durable yet, in order.
     let mut log: VecDeque<(LeaseId, i64)> = VecDeque::new();
     let mut now_ms = 0;
@@ -105,7 +105,7 @@ fn run_random_history(seed: u64) {
                 let ttl_s = 2 + next(120) as i64;
                 clock.grant(id, ttl_s, 0, now_ms);
                 let deadline_ms = now_ms + ttl_s as u64 * 1000;
-                let known = Known { ttl_s, deadline_ms, durable_s: ttl_s, ending: false };
+                let known = ModelLease { ttl_s, deadline_ms, durable_s: ttl_s, ending: false };
                 model.insert(id, known);
             }
             1 if next(4) == 0 => {
@@ -121,7 +121,7 @@ fn run_random_history(seed: u64) {
                     continue;
                 };
                 known.deadline_ms = now_ms + known.ttl_s as u64 * 1000;
-                let Renewed { ttl_s, must_log } = renewed.expect("the lease is alive");
+                let Renewal { ttl_s, must_log } = renewed.expect("the lease is alive");
                 assert_eq!(ttl_s, known.ttl_s);
                 if must_log {
                     log.push_back((id, 0));
@@ -183,7 +183,7 @@ fn run_random_history(seed: u64) {
             }
             // With all records durable, a crash extends a lease only slightly.
             let lost_s = known.durable_s - left_s;
-            let spare_s = LOST_MIN_S.max(known.ttl_s / LOST_PART) + 1;
+            let spare_s = RELOG_MIN_S.max(known.ttl_s / RELOG_TTL_DIVISOR) + 1;
             assert!(
                 known.ending || lost_s <= spare_s || left_s < spare_s,
                 "{lost_s} s gained by a crash"

@@ -8,9 +8,9 @@ use rkyv::primitive::ArchivedU32;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Serialize};
 
-use super::super::index::{hint, shared};
+use super::super::index::{common_prefix_len, hint};
 use super::super::version::{Position, VersionRef};
-use super::row::{BlockRef, Tally, Why};
+use super::row::{BlockRef, BlockStats, CorruptionKind};
 use crate::types::{LeaseId, Revision};
 
 /// Bits in an entry's flags byte.
@@ -36,7 +36,7 @@ const GROUP: usize = 32;
 /// hints      K × u32        four bytes of the key after the common prefix, big-endian
 /// tops       ⌊K/32⌋ × u32   the last hint of each group of 32
 /// skip       u32            length of the common prefix of all keys
-/// goes_on    bool           the next block has newer versions of the only key
+/// has_next_part    bool           the next block has newer versions of the only key
 /// continues  bool           the previous block has older versions of the only key
 /// ```
 ///
@@ -61,7 +61,7 @@ pub(in crate::mvcc) struct Block {
     pub(in crate::mvcc) hints: Vec<u32>,
     pub(in crate::mvcc) tops: Vec<u32>,
     pub(in crate::mvcc) skip: u32,
-    pub(in crate::mvcc) goes_on: bool,
+    pub(in crate::mvcc) has_next_part: bool,
     pub(in crate::mvcc) continues: bool,
 }
 
@@ -136,17 +136,20 @@ impl<'a> BlockView<'a> {
         row: &'a BlockRef,
         until: Option<&[u8]>,
         at: Revision,
-    ) -> Result<BlockView<'a>, Why> {
+    ) -> Result<BlockView<'a>, CorruptionKind> {
         if crc32c::crc32c(bytes) != row.crc {
-            return Err(Why::Checksum);
+            return Err(CorruptionKind::Checksum);
         }
-        let block =
-            rkyv::access::<ArchivedBlock, Failure>(bytes).map_err(|Failure| Why::Archive)?;
+        let block = rkyv::access::<ArchivedBlock, Failure>(bytes)
+            .map_err(|Failure| CorruptionKind::Archive)?;
         let view = BlockView { block, first_key: &row.first_key };
-        let tally = view.tally().ok_or(Why::Content)?;
-        let inside = until.is_none_or(|until| block.goes_on || view.last_key() < until);
-        if !inside || tally.newest > at || !tally.agrees(row, block.goes_on || block.continues) {
-            return Err(Why::Row);
+        let tally = view.tally().ok_or(CorruptionKind::Content)?;
+        let inside = until.is_none_or(|until| block.has_next_part || view.last_key() < until);
+        if !inside
+            || tally.latest > at
+            || !tally.matches_descriptor(row, block.has_next_part || block.continues)
+        {
+            return Err(CorruptionKind::Row);
         }
         Ok(view)
     }
@@ -286,7 +289,7 @@ impl<'a> BlockView<'a> {
 
     /// The latest version of key `k`.
     #[inline]
-    pub(super) fn newest(&self, k: usize) -> Option<VersionRef<'a>> {
+    pub(super) fn latest(&self, k: usize) -> Option<VersionRef<'a>> {
         self.version(k, self.first(k + 1).checked_sub(1)?)
     }
 
@@ -295,8 +298,8 @@ impl<'a> BlockView<'a> {
     pub(super) fn at(&self, k: usize, at: Revision) -> Option<VersionRef<'a>> {
         let versions = self.versions_of(k);
         let places = self.block.places.get(versions.clone())?;
-        let newest = places.last().is_some_and(|place| place.modified.to_native() <= at.0);
-        let above = match newest {
+        let latest = places.last().is_some_and(|place| place.modified.to_native() <= at.0);
+        let above = match latest {
             true => places.len(),
             false => places.partition_point(|place| place.modified.to_native() <= at.0),
         };
@@ -371,13 +374,13 @@ impl<'a> BlockView<'a> {
 
     /// Validates the contents and returns their summary, or `None` if an order or offset is
     /// invalid.
-    fn tally(&self) -> Option<Tally> {
+    fn tally(&self) -> Option<BlockStats> {
         let (block, keys, versions) = (self.block, self.keys(), self.versions());
         let sized = keys > 0
             && (block.firsts.len() == keys || block.firsts.is_empty() && versions == keys)
             && block.order.len() == versions
             && block.live.len() == keys.div_ceil(64)
-            && (keys == 1 || !block.goes_on && !block.continues)
+            && (keys == 1 || !block.has_next_part && !block.continues)
             && block.places.first()?.at.to_native() == 0
             && self.first(0) == 0;
         let hints = block.hints.as_slice();
@@ -387,10 +390,10 @@ impl<'a> BlockView<'a> {
         }
         let (first, last) = (self.key(0), self.last_key());
         let skip = block.skip.to_native() as usize;
-        if skip != shared(first, last) || self.first_key != first {
+        if skip != common_prefix_len(first, last) || self.first_key != first {
             return None;
         }
-        let mut tally = Tally::default();
+        let mut tally = BlockStats::default();
         let mut before: Option<&[u8]> = None;
         for k in 0..keys {
             let (key, numbers) = (self.key(k), self.versions_of(k));
@@ -408,14 +411,14 @@ impl<'a> BlockView<'a> {
             if live != (whole.live == 1) {
                 return None;
             }
-            tally.merge(&if block.goes_on { whole.part() } else { whole });
+            tally.merge(&if block.has_next_part { whole.part() } else { whole });
         }
         let spare = block.live.last()?.to_native().checked_shr((keys - 1) as u32 % 64 + 1);
         (spare.unwrap_or(0) == 0 && self.order_ascends()?).then_some(tally)
     }
 
     /// Validates key `k`'s versions and returns their summary.
-    fn check_versions(&self, k: usize) -> Option<Tally> {
+    fn check_versions(&self, k: usize) -> Option<BlockStats> {
         let (first, numbers) = (self.first(k), self.versions_of(k));
         let mut before: Option<Position> = None;
         for v in numbers.clone() {
@@ -434,7 +437,7 @@ impl<'a> BlockView<'a> {
             }
             before = Some(position);
         }
-        Some(Tally::of(self.key(k), numbers.map_while(|v| self.version(k, v))))
+        Some(BlockStats::of(self.key(k), numbers.map_while(|v| self.version(k, v))))
     }
 
     fn order_ascends(&self) -> Option<bool> {

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::block::BlockView;
-use super::{Base, BlockRef, Corrupt};
+use super::{Base, BlockRef, CorruptBlock};
 use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
@@ -16,7 +16,7 @@ pub struct Cursor<'a> {
     block: usize,
     open: Option<CurrentBlock<'a>>,
     /// Whether any block has been opened yet.
-    begun: bool,
+    started: bool,
     /// The first block after the range.
     end: usize,
     range: KeyRange,
@@ -30,7 +30,7 @@ struct CurrentBlock<'a> {
     end: usize,
     /// How many of the block's keys were read, and how many skipped.
     read: usize,
-    passed: usize,
+    skipped: usize,
 }
 
 /// A key in the base with its versions (at least one). Both are read lazily.
@@ -47,12 +47,12 @@ impl<'a> Cursor<'a> {
     pub(super) fn new(base: &'a Base, range: &KeyRange) -> Cursor<'a> {
         let blocks = base.blocks_of(range);
         let range = range.clone();
-        Cursor { base, block: blocks.start, open: None, begun: false, end: blocks.end, range }
+        Cursor { base, block: blocks.start, open: None, started: false, end: blocks.end, range }
     }
 
     /// Returns the next key, or `None` at the end. If the key's block is corrupt, this fails and
     /// [`Cursor::advance`] skips the block.
-    pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, Corrupt> {
+    pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, CorruptBlock> {
         let found = self.settle()?.map(|open| (open.view, open.next));
         let (base, block) = (self.base, self.block);
         Ok(found.map(|(view, number)| KeyRef { base, block, view, number }))
@@ -63,7 +63,11 @@ impl<'a> Cursor<'a> {
     /// Avoids reading the next key where possible. That is almost always the case if `is_ahead` is
     /// set, by which the caller promises that `key` is among the base's remaining keys.
     #[inline]
-    pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Result<Option<Ordering>, Corrupt> {
+    pub fn compare(
+        &mut self,
+        key: &[u8],
+        is_ahead: bool,
+    ) -> Result<Option<Ordering>, CorruptBlock> {
         Ok(self.settle()?.map(|open| open.view.compare(open.next, key, is_ahead)))
     }
 
@@ -85,16 +89,16 @@ impl<'a> Cursor<'a> {
 
     /// Like [`Cursor::advance`], for a key that was not read.
     #[inline]
-    pub fn pass(&mut self) {
+    pub fn skip(&mut self) {
         if let Some(open) = &mut self.open {
             open.next += 1;
-            open.passed += 1;
+            open.skipped += 1;
         }
     }
 
     /// Opens the block of the next key, if there is one.
     #[inline]
-    fn settle(&mut self) -> Result<Option<&CurrentBlock<'a>>, Corrupt> {
+    fn settle(&mut self) -> Result<Option<&CurrentBlock<'a>>, CorruptBlock> {
         while self.open.as_ref().is_none_or(|open| open.next >= open.end) {
             let before = self.open.take();
             self.block += usize::from(before.is_some());
@@ -102,7 +106,7 @@ impl<'a> Cursor<'a> {
                 return Ok(None);
             }
             // Prefetch the next block if more keys were read than skipped in the previous one.
-            if before.is_some_and(|before| before.read > before.passed) {
+            if before.is_some_and(|before| before.read > before.skipped) {
                 self.base.will_read(self.block, 0);
             }
             self.open_block()?;
@@ -112,20 +116,20 @@ impl<'a> Cursor<'a> {
 
     /// Opens the current block. If its key spans several blocks, verifies them all and moves to the
     /// last.
-    fn open_block(&mut self) -> Result<(), Corrupt> {
+    fn open_block(&mut self) -> Result<(), CorruptBlock> {
         while self.base.blocks[self.block].keys == 0 {
             self.base.view(self.block)?;
             self.block += 1;
         }
         let view = self.base.view(self.block)?;
         // Only the first block can have keys before the range, and only the last one keys after it.
-        let next = if self.begun { 0 } else { view.lower_bound(&self.range.start) };
+        let next = if self.started { 0 } else { view.lower_bound(&self.range.start) };
         let end = match &self.range.end {
             Some(end) if self.block + 1 == self.end => view.lower_bound(end),
             _ => view.keys(),
         };
-        self.begun = true;
-        self.open = Some(CurrentBlock { view, next, end, read: 0, passed: 0 });
+        self.started = true;
+        self.open = Some(CurrentBlock { view, next, end, read: 0, skipped: 0 });
         Ok(())
     }
 }
@@ -171,13 +175,13 @@ impl<'a> KeyRef<'a> {
         &self,
     ) -> (&'a [BlockRef], impl Iterator<Item = VersionRef<'a>> + use<'a>) {
         let (view, number) = (self.view, self.number);
-        let newest = view.versions_of(number).map_while(move |v| view.version(number, v));
-        (&self.base.blocks[self.earlier()], newest)
+        let latest = view.versions_of(number).map_while(move |v| view.version(number, v));
+        (&self.base.blocks[self.earlier()], latest)
     }
 
     /// The latest version; it may be a tombstone.
-    pub fn newest(&self) -> Option<VersionRef<'a>> {
-        self.view.newest(self.number)
+    pub fn latest(&self) -> Option<VersionRef<'a>> {
+        self.view.latest(self.number)
     }
 
     /// The latest version at or before `at`; it may be a tombstone.

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::super::version::{Position, VersionRef};
 use super::block::BlockView;
-use super::{Base, Corrupt};
+use super::{Base, CorruptBlock};
 use crate::types::{KeyRange, Revision};
 
 /// If the ranges cover less than 1/N of a block's versions, sorting those is preferred to scanning
@@ -70,7 +70,7 @@ impl HistoryMerge {
         blocks.dedup();
         blocks.retain(|number| {
             let row = &base.blocks[*number];
-            row.oldest <= through && row.newest >= from.0
+            row.oldest <= through && row.latest >= from.0
         });
         let next = blocks.iter().enumerate();
         let next = next.map(|(at, n)| Reverse((from.max((base.blocks[*n].oldest, 0)), at)));
@@ -134,7 +134,7 @@ impl<'a> History<'a> {
     }
 
     /// Returns the next version without advancing. After an error the corrupt block is skipped.
-    pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, Corrupt>> {
+    pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, CorruptBlock>> {
         self.find(|_, view, v| view.version(view.key_of(v), v))
     }
 
@@ -161,7 +161,7 @@ impl<'a> History<'a> {
     fn find<T>(
         &mut self,
         read: impl Fn(usize, BlockView<'a>, usize) -> Option<T>,
-    ) -> Option<Result<T, Corrupt>> {
+    ) -> Option<Result<T, CorruptBlock>> {
         loop {
             let Reverse((_, at)) = *self.merge.next.peek()?;
             let view = match self.base.view(self.merge.sources[at].block) {
@@ -200,7 +200,7 @@ impl<'a> History<'a> {
 }
 
 impl<'a> Iterator for History<'a> {
-    type Item = Result<VersionRef<'a>, Corrupt>;
+    type Item = Result<VersionRef<'a>, CorruptBlock>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let peeked = self.peek()?;
@@ -234,7 +234,7 @@ impl<'a> ReadAhead<'a> {
 }
 
 impl<'a> Iterator for ReadAhead<'a> {
-    type Item = Result<VersionRef<'a>, Corrupt>;
+    type Item = Result<VersionRef<'a>, CorruptBlock>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while self.prefetched_bytes < READ_AHEAD_BYTES

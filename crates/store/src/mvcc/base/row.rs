@@ -33,7 +33,7 @@ pub struct BlockRef {
     /// The lowest revision in the block.
     pub oldest: Revision,
     /// The highest revision in the block.
-    pub newest: Revision,
+    pub latest: Revision,
     /// The lowest compaction revision that would remove a version from the block; [`Revision::MAX`]
     /// if there is none.
     pub garbage_from: Revision,
@@ -50,19 +50,19 @@ impl BlockRef {
 /// A block is corrupt or missing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} at byte {offset} of file {file}: {why}")]
-pub struct Corrupt {
+pub struct CorruptBlock {
     /// The file ID.
     pub file: u64,
     /// The block's index in key order.
     pub block: usize,
     /// Byte offset of the block in the file.
     pub offset: u64,
-    pub why: Why,
+    pub why: CorruptionKind,
 }
 
 /// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum CorruptionKind {
     #[error("the file is missing")]
     Missing,
     /// The file is shorter than the descriptor requires.
@@ -87,16 +87,16 @@ pub enum Why {
     Unreadable,
 }
 
-impl Why {
-    const ALL: [Why; 8] = [
-        Why::Missing,
-        Why::Truncated,
-        Why::OutOfOrder,
-        Why::Checksum,
-        Why::Archive,
-        Why::Content,
-        Why::Row,
-        Why::Unreadable,
+impl CorruptionKind {
+    const ALL: [CorruptionKind; 8] = [
+        CorruptionKind::Missing,
+        CorruptionKind::Truncated,
+        CorruptionKind::OutOfOrder,
+        CorruptionKind::Checksum,
+        CorruptionKind::Archive,
+        CorruptionKind::Content,
+        CorruptionKind::Row,
+        CorruptionKind::Unreadable,
     ];
 
     /// Encodes this as a block state.
@@ -104,38 +104,47 @@ impl Why {
         super::BAD + self as u8
     }
 
-    pub(super) fn from_state(state: u8) -> Option<Why> {
-        Why::ALL.get(usize::from(state.checked_sub(super::BAD)?)).copied()
+    pub(super) fn from_state(state: u8) -> Option<CorruptionKind> {
+        CorruptionKind::ALL.get(usize::from(state.checked_sub(super::BAD)?)).copied()
     }
 }
 
 /// Statistics over a run of keys, used to fill in or verify a block descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::mvcc) struct Tally {
+pub(in crate::mvcc) struct BlockStats {
     pub(in crate::mvcc) keys: u32,
     pub(in crate::mvcc) live: u32,
     pub(in crate::mvcc) versions: u32,
     pub(in crate::mvcc) leased: u32,
     pub(in crate::mvcc) bytes: u64,
     pub(in crate::mvcc) oldest: Revision,
-    pub(in crate::mvcc) newest: Revision,
+    pub(in crate::mvcc) latest: Revision,
     pub(in crate::mvcc) garbage_from: Revision,
 }
 
-impl Default for Tally {
-    fn default() -> Tally {
-        let (oldest, newest, garbage_from) = (Revision::MAX, Revision::ZERO, Revision::MAX);
-        Tally { keys: 0, live: 0, versions: 0, leased: 0, bytes: 0, oldest, newest, garbage_from }
+impl Default for BlockStats {
+    fn default() -> BlockStats {
+        let (oldest, latest, garbage_from) = (Revision::MAX, Revision::ZERO, Revision::MAX);
+        BlockStats {
+            keys: 0,
+            live: 0,
+            versions: 0,
+            leased: 0,
+            bytes: 0,
+            oldest,
+            latest,
+            garbage_from,
+        }
     }
 }
 
-impl Tally {
+impl BlockStats {
     /// The statistics of a single key. `versions` must be ascending.
     pub(in crate::mvcc) fn of<'a>(
         key: &[u8],
         versions: impl Iterator<Item = VersionRef<'a>>,
-    ) -> Tally {
-        let mut tally = Tally { keys: 1, ..Tally::default() };
+    ) -> BlockStats {
+        let mut tally = BlockStats { keys: 1, ..BlockStats::default() };
         for version in versions {
             tally.garbage_from = match tally.versions {
                 // A compaction at any later revision removes a tombstone.
@@ -144,14 +153,14 @@ impl Tally {
                 // A value becomes garbage at the revision that replaces it, or one later if both
                 // were written in the same revision.
                 1 if tally.garbage_from == Revision::MAX => {
-                    version.modified.max(tally.newest.next())
+                    version.modified.max(tally.latest.next())
                 }
                 _ => tally.garbage_from,
             };
             tally.versions += 1;
             tally.bytes += (key.len() + version.value.len()) as u64;
             tally.oldest = tally.oldest.min(version.modified);
-            tally.newest = tally.newest.max(version.modified);
+            tally.latest = tally.latest.max(version.modified);
             tally.live = u32::from(!version.is_tombstone());
             tally.leased = u32::from(version.lease.is_some());
         }
@@ -159,35 +168,35 @@ impl Tally {
     }
 
     /// Adjusts for a key that continues in the next block, and is counted there.
-    pub(in crate::mvcc) fn part(self) -> Tally {
-        Tally { keys: 0, live: 0, leased: 0, ..self }
+    pub(in crate::mvcc) fn part(self) -> BlockStats {
+        BlockStats { keys: 0, live: 0, leased: 0, ..self }
     }
 
-    pub(in crate::mvcc) fn merge(&mut self, other: &Tally) {
+    pub(in crate::mvcc) fn merge(&mut self, other: &BlockStats) {
         self.keys += other.keys;
         self.live += other.live;
         self.versions += other.versions;
         self.leased += other.leased;
         self.bytes += other.bytes;
         self.oldest = self.oldest.min(other.oldest);
-        self.newest = self.newest.max(other.newest);
+        self.latest = self.latest.max(other.latest);
         self.garbage_from = self.garbage_from.min(other.garbage_from);
     }
 
     /// Whether this matches the descriptor `row`. If a key spans `several` blocks, `garbage_from`
     /// depends on all of them and is not compared.
-    pub(super) fn agrees(&self, row: &BlockRef, several: bool) -> bool {
+    pub(super) fn matches_descriptor(&self, row: &BlockRef, several: bool) -> bool {
         let garbage_from = if several { row.garbage_from } else { self.garbage_from };
-        let expected = Tally {
+        let expected = BlockStats {
             keys: row.keys,
             live: row.live,
             versions: row.versions,
             leased: row.leased,
             bytes: row.bytes,
             oldest: row.oldest,
-            newest: row.newest,
+            latest: row.latest,
             garbage_from: row.garbage_from,
         };
-        expected == Tally { garbage_from, ..*self }
+        expected == BlockStats { garbage_from, ..*self }
     }
 }

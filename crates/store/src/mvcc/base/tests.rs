@@ -1,6 +1,6 @@
 //! Tests the base against a model, and with every kind of corruption.
 
-mod damage;
+mod corruption;
 mod layout;
 mod model;
 
@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use cored_random::Random;
 
-use super::{Base, BlockRef, Corrupt, Mapped};
-use crate::mvcc::build::Memory;
+use super::{Base, BlockRef, CorruptBlock, MappedBlocks};
+use crate::mvcc::build::MemorySink;
 use crate::mvcc::build::{BlockSizes, Builder};
 use crate::mvcc::tests::{Row, row};
 use crate::mvcc::{Position, Store, VersionRef};
@@ -19,7 +19,7 @@ use crate::redo::Change;
 use crate::types::{KeyRange, LeaseId, Revision};
 
 /// The block sizes used in production.
-const SIZES_AS_WRITTEN: BlockSizes = BlockSizes { block: 256 << 10, part: 64 << 20 };
+const PRODUCTION_SIZES: BlockSizes = BlockSizes { block: 256 << 10, part: 64 << 20 };
 
 impl Row {
     fn view(&self) -> VersionRef<'_> {
@@ -34,13 +34,13 @@ impl Row {
         }
     }
 
-    fn install(&self, store: &mut Store) {
+    fn apply(&self, store: &mut Store) {
         let Row { value, create, version, lease, .. } = self.clone();
         let change = match version {
             0 => Change::Delete,
             _ => Change::Put { value: value.into(), create, version, lease },
         };
-        store.install(self.at, &self.key, change.borrowed());
+        store.apply(self.at, &self.key, change.borrowed());
     }
 }
 
@@ -51,7 +51,7 @@ struct Model {
 }
 
 impl Model {
-    fn newest(&self, key: &[u8]) -> Option<&Row> {
+    fn latest(&self, key: &[u8]) -> Option<&Row> {
         self.keys.get(key)?.last()
     }
 
@@ -59,8 +59,8 @@ impl Model {
     fn compact(&mut self, at: Revision) {
         for rows in self.keys.values_mut() {
             let wrote = rows.iter().any(|row| row.at.0 == at);
-            let newest = rows.iter().rfind(|row| row.at.0 < at).map(|row| row.at);
-            rows.retain(|row| row.at.0 >= at || Some(row.at) == newest && row.is_live() && !wrote);
+            let latest = rows.iter().rfind(|row| row.at.0 < at).map(|row| row.at);
+            rows.retain(|row| row.at.0 >= at || Some(row.at) == latest && row.is_live() && !wrote);
         }
         self.keys.retain(|_, rows| !rows.is_empty());
     }
@@ -77,7 +77,7 @@ impl Model {
             if added.iter().any(|row: &Row| row.key == key) {
                 continue;
             }
-            let live = self.newest(&key).is_some_and(Row::is_live);
+            let live = self.latest(&key).is_some_and(Row::is_live);
             let sub = added.len() as u32;
             if live && random.percent(35) {
                 added.push(self.delete(&key, (revision, sub)));
@@ -99,7 +99,7 @@ impl Model {
     }
 
     fn put(&mut self, random: &mut Random, key: &[u8], at: Position) -> Row {
-        let before = self.newest(key).filter(|row| row.is_live());
+        let before = self.latest(key).filter(|row| row.is_live());
         let (create, version) = before.map_or((at.0, 1), |row| (row.create, row.version + 1));
         let value = vec![b'a' + (at.0.0 % 26) as u8; random.index(60)];
         let lease = LeaseId([0, 0, 0, 5, i64::MIN][random.index(5)]);
@@ -134,7 +134,7 @@ fn some_range(random: &mut Random, keys: usize) -> KeyRange {
 
 /// Builds the blocks of a model.
 fn blocks(model: &Model, sizes: BlockSizes) -> (Vec<BlockRef>, Vec<u8>) {
-    let mut memory = Memory::new(1);
+    let mut memory = MemorySink::new(1);
     let mut builder = Builder::with_sizes(&mut memory, Revision::ZERO, sizes);
     for (key, rows) in &model.keys {
         let versions: Vec<_> = rows.iter().map(Row::view).collect();
@@ -144,7 +144,7 @@ fn blocks(model: &Model, sizes: BlockSizes) -> (Vec<BlockRef>, Vec<u8>) {
     (rows, memory.bytes)
 }
 
-fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Base, Corrupt> {
-    let file: Mapped = Arc::new(bytes);
+fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Base, CorruptBlock> {
+    let file: MappedBlocks = Arc::new(bytes);
     Base::open(at, rows, BTreeMap::from([(1, file)]))
 }

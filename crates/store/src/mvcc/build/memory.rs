@@ -6,19 +6,19 @@ use super::Sink;
 
 /// A single in-memory file.
 #[derive(Debug)]
-pub struct Memory {
+pub struct MemorySink {
     /// The file ID.
     pub file: u64,
     pub bytes: Vec<u8>,
 }
 
-impl Memory {
-    pub fn new(file: u64) -> Memory {
-        Memory { file, bytes: Vec::new() }
+impl MemorySink {
+    pub fn new(file: u64) -> MemorySink {
+        MemorySink { file, bytes: Vec::new() }
     }
 }
 
-impl Sink for Memory {
+impl Sink for MemorySink {
     type Error = Infallible;
 
     fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Infallible> {

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::super::base::{Base, BlockRef, Corrupt};
+use super::super::base::{Base, BlockRef, CorruptBlock};
 use super::super::layer::Layer;
 use super::super::version::VersionRef;
 use super::{Builder, Sink};
@@ -14,13 +14,13 @@ use crate::types::{KeyRange, Revision};
 const BATCH_KEYS: usize = 256;
 
 /// A sorted list of keys with their versions.
-pub trait Sorted {
+pub trait SortedVersions {
     /// Appends all versions of the first `max` keys at or after `from`, sorted by key and then by
     /// position. Appends nothing if no keys remain.
     fn read<'a>(&'a self, from: &[u8], max: usize, out: &mut Vec<VersionRef<'a>>);
 }
 
-impl Sorted for Layer {
+impl SortedVersions for Layer {
     fn read<'a>(&'a self, from: &[u8], max: usize, out: &mut Vec<VersionRef<'a>>) {
         let mut slots = Vec::with_capacity(max);
         self.visit(&KeyRange { start: from.to_vec(), end: None }, false, &mut |slot, _| {
@@ -42,7 +42,7 @@ pub enum Error<E: std::error::Error + 'static> {
     Sink(#[source] E),
     /// A block of the old base that had to be read is corrupt.
     #[error(transparent)]
-    Corrupt(#[from] Corrupt),
+    Corrupt(#[from] CorruptBlock),
 }
 
 /// Builds blocks from all versions in `layers` and `base`, dropping the garbage of a compaction at
@@ -57,7 +57,7 @@ pub enum Error<E: std::error::Error + 'static> {
 /// # Errors
 /// Sink errors, and [`Error::Corrupt`] if a block that must be rewritten is corrupt. The blocks
 /// stored so far are then unusable.
-pub fn image<S: Sink, L: Sorted + ?Sized>(
+pub fn image<S: Sink, L: SortedVersions + ?Sized>(
     sink: &mut S,
     base: Option<&Base>,
     layers: &[&L],
@@ -66,7 +66,7 @@ pub fn image<S: Sink, L: Sorted + ?Sized>(
     feed(Builder::new(sink, compacted), base, layers, compacted)
 }
 
-pub(in crate::mvcc) fn feed<S: Sink, L: Sorted + ?Sized>(
+pub(in crate::mvcc) fn feed<S: Sink, L: SortedVersions + ?Sized>(
     mut builder: Builder<'_, S>,
     base: Option<&Base>,
     layers: &[&L],
@@ -111,7 +111,7 @@ pub(in crate::mvcc) fn feed<S: Sink, L: Sorted + ?Sized>(
 
 /// Adds the base's keys in `range`, merged with the layers' keys up to the end of the range. A
 /// multi-block key is copied in full only if the range has garbage.
-fn rewrite<'a, S: Sink, L: Sorted + ?Sized>(
+fn rewrite<'a, S: Sink, L: SortedVersions + ?Sized>(
     builder: &mut Builder<'_, S>,
     base: &'a Base,
     range: &KeyRange,
@@ -134,11 +134,11 @@ fn rewrite<'a, S: Sink, L: Sorted + ?Sized>(
                 versions.extend(below.versions());
             } else {
                 // A key's full history can far exceed the available memory.
-                let (older, newest) = below.parts();
+                let (older, latest) = below.parts();
                 for block in older {
                     builder.reuse(block.clone()).map_err(Error::Sink)?;
                 }
-                versions.extend(newest);
+                versions.extend(latest);
             }
             cursor.advance();
         }
@@ -164,7 +164,7 @@ struct SortedSource<'a, L: ?Sized> {
     at: usize,
 }
 
-impl<'a, L: Sorted + ?Sized> SortedMerge<'a, L> {
+impl<'a, L: SortedVersions + ?Sized> SortedMerge<'a, L> {
     fn new(layers: &[&'a L]) -> SortedMerge<'a, L> {
         let mut merge = SortedMerge { sources: Vec::new(), next: BinaryHeap::new() };
         for (number, layer) in layers.iter().enumerate() {
@@ -190,7 +190,7 @@ impl<'a, L: Sorted + ?Sized> SortedMerge<'a, L> {
     }
 }
 
-impl<'a, L: Sorted + ?Sized> SortedSource<'a, L> {
+impl<'a, L: SortedVersions + ?Sized> SortedSource<'a, L> {
     fn key(&self) -> Option<&'a [u8]> {
         self.batch.get(self.at).map(|version| version.key)
     }

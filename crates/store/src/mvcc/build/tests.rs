@@ -5,10 +5,10 @@ use std::fmt;
 
 use cored_random::Random;
 
-use super::Memory;
+use super::MemorySink;
 use super::*;
 use crate::mvcc::Store;
-use crate::mvcc::base::{Base, Why};
+use crate::mvcc::base::{Base, CorruptionKind};
 use crate::mvcc::tests::Images;
 use crate::types::{KeyRange, LeaseId};
 
@@ -32,7 +32,7 @@ fn garbage_from_is_the_lowest_compaction_that_removes_a_version() {
         }
         let removes = |c: &i64| kept(&versions, Revision(*c)).len() < versions.len();
         let lowest = (0..at + 3).find(removes).map_or(Revision::MAX, Revision);
-        let tally = Tally::of(b"k", versions.iter().copied());
+        let tally = BlockStats::of(b"k", versions.iter().copied());
         assert_eq!(tally.garbage_from, lowest, "{versions:?}");
         // Every later compaction removes something too.
         assert!((lowest.0.min(at + 3)..at + 3).all(|c| removes(&c)), "{versions:?}");
@@ -136,7 +136,7 @@ fn an_image_has_little_space_overhead() {
         let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], LeaseId::NONE);
     }
-    let mut memory = Memory::new(1);
+    let mut memory = MemorySink::new(1);
     let rows = image(&mut memory, None, &[&store.active], Revision::ZERO).expect("memory");
     let logical: u64 = rows.iter().map(|row| row.bytes).sum();
     assert_eq!(logical, 20_000 * (8 + 256));
@@ -145,7 +145,7 @@ fn an_image_has_little_space_overhead() {
 }
 
 /// A sink that fails after this many blocks.
-struct Full(usize);
+struct FailingSink(usize);
 
 #[derive(Debug)]
 struct NoSpace;
@@ -158,7 +158,7 @@ impl fmt::Display for NoSpace {
 
 impl std::error::Error for NoSpace {}
 
-impl Sink for Full {
+impl Sink for FailingSink {
     type Error = NoSpace;
 
     fn block(&mut self, _bytes: &[u8]) -> Result<(u64, u64), NoSpace> {
@@ -170,10 +170,11 @@ impl Sink for Full {
 #[test]
 fn a_sink_error_fails_the_build() {
     let store = store(0..5_000, 256, 2);
-    let blocks =
-        image(&mut Full(usize::MAX), None, &[&store.active], Revision::ZERO).expect("room").len();
+    let blocks = image(&mut FailingSink(usize::MAX), None, &[&store.active], Revision::ZERO)
+        .expect("room")
+        .len();
     for room in 0..blocks {
-        let result = image(&mut Full(room), None, &[&store.active], Revision::ZERO);
+        let result = image(&mut FailingSink(room), None, &[&store.active], Revision::ZERO);
         assert!(matches!(result, Err(Error::Sink(NoSpace))));
     }
 }
@@ -181,17 +182,17 @@ fn a_sink_error_fails_the_build() {
 #[test]
 fn a_corrupt_block_fails_only_builds_that_rewrite_it() {
     let below = store(0..5_000, 256, 2);
-    let mut memory = Memory::new(1);
+    let mut memory = MemorySink::new(1);
     let rows = image(&mut memory, None, &[&below.active], Revision::ZERO).expect("memory");
     memory.bytes[rows[1].offset as usize + 9] ^= 4;
     let files = BTreeMap::from([(1, std::sync::Arc::new(memory.bytes) as _)]);
     let base = Base::open(Revision(5_001), rows.clone(), files).expect("in order");
 
     let elsewhere = store([0], 256, 6_000);
-    let made = image(&mut Memory::new(2), Some(&base), &[&elsewhere.active], Revision::ZERO);
+    let made = image(&mut MemorySink::new(2), Some(&base), &[&elsewhere.active], Revision::ZERO);
     assert_eq!(made.expect("block 1 is not read")[1], rows[1]);
     let inside = store([1_000], 256, 6_000);
-    let failed = image(&mut Memory::new(2), Some(&base), &[&inside.active], Revision::ZERO);
+    let failed = image(&mut MemorySink::new(2), Some(&base), &[&inside.active], Revision::ZERO);
     let Err(Error::Corrupt(corrupt)) = failed else { panic!("{failed:?}") };
-    assert_eq!((corrupt.block, corrupt.why), (1, Why::Checksum));
+    assert_eq!((corrupt.block, corrupt.why), (1, CorruptionKind::Checksum));
 }

@@ -12,7 +12,7 @@ pub(in crate::mvcc) struct IndexCursor<'a> {
     /// The end of the range in the leaf.
     to: usize,
     /// Entries before this one have been prefetched.
-    warm: usize,
+    prefetched_to: usize,
 }
 
 impl Index {
@@ -32,7 +32,7 @@ impl Index {
         };
         let at = if leaf.keys.len() == 0 { 0 } else { leaf.keys.lower_bound(start, visit.slots) };
         let to = leaf.stop(visit.end, visit.slots);
-        let mut cursor = IndexCursor { visit, above, leaf, at, to, warm: 0 };
+        let mut cursor = IndexCursor { visit, above, leaf, at, to, prefetched_to: 0 };
         cursor.settle();
         cursor
     }
@@ -65,8 +65,8 @@ impl<'a> IndexCursor<'a> {
                 let skip = (relevant.trailing_zeros() as usize).min(self.to - self.at);
                 self.at += skip;
             }
-            if self.warm <= self.at && self.at < self.to {
-                self.warm = self.leaf.keys.prefetch(self.at, self.to, self.visit.slots);
+            if self.prefetched_to <= self.at && self.at < self.to {
+                self.prefetched_to = self.leaf.keys.prefetch(self.at, self.to, self.visit.slots);
             }
             // If the range ends in this leaf, there are no more keys.
             if self.at < self.to || self.to < self.leaf.keys.len() || !self.next_leaf() {
@@ -84,7 +84,7 @@ impl<'a> IndexCursor<'a> {
             let Some(next) = (child + 1..inner.children.len()).find(is_included) else { continue };
             self.above.push((inner, next));
             self.leaf = self.first_leaf(&inner.children[next]);
-            (self.at, self.warm) = (0, 0);
+            (self.at, self.prefetched_to) = (0, 0);
             self.to = self.leaf.stop(self.visit.end, self.visit.slots);
             return true;
         }

@@ -98,7 +98,7 @@ impl Leaf {
         start: Option<&[u8]>,
         end: Option<&[u8]>,
         slots: &Slots,
-        shown: &mut dyn FnMut(SlotId, Bits),
+        visit_entry: &mut dyn FnMut(SlotId, Bits),
     ) -> Sum {
         let from = start.map_or(0, |start| self.keys.lower_bound(start, slots));
         let to = self.stop(end, slots).max(from);
@@ -106,7 +106,7 @@ impl Leaf {
         for at in from..to {
             let bits = self.bits(at);
             removed.add(bits.sum());
-            shown(self.keys.slot(at), bits);
+            visit_entry(self.keys.slot(at), bits);
         }
         for bits in [&mut self.live, &mut self.below] {
             let above = bits.checked_shr(to as u32).unwrap_or(0);
@@ -146,8 +146,8 @@ impl Leaf {
             if at == prefetched_to {
                 prefetched_to = self.keys.prefetch(at, to, visit.slots);
             }
-            let shown = !visit.relevant_only || relevant >> at & 1 == 1;
-            if shown && !each(self.keys.slot(at)) {
+            let visit_entry = !visit.relevant_only || relevant >> at & 1 == 1;
+            if visit_entry && !each(self.keys.slot(at)) {
                 return false;
             }
         }

@@ -102,7 +102,7 @@ impl NodeKeys {
             // Start with the longest possible prefix. Later inserts shorten it.
             self.skip = key.len() as u32;
         } else {
-            self.share(key, slots);
+            self.shorten_prefix(key, slots);
         }
         self.hints.copy_within(at..len, at + 1);
         self.slots.copy_within(at..len, at + 1);
@@ -125,7 +125,7 @@ impl NodeKeys {
     /// Replaces the key of entry `at`.
     pub(super) fn replace(&mut self, at: usize, slot: SlotId, slots: &Slots) {
         let key = slots.key(slot);
-        self.share(key, slots);
+        self.shorten_prefix(key, slots);
         self.hints[at] = hint(key, self.skip as usize);
         self.slots[at] = slot;
     }
@@ -153,11 +153,11 @@ impl NodeKeys {
     }
 
     /// Shortens the common prefix if `key` does not start with it.
-    fn share(&mut self, key: &[u8], slots: &Slots) {
+    fn shorten_prefix(&mut self, key: &[u8], slots: &Slots) {
         let first = slots.key(self.slots[0]);
         let skip = self.skip as usize;
         if !key.starts_with(&first[..skip]) {
-            self.skip = shared(first, key) as u32;
+            self.skip = common_prefix_len(first, key) as u32;
             self.recompute_hints(slots);
         }
     }
@@ -166,7 +166,7 @@ impl NodeKeys {
     fn tighten(&mut self, slots: &Slots) {
         if self.len > 0 {
             let last = slots.key(self.slots[self.len() - 1]);
-            self.skip = shared(slots.key(self.slots[0]), last) as u32;
+            self.skip = common_prefix_len(slots.key(self.slots[0]), last) as u32;
             self.recompute_hints(slots);
         }
     }
@@ -179,7 +179,7 @@ impl NodeKeys {
 }
 
 /// The length of the common prefix of two keys.
-pub(in crate::mvcc) fn shared(a: &[u8], b: &[u8]) -> usize {
+pub(in crate::mvcc) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 

@@ -2,7 +2,7 @@
 //! dropped whole.
 
 use super::super::slots::{SlotId, Slots};
-use super::{Bits, Index, Inner, Node, SMALL, Sum, TreeUpdate};
+use super::{Bits, Index, Inner, MERGE_THRESHOLD, Node, Sum, TreeUpdate};
 
 /// Inclusive start and exclusive end; `None` is unbounded.
 type Bounds<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
@@ -64,7 +64,7 @@ impl Inner {
                 self.refresh_first(child, slots);
             }
         }
-        if self.children.get(first).is_some_and(|child| child.len() < SMALL) {
+        if self.children.get(first).is_some_and(|child| child.len() < MERGE_THRESHOLD) {
             self.join(first, change);
         }
         removed

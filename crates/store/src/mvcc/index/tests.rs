@@ -5,15 +5,15 @@ use cored_random::Random;
 use super::super::slots::{KeyEntry, Slots};
 use super::{Bits, Finger, Index, Sum, Visit};
 
-struct Both {
+struct IndexAndModel {
     slots: Slots,
     index: Index,
     list: Vec<(Vec<u8>, Bits)>,
 }
 
-impl Both {
-    fn new() -> Both {
-        Both { slots: Slots::new(), index: Index::new(), list: Vec::new() }
+impl IndexAndModel {
+    fn new() -> IndexAndModel {
+        IndexAndModel { slots: Slots::new(), index: Index::new(), list: Vec::new() }
     }
 
     fn locate(&self, key: &[u8]) -> Result<usize, usize> {
@@ -41,7 +41,7 @@ impl Both {
         assert_eq!(self.list.remove(at).1, bits);
     }
 
-    fn cut(&mut self, start: &[u8], end: Option<&[u8]>) {
+    fn remove_range(&mut self, start: &[u8], end: Option<&[u8]>) {
         let from = self.locate(start).unwrap_or_else(|at| at);
         let to = end.map_or(self.list.len(), |end| self.locate(end).unwrap_or_else(|at| at));
         let mut gone = Vec::new();
@@ -53,7 +53,7 @@ impl Both {
         assert_eq!(self.list.drain(from..to.max(from)).collect::<Vec<_>>(), gone);
     }
 
-    fn turn(&mut self, key: &[u8]) {
+    fn toggle_live(&mut self, key: &[u8]) {
         let Ok(at) = self.locate(key) else { return };
         let bits = &mut self.list[at].1;
         bits.live = !bits.live;
@@ -128,13 +128,13 @@ fn key(random: &mut Random) -> Vec<u8> {
 fn equals_a_sorted_list_under_random_changes() {
     for seed in 0..4 {
         let mut random = Random::new(seed);
-        let mut pair = Both::new();
+        let mut pair = IndexAndModel::new();
         for step in 0..12_000 {
             // First the index grows, then it keeps its size, then it shrinks.
             let share = [75, 50, 15][step / 4_000];
             let key_now = key(&mut random);
             if random.percent(20) {
-                pair.turn(&key_now);
+                pair.toggle_live(&key_now);
             } else if random.percent(share) {
                 let (live, below) = (random.percent(70), random.percent(30));
                 pair.insert_over(&key_now, Bits { live, below });
@@ -166,7 +166,7 @@ fn equals_a_sorted_list_under_random_changes() {
 fn removing_ranges_matches_the_model() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
-        let mut pair = Both::new();
+        let mut pair = IndexAndModel::new();
         for _ in 0..30 {
             for _ in 0..random.index(1_000) {
                 let (live, below) = (random.percent(70), random.percent(30));
@@ -180,13 +180,13 @@ fn removing_ranges_matches_the_model() {
                     1 => Some([&start[..], &[0]].concat()),
                     _ => Some(key(&mut random)),
                 };
-                pair.cut(&start, end.as_deref());
+                pair.remove_range(&start, end.as_deref());
                 pair.check_key(&start);
                 pair.check_range(&start, end.as_deref());
             }
             pair.check_all();
         }
-        pair.cut(b"", None);
+        pair.remove_range(b"", None);
         pair.check_all();
         assert_eq!(pair.index.nodes, 1, "an empty index is one leaf");
         pair.insert(b"again", true);
@@ -198,7 +198,7 @@ fn removing_ranges_matches_the_model() {
 fn finger_search_matches_a_plain_search() {
     for seed in 0..4 {
         let mut random = Random::new(seed);
-        let mut pair = Both::new();
+        let mut pair = IndexAndModel::new();
         for _ in 0..60 {
             let mut batch: Vec<_> = (0..random.index(500)).map(|_| key(&mut random)).collect();
             batch.sort();
@@ -223,7 +223,7 @@ fn finger_search_matches_a_plain_search() {
 
 #[test]
 fn ascending_inserts_fill_the_leaves() {
-    let mut pair = Both::new();
+    let mut pair = IndexAndModel::new();
     for n in 0..20_000_u32 {
         pair.insert(format!("/config/service/{n:08}").as_bytes(), true);
     }
@@ -237,7 +237,7 @@ fn ascending_inserts_fill_the_leaves() {
 
 #[test]
 fn descending_inserts_and_front_removals_free_nodes() {
-    let mut pair = Both::new();
+    let mut pair = IndexAndModel::new();
     for n in (0..20_000_u32).rev() {
         pair.insert(&n.to_be_bytes(), n % 3 != 0);
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::super::Store;
-use super::super::base::{Base, Mapped};
+use super::super::base::{Base, MappedBlocks};
 use super::Images;
 use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
 use crate::redo::Change;
@@ -126,14 +126,14 @@ fn replay_does_not_read_the_base() {
     let store = based_at_5();
     let mut unread = Store::new();
     let base = store.base().expect("a base");
-    let corrupt: Mapped = Arc::new(vec![0_u8; base.blocks()[0].len as usize]);
+    let corrupt: MappedBlocks = Arc::new(vec![0_u8; base.blocks()[0].len as usize]);
     let files = [(base.blocks()[0].file, corrupt)].into();
     let base = Base::open(base.at(), base.blocks().to_vec(), files).expect("valid manifest");
     unread.set_base(Arc::new(base));
     for (at, version) in [(6, 2), (7, 3)] {
         let (value, create, lease) = (bytes::Bytes::new(), Revision(2), LeaseId::NONE);
         let change = Change::Put { value, create, version, lease };
-        unread.install((Revision(at), 0), b"a", change.borrowed());
+        unread.apply((Revision(at), 0), b"a", change.borrowed());
     }
     assert_eq!(unread.touch(&KeyRange::single(b"a")), Ok(()), "its latest version is in memory");
     assert_eq!(unread.fault(), None);
@@ -146,13 +146,13 @@ fn a_corrupt_block_reads_as_empty_and_records_a_fault() {
     let row = base.blocks()[0].clone();
     let mut corrupt = Store::new();
     // The base's own tests cover the kinds of corruption. This one checks what the store returns.
-    let bytes: Mapped = Arc::new(vec![7_u8; row.len as usize]);
+    let bytes: MappedBlocks = Arc::new(vec![7_u8; row.len as usize]);
     let files = [(row.file, bytes)].into();
     corrupt.set_base(Arc::new(Base::open(base.at(), vec![row], files).expect("valid manifest")));
     assert_eq!(corrupt.fault(), None, "nothing was read yet");
     assert!(corrupt.touch(&range("a", "b")).is_err());
     assert!(corrupt.fault().is_some(), "the fault is recorded");
-    assert_eq!(corrupt.newest(b"a"), None);
+    assert_eq!(corrupt.latest(b"a"), None);
     corrupt.scan(&KeyRange::all(), None, &mut |version| panic!("{version:?}"));
     assert_eq!(corrupt.count(&KeyRange::all(), None), 2, "the count comes from the manifest");
     assert_eq!(history(&corrupt, &KeyRange::all(), 1, 9), "");
@@ -166,7 +166,7 @@ fn a_store_reads_only_owned_keys_from_the_base() {
     store.drop_above(Revision(5));
     assert_eq!(scan(&store, &KeyRange::all(), Some(4)), "b=1 3/3/1, c=1 4/4/1");
     assert_eq!(scan(&store, &KeyRange::all(), None), "b=1 3/3/1");
-    assert_eq!(store.newest(b"a"), None);
+    assert_eq!(store.latest(b"a"), None);
     assert_eq!(history(&store, &KeyRange::all(), 1, 5), "b=1 3/3/1, c=1 4/4/1, -c 5");
     store.own(Vec::new());
     assert_eq!(scan(&store, &KeyRange::all(), None), "");

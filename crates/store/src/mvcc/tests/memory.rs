@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::mvcc::base::{Base, Mapped};
-use crate::mvcc::build::{BlockSizes, Builder, Memory, Sorted, feed};
+use crate::mvcc::base::{Base, MappedBlocks};
+use crate::mvcc::build::{BlockSizes, Builder, MemorySink, SortedVersions, feed};
 use crate::types::Revision;
 
 /// The latest image, and the files of all images so far.
 #[derive(Default)]
 pub(in crate::mvcc) struct Images {
-    files: BTreeMap<u64, Mapped>,
+    files: BTreeMap<u64, MappedBlocks>,
     base: Option<Arc<Base>>,
     sizes: Option<BlockSizes>,
 }
@@ -26,13 +26,13 @@ impl Images {
     }
 
     /// Builds the image at revision `at` from `layers` and the previous image.
-    pub(in crate::mvcc) fn build<L: Sorted + ?Sized>(
+    pub(in crate::mvcc) fn build<L: SortedVersions + ?Sized>(
         &mut self,
         at: Revision,
         layers: &[&L],
         compacted: Revision,
     ) -> Arc<Base> {
-        let mut memory = Memory::new(self.files.len() as u64 + 1);
+        let mut memory = MemorySink::new(self.files.len() as u64 + 1);
         let builder = match self.sizes {
             None => Builder::new(&mut memory, compacted),
             Some(sizes) => Builder::with_sizes(&mut memory, compacted, sizes),

@@ -22,8 +22,8 @@ struct Model {
 
 impl Model {
     fn at(&self, key: &[u8], at: Revision) -> Option<&Row> {
-        let newest = self.keys.get(key)?.iter().rev().find(|row| row.at.0 <= at)?;
-        newest.is_live().then_some(newest)
+        let latest = self.keys.get(key)?.iter().rev().find(|row| row.at.0 <= at)?;
+        latest.is_live().then_some(latest)
     }
 
     fn scan(&self, range: &KeyRange, at: Revision) -> Vec<Row> {
@@ -158,7 +158,7 @@ impl World {
             assert_eq!(self.store.put(at, key, &value, lease), (create, version));
         } else {
             let value = Bytes::from(value.clone());
-            self.store.install(at, key, Change::Put { value, create, version, lease }.borrowed());
+            self.store.apply(at, key, Change::Put { value, create, version, lease }.borrowed());
         }
         let row = Row { key: key.to_vec(), value, create, at, version, lease };
         self.model.keys.entry(key.to_vec()).or_default().push(row);
@@ -227,13 +227,13 @@ impl World {
                 0 => Change::Delete,
                 _ => Change::Put { value: value.into(), create, version, lease },
             };
-            self.store.install(at, &key, change.borrowed());
+            self.store.apply(at, &key, change.borrowed());
         }
         self.store.compact(self.model.compacted);
     }
 
     /// Moves keys to another store and back, in randomly sized chunks.
-    fn travel(&mut self) {
+    fn move_range_and_back(&mut self) {
         if self.store.frozen().is_some() {
             return;
         }
@@ -244,7 +244,7 @@ impl World {
         }
         other.compact(Revision(self.random.index(self.model.compacted.0 as usize + 1) as i64));
         other.own(vec![range.clone()]);
-        self.store.own(around(&range));
+        self.store.own(complement(&range));
         while self.store.first_key(&range).is_some() {
             let size = self.random.index(3_000);
             other.import(self.store.export(&range, size));
@@ -296,14 +296,14 @@ impl World {
         }
         assert_eq!(rows, expected, "{range:?} at {at:?}");
 
-        let newest = self.model.scan(&range, Revision::MAX);
+        let latest = self.model.scan(&range, Revision::MAX);
         let mut rows = Vec::new();
         self.store.scan(&range, None, &mut |v| {
             rows.push(row(v));
             true
         });
-        assert_eq!(rows, newest);
-        assert_eq!(self.store.count(&range, None), newest.len());
+        assert_eq!(rows, latest);
+        assert_eq!(self.store.count(&range, None), latest.len());
 
         let (from, through) = (self.readable(), self.readable());
         let mut rows = Vec::new();
@@ -326,7 +326,7 @@ impl World {
             assert_eq!(before, expected);
         }
         let key = self.key();
-        assert_eq!(self.store.newest(&key).map(row), self.model.at(&key, Revision::MAX).cloned());
+        assert_eq!(self.store.latest(&key).map(row), self.model.at(&key, Revision::MAX).cloned());
         assert_eq!(self.store.get_at(&key, at).map(row), self.model.at(&key, at).cloned());
     }
 
@@ -348,7 +348,7 @@ impl World {
 }
 
 /// The complement of `range`.
-fn around(range: &KeyRange) -> Vec<KeyRange> {
+fn complement(range: &KeyRange) -> Vec<KeyRange> {
     if range.is_empty() {
         return vec![KeyRange::all()];
     }
@@ -382,7 +382,7 @@ fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize
             0..6 => world.compact(),
             6..150 => world.collect(),
             150..154 => world.drop_above(),
-            154..156 => world.travel(),
+            154..156 => world.move_range_and_back(),
             _ => world.write(),
         }
         if step % check_every == 0 {

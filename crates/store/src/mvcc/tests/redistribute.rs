@@ -78,20 +78,20 @@ fn run(seed: u64, keys: usize, writes: usize) {
                 owner.delete(at, key);
                 batches[writer].delete(at, key);
             } else {
-                let known = owner.newest(key);
+                let known = owner.latest(key);
                 let (create, number) = known.map_or((at.0, 1), |v| (v.create, v.version + 1));
-                owner.install_put(at, key, b"value", create, number, LeaseId::NONE);
+                owner.apply_put(at, key, b"value", create, number, LeaseId::NONE);
                 batches[writer].put(at, key, b"value", (create, number), LeaseId::NONE);
             }
         }
         if random.percent(5) {
             for (draft, batch) in drafts.iter_mut().zip(&mut batches) {
-                draft.install_all(std::mem::take(batch));
+                draft.apply_batch(std::mem::take(batch));
             }
         }
     }
     for (draft, batch) in drafts.iter_mut().zip(batches) {
-        draft.install_all(batch);
+        draft.apply_batch(batch);
     }
 
     let wrong = |draft: usize, store: &Store| {

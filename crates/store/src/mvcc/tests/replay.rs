@@ -19,21 +19,21 @@ const KEYS: [&str; 8] = [
     "\0",
 ];
 
-struct Both {
+struct StorePair {
     single: Store,
     batched: Store,
     batch: Batch,
     at: i64,
 }
 
-impl Both {
+impl StorePair {
     fn write(&mut self, random: &mut Random, keys: &[&str]) {
         self.at += 1;
         let subs = 1 + random.index(2) as u32;
         for sub in 0..subs {
             let key = keys[random.index(keys.len())].as_bytes();
             let at: Position = (Revision(self.at), sub);
-            let before = self.single.newest(key);
+            let before = self.single.latest(key);
             let (create, number) = before.map_or((at.0, 1), |v| (v.create, v.version + 1));
             let value = vec![b'v'; [0, 5, 63, 64, 300][random.index(5)]];
             let lease = LeaseId(random.index(3) as i64);
@@ -41,14 +41,14 @@ impl Both {
                 self.single.delete(at, key);
                 self.batch.delete(at, key);
             } else {
-                self.single.install_put(at, key, &value, create, number, lease);
+                self.single.apply_put(at, key, &value, create, number, lease);
                 self.batch.put(at, key, &value, (create, number), lease);
             }
         }
     }
 
-    fn install(&mut self) {
-        self.batched.install_all(std::mem::take(&mut self.batch));
+    fn apply(&mut self) {
+        self.batched.apply_batch(std::mem::take(&mut self.batch));
     }
 
     fn compare(&self) {
@@ -71,13 +71,17 @@ fn a_batch_equals_applying_its_versions_individually() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let keys = if seed % 2 == 0 { &KEYS[..] } else { &KEYS[..4] };
-        let mut pair =
-            Both { single: Store::new(), batched: Store::new(), batch: Batch::default(), at: 1 };
+        let mut pair = StorePair {
+            single: Store::new(),
+            batched: Store::new(),
+            batch: Batch::default(),
+            at: 1,
+        };
         for _ in 0..6 {
             for _ in 0..random.index(30) {
                 pair.write(&mut random, keys);
             }
-            pair.install();
+            pair.apply();
             pair.compare();
         }
         // Packed and individually allocated versions are removed the same way.

@@ -62,7 +62,7 @@ fn versions_restart_when_a_key_is_recreated() {
     assert_eq!(put(&mut store, 2, "a", "1"), (2, 1));
     assert_eq!(put(&mut store, 3, "a", "1"), (2, 2));
     delete(&mut store, 4, "a");
-    assert_eq!(store.newest(b"a"), None);
+    assert_eq!(store.latest(b"a"), None);
     assert_eq!(put(&mut store, 5, "a", ""), (5, 1));
     assert_eq!(scan(&store, &range("a", ""), None), "a= 5/5/1");
     assert_eq!(scan(&store, &range("a", ""), Some(4)), "");
@@ -81,14 +81,14 @@ fn a_redo_record_is_applied_verbatim() {
         version: 7,
         lease: LeaseId(-9),
     };
-    store.install((Revision(9), 4), b"k", change.borrowed());
-    let version = store.newest(b"k").unwrap();
+    store.apply((Revision(9), 4), b"k", change.borrowed());
+    let version = store.latest(b"k").unwrap();
     assert_eq!((version.create, version.version), (Revision(3), 7));
     assert_eq!((version.position(), version.lease), ((Revision(9), 4), LeaseId(-9)));
     assert_eq!(put(&mut store, 10, "k", "y"), (3, 8));
-    assert_eq!(store.newest(b"k").unwrap().lease, NONE);
-    store.install((Revision(11), 0), b"k", Change::Delete.borrowed());
-    assert_eq!(store.newest(b"k"), None);
+    assert_eq!(store.latest(b"k").unwrap().lease, NONE);
+    store.apply((Revision(11), 0), b"k", Change::Delete.borrowed());
+    assert_eq!(store.latest(b"k"), None);
 }
 
 #[test]
@@ -248,15 +248,15 @@ fn keys_move_in_chunks_with_their_history() {
     put(&mut from, 153, "stays", "v");
     delete(&mut from, 154, "busy");
     let keys = range("a", "m");
-    let mut pieces = 0;
+    let mut chunks = 0;
     while from.first_key(&keys).is_some() {
-        let piece = from.export(&keys, 500);
-        assert!(!piece.is_empty() && piece.bytes() < 1_000, "{piece:?}");
-        to.import(piece);
-        pieces += 1;
+        let chunk = from.export(&keys, 500);
+        assert!(!chunk.is_empty() && chunk.bytes() < 1_000, "{chunk:?}");
+        to.import(chunk);
+        chunks += 1;
     }
-    assert!(pieces > 5, "{pieces} chunks");
-    assert_eq!(to.newest(b"leased").unwrap().lease, LeaseId(7));
+    assert!(chunks > 5, "{chunks} chunks");
+    assert_eq!(to.latest(b"leased").unwrap().lease, LeaseId(7));
     assert!(from.export(&keys, 500).is_empty());
     assert_eq!(scan(&from, &KeyRange::all(), None), "stays=v 153/153/1");
     assert_eq!(scan(&to, &KeyRange::all(), Some(50)), "busy=some value 2/50/49");

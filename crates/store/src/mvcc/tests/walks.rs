@@ -7,25 +7,25 @@ use std::sync::{Arc, Mutex};
 use super::super::Store;
 use super::super::base::{Base, BlockRef, Image};
 use super::transcripts::{put, scan};
-use crate::mvcc::build::{self, BlockSizes, Builder, Memory, Sink, feed};
+use crate::mvcc::build::{self, BlockSizes, Builder, MemorySink, Sink, feed};
 use crate::types::{KeyRange, LeaseId, Revision};
 
 const AT: i64 = 9;
 
 /// A file that records calls to `will_read` and `evict`.
-struct Watched {
+struct RecordingFile {
     bytes: Vec<u8>,
-    announced: Mutex<Vec<Range<usize>>>,
+    prefetched: Mutex<Vec<Range<usize>>>,
     evicted: Mutex<Vec<Range<usize>>>,
 }
 
-impl Image for Watched {
+impl Image for RecordingFile {
     fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
     fn will_read(&self, part: Range<usize>) {
-        self.announced.lock().unwrap().push(part);
+        self.prefetched.lock().unwrap().push(part);
     }
 
     fn evict(&self, part: Range<usize>) {
@@ -40,7 +40,7 @@ fn image(keys: &[(&str, &str)], block: usize) -> (Vec<BlockRef>, Vec<u8>) {
         store.put((Revision(AT), sub), key.as_bytes(), value.as_bytes(), LeaseId::NONE);
     }
     store.freeze(Revision(AT));
-    let mut memory = Memory::new(1);
+    let mut memory = MemorySink::new(1);
     let builder =
         Builder::with_sizes(&mut memory, Revision::ZERO, BlockSizes { block, part: 1 << 20 });
     let layer = store.frozen().expect("just frozen");
@@ -49,8 +49,9 @@ fn image(keys: &[(&str, &str)], block: usize) -> (Vec<BlockRef>, Vec<u8>) {
 }
 
 /// A store whose base is this image.
-fn over(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<Watched>) {
-    let file = Arc::new(Watched { bytes, announced: Mutex::default(), evicted: Mutex::default() });
+fn store_with_base(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<RecordingFile>) {
+    let file =
+        Arc::new(RecordingFile { bytes, prefetched: Mutex::default(), evicted: Mutex::default() });
     let files = BTreeMap::from([(1, Arc::clone(&file) as Arc<dyn Image>)]);
     let mut store = Store::new();
     store.set_base(Arc::new(Base::open(Revision(AT), rows, files).expect("in order")));
@@ -61,14 +62,14 @@ fn over(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<Watched>) {
 fn readers_skip_verification_of_a_block_verified_from_disk() {
     let (rows, bytes) = image(&[("a", "1"), ("b", "2")], 1 << 20);
     let mut block = bytes[rows[0].part()].to_vec();
-    let (store, file) = over(rows, bytes);
+    let (store, file) = store_with_base(rows, bytes);
     let base = store.base().expect("just set");
-    base.approve(0, &block).expect("the block is intact");
+    base.verify_bytes(0, &block).expect("the block is intact");
     assert_eq!(scan(&store, &KeyRange::all(), None), "a=1 9/9/1, b=2 9/9/1");
-    assert!(file.announced.lock().unwrap().is_empty());
+    assert!(file.prefetched.lock().unwrap().is_empty());
 
     block[0] ^= 1;
-    base.approve(0, &block).expect_err("a bit has flipped");
+    base.verify_bytes(0, &block).expect_err("a bit has flipped");
     assert_eq!(store.fault(), None);
 }
 
@@ -88,10 +89,10 @@ fn a_corrupt_block_hides_only_its_own_keys() {
     assert_eq!(counts, [1, 3]);
     bytes[rows[0].offset as usize] ^= 1;
 
-    let (mut store, _) = over(rows, bytes);
+    let (mut store, _) = store_with_base(rows, bytes);
     // The record implies that the key was live, so the block is not read before the scan.
     let (create, lease) = (Revision(AT), LeaseId::NONE);
-    store.install_put((Revision(AT + 1), 0), b"k/0001/long-a", b"new", create, 2, lease);
+    store.apply_put((Revision(AT + 1), 0), b"k/0001/long-a", b"new", create, 2, lease);
     assert_eq!(store.fault(), None);
     assert_eq!(
         scan(&store, &KeyRange::all(), None),
@@ -103,8 +104,8 @@ fn a_corrupt_block_hides_only_its_own_keys() {
     // is unreadable.
     let (rows, mut bytes) = image(&keys, 1000);
     bytes[rows[0].offset as usize] ^= 1;
-    let (mut store, _) = over(rows, bytes);
-    store.install_delete((Revision(AT + 1), 0), b"k/0001/long-a");
+    let (mut store, _) = store_with_base(rows, bytes);
+    store.apply_delete((Revision(AT + 1), 0), b"k/0001/long-a");
     assert_eq!(store.keys(), 3);
 }
 
@@ -115,13 +116,13 @@ fn only_blocks_that_will_be_read_are_prefetched() {
     let (rows, bytes) = image(&values, 300);
     let after_first: Vec<Range<usize>> = rows[1..].iter().map(BlockRef::part).collect();
     assert!(after_first.len() > 5);
-    let (mut store, file) = over(rows, bytes);
+    let (mut store, file) = store_with_base(rows, bytes);
     let all = KeyRange::all();
     store.touch(&all).expect("intact");
     let walk = |store: &Store, at| {
-        file.announced.lock().unwrap().clear();
+        file.prefetched.lock().unwrap().clear();
         let shown = scan(store, &all, at);
-        (shown.split(", ").count(), file.announced.lock().unwrap().clone())
+        (shown.split(", ").count(), file.prefetched.lock().unwrap().clone())
     };
     assert_eq!(walk(&store, None), (100, after_first.clone()));
     for (revision, key) in (AT + 1..).zip(&keys) {
@@ -134,9 +135,9 @@ fn only_blocks_that_will_be_read_are_prefetched() {
 /// Every write searches a block's index columns, whereas any given key and value is rarely read.
 #[test]
 fn a_low_memory_build_evicts_copied_entries_but_not_index_columns() {
-    struct Short(Memory);
-    impl Sink for Short {
-        type Error = <Memory as Sink>::Error;
+    struct LowMemorySink(MemorySink);
+    impl Sink for LowMemorySink {
+        type Error = <MemorySink as Sink>::Error;
 
         fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Self::Error> {
             self.0.block(bytes)
@@ -147,13 +148,14 @@ fn a_low_memory_build_evicts_copied_entries_but_not_index_columns() {
         }
     }
     let (rows, bytes) = image(&[("a", "first"), ("b", "last")], 1 << 20);
-    let (mut store, file) = over(rows, bytes);
+    let (mut store, file) = store_with_base(rows, bytes);
     store.put((Revision(AT + 1), 0), b"a", b"new", LeaseId::NONE);
     store.freeze(Revision(AT + 1));
     let (base, layers) = (store.base().map(|it| &**it), [&**store.frozen().expect("just frozen")]);
-    build::image(&mut Memory::new(2), base, &layers, Revision::ZERO).expect("built");
+    build::image(&mut MemorySink::new(2), base, &layers, Revision::ZERO).expect("built");
     assert!(file.evicted.lock().unwrap().is_empty());
-    build::image(&mut Short(Memory::new(2)), base, &layers, Revision::ZERO).expect("built");
+    build::image(&mut LowMemorySink(MemorySink::new(2)), base, &layers, Revision::ZERO)
+        .expect("built");
     let [part] = &file.evicted.lock().unwrap()[..] else { panic!("one block") };
     let evicted = &file.bytes[part.clone()];
     assert!(evicted.starts_with(b"\x01\0\0\0a") && evicted.ends_with(b"last"), "{evicted:?}");

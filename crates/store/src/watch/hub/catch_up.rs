@@ -96,7 +96,7 @@ impl Hub {
     }
 
     /// Resumes the watchers whose next revision the watermark has reached.
-    pub(super) fn continue_reached(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn resume_ahead(&mut self, out: &mut Vec<Action>) {
         let w = self.w;
         let reached = self.awaiting_watermark.extract_if(.., |(next, _)| *next <= w);
         let reached: Vec<u64> = reached.map(|(_, number)| number).collect();
@@ -144,7 +144,7 @@ impl Hub {
                 cancel_reason: reason.to_owned(),
                 ..pb::WatchResponse::default()
             };
-            self.send_end(index, canceled, out);
+            self.send_canceled(index, canceled, out);
             self.drop_watcher(index, out);
         }
         self.start_reads(out);
@@ -171,7 +171,7 @@ impl Hub {
         if is_large {
             self.reads.insert(number);
         }
-        let watcher = self.name(number);
+        let watcher = self.watcher_id(number);
         let entry = self.watchers.at(index);
         entry.phase = Phase::Registering { held: Vec::new(), held_bytes: 0 };
         out.push(Action::Register {
@@ -186,7 +186,7 @@ impl Hub {
     /// Buffers an event until the watcher is registered.
     pub(super) fn hold(&mut self, index: usize, event: &Event, out: &mut Vec<Action>) {
         let watcher = self.watchers.at(index);
-        let is_incomplete = watcher.wants.misses(event);
+        let is_incomplete = watcher.wants.needs_history(event);
         let Phase::Registering { held, held_bytes } = &mut watcher.phase else {
             unreachable!("the caller has checked the phase")
         };
@@ -242,7 +242,7 @@ impl Hub {
     pub(super) fn read_from(&self, index: usize, sub: u32) -> Action {
         let Watcher { range, next, wants, .. } = self.watchers.get(index);
         Action::History {
-            watcher: self.name(self.watchers.number(index)),
+            watcher: self.watcher_id(self.watchers.number(index)),
             range: range.clone(),
             from: (*next, sub),
             prev_kv: wants.previous,
@@ -255,7 +255,7 @@ impl Hub {
     /// sent.
     pub(super) fn stall(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
         let number = self.watchers.number(index);
-        out.push(Action::Unregister { watcher: self.name(number) });
+        out.push(Action::Unregister { watcher: self.watcher_id(number) });
         self.watchers.renumber(index);
         let entry = self.watchers.at(index);
         entry.next = next;
@@ -267,7 +267,7 @@ impl Hub {
     /// Unregisters a live watcher and has it read the history from `next`, because the shards'
     /// events are incomplete or its client is over its memory share.
     pub(super) fn read_again(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
-        out.push(Action::Unregister { watcher: self.name(self.watchers.number(index)) });
+        out.push(Action::Unregister { watcher: self.watcher_id(self.watchers.number(index)) });
         self.watchers.at(index).next = next;
         self.pins.acquire(index);
         self.queue(index, out);
@@ -278,17 +278,22 @@ impl Hub {
     fn cancel_compacted(&mut self, index: usize, out: &mut Vec<Action>) {
         self.watchers.renumber(index);
         let entry = self.watchers.at(index);
-        entry.phase = Phase::Ended;
+        entry.phase = Phase::Canceled;
         self.pins.release(index);
         // Progress requests get no response while the stream has this watcher.
-        self.asking.remove(&entry.stream);
+        self.progress_requests.remove(&entry.stream);
         let compact_revision = self.compacted.0;
         let why = pb::WatchResponse { compact_revision, ..pb::WatchResponse::default() };
-        self.send_end(index, why, out);
+        self.send_canceled(index, why, out);
     }
 
     /// Sends the response that cancels a watcher.
-    pub(super) fn send_end(&mut self, index: usize, why: pb::WatchResponse, out: &mut Vec<Action>) {
+    pub(super) fn send_canceled(
+        &mut self,
+        index: usize,
+        why: pb::WatchResponse,
+        out: &mut Vec<Action>,
+    ) {
         let &mut Watcher { stream, id: watch_id, .. } = self.watchers.at(index);
         let canceled = pb::WatchResponse { watch_id, canceled: true, ..why };
         let bytes = self.head(Revision::ZERO).control(&canceled);

@@ -5,10 +5,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::super::response::Head;
+use super::super::response::EncodedHeader;
 use super::super::watcher::{Phase, WatchOptions};
-use super::super::{Event, Matched, StreamId};
-use super::{Action, Hub, NOBODY, Now, pb, send};
+use super::super::{Event, MatchedEvent, StreamId};
+use super::{Action, Hub, NO_WATCH_ID, Now, pb, send};
 use crate::sizes;
 use crate::types::Revision;
 
@@ -33,8 +33,8 @@ struct LastSent<'a> {
 
 impl Hub {
     /// Adds events from shards, in any order. They are sent when the watermark reaches them.
-    pub fn matched(&mut self, events: Vec<Matched>) {
-        for Matched { event, watchers } in events {
+    pub fn matched(&mut self, events: Vec<MatchedEvent>) {
+        for MatchedEvent { event, watchers } in events {
             self.add_pending(event, &watchers);
         }
     }
@@ -43,7 +43,7 @@ impl Hub {
         let known = self
             .pending
             .entry(event.position())
-            .or_insert_with(|| Matched { event: event.clone(), watchers: Vec::new() });
+            .or_insert_with(|| MatchedEvent { event: event.clone(), watchers: Vec::new() });
         let is_better = event.has_previous() || event.lacks_previous;
         if is_better && !known.event.has_previous() {
             known.event = event;
@@ -57,7 +57,7 @@ impl Hub {
         self.w = self.w.max(now.watermark);
         self.pins.expire(now.now_ms);
         self.note_compaction(now.compacted, out);
-        self.continue_reached(out);
+        self.resume_ahead(out);
         if self.pending.first_key_value().is_some_and(|(at, _)| at.0 <= self.w) {
             self.release(out);
             self.pins.retain(|revision| revision > self.w);
@@ -68,7 +68,7 @@ impl Hub {
         {
             self.progress_notify(stream, now.now_ms, out);
         }
-        if !self.asking.is_empty() && self.look_due_ms <= now.now_ms {
+        if !self.progress_requests.is_empty() && self.progress_check_due_ms <= now.now_ms {
             self.serve_progress_requests(now.now_ms, out);
         }
     }
@@ -76,7 +76,8 @@ impl Hub {
     /// The lowest watermark at which the hub has something to send.
     pub fn awaits(&self) -> Option<Revision> {
         let event = self.pending.first_key_value().map(|(at, _)| at.0);
-        let progress = self.progress_at.filter(|at| *at > self.w && !self.asking.is_empty());
+        let progress =
+            self.progress_at.filter(|at| *at > self.w && !self.progress_requests.is_empty());
         let awaited = self.awaiting_watermark.iter().map(|(next, _)| *next);
         event.into_iter().chain(progress).chain(awaited).min()
     }
@@ -95,7 +96,7 @@ impl Hub {
         let mut events = Vec::with_capacity(due.len());
         let mut touched = Vec::new();
         let mut unknown = Vec::new();
-        for (at, Matched { event, watchers }) in (0_u32..).zip(due.into_values()) {
+        for (at, MatchedEvent { event, watchers }) in (0_u32..).zip(due.into_values()) {
             for number in watchers {
                 let Some(index) = self.watchers.find(number) else {
                     unknown.push(number);
@@ -121,7 +122,7 @@ impl Hub {
         // because their range was moving when they were unregistered.
         unknown.sort_unstable();
         unknown.dedup();
-        let ids = unknown.into_iter().map(|number| self.name(number));
+        let ids = unknown.into_iter().map(|number| self.watcher_id(number));
         out.extend(ids.map(|watcher| Action::Unregister { watcher }));
     }
 
@@ -138,8 +139,8 @@ impl Hub {
                 continue;
             }
             let bytes = watcher.batch.iter().map(|at| events[*at as usize].bytes()).sum();
-            let is_incomplete = |at: &u32| watcher.wants.misses(&events[*at as usize]);
-            if !self.shares.may_have(&stream.unread, bytes)
+            let is_incomplete = |at: &u32| watcher.wants.needs_history(&events[*at as usize]);
+            if !self.shares.has_room(&stream.unread, bytes)
                 || watcher.batch.iter().any(is_incomplete)
             {
                 let first = std::mem::take(&mut watcher.batch)[0];
@@ -229,7 +230,7 @@ impl Hub {
     fn serve_progress_requests(&mut self, now_ms: u64, out: &mut Vec<Action>) {
         let mut checked = 0;
         self.progress_at = None;
-        for id in self.asking.clone() {
+        for id in self.progress_requests.clone() {
             let count = self.streams[&id].watchers.len();
             checked += count;
             let synced_at = self.synced_at(id);
@@ -237,15 +238,15 @@ impl Hub {
             if count == 0 || watchers.any(|&at| self.watchers.get(at).is_beyond(self.w)) {
                 // As in etcd, there is no response if the stream has no watchers, or if one was
                 // canceled by a compaction or starts at a future revision.
-                self.asking.remove(&id);
+                self.progress_requests.remove(&id);
             } else if synced_at.is_some_and(|at| at <= self.w) {
-                self.asking.remove(&id);
-                self.send_progress(id, NOBODY, out);
+                self.progress_requests.remove(&id);
+                self.send_progress(id, NO_WATCH_ID, out);
             } else {
                 self.progress_at = self.progress_at.into_iter().chain(synced_at).min();
             }
         }
-        self.look_due_ms = now_ms + (checked / CHECKS_PER_MS) as u64;
+        self.progress_check_due_ms = now_ms + (checked / CHECKS_PER_MS) as u64;
     }
 
     /// The lowest watermark at which all of a stream's watchers are synced, or `None` if one is not
@@ -266,12 +267,12 @@ impl Hub {
 impl LastSent<'_> {
     /// The initial state, before the first watcher.
     fn nothing(wants: WatchOptions) -> Self {
-        LastSent { id: NOBODY, wants, batch: Vec::new(), events: Vec::new(), responses: 0..0 }
+        LastSent { id: NO_WATCH_ID, wants, batch: Vec::new(), events: Vec::new(), responses: 0..0 }
     }
 }
 
 fn encode(
-    head: &Head,
+    head: &EncodedHeader,
     id: i64,
     wants: WatchOptions,
     events: &[&Event],

@@ -31,22 +31,22 @@ pub(super) fn version<'a>(key: &'a str, revision: i64, value: &'a str) -> Versio
 }
 
 /// A hub and the actions that it has emitted.
-struct Bench {
+struct Harness {
     hub: Hub,
     now: Now,
     actions: VecDeque<Action>,
 }
 
-impl Bench {
-    fn at(w: i64) -> Bench {
-        Bench::with(w, HubConfig { cluster_id: 1, member_id: 2, ..HubConfig::default() })
+impl Harness {
+    fn at(w: i64) -> Harness {
+        Harness::with(w, HubConfig { cluster_id: 1, member_id: 2, ..HubConfig::default() })
     }
 
-    fn with(w: i64, config: HubConfig) -> Bench {
+    fn with(w: i64, config: HubConfig) -> Harness {
         let mut hub = Hub::new(CoreId(3), config);
         hub.set_term(4);
         let now = Now { watermark: Revision(w), compacted: Revision(0), now_ms: 0 };
-        let mut harness = Bench { hub, now, actions: VecDeque::new() };
+        let mut harness = Harness { hub, now, actions: VecDeque::new() };
         harness.input(WatchInput::Open { client: 1 });
         harness.advance(w);
         harness
@@ -86,14 +86,14 @@ impl Bench {
 
     fn matched(&mut self, event: &Event, watchers: &[WatcherId]) {
         let watchers = watchers.iter().map(|watcher| watcher.number).collect();
-        self.hub.matched(vec![Matched { event: event.clone(), watchers }]);
+        self.hub.matched(vec![MatchedEvent { event: event.clone(), watchers }]);
     }
 
     /// Creates and registers a watcher that starts at the current revision.
     fn live(&mut self, request: pb::WatchCreateRequest) -> WatcherId {
         self.create(request);
         self.response();
-        let watcher = self.registers();
+        let watcher = self.expect_register();
         self.call(|hub, _, out| hub.registered(watcher, Vec::new(), out));
         watcher
     }
@@ -112,21 +112,21 @@ impl Bench {
         }
     }
 
-    fn registers(&mut self) -> WatcherId {
+    fn expect_register(&mut self) -> WatcherId {
         match self.action() {
             Action::Register { watcher, .. } => watcher,
             other => panic!("not a registration: {other:?}"),
         }
     }
 
-    fn reads(&mut self) -> (WatcherId, Revision) {
+    fn expect_history(&mut self) -> (WatcherId, Revision) {
         match self.action() {
             Action::History { watcher, from: (from, 0), .. } => (watcher, from),
             other => panic!("not a history read: {other:?}"),
         }
     }
 
-    fn nothing(&self) {
+    fn assert_idle(&self) {
         assert_eq!(self.actions, [], "expected no more actions");
     }
 }
@@ -148,7 +148,7 @@ fn revisions(response: &pb::WatchResponse) -> Vec<i64> {
 
 #[test]
 fn a_watcher_is_created_receives_events_and_is_canceled() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     harness.create(on("a"));
     let created =
         pb::WatchResponse { header: header(5), created: true, ..pb::WatchResponse::default() };
@@ -162,7 +162,7 @@ fn a_watcher_is_created_receives_events_and_is_canceled() {
     harness.matched(&put("a", 7, "x"), &[watcher]);
     harness.matched(&put("a", 6, "w"), &[watcher]);
     assert_eq!(harness.hub.awaits(), Some(Revision(6)));
-    harness.nothing();
+    harness.assert_idle();
     harness.advance(6);
     let response = harness.response();
     assert_eq!(
@@ -170,7 +170,7 @@ fn a_watcher_is_created_receives_events_and_is_canceled() {
         (header(6), &b"w"[..])
     );
     harness.advance(6);
-    harness.nothing();
+    harness.assert_idle();
     harness.advance(9);
     assert_eq!(revisions(&harness.response()), [7]);
 
@@ -183,17 +183,17 @@ fn a_watcher_is_created_receives_events_and_is_canceled() {
     harness.matched(&put("a", 10, "late"), &[watcher]);
     harness.advance(10);
     assert_eq!(harness.action(), Action::Unregister { watcher }, "a shard still has it");
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn automatic_ids_count_from_zero_and_skip_ids_in_use() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     let mut ids = Vec::new();
     for watch_id in [1, 0, 0, -7, 0] {
         harness.create(pb::WatchCreateRequest { watch_id, ..on("a") });
         ids.push(harness.response().watch_id);
-        harness.registers();
+        harness.expect_register();
     }
     assert_eq!(ids, [1, 0, 2, -7, 3]);
     harness.cancel(2);
@@ -204,10 +204,10 @@ fn automatic_ids_count_from_zero_and_skip_ids_in_use() {
 
 #[test]
 fn invalid_requests_get_etcds_errors_and_keep_the_stream_open() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     harness.create(pb::WatchCreateRequest { watch_id: 3, ..on("a") });
     harness.response();
-    harness.registers();
+    harness.expect_register();
     let rejected = [
         (
             pb::WatchCreateRequest { start_revision: -1, ..on("a") },
@@ -237,10 +237,10 @@ fn invalid_requests_get_etcds_errors_and_keep_the_stream_open() {
             ..pb::WatchResponse::default()
         };
         assert_eq!(harness.response(), expected);
-        harness.nothing();
+        harness.assert_idle();
     }
     harness.input(WatchInput::Request(pb::WatchRequest::default()));
-    harness.nothing();
+    harness.assert_idle();
     harness.create(pb::WatchCreateRequest { range_end: vec![0].into(), ..on("") });
     harness.response();
     let Action::Register { range, .. } = harness.action() else { panic!("expected Register") };
@@ -249,7 +249,7 @@ fn invalid_requests_get_etcds_errors_and_keep_the_stream_open() {
 
 #[test]
 fn a_compacted_start_is_created_and_then_canceled_without_revision_or_reason() {
-    let mut harness = Bench::at(9);
+    let mut harness = Harness::at(9);
     harness.now.compacted = Revision(6);
     harness.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") });
     assert!(harness.response().created);
@@ -260,39 +260,39 @@ fn a_compacted_start_is_created_and_then_canceled_without_revision_or_reason() {
         ..pb::WatchResponse::default()
     };
     assert_eq!(harness.response(), canceled);
-    harness.nothing();
+    harness.assert_idle();
     harness.create(pb::WatchCreateRequest { start_revision: 6, ..on("a") });
     assert!(harness.response().created);
-    assert_eq!(harness.reads().1, Revision(6), "the compacted revision itself is legal");
+    assert_eq!(harness.expect_history().1, Revision(6), "the compacted revision itself is legal");
 }
 
 #[test]
 fn the_hub_waits_for_a_compaction_that_a_shard_saw_first() {
-    let mut harness = Bench::at(9);
+    let mut harness = Harness::at(9);
     harness.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") });
     harness.response();
-    let (watcher, _) = harness.reads();
+    let (watcher, _) = harness.expect_history();
     harness.call(|hub, _, out| hub.compacted(watcher, Revision(0), out));
     harness.advance(9);
-    harness.nothing();
+    harness.assert_idle();
     harness.now.compacted = Revision(8);
     harness.advance(9);
     assert_eq!(harness.response().compact_revision, 8);
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn a_stream_without_watchers_has_no_progress() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     harness.request_progress();
     harness.live(on("a"));
     harness.advance(6);
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn a_compacted_watcher_keeps_its_id_until_the_client_cancels_it() {
-    let mut harness = Bench::at(9);
+    let mut harness = Harness::at(9);
     harness.now.compacted = Revision(8);
     let own = pb::WatchCreateRequest { start_revision: 5, watch_id: 7, ..on("a") };
     harness.create(own.clone());
@@ -303,7 +303,7 @@ fn a_compacted_watcher_keeps_its_id_until_the_client_cancels_it() {
     assert_eq!(harness.response().cancel_reason, DUPLICATE_ID);
     harness.request_progress();
     harness.advance(9);
-    harness.nothing();
+    harness.assert_idle();
 
     harness.cancel(7);
     assert!(harness.response().canceled);
@@ -313,109 +313,109 @@ fn a_compacted_watcher_keeps_its_id_until_the_client_cancels_it() {
 
 #[test]
 fn a_watcher_catches_up_in_chunks_then_registers_and_goes_live() {
-    let mut harness = Bench::at(10);
+    let mut harness = Harness::at(10);
     harness.create(pb::WatchCreateRequest { start_revision: 3, ..on("a") });
     assert!(harness.response().created);
-    let (read, from) = harness.reads();
+    let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(3));
     harness.call(|hub, _, out| hub.history(read, vec![put("a", 3, "")], (Revision(7), 0), out));
     let response = harness.response();
     assert_eq!((response.header, revisions(&response)), (header(10), vec![3]));
-    let (read, from) = harness.reads();
+    let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(7), "the first chunk was incomplete");
     harness.call(|hub, _, out| hub.history(read, vec![put("a", 8, "")], (Revision(11), 0), out));
     assert_eq!(revisions(&harness.response()), [8]);
-    let watcher = harness.registers();
+    let watcher = harness.expect_register();
 
     // One shard has replied and is sending events. The other has not.
     harness.matched(&put("a", 12, ""), &[watcher]);
     harness.advance(12);
     harness.matched(&put("a", 14, ""), &[watcher]);
-    harness.nothing();
+    harness.assert_idle();
     let had = vec![put("a", 11, ""), put("a", 13, "")];
     harness.call(|hub, _, out| hub.registered(watcher, had, out));
     assert_eq!(revisions(&harness.response()), [11, 12]);
     harness.advance(14);
     assert_eq!(revisions(&harness.response()), [13, 14]);
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn an_oversized_registration_falls_back_to_history() {
-    let mut harness = Bench::at(10);
+    let mut harness = Harness::at(10);
     harness.create(on("a"));
     harness.response();
-    let watcher = harness.registers();
+    let watcher = harness.expect_register();
     harness.advance(20);
     harness.call(|hub, _, out| hub.too_far(watcher, out));
     assert_eq!(harness.action(), Action::Unregister { watcher });
-    let (read, from) = harness.reads();
+    let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(11));
     assert_ne!(read, watcher);
     // A reply for the stale watcher number is ignored, and that number is unregistered.
     harness.call(|hub, _, out| hub.registered(watcher, vec![put("a", 12, "")], out));
     assert_eq!(harness.action(), Action::Unregister { watcher });
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn an_oversized_registration_above_the_watermark_waits_for_it() {
-    let mut harness = Bench::at(10);
+    let mut harness = Harness::at(10);
     harness.create(on("a"));
     harness.response();
-    let watcher = harness.registers();
+    let watcher = harness.expect_register();
     harness.call(|hub, _, out| hub.too_far(watcher, out));
     assert_eq!(harness.action(), Action::Unregister { watcher });
     assert_eq!(harness.hub.awaits(), Some(Revision(11)));
     harness.advance(10);
-    harness.nothing();
+    harness.assert_idle();
     harness.advance(12);
-    let (read, from) = harness.reads();
+    let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(11));
     harness.call(|hub, _, out| hub.history(read, vec![put("a", 12, "")], (Revision(13), 0), out));
     assert_eq!(revisions(&harness.response()), [12]);
 
     // The epoch ends, which voids the events above the watermark.
-    let watcher = harness.registers();
+    let watcher = harness.expect_register();
     harness.call(|hub, _, out| hub.too_far(watcher, out));
     assert_eq!(harness.action(), Action::Unregister { watcher });
     harness.hub.drop_above(Revision(12));
     harness.advance(12);
-    assert_eq!(harness.reads().1, Revision(13));
+    assert_eq!(harness.expect_history().1, Revision(13));
 }
 
 #[test]
 fn a_watcher_that_is_canceled_while_it_registers_leaves_nothing_behind() {
-    let mut harness = Bench::at(10);
+    let mut harness = Harness::at(10);
     harness.create(on("a"));
     harness.response();
-    let watcher = harness.registers();
+    let watcher = harness.expect_register();
     harness.cancel(0);
     assert!(harness.response().canceled);
-    harness.nothing();
+    harness.assert_idle();
     harness.call(|hub, _, out| hub.registered(watcher, Vec::new(), out));
     assert_eq!(harness.action(), Action::Unregister { watcher });
     harness.input(WatchInput::Close);
     harness.input(WatchInput::Sent { bytes: 1 });
     harness.create(on("a"));
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn a_future_start_revision_skips_earlier_events() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     harness.create(pb::WatchCreateRequest { start_revision: 8, ..on("a") });
     assert_eq!(harness.response().header, header(5));
-    let watcher = harness.registers();
+    let watcher = harness.expect_register();
     harness.call(|hub, _, out| hub.registered(watcher, Vec::new(), out));
     harness.request_progress();
     harness.matched(&put("a", 6, ""), &[watcher]);
     harness.advance(6);
-    harness.nothing();
+    harness.assert_idle();
     harness.matched(&put("a", 8, ""), &[watcher]);
     harness.advance(8);
     assert_eq!(revisions(&harness.response()), [8]);
-    harness.nothing();
+    harness.assert_idle();
     harness.request_progress();
     harness.advance(8);
     let progress = harness.response();
@@ -424,7 +424,7 @@ fn a_future_start_revision_skips_earlier_events() {
 
 #[test]
 fn filters_and_prev_kv_apply_per_watcher() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     let filter =
         |kind: FilterType| pb::WatchCreateRequest { filters: vec![kind as i32], ..on("a") };
     let no_put = harness.live(filter(FilterType::Noput));
@@ -440,17 +440,17 @@ fn filters_and_prev_kv_apply_per_watcher() {
     let response = harness.response();
     assert_eq!(response.watch_id, 2);
     assert_eq!(response.events[0].prev_kv.as_ref().map(|kv| kv.mod_revision), Some(5));
-    harness.nothing();
+    harness.assert_idle();
     harness.matched(&Event::delete(b"a", Revision(7), 0, None), &all);
     harness.advance(7);
     assert_eq!([harness.response().watch_id, harness.response().watch_id], [0, 2]);
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn a_large_response_is_fragmented_only_on_request() {
     let config = HubConfig { max_request_bytes: 1000, ..HubConfig::default() };
-    let mut harness = Bench::with(5, config);
+    let mut harness = Harness::with(5, config);
     let limit = crate::sizes::message_bytes(1000);
     let whole = harness.live(on("a"));
     let fragmented = harness.live(pb::WatchCreateRequest { fragment: true, ..on("a") });
@@ -472,24 +472,24 @@ fn a_large_response_is_fragmented_only_on_request() {
 
 #[test]
 fn progress_is_reported_once_after_all_earlier_events() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     harness.request_progress();
     harness.advance(5);
-    harness.nothing();
+    harness.assert_idle();
     let watcher = harness.live(on("a"));
     harness.create(pb::WatchCreateRequest { start_revision: 2, ..on("b") });
     harness.response();
-    let (read, _) = harness.reads();
+    let (read, _) = harness.expect_history();
     harness.request_progress();
     harness.request_progress();
     harness.advance(5);
-    harness.nothing();
+    harness.assert_idle();
     harness.matched(&put("a", 6, ""), &[watcher]);
     harness.call(|hub, _, out| hub.history(read, vec![put("b", 4, "")], (Revision(6), 0), out));
     harness.response();
-    let second = harness.registers();
+    let second = harness.expect_register();
     harness.call(|hub, _, out| hub.registered(second, Vec::new(), out));
-    harness.nothing();
+    harness.assert_idle();
     harness.advance(6);
     assert_eq!(revisions(&harness.response()), [6]);
     let progress = harness.response();
@@ -497,20 +497,20 @@ fn progress_is_reported_once_after_all_earlier_events() {
         pb::WatchResponse { header: header(6), watch_id: -1, ..pb::WatchResponse::default() };
     assert_eq!(progress, expected);
     harness.advance(7);
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn a_watcher_created_above_the_released_watermark_is_not_ahead_of_it() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     harness.now.watermark = Revision(7);
     harness.create(on("a"));
     assert_eq!(harness.response().header, header(7));
-    let watcher = harness.registers();
+    let watcher = harness.expect_register();
     harness.call(|hub, _, out| hub.registered(watcher, Vec::new(), out));
     harness.request_progress();
     harness.advance(6);
-    harness.nothing();
+    harness.assert_idle();
     assert_eq!(harness.hub.awaits(), Some(Revision(7)));
     harness.advance(7);
     assert_eq!(harness.response().header, header(7));
@@ -520,7 +520,7 @@ fn a_watcher_created_above_the_released_watermark_is_not_ahead_of_it() {
 fn events_wait_while_their_client_is_over_its_memory_share() {
     let config =
         HubConfig { responses_bytes_max: 1000, history_bytes: 500, ..HubConfig::default() };
-    let mut harness = Bench::with(5, config);
+    let mut harness = Harness::with(5, config);
     let watcher = harness.live(on("a"));
     harness.matched(&put("a", 6, &"x".repeat(2000)), &[watcher]);
     harness.advance(6);
@@ -528,18 +528,18 @@ fn events_wait_while_their_client_is_over_its_memory_share() {
     harness.matched(&put("a", 7, "y"), &[watcher]);
     harness.advance(7);
     assert_eq!(harness.action(), Action::Unregister { watcher });
-    harness.nothing();
+    harness.assert_idle();
 
     let bytes = first.len();
     drop(first);
     harness.input(WatchInput::Sent { bytes });
-    assert_eq!(harness.reads().1, Revision(7));
+    assert_eq!(harness.expect_history().1, Revision(7));
 }
 
 #[test]
 fn idle_watchers_get_periodic_progress_notifications() {
     let config = HubConfig { progress_notify_ms: 1000, ..HubConfig::default() };
-    let mut harness = Bench::with(5, config);
+    let mut harness = Harness::with(5, config);
     let period_ms = harness.hub.progress_period_ms(S);
     assert!((1000..=1100).contains(&period_ms));
     let notify = pb::WatchCreateRequest { progress_notify: true, ..on("a") };
@@ -551,12 +551,12 @@ fn idle_watchers_get_periodic_progress_notifications() {
     assert_eq!(harness.response().watch_id, 0);
     harness.now.now_ms = period_ms - 1;
     harness.advance(7);
-    harness.nothing();
+    harness.assert_idle();
     harness.now.now_ms = period_ms;
     harness.advance(8);
     let progress = harness.response();
     assert_eq!((progress.watch_id, progress.header.map(|h| h.revision)), (1, Some(8)));
-    harness.nothing();
+    harness.assert_idle();
     harness.now.now_ms = 2 * period_ms;
     harness.advance(8);
     assert_eq!([harness.response().watch_id, harness.response().watch_id], [0, 1]);
@@ -564,27 +564,27 @@ fn idle_watchers_get_periodic_progress_notifications() {
     harness.actions.clear();
     harness.now.now_ms = 9 * period_ms;
     harness.advance(8);
-    harness.nothing();
+    harness.assert_idle();
 }
 
 #[test]
 fn requests_are_deferred_under_backpressure() {
     let config = HubConfig { waiting_bytes_max: 200, ..HubConfig::default() };
-    let mut harness = Bench::with(5, config);
+    let mut harness = Harness::with(5, config);
     let watcher = harness.live(on("a"));
     harness.matched(&put("a", 6, &"v".repeat(500)), &[watcher]);
     harness.advance(6);
     assert_eq!(revisions(&harness.response()), [6]);
     harness.create(on("b"));
-    harness.input(WatchInput::Refused("no".into()));
+    harness.input(WatchInput::Rejected("no".into()));
     harness.create(on("c"));
-    harness.nothing();
+    harness.assert_idle();
     harness.input(WatchInput::Sent { bytes: 2000 });
     for id in [1, -1, 2] {
         let created = harness.response();
         assert_eq!((created.created, created.watch_id), (true, id));
         if id > 0 {
-            harness.registers();
+            harness.expect_register();
         }
     }
 }
@@ -592,7 +592,7 @@ fn requests_are_deferred_under_backpressure() {
 #[test]
 fn a_slow_client_stalls_and_then_catches_up() {
     let config = HubConfig { waiting_bytes_max: 200, ..HubConfig::default() };
-    let mut harness = Bench::with(5, config);
+    let mut harness = Harness::with(5, config);
     let watcher = harness.live(on("a"));
     let value = "v".repeat(300);
     harness.matched(&put("a", 6, &value), &[watcher]);
@@ -602,28 +602,28 @@ fn a_slow_client_stalls_and_then_catches_up() {
     harness.matched(&put("a", 8, &value), &[watcher]);
     harness.advance(8);
     assert_eq!(harness.action(), Action::Unregister { watcher });
-    harness.nothing();
+    harness.assert_idle();
     assert_eq!(harness.hub.counts(), Counts { streams: 1, watchers: 1, slow: 1, pending: 0 });
     harness.request_progress();
     harness.advance(9);
-    harness.nothing();
+    harness.assert_idle();
 
     harness.input(WatchInput::Sent { bytes: 10 });
-    harness.nothing();
+    harness.assert_idle();
     harness.input(WatchInput::Sent { bytes: 2000 });
-    let (read, from) = harness.reads();
+    let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(7));
     let missed = vec![put("a", 7, &value), put("a", 8, &value)];
     harness.call(|hub, _, out| hub.history(read, missed, (Revision(10), 0), out));
     assert_eq!(revisions(&harness.response()), [7, 8]);
-    harness.registers();
-    harness.nothing();
+    harness.expect_register();
+    harness.assert_idle();
 }
 
 #[test]
 fn responses_to_a_client_that_never_reads_are_bounded() {
     let config = HubConfig { waiting_bytes_max: 1000, ..HubConfig::default() };
-    let mut harness = Bench::with(5, config);
+    let mut harness = Harness::with(5, config);
     for _ in 0..10_000 {
         harness.create(pb::WatchCreateRequest { start_revision: -1, ..on("a") });
     }
@@ -632,12 +632,12 @@ fn responses_to_a_client_that_never_reads_are_bounded() {
 
 #[test]
 fn concurrent_history_reads_are_limited() {
-    let mut harness = Bench::at(50);
+    let mut harness = Harness::at(50);
     for _ in 0..100 {
         harness.create(pb::WatchCreateRequest { start_revision: 2, ..on("a") });
     }
     let mut reads: VecDeque<WatcherId> = VecDeque::new();
-    let take = |harness: &mut Bench, reads: &mut VecDeque<WatcherId>| {
+    let take = |harness: &mut Harness, reads: &mut VecDeque<WatcherId>| {
         let more = harness.actions.drain(..).filter_map(|action| match action {
             Action::History { watcher, .. } => Some(watcher),
             _ => None,
@@ -662,7 +662,7 @@ fn concurrent_history_reads_are_limited() {
 
 #[test]
 fn void_events_are_never_sent() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     let watcher = harness.live(on("a"));
     harness.matched(&put("a", 6, "kept"), &[watcher]);
     harness.matched(&put("a", 7, "void"), &[watcher]);
@@ -677,7 +677,7 @@ fn void_events_are_never_sent() {
 
 #[test]
 fn an_event_missing_its_prev_kv_is_reread_from_history() {
-    let mut harness = Bench::at(5);
+    let mut harness = Harness::at(5);
     let plain = harness.live(on("a"));
     let with_previous = harness.live(pb::WatchCreateRequest { prev_kv: true, ..on("a") });
     let mut event = put("a", 6, "new");
@@ -686,9 +686,9 @@ fn an_event_missing_its_prev_kv_is_reread_from_history() {
     harness.advance(6);
     assert_eq!(revisions(&harness.response()), [6], "this one does not need it");
     assert_eq!(harness.action(), Action::Unregister { watcher: with_previous });
-    let (read, from) = harness.reads();
+    let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(6));
     harness.call(|hub, _, out| hub.unreadable(read, "corrupt", out));
     assert_eq!(harness.response().cancel_reason, "corrupt");
-    harness.nothing();
+    harness.assert_idle();
 }

@@ -9,7 +9,7 @@ struct World {
     random: Random,
     model: Model,
     base: Option<Base>,
-    files: BTreeMap<u64, Mapped>,
+    files: BTreeMap<u64, MappedBlocks>,
     revision: Revision,
     compacted: Revision,
     keys: usize,
@@ -29,7 +29,7 @@ impl World {
             for row in self.model.write(&mut self.random, self.revision, keys) {
                 let count = layers.len();
                 let shard = usize::from(row.key[row.key.len() / 2]) % count;
-                row.install(&mut layers[shard]);
+                row.apply(&mut layers[shard]);
             }
         }
         if self.random.percent(60) {
@@ -38,7 +38,7 @@ impl World {
         }
         self.model.compact(self.compacted);
 
-        let mut memory = Memory::new(self.files.len() as u64 + 1);
+        let mut memory = MemorySink::new(self.files.len() as u64 + 1);
         let file = self.files.len() as u64 + 1;
         let builder = Builder::with_sizes(&mut memory, self.compacted, self.sizes);
         let layers: Vec<&Layer> = layers.iter().map(|store| &store.active).collect();
@@ -49,15 +49,15 @@ impl World {
         self.parts += rows.iter().filter(|row| row.keys == 0).count();
         let base = Base::open(self.revision, rows, self.files.clone()).expect("rows in order");
         self.base = Some(base);
-        self.check_whole();
+        self.check_totals();
     }
 
-    fn check_whole(&self) {
+    fn check_totals(&self) {
         let base = self.base.as_ref().expect("built");
         (0..base.blocks().len()).for_each(|n| base.check_block(n).expect("intact"));
         let rows: Vec<&Row> = self.model.rows().collect();
-        let newest = self.model.keys.values().map(|rows| rows.last().expect("a version"));
-        let live = newest.clone().filter(|row| row.is_live());
+        let latest = self.model.keys.values().map(|rows| rows.last().expect("a version"));
+        let live = latest.clone().filter(|row| row.is_live());
         assert_eq!(base.versions(), rows.len() as u64);
         assert_eq!(base.keys(), self.model.keys.len() as u64);
         assert_eq!(base.live(), live.clone().count() as u64);
@@ -68,7 +68,7 @@ impl World {
         }
         let mut leased = Vec::new();
         base.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("intact");
-        let bound = newest.filter(|row| row.lease.is_some());
+        let bound = latest.filter(|row| row.lease.is_some());
         assert_eq!(leased, bound.map(|row| (row.key.clone(), row.lease)).collect::<Vec<_>>());
         assert_eq!(base.fault(), None);
     }
@@ -86,7 +86,7 @@ impl World {
         let none = Vec::new();
         let rows = self.model.keys.get(&key).unwrap_or(&none);
 
-        assert_eq!(base.newest(&key).map(|v| v.map(row)), Ok(rows.last().cloned()));
+        assert_eq!(base.latest(&key).map(|v| v.map(row)), Ok(rows.last().cloned()));
         let at = rows.iter().rfind(|row| row.at.0 <= through).cloned();
         assert_eq!(base.get_at(&key, through).map(|v| v.map(row)), Ok(at));
         for position in rows.iter().map(|row| row.at).chain([(from, 0), (through, 1)]) {
@@ -103,7 +103,7 @@ impl World {
             assert_eq!(found.key(), key);
             assert_eq!(found.versions().map(row).collect::<Vec<_>>(), *rows);
             assert_eq!((found.len(), found.get(rows.len())), (rows.len(), None));
-            assert_eq!(found.newest().map(row), rows.last().cloned());
+            assert_eq!(found.latest().map(row), rows.last().cloned());
             let at = rows.iter().rfind(|row| row.at.0 <= through).cloned();
             assert_eq!(found.at(through).map(row), at);
             cursor.advance();
@@ -118,7 +118,7 @@ impl World {
             if known && key >= *next {
                 assert_eq!(cursor.compare(&key, true), order, "{next:?} {key:?}");
             }
-            cursor.pass();
+            cursor.skip();
         }
         assert_eq!(cursor.compare(&key, false), Ok(None));
 
@@ -126,7 +126,7 @@ impl World {
             true => vec![range],
             false => vec![range, other],
         };
-        let history: Result<Vec<Row>, Corrupt> =
+        let history: Result<Vec<Row>, CorruptBlock> =
             base.history(&ranges, from, through).map(|v| v.map(row)).collect();
         let inside = |row: &&Row| ranges.iter().any(|range| range.contains(&row.key));
         let happened = |row: &&Row| from <= row.at.0 && row.at.0 <= through;
@@ -178,14 +178,14 @@ fn incremental_images_of_many_keys() {
 
 #[test]
 fn images_with_production_block_sizes() {
-    run(7, 20_000, SIZES_AS_WRITTEN, 3, 12_000);
+    run(7, 20_000, PRODUCTION_SIZES, 3, 12_000);
 }
 
 #[test]
 fn an_empty_image_is_readable() {
     let base = open(Revision(7), Vec::new(), Vec::new()).expect("an empty image is valid");
     assert_eq!((base.keys(), base.live(), base.versions()), (0, 0, 0));
-    assert_eq!(base.newest(b"a"), Ok(None));
+    assert_eq!(base.latest(b"a"), Ok(None));
     assert_eq!(base.rank(b"a"), Ok(0));
     assert!(
         base.cursor(&KeyRange::all())

@@ -60,18 +60,18 @@ fn event(all: &[Change], at: usize, prev_kv: bool) -> Event {
 
 #[derive(Clone)]
 enum ToShard {
-    Read { op: u64, range: KeyRange, from: i64, prev_kv: bool, how: How },
+    Read { op: u64, range: KeyRange, from: i64, prev_kv: bool, kind: ReadKind },
     Unregister(WatcherId),
 }
 
 #[derive(Clone, Copy)]
-enum How {
+enum ReadKind {
     Register(WatcherId),
     History { through: i64, max_bytes: usize },
 }
 
 enum ToHub {
-    Events(Matched),
+    Events(MatchedEvent),
     Part { op: u64, part: Part },
 }
 
@@ -87,7 +87,7 @@ struct Shard {
     /// Indexes of the changes still to apply, ascending.
     due: VecDeque<usize>,
     /// Indexes of the applied changes.
-    installed: Vec<usize>,
+    applied: Vec<usize>,
     compacted: i64,
     inbox: VecDeque<ToShard>,
 }
@@ -102,7 +102,7 @@ struct Gather {
 }
 
 /// The client's view of a watcher.
-struct Watching {
+struct ClientWatcher {
     range: KeyRange,
     start: i64,
     request: pb::WatchCreateRequest,
@@ -116,10 +116,10 @@ struct Client {
     open: bool,
     queue: VecDeque<Bytes>,
     /// Create requests that have no `created` response yet.
-    asked: VecDeque<pb::WatchCreateRequest>,
-    watching: BTreeMap<i64, Watching>,
+    pending_creates: VecDeque<pb::WatchCreateRequest>,
+    watching: BTreeMap<i64, ClientWatcher>,
     /// IDs of compacted watchers that the client has not canceled yet.
-    ended: BTreeSet<i64>,
+    compacted_ids: BTreeSet<i64>,
     /// All IDs that the client has canceled.
     canceled: BTreeSet<i64>,
 }
@@ -128,7 +128,7 @@ struct World {
     random: Random,
     all: Vec<Change>,
     /// Index of each key's latest version.
-    newest: BTreeMap<u8, usize>,
+    latest: BTreeMap<u8, usize>,
     counter: i64,
     w: i64,
     compacted: i64,
@@ -160,7 +160,7 @@ impl World {
         World {
             random: Random::new(seed),
             all: Vec::new(),
-            newest: BTreeMap::new(),
+            latest: BTreeMap::new(),
             counter: 1,
             w: 1,
             compacted: 0,
@@ -189,18 +189,18 @@ impl World {
         keys.sort_unstable();
         keys.dedup();
         for (sub, key) in (0..).zip(keys) {
-            let before = self.newest.get(&key).copied();
+            let before = self.latest.get(&key).copied();
             let before = before.filter(|at| self.all[*at].value.is_some());
             let delete = before.is_some() && self.random.one_in(3);
             let value = (!delete).then(|| vec![b'v'; self.random.below(60) as usize]);
             let at = self.all.len();
             self.all.push(Change { revision: self.counter, sub, key, value, before });
-            self.newest.insert(key, at);
+            self.latest.insert(key, at);
             self.shards[self.owner[usize::from(key)]].due.push_back(at);
         }
     }
 
-    fn install(&mut self, shard: usize) {
+    fn apply(&mut self, shard: usize) {
         let Some(at) = self.shards[shard].due.pop_front() else { return };
         let key = [self.all[at].key];
         let mut matching = Vec::new();
@@ -208,13 +208,13 @@ impl World {
         if !matching.is_empty() {
             let prev_kv = matching.iter().any(|(_, prev_kv)| *prev_kv);
             let watchers = matching.iter().map(|(watcher, _)| watcher.number).collect();
-            let matched = Matched { event: event(&self.all, at, prev_kv), watchers };
+            let matched = MatchedEvent { event: event(&self.all, at, prev_kv), watchers };
             self.to_hub[shard].push_back(ToHub::Events(matched));
         }
         // A key that moved here may have brought newer changes.
-        let installed = &mut self.shards[shard].installed;
-        let place = installed.partition_point(|other| *other < at);
-        installed.insert(place, at);
+        let applied = &mut self.shards[shard].applied;
+        let place = applied.partition_point(|other| *other < at);
+        applied.insert(place, at);
     }
 
     /// Advances the watermark, at most to the revision that all shards have fully applied.
@@ -229,23 +229,30 @@ impl World {
         let Some(message) = self.shards[shard].inbox.pop_front() else { return };
         match message {
             ToShard::Unregister(watcher) => self.shards[shard].registry.remove(watcher),
-            ToShard::Read { op, range, from, prev_kv, how } => {
-                let part = self.read(shard, &range, from, prev_kv, how);
+            ToShard::Read { op, range, from, prev_kv, kind } => {
+                let part = self.read(shard, &range, from, prev_kv, kind);
                 self.to_hub[shard].push_back(ToHub::Part { op, part });
             }
         }
     }
 
-    fn read(&mut self, shard: usize, range: &KeyRange, from: i64, prev_kv: bool, how: How) -> Part {
-        let (through, max_bytes) = match how {
-            How::Register(_) => (i64::MAX, 1000),
-            How::History { through, max_bytes } => (through, max_bytes),
+    fn read(
+        &mut self,
+        shard: usize,
+        range: &KeyRange,
+        from: i64,
+        prev_kv: bool,
+        kind: ReadKind,
+    ) -> Part {
+        let (through, max_bytes) = match kind {
+            ReadKind::Register(_) => (i64::MAX, 1000),
+            ReadKind::History { through, max_bytes } => (through, max_bytes),
         };
         if from < self.shards[shard].compacted {
             return Part::Compacted;
         }
         let (mut events, mut bytes, mut until) = (Vec::<Event>::new(), 0, through);
-        for &at in &self.shards[shard].installed {
+        for &at in &self.shards[shard].applied {
             let change = &self.all[at];
             if !(from..=through).contains(&change.revision) || !range.contains(&[change.key]) {
                 continue;
@@ -259,7 +266,7 @@ impl World {
             bytes += event.bytes();
             events.push(event);
         }
-        if let How::Register(watcher) = how {
+        if let ReadKind::Register(watcher) = kind {
             if until < through {
                 return Part::TooFar;
             }
@@ -289,14 +296,14 @@ impl World {
         }
         self.owner[usize::from(key)] = to;
         let range = KeyRange { start: vec![key], end: Some(vec![key + 1]) };
-        let pieces = self.shards[from].registry.export(&range);
-        self.shards[to].registry.import(pieces);
-        let (moving, staying) = std::mem::take(&mut self.shards[from].installed)
+        let chunks = self.shards[from].registry.export(&range);
+        self.shards[to].registry.import(chunks);
+        let (moving, staying) = std::mem::take(&mut self.shards[from].applied)
             .into_iter()
             .partition::<Vec<_>, _>(|at| self.all[*at].key == key);
-        self.shards[from].installed = staying;
-        self.shards[to].installed.extend(moving);
-        self.shards[to].installed.sort_unstable();
+        self.shards[from].applied = staying;
+        self.shards[to].applied.extend(moving);
+        self.shards[to].applied.sort_unstable();
     }
 
     /// Occasionally compacts. The shards and the hub learn of it later, in any order.
@@ -321,18 +328,18 @@ impl World {
         if self.random.one_in(2) {
             self.write();
             let shard = self.random.below(SHARDS as u64) as usize;
-            self.install(shard);
+            self.apply(shard);
             self.publish();
         }
         let mut out = Vec::new();
         self.deliver(&mut out);
-        self.carry_out(&mut out, w);
+        self.execute(&mut out, w);
         for _ in 0..self.random.below(3) {
             self.client(now_ms, &mut out);
-            self.carry_out(&mut out, w);
+            self.execute(&mut out, w);
         }
         self.hub.advance(self.now(w, now_ms), &mut out);
-        self.carry_out(&mut out, w);
+        self.execute(&mut out, w);
     }
 
     /// Delivers the shards' messages to the hub.
@@ -375,7 +382,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, out: &mut Vec<Action>, w: i64) {
+    fn execute(&mut self, out: &mut Vec<Action>, w: i64) {
         for action in std::mem::take(out) {
             match action {
                 Action::Send { stream, bytes } => self.send(stream, bytes),
@@ -386,24 +393,30 @@ impl World {
                     }
                 }
                 Action::Register { watcher, range, from, prev_kv, .. } => {
-                    self.ask(watcher, range, from, prev_kv, How::Register(watcher));
+                    self.read_from_shards(
+                        watcher,
+                        range,
+                        from,
+                        prev_kv,
+                        ReadKind::Register(watcher),
+                    );
                 }
                 Action::History { watcher, range, from: (from, _), prev_kv, max_bytes, .. } => {
                     assert!(self.history_bytes.contains(&max_bytes));
-                    let how = How::History { through: w, max_bytes };
-                    self.ask(watcher, range, from, prev_kv, how);
+                    let kind = ReadKind::History { through: w, max_bytes };
+                    self.read_from_shards(watcher, range, from, prev_kv, kind);
                 }
             }
         }
     }
 
-    fn ask(
+    fn read_from_shards(
         &mut self,
         watcher: WatcherId,
         range: KeyRange,
         from: Revision,
         prev_kv: bool,
-        how: How,
+        kind: ReadKind,
     ) {
         let op = self.next_op;
         self.next_op += 1;
@@ -411,7 +424,7 @@ impl World {
             op,
             Gather {
                 watcher,
-                register: matches!(how, How::Register(_)),
+                register: matches!(kind, ReadKind::Register(_)),
                 missing: SHARDS,
                 events: Vec::new(),
                 through: i64::MAX,
@@ -420,7 +433,7 @@ impl World {
         );
         for shard in &mut self.shards {
             let range = range.clone();
-            shard.inbox.push_back(ToShard::Read { op, range, from: from.0, prev_kv, how });
+            shard.inbox.push_back(ToShard::Read { op, range, from: from.0, prev_kv, kind });
         }
     }
 
@@ -453,13 +466,13 @@ impl World {
             0..6 if waiting > 1_000 => return,
             0..3 if client.watching.len() < 6 => {
                 let request = create(&mut self.random, self.w);
-                client.asked.push_back(request.clone());
+                client.pending_creates.push_back(request.clone());
                 RequestUnion::CreateRequest(request)
             }
             3 => {
                 // etcd's client also cancels compacted watchers.
-                let ended = client.ended.first().copied();
-                let watch_id = ended.unwrap_or_else(|| self.random.below(8) as i64);
+                let compacted_ids = client.compacted_ids.first().copied();
+                let watch_id = compacted_ids.unwrap_or_else(|| self.random.below(8) as i64);
                 client.canceled.insert(watch_id);
                 RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })
             }
@@ -494,7 +507,7 @@ impl World {
         assert!(revision <= self.w, "a header above the watermark");
         let client = self.clients.get_mut(&id).expect("known");
         if response.created {
-            let request = client.asked.pop_front().expect("a create request is pending");
+            let request = client.pending_creates.pop_front().expect("a create request is pending");
             if response.canceled {
                 assert!(response.watch_id == -1 && !response.cancel_reason.is_empty());
                 return;
@@ -504,16 +517,16 @@ impl World {
                 start => start,
             };
             let range = KeyRange::from_request(&request.key, &request.range_end);
-            let watching = Watching { range, start, request, seen: 0, fragments: false };
+            let watching = ClientWatcher { range, start, request, seen: 0, fragments: false };
             let before = client.watching.insert(response.watch_id, watching);
             assert!(before.is_none(), "duplicate watch ID");
-        } else if response.canceled && client.ended.remove(&response.watch_id) {
+        } else if response.canceled && client.compacted_ids.remove(&response.watch_id) {
             assert_eq!(response.compact_revision, 0, "the compaction is reported only once");
         } else if response.canceled {
             let gone = client.watching.remove(&response.watch_id).expect("known to the client");
             if response.compact_revision > 0 {
                 self.compactions += 1;
-                client.ended.insert(response.watch_id);
+                client.compacted_ids.insert(response.watch_id);
                 assert_eq!(revision, 0);
                 let next = gone.next(&self.all);
                 assert!(next < response.compact_revision, "it could still have been served");
@@ -545,7 +558,7 @@ impl World {
         for _ in 0..100_000 {
             for shard in 0..SHARDS {
                 while !self.shards[shard].due.is_empty() {
-                    self.install(shard);
+                    self.apply(shard);
                 }
                 while !self.shards[shard].inbox.is_empty() {
                     self.serve(shard);
@@ -562,7 +575,7 @@ impl World {
                     self.read_response(id, now, &mut out);
                 }
             }
-            self.carry_out(&mut out, self.w);
+            self.execute(&mut out, self.w);
             self.deliver(&mut out);
             self.hub.advance(self.now(self.w, now_ms), &mut out);
             now_ms += 1;
@@ -570,7 +583,7 @@ impl World {
                 && self.gathers.is_empty()
                 && self.shards.iter().all(|shard| shard.inbox.is_empty())
                 && self.clients.values().all(|client| !client.open || client.queue.is_empty());
-            self.carry_out(&mut out, self.w);
+            self.execute(&mut out, self.w);
             if quiet {
                 return self.check_end();
             }
@@ -581,7 +594,7 @@ impl World {
     fn check_end(&self) {
         let mut live = BTreeSet::new();
         for client in self.clients.values().filter(|client| client.open) {
-            assert!(client.asked.is_empty(), "a request got no response");
+            assert!(client.pending_creates.is_empty(), "a request got no response");
             for watching in client.watching.values() {
                 assert!(!watching.fragments, "the last fragment is missing");
                 let rest = watching.expected(&self.all).nth(watching.seen);
@@ -592,14 +605,15 @@ impl World {
         let counts = self.hub.counts();
         assert_eq!((counts.slow, counts.pending), (0, 0));
         let open = self.clients.values().filter(|client| client.open);
-        let watchers: usize = open.map(|client| client.watching.len() + client.ended.len()).sum();
+        let watchers: usize =
+            open.map(|client| client.watching.len() + client.compacted_ids.len()).sum();
         assert_eq!(counts.watchers, watchers);
         let most = self.shards.iter().map(|shard| shard.registry.len()).max().unwrap_or(0);
         assert!(most <= watchers, "{most} are registered, {watchers} are watching");
     }
 }
 
-impl Watching {
+impl ClientWatcher {
     /// Indexes of all changes that this watcher should see, in order.
     fn expected<'a>(&'a self, all: &'a [Change]) -> impl Iterator<Item = usize> + 'a {
         let filters = &self.request.filters;
@@ -680,7 +694,7 @@ fn every_watcher_receives_exactly_its_events() {
             }
             for shard in 0..SHARDS {
                 for _ in 0..world.random.below(3) {
-                    world.install(shard);
+                    world.apply(shard);
                     world.serve(shard);
                 }
             }

@@ -117,17 +117,17 @@ fn a_client_may_use_only_half_of_the_watcher_limit() {
     clients.now.watermark = Revision(0);
     clients.watch_from_the_first_revision(STALLED, 1);
     (1..2100).for_each(|_| clients.create(1));
-    let refused = |clients: &Clients| {
+    let rejected = |clients: &Clients| {
         let responses = clients.responses.iter().map(|it| pb::WatchResponse::decode(it.clone()));
         responses.filter(|it| it.as_ref().is_ok_and(|it| it.cancel_reason == TOO_MANY)).count()
     };
-    assert_eq!(refused(&clients), 100);
+    assert_eq!(rejected(&clients), 100);
     clients.watch_from_the_first_revision(HEALTHY, 2);
-    assert_eq!(refused(&clients), 100);
+    assert_eq!(rejected(&clients), 100);
     clients.input(1, WatchInput::Close);
     assert_eq!(clients.hub.counts().watchers, 1);
     clients.watch_from_the_first_revision(STALLED, 1);
-    assert_eq!(refused(&clients), 100);
+    assert_eq!(rejected(&clients), 100);
 }
 
 #[test]

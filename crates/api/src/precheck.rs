@@ -1,0 +1,93 @@
+//! Stateless request validation. Checks run in etcd's order, so that a request with two mistakes
+//! gets the same error. Checks that depend on state are left to the engine.
+
+use cored_engine::request::validate::{self, InvalidRequest, LEASE_TTL_MAX_S, TXN_LEVELS_MAX};
+use cored_proto::etcdserverpb as pb;
+use cored_store::txn;
+use pb::range_request::{SortOrder, SortTarget};
+
+use super::status::Status;
+use super::wire;
+
+/// etcd applies its size limit to the log entry, which is this much larger than a request near the
+/// limit.
+const ENVELOPE_BYTES: usize = 17;
+
+/// Up to this many operations are decoded even if `--max-txn-ops` is lower, so that the first error
+/// reported matches etcd's.
+const ENTRIES_MAX: usize = 1 << 16;
+
+/// Checks a write's encoded size against `--max-request-bytes`. Reads are exempt because they are
+/// not logged.
+pub fn size(len_bytes: usize, max_request_bytes: usize) -> Result<(), Status> {
+    reject_if(len_bytes + ENVELOPE_BYTES > max_request_bytes, Status::REQUEST_TOO_LARGE)
+}
+
+/// Like [`range`], but also rejects sorting and revision filters: a stream is always in key order.
+pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Status> {
+    validate::range(request)?;
+    // Like etcd, accept a sort target without an order. A single-chunk response is then sorted,
+    // while a larger one is in key order.
+    let in_order = match request.sort_order() {
+        SortOrder::None => true,
+        SortOrder::Ascend => request.sort_target() == SortTarget::Key,
+        SortOrder::Descend => false,
+    };
+    reject_if(!in_order, Status::STREAM_SORTED)?;
+    reject_if(txn::is_filtered(request), Status::STREAM_FILTERED)
+}
+
+/// Rejects a transaction with a huge total number of operations before it is decoded. Two encoded
+/// bytes can expand to a hundred or more in memory.
+pub fn encoded_txn(request: &[u8], max_txn_ops: usize) -> Result<(), Status> {
+    let limit = ENTRIES_MAX.max(3 * max_txn_ops);
+    reject_if(count_operations(request, 2 * TXN_LEVELS_MAX, limit) > limit, Status::TOO_MANY_OPS)
+}
+
+/// Returns an upper bound on the operations in an encoded transaction, stopping once it exceeds
+/// `limit`. Recurses at most `levels` deep; operations and transactions alternate.
+fn count_operations(mut message: &[u8], levels: usize, limit: usize) -> usize {
+    let is_txn = levels.is_multiple_of(2);
+    let mut count = 0;
+    while !message.is_empty() && count <= limit {
+        let Some((number, field)) = wire::next(&mut message) else {
+            // No real client sends such fields, but the decoder skips them, so assume the worst.
+            return count + message.len() / 2;
+        };
+        count += usize::from(is_txn);
+        if let wire::Value::Bytes(inner) = field
+            && levels > 0
+            && (number == 4 || is_txn && number > 1)
+        {
+            count += count_operations(inner, levels - 1, limit.saturating_sub(count));
+        }
+    }
+    count
+}
+
+/// Returns a new lease's TTL: the requested one, raised to `min_ttl_s` if necessary.
+pub fn lease_ttl_s(requested_s: i64, min_ttl_s: i64) -> Result<i64, Status> {
+    reject_if(requested_s > LEASE_TTL_MAX_S, Status::LEASE_TTL_TOO_LARGE)?;
+    Ok(requested_s.max(min_ttl_s))
+}
+
+impl From<InvalidRequest> for Status {
+    fn from(invalid: InvalidRequest) -> Status {
+        match invalid {
+            InvalidRequest::DuplicateKey => Status::DUPLICATE_KEY,
+            InvalidRequest::EmptyKey => Status::EMPTY_KEY,
+            InvalidRequest::InvalidSortOption => Status::INVALID_SORT_OPTION,
+            InvalidRequest::KeyNotFound => Status::KEY_NOT_FOUND,
+            InvalidRequest::LeaseProvided => Status::LEASE_PROVIDED,
+            InvalidRequest::TooManyOps => Status::TOO_MANY_OPS,
+            InvalidRequest::ValueProvided => Status::VALUE_PROVIDED,
+        }
+    }
+}
+
+fn reject_if(wrong: bool, status: Status) -> Result<(), Status> {
+    if wrong { Err(status) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests;

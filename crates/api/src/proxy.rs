@@ -1,0 +1,293 @@
+//! While this cluster is a standby, it proxies client calls to its source. Clients can therefore
+//! move here before the takeover, which is transparent to them:
+//!
+//! ```text
+//! write rejected by the source during the takeover    waits, then runs here
+//! read that overlaps the takeover                     is retried here
+//! pending Lock or Campaign                            continues here
+//! stream                                              closes; the client reopens it
+//! ```
+//!
+//! The `Cluster` and health services are served locally. With `--follow-reads local`, so are
+//! serializable reads and watches, which then survive the loss of the source.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_engine::request::{Error, ReadLimits, Request};
+use cored_proto::{METHODS, Method, etcdserverpb as pb};
+use cored_store::auth::Permit;
+use cored_store::txn::cost;
+use futures_lite::future::or;
+use prost::Message as _;
+
+use super::guard::Credential;
+use super::status::{Code, Status};
+use super::stream::{Requests, Responses};
+use super::{Api, Caller, Response};
+use crate::upstream::Upstream;
+
+/// Delay before retrying a write that the source rejected.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// After this many attempts the client gets the error. A takeover completes sooner.
+const ATTEMPTS_MAX: usize = 2400;
+
+impl Api {
+    /// The source, if this cluster is still a standby.
+    fn followed(&self) -> Option<&dyn Upstream> {
+        self.settings.source.as_deref().filter(|_| self.queue.follows())
+    }
+
+    /// Returns the source if this call must be proxied. `request` is empty for a streaming call.
+    pub(super) fn source_for(
+        &self,
+        method: &Method,
+        caller: &Caller,
+        request: &Bytes,
+    ) -> Option<&dyn Upstream> {
+        let source = self.followed()?;
+        let is_own = matches!(method.service, "etcdserverpb.Cluster" | "grpc.health.v1.Health")
+            || self.settings.follow_reads_locally && self.can_read(method, caller, request);
+        (!is_own).then_some(source)
+    }
+
+    /// Whether this member can serve the call from its own, possibly stale, data. It must also
+    /// recognize the caller, and most tokens are known only to the source.
+    fn can_read(&self, method: &Method, caller: &Caller, request: &Bytes) -> bool {
+        let request = request.clone();
+        let may_be_stale = match method.name {
+            "Watch" => true,
+            "Range" => pb::RangeRequest::decode(request).is_ok_and(|range| range.serializable),
+            "Txn" => pb::TxnRequest::decode(request).is_ok_and(|txn| cost::is_serializable(&txn)),
+            _ => false,
+        };
+        let is_known = || matches!(self.identify(caller), Credential::User(_));
+        may_be_stale && (!self.queue.auth().is_enabled() || is_known())
+    }
+
+    /// Proxies a unary call. Returns `None` if this cluster must serve it after all.
+    pub(super) async fn proxy_unary(
+        &self,
+        source: &dyn Upstream,
+        method: &'static Method,
+        caller: &Caller,
+        request: &Bytes,
+    ) -> Option<Result<Response, Status>> {
+        let bytes = match method.name {
+            "Range" | "Txn" | "DeleteRange" => ReadLimits::RANGE.bytes,
+            _ => 0,
+        };
+        let held = caller.memory.reserve(bytes, request.len()).await;
+        let held = match held {
+            Ok(held) => held,
+            Err(status) => return Some(Err(status)),
+        };
+        let waits = matches!(method.name, "Lock" | "Campaign");
+        let is_read = is_read_only(method, request);
+        for _ in 0..ATTEMPTS_MAX {
+            let response =
+                async { Some(source.call(method, caller, request.clone(), is_read).await) };
+            let taken_over = async {
+                match waits {
+                    true => self.queue.taken_over().await,
+                    false => std::future::pending().await,
+                }
+                None
+            };
+            let response = or(pin!(response), pin!(taken_over)).await?;
+            match response {
+                Err(status) if status.message == Status::CORRUPT.message => {
+                    or(self.queue.taken_over(), (self.settings.sleep)(RETRY_DELAY)).await;
+                    if !self.queue.follows() {
+                        return None;
+                    }
+                }
+                // Operators must be able to authenticate even if the source is down.
+                Err(status)
+                    if method.name == "Authenticate" && status.code == Code::Unavailable =>
+                {
+                    return None;
+                }
+                response => {
+                    // The source still accepts user changes during a takeover.
+                    let needs_confirmation = is_read || changes_users(method);
+                    if needs_confirmation && response.is_ok() {
+                        match self.confirm_standby().await {
+                            Ok(true) => {}
+                            Ok(false) => return None,
+                            Err(status) => return Some(Err(status)),
+                        }
+                    }
+                    return Some(response.map(|message| Response::whole(message, held)));
+                }
+            }
+        }
+        Some(Err(Status::CORRUPT))
+    }
+
+    /// Whether this cluster was still a standby at the time of the call. Another member may have
+    /// completed a takeover without this one knowing, so the leader must confirm.
+    async fn confirm_standby(&self) -> Result<bool, Status> {
+        while self.queue.follows() && !self.queue.is_alone() {
+            match self.queue.call(Permit::MEMBER, Request::ReadIndex).await {
+                // This member just lost leadership. Retry with the next leader.
+                Err(Error::LeaderChanged) => {}
+                confirmed => {
+                    confirmed?;
+                    break;
+                }
+            }
+        }
+        Ok(self.queue.follows())
+    }
+
+    /// Proxies a streaming call until this cluster takes over.
+    pub(super) async fn proxy_stream(
+        &self,
+        source: &dyn Upstream,
+        method: &'static Method,
+        caller: &Caller,
+        mut requests: Requests,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        let (input, mut output) = source.stream(method, caller);
+        // After a takeover, the source would keep renewing leases that have expired here.
+        let needs_confirmation = matches!(method.name, "LeaseKeepAlive" | "RangeStream");
+        let call = async {
+            while let Some(request) = requests.next().await {
+                if input.send(request?).await.is_err() {
+                    break;
+                }
+            }
+            drop(input);
+            std::future::pending::<Result<(), Status>>().await
+        };
+        let response = async {
+            while let Some(message) = output.recv().await {
+                let message = message?;
+                if needs_confirmation && !self.confirm_standby().await? {
+                    return Err(Status::STOPPED);
+                }
+                responses.push(message);
+                if !responses.ready().await {
+                    break;
+                }
+            }
+            Ok(())
+        };
+        let taken_over = async {
+            self.queue.taken_over().await;
+            Err(Status::STOPPED)
+        };
+        let disconnected = async {
+            responses.closed().await;
+            Ok(())
+        };
+        or(or(disconnected, taken_over), or(response, call)).await
+    }
+
+    /// Probes the source with a read, if this cluster is a standby. A rejection for lack of a token
+    /// counts as success.
+    pub(super) async fn read_at_source(
+        &self,
+        range: &pb::RangeRequest,
+    ) -> Option<Result<(), Status>> {
+        let method = method("etcdserverpb.KV", "Range");
+        let source = self.followed()?;
+        let read =
+            source.call(method, &Caller::default(), range.encode_to_vec().into(), true).await;
+        Some(match read {
+            Err(status) if status.message == Status::USER_EMPTY.message => Ok(()),
+            read => read.map(drop),
+        })
+    }
+
+    /// Accepts a caller that this cluster rejects if the source lets it call the given method,
+    /// which must take an empty request. This is needed because tokens are issued by the source.
+    /// With `must_proxy`, the source also decides about callers permitted here, unless it is
+    /// unreachable.
+    pub(super) async fn or_permitted_at_source(
+        &self,
+        caller: &Caller,
+        (service, name): (&str, &str),
+        permitted: Result<Permit, Status>,
+        must_proxy: bool,
+    ) -> Result<(), Status> {
+        let permitted = permitted.map(drop);
+        let requests = permitted.is_err() || must_proxy;
+        let Some(source) = self.followed().filter(|_| requests) else { return permitted };
+        match source.call(method(service, name), caller, Bytes::new(), false).await {
+            Err(status) if status.code == Code::Unavailable => permitted,
+            response => response.map(drop),
+        }
+    }
+
+    /// [`Api::or_permitted_at_source`] for the root role, the only one allowed to list users. If auth
+    /// is disabled here, the source decides: it may have enabled auth since its users were copied.
+    pub(super) async fn check_root_at_source(
+        &self,
+        caller: &Caller,
+        permitted: Result<Permit, Status>,
+    ) -> Result<(), Status> {
+        let must_proxy = !self.queue.auth().is_enabled();
+        self.or_permitted_at_source(
+            caller,
+            ("etcdserverpb.Auth", "UserList"),
+            permitted,
+            must_proxy,
+        )
+        .await
+    }
+}
+
+fn method(service: &str, name: &str) -> &'static Method {
+    &METHODS[cored_proto::index(service, name).expect("a method of the API")]
+}
+
+fn changes_users(method: &Method) -> bool {
+    method.service == "etcdserverpb.Auth" && method.name != "Authenticate"
+}
+
+/// Whether a call is read-only and thus safe to retry.
+fn is_read_only(method: &Method, request: &Bytes) -> bool {
+    match method.name {
+        "Range" | "LeaseTimeToLive" | "LeaseLeases" | "Leader" => true,
+        "Txn" => pb::TxnRequest::decode(request.clone()).is_ok_and(|txn| cost::is_read_only(&txn)),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+    use crate::tests::double::World;
+
+    /// Another member completed a takeover while this one, the leader, was paused.
+    #[test]
+    fn a_deposed_leader_does_not_assume_it_is_still_a_standby() {
+        let World { api, queue, .. } = World::new();
+        queue.set_alone(false);
+        queue.set_follows(true);
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut response = |error, follows| {
+            let mut confirmation = pin!(api.confirm_standby());
+            assert!(confirmation.as_mut().poll(&mut cx).is_pending());
+            for (id, _) in queue.take().requests {
+                queue.deliver(id, Err(error));
+            }
+            queue.set_follows(follows);
+            confirmation.as_mut().poll(&mut cx)
+        };
+        assert_eq!(
+            response(Error::LeaderChanged, true),
+            Poll::Pending,
+            "retries with the next leader"
+        );
+        assert_eq!(response(Error::Timeout, true), Poll::Ready(Err(Status::TIMEOUT)));
+        assert_eq!(response(Error::LeaderChanged, false), Poll::Ready(Ok(false)));
+    }
+}

@@ -1,0 +1,484 @@
+//! Validates flag values, individually and in combination, and builds the [`Config`].
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, UdpSocket};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cored_store::sizes;
+
+use super::discovery;
+use super::features::{COMPACT_HASH_CHECK, Features, INITIAL_CORRUPT_CHECK};
+use super::read::{Notice, Values};
+use super::tls::{self, Tls};
+use super::url::{self, Url};
+use super::{AuthToken, Config, Error, Io, JwtOptions, Level, Retention, go, log, table, value};
+
+/// The meaning of `--quota-backend-bytes 0`.
+const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
+
+/// etcd logs a warning above this.
+const QUOTA_RECOMMENDED_MAX_BYTES: i64 = 8 << 30;
+
+/// etcd logs a warning above this.
+const REQUEST_BYTES_RECOMMENDED_MAX: u64 = 10 << 20;
+
+/// Maximum `--self-signed-cert-validity`: a certificate cannot expire after the year 9999.
+const YEARS_MAX: u64 = 7900;
+
+/// Minimum `--checkpoint-wal-bytes`. Any lower, and every write would trigger a checkpoint.
+const CHECKPOINT_WAL_BYTES_MIN: u64 = 32 << 10;
+
+/// Maximum `--lanes`: the carried state of all lanes must fit in a segment header.
+const LANES_MAX: u64 = 256;
+
+/// etcd's minimum interval between progress notifications.
+const PROGRESS_MIN: Duration = Duration::from_millis(100);
+
+/// The meaning of `--watch-progress-notify-interval 0`.
+const PROGRESS: Duration = Duration::from_secs(600);
+
+/// The meaning of `--warning-unary-request-duration 0`.
+const SLOW_REQUEST: Duration = Duration::from_millis(300);
+
+const AUTH_TOKEN_TTL: Duration = Duration::from_secs(300);
+
+/// The valid bcrypt costs, and the fallback for an invalid one.
+const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
+const BCRYPT_COST: u32 = 10;
+
+pub(super) fn config(
+    values: &Values,
+    cpus: usize,
+    notes: &mut Vec<Notice>,
+) -> Result<Config, Error> {
+    let name = values.text("name").to_owned();
+    let data_dir = PathBuf::from(text_or_default(values, "data-dir").replace("${name}", &name));
+    let wal_dir = match values.text("wal-dir") {
+        "" => data_dir.join(super::WAL_DIR),
+        dir => PathBuf::from(dir),
+    };
+    let (heartbeat, election) = election(values)?;
+    let log = log::read(values)?;
+    let listen_client_urls = listen(values, "listen-client-urls")?;
+    let listen_client_http_urls = listen(values, "listen-client-http-urls")?;
+    let listen_metrics_urls = listen(values, "listen-metrics-urls")?;
+    let listen_peer_urls = listen(values, "listen-peer-urls")?;
+    let advertise_peer_urls = advertised(values, "initial-advertise-peer-urls", &listen_peer_urls);
+    let advertise_client_urls = advertised(values, "advertise-client-urls", &listen_client_urls);
+    // Like etcd, skip this check for a configuration file and use the default.
+    if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
+        return Err(Error::AdvertiseUnset);
+    }
+    let initial_cluster = cluster(values, &name, &advertise_peer_urls)?;
+    let client_tls = tls::read(values, "")?;
+    let peer_tls = tls::read(values, "peer-")?;
+    let is_shared = |url: &&Url| listen_client_urls.iter().any(|other| other.has_same_address(url));
+    if let Some(url) = listen_client_http_urls.iter().find(is_shared) {
+        return Err(Error::SharedUrl(url.clone()));
+    }
+    let client_urls = || listen_client_urls.iter().chain(&listen_client_http_urls);
+    if !client_tls.has_certificate() {
+        if let Some(url) = client_urls().find(|url| url.is_secure()) {
+            return Err(Error::ClientCertificate(url.clone()));
+        }
+        if listen_metrics_urls.iter().any(Url::is_secure) {
+            return Err(Error::MetricsCertificate);
+        }
+    }
+    if let Some(url) = listen_peer_urls.iter().find(|url| url.is_secure())
+        && !peer_tls.has_certificate()
+    {
+        return Err(Error::PeerCertificate(url.to_string().replace("https://", "")));
+    }
+    listen_peer_urls.iter().for_each(|url| warn_of_unused(&peer_tls, url, &UNUSED_BY_PEERS, notes));
+    client_urls().for_each(|url| warn_of_unused(&client_tls, url, &UNUSED_BY_CLIENTS, notes));
+    warn(values, initial_cluster.len(), notes);
+    let quota_bytes = quota(values, notes);
+    let max_request_bytes = max_request_bytes(values, notes);
+    let max_txn_ops = count(values, "max-txn-ops");
+    let streams = match count(values, "max-concurrent-streams") {
+        0 => u32::MAX.into(),
+        streams => streams.min(u32::MAX.into()),
+    };
+    let keepalive_timeout = duration(values, "grpc-keepalive-timeout");
+    within(values, "self-signed-cert-validity", 0, YEARS_MAX)?;
+    let cpus = (cpus as u64).clamp(1, u16::MAX.into());
+    let cores = match within(values, "cores", 0, cpus)? {
+        0 => cpus,
+        cores => cores,
+    };
+    let checkpoint_wal_bytes =
+        within(values, "checkpoint-wal-bytes", CHECKPOINT_WAL_BYTES_MIN, u64::MAX)?;
+    let lanes = within(values, "lanes", 0, LANES_MAX)?;
+    let features = features(values);
+    Ok(Config {
+        name,
+        data_dir,
+        wal_dir,
+        listen_client_urls,
+        listen_client_http_urls,
+        listen_metrics_urls,
+        advertise_client_urls,
+        listen_peer_urls,
+        has_explicit_peer_urls: values.is_set("listen-peer-urls"),
+        advertise_peer_urls,
+        reuse_port: flag(values, "socket-reuse-port"),
+        client_tls,
+        peer_tls,
+        has_gateway: flag(values, "enable-grpc-gateway"),
+        cors: parse_allowlist(values.text("cors")),
+        host_whitelist: parse_allowlist(values.text("host-whitelist")),
+        initial_cluster,
+        discovery: discovery::read(values, notes)?,
+        follow: discovery::source(values)?,
+        follow_reads_locally: values.text("follow-reads") == "local",
+        joins: values.text("initial-cluster-state") == "existing",
+        force_new_cluster: flag(values, "force-new-cluster"),
+        cluster_token: values.text("initial-cluster-token").to_owned(),
+        max_request_bytes,
+        max_txn_ops: usize::try_from(max_txn_ops).unwrap_or(usize::MAX),
+        max_concurrent_streams: u32::try_from(streams).expect("just limited"),
+        quota_bytes,
+        auto_compaction: auto_compaction(values, notes)?,
+        heartbeat,
+        election,
+        // grpc-go's default, which etcd inherits.
+        keepalive_min_time: match duration(values, "grpc-keepalive-min-time") {
+            Duration::ZERO => Duration::from_secs(300),
+            time => time,
+        },
+        // As in etcd, pings are disabled if either the interval or the timeout is 0.
+        keepalive_interval: match keepalive_timeout {
+            Duration::ZERO => Duration::ZERO,
+            _ => duration(values, "grpc-keepalive-interval"),
+        },
+        keepalive_timeout,
+        watch_progress_interval: match duration(values, "watch-progress-notify-interval") {
+            Duration::ZERO => PROGRESS,
+            interval => interval.max(PROGRESS_MIN),
+        },
+        slow_request: match duration(values, "warning-unary-request-duration") {
+            Duration::ZERO => SLOW_REQUEST,
+            time => time,
+        },
+        profiles: flag(values, "enable-pprof"),
+        corrupt_check_time: Some(duration(values, "corrupt-check-time"))
+            .filter(|time| !time.is_zero()),
+        compact_hash_check_time: compact_hash_check_time(values, &features)?,
+        features,
+        auth_token: auth_token(values.text("auth-token"))?,
+        auth_token_ttl: match count(values, "auth-token-ttl") {
+            0 => AUTH_TOKEN_TTL,
+            seconds => Duration::from_secs(seconds),
+        },
+        bcrypt_cost: bcrypt_cost(values, notes),
+        metrics_extensive: values.text("metrics") == "extensive",
+        log,
+        cores: u16::try_from(cores).expect("at most the CPUs"),
+        lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
+        checkpoint_wal_bytes,
+        scales_wal_limit: !values.is_set("checkpoint-wal-bytes"),
+        io: match values.text("io") {
+            "uring" => Io::Uring,
+            "threads" => Io::Threads,
+            "epoll+uring" => Io::Mixed,
+            _ => Io::Auto,
+        },
+        spin: duration(values, "spin"),
+    })
+}
+
+/// Returns the quota, and adds the notes that etcd logs about it at startup.
+fn quota(values: &Values, notes: &mut Vec<Notice>) -> i64 {
+    let configured = value::number(values.text("quota-backend-bytes")).unwrap_or(0);
+    let bytes = if configured == 0 { QUOTA_DEFAULT_BYTES } else { configured };
+    let mut note = |level, text| {
+        notes.push(Notice { level, text, key: "quota-size-bytes", value: bytes.to_string() });
+    };
+    match configured {
+        ..0 => note(Level::Info, "disabled backend quota"),
+        0 => note(Level::Info, "enabled backend quota with default value"),
+        _ => {
+            if bytes > QUOTA_RECOMMENDED_MAX_BYTES {
+                note(Level::Warn, "quota exceeds the maximum value");
+            }
+            note(Level::Info, "enabled backend quota");
+        }
+    }
+    bytes
+}
+
+/// Reads the feature gates, including their etcd 3.5 flag names.
+fn features(values: &Values) -> Features {
+    let mut features =
+        Features::parse(values.text("feature-gates")).expect("checked when it was read");
+    for (name, older) in [
+        (INITIAL_CORRUPT_CHECK, "experimental-initial-corrupt-check"),
+        (COMPACT_HASH_CHECK, "experimental-compact-hash-check-enabled"),
+    ] {
+        if values.is_set(older) {
+            features.set_unless_given(name, flag(values, older));
+        }
+    }
+    features
+}
+
+/// Returns `None` if the feature gate is off. As in etcd, the value is validated regardless.
+fn compact_hash_check_time(
+    values: &Values,
+    features: &Features,
+) -> Result<Option<Duration>, Error> {
+    match duration(values, "compact-hash-check-time") {
+        Duration::ZERO => Err(Error::CompactHashCheckTime),
+        time => Ok(features.has(COMPACT_HASH_CHECK).then_some(time)),
+    }
+}
+
+/// Parses the token type and JWT options, such as `jwt,sign-method=ES256,priv-key=key.pem,ttl=10m`.
+fn auth_token(text: &str) -> Result<AuthToken, Error> {
+    let mut parts = text.split(',');
+    let kind = parts.next().unwrap_or_default();
+    let mut options = BTreeMap::new();
+    for part in parts {
+        let (name, value) = part.split_once('=').ok_or(Error::AuthToken)?;
+        if value.contains('=') || options.insert(name, value).is_some() {
+            return Err(Error::AuthToken);
+        }
+    }
+    // An empty option counts as missing.
+    let option = |name| options.get(name).copied().filter(|value| !value.is_empty());
+    match kind {
+        "" => Ok(AuthToken::None),
+        "simple" => Ok(AuthToken::Simple),
+        "jwt" => Ok(AuthToken::Jwt(JwtOptions {
+            method: option("sign-method").ok_or(Error::AuthToken)?.to_owned(),
+            public_key: option("pub-key").map(PathBuf::from),
+            private_key: option("priv-key").map(PathBuf::from),
+            ttl: match option("ttl") {
+                Some(ttl) => go::parse_duration(ttl).map_err(|_| Error::AuthToken)?,
+                None => AUTH_TOKEN_TTL,
+            },
+        })),
+        _ => Err(Error::AuthToken),
+    }
+}
+
+/// As in etcd, an invalid cost is replaced by the default, with a warning.
+fn bcrypt_cost(values: &Values, notes: &mut Vec<Notice>) -> u32 {
+    let cost = count(values, "bcrypt-cost");
+    if let Some(cost) = u32::try_from(cost).ok().filter(|cost| BCRYPT_COSTS.contains(cost)) {
+        return cost;
+    }
+    let text = "use default bcrypt cost instead of the invalid given cost";
+    let (key, value) = ("given-cost", cost.to_string());
+    notes.push(Notice { level: Level::Warn, text, key, value });
+    BCRYPT_COST
+}
+
+/// A plain number means hours or revisions; anything else is a duration. In `revision` mode, etcd
+/// treats a duration's nanoseconds as a revision count. Nobody intends that, but it loses no data,
+/// so it only gets a warning.
+fn auto_compaction(values: &Values, notes: &mut Vec<Notice>) -> Result<Option<Retention>, Error> {
+    let text = text_or_default(values, "auto-compaction-retention");
+    let invalid = || Error::CompactionRetention(text.to_owned());
+    let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
+    match values.text("auto-compaction-mode") {
+        "periodic" => {
+            let period = match number {
+                Some(hours) => Duration::try_from_secs_f64(hours as f64 * 3600.0).ok(),
+                None => go::parse_duration(text).ok(),
+            };
+            let ms = period.and_then(|period| u64::try_from(period.as_millis()).ok());
+            let ms = ms.ok_or_else(invalid)?;
+            Ok((ms > 0).then_some(Retention::Period { ms }))
+        }
+        "revision" => {
+            let nanoseconds = || i64::try_from(go::parse_duration(text).ok()?.as_nanos()).ok();
+            let revisions = number.or_else(nanoseconds).ok_or_else(invalid)?;
+            if number.is_none() && revisions > 0 {
+                let text = "the retention is a duration, but the mode is revision: its nanoseconds count as revisions";
+                let (key, value) = ("revisions", revisions.to_string());
+                notes.push(Notice { level: Level::Warn, text, key, value });
+            }
+            Ok((revisions > 0).then_some(Retention::Revisions(revisions)))
+        }
+        "" => Err(Error::CompactionModeUnset),
+        mode => Err(Error::CompactionMode(mode.to_owned())),
+    }
+}
+
+fn election(values: &Values) -> Result<(Duration, Duration), Error> {
+    let [heartbeat, election] = ["heartbeat-interval", "election-timeout"].map(|flag| {
+        let ms = count(values, flag);
+        if ms == 0 { Err(Error::NotPositive(flag)) } else { Ok(Duration::from_millis(ms)) }
+    });
+    let (heartbeat, election) = (heartbeat?, election?);
+    let (heartbeat_ms, election_ms) = (heartbeat.as_millis(), election.as_millis());
+    if 5 * heartbeat_ms > election_ms {
+        return Err(Error::ElectionTooShort { election_ms, heartbeat_ms });
+    }
+    if election_ms > 50_000 {
+        return Err(Error::ElectionTooLong(election_ms));
+    }
+    Ok((heartbeat, election))
+}
+
+/// Parses listen URLs, whose hosts must be IP addresses or Unix socket paths.
+fn listen(values: &Values, flag: &'static str) -> Result<Vec<Url>, Error> {
+    let urls = urls(values, flag);
+    match urls.iter().find(|url| !url.is_local() && url.address().is_none()) {
+        Some(url) => Err(Error::NotAnAddress(url.clone())),
+        None => Ok(urls),
+    }
+}
+
+/// etcd's warnings for a plaintext URL when TLS flags are set.
+struct UnusedTlsWarnings {
+    key: &'static str,
+    files: &'static str,
+    auth: &'static str,
+}
+
+const UNUSED_BY_CLIENTS: UnusedTlsWarnings = UnusedTlsWarnings {
+    key: "client-url",
+    files: "scheme is http or unix while key and cert files are present; ignoring key and cert files",
+    auth: "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL",
+};
+
+const UNUSED_BY_PEERS: UnusedTlsWarnings = UnusedTlsWarnings {
+    key: "peer-url",
+    files: "scheme is HTTP while key and cert files are present; ignoring key and cert files",
+    auth: "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL",
+};
+
+fn warn_of_unused(tls: &Tls, url: &Url, unused: &UnusedTlsWarnings, notes: &mut Vec<Notice>) {
+    let flags = [(tls.pair.is_some(), unused.files), (tls.client_cert_auth, unused.auth)];
+    for (_, text) in flags.into_iter().filter(|(is_given, _)| *is_given && !url.is_secure()) {
+        notes.push(Notice { level: Level::Warn, text, key: unused.key, value: url.to_string() });
+    }
+}
+
+/// Parses `--initial-cluster`, which repeats a name for each of its URLs. Whether this member is
+/// listed is checked only on first startup.
+fn cluster(
+    values: &Values,
+    name: &str,
+    advertised: &[Url],
+) -> Result<Vec<(String, Vec<Url>)>, Error> {
+    let text = initial_cluster(values);
+    if text.is_empty() {
+        return Ok(vec![(name.to_owned(), advertised.to_vec())]);
+    }
+    members(text)
+}
+
+/// Returns `--initial-cluster`. etcd treats the default value as unset, even when it is given
+/// explicitly with a different `--name`.
+pub(super) fn initial_cluster(values: &Values) -> &str {
+    match values.text("initial-cluster") {
+        "default=http://localhost:2380" => "",
+        text => text,
+    }
+}
+
+pub(super) fn members(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
+    let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
+    for member in text.split(',').filter(|member| !member.is_empty()) {
+        let (name, url) = member.split_once('=').unwrap_or((member, ""));
+        let url = url::parse_list(url).map_err(|error| Error::Cluster(error.to_string()))?;
+        members.entry(name.to_owned()).or_default().extend(url);
+    }
+    members.values_mut().for_each(|urls| urls.sort());
+    Ok(members.into_iter().collect())
+}
+
+fn warn(values: &Values, members: usize, notes: &mut Vec<Notice>) {
+    if values.text("name") == "default" {
+        notes.push(Notice {
+            // This matters only in a cluster, where two members could share the name.
+            level: if members > 1 { Level::Warn } else { Level::Info },
+            text: "it isn't recommended to use default name, please set a value for --name",
+            key: "name",
+            value: "default".to_owned(),
+        });
+    }
+    let mut warn = |text, key, value: &str| {
+        notes.push(Notice { level: Level::Warn, text, key, value: value.to_owned() });
+    };
+    if !matches!(values.text("metrics"), "basic" | "extensive") {
+        warn("unknown value, showing basic metrics", "metrics", values.text("metrics"));
+    }
+}
+
+/// Parses a count. Every value's syntax was validated when it was read.
+pub(super) fn count(values: &Values, flag: &str) -> u64 {
+    value::count(values.text(flag)).expect("checked when it was read")
+}
+
+pub(super) fn flag(values: &Values, flag: &str) -> bool {
+    value::boolean(values.text(flag)).expect("checked when it was read")
+}
+
+pub(super) fn duration(values: &Values, flag: &str) -> Duration {
+    value::duration(values.text(flag)).expect("checked when it was read")
+}
+
+/// Parses an allowlist. Returns an empty list if it contains the wildcard `*`.
+fn parse_allowlist(list: &str) -> Vec<String> {
+    let items = || list.split(',').filter(|item| !item.is_empty());
+    if items().any(|item| item == "*") { Vec::new() } else { items().map(str::to_owned).collect() }
+}
+
+/// For the flags where etcd takes an empty value as the default.
+fn text_or_default<'a>(values: &'a Values, flag: &str) -> &'a str {
+    let default = || table::find(flag).expect("it is in the table").default;
+    Some(values.text(flag)).filter(|text| !text.is_empty()).unwrap_or_else(default)
+}
+
+fn urls(values: &Values, flag: &str) -> Vec<Url> {
+    url::parse_list(text_or_default(values, flag)).expect("checked when it was read")
+}
+
+/// Returns the URLs to advertise. As in etcd, a member listening on `0.0.0.0` advertises its host's
+/// address by default.
+fn advertised(values: &Values, flag: &str, listen: &[Url]) -> Vec<Url> {
+    let any = listen.first().filter(|url| url.host == "0.0.0.0" && !values.is_set(flag));
+    let own = any.and_then(|url| Some(Url { host: default_host()?.to_string(), ..url.clone() }));
+    own.map_or_else(|| urls(values, flag), |url| vec![url])
+}
+
+/// The default route's source address, preferring IPv4. Connecting a UDP socket only selects a
+/// route, so nothing is sent to these reserved documentation addresses.
+fn default_host() -> Option<IpAddr> {
+    [("0.0.0.0:0", "203.0.113.1:9"), ("[::]:0", "[2001:db8::1]:9")].iter().find_map(|(own, far)| {
+        let socket = UdpSocket::bind(own).ok()?;
+        socket.connect(far).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    })
+}
+
+fn within(values: &Values, flag: &'static str, min: u64, max: u64) -> Result<u64, Error> {
+    let value = count(values, flag);
+    if (min..=max).contains(&value) {
+        Ok(value)
+    } else {
+        Err(Error::Bounds { flag, value, min, max })
+    }
+}
+
+/// Clamps `--max-request-bytes` instead of rejecting it, because etcd accepts any value.
+fn max_request_bytes(values: &Values, notes: &mut Vec<Notice>) -> usize {
+    let key = "max-request-bytes";
+    let mut warn = |text| {
+        notes.push(Notice { level: Level::Warn, text, key, value: values.text(key).to_owned() });
+    };
+    let bytes = count(values, key);
+    if bytes > REQUEST_BYTES_RECOMMENDED_MAX {
+        warn("exceeded recommended request limit");
+    }
+    if bytes > sizes::REQUEST_BYTES_MAX as u64 {
+        warn("requests above 512 MiB are rejected, because they cannot be replicated");
+    }
+    bytes.min(sizes::REQUEST_BYTES_MAX as u64) as usize
+}

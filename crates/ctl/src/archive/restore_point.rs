@@ -1,0 +1,265 @@
+//! Finds the archive files needed to restore a point in time, and sorts their changes by key.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use cored_disk::backup::key_value;
+use cored_os::timestamp;
+use cored_store::lease::Table;
+use cored_store::mvcc::VersionRef;
+use cored_store::types::Revision;
+
+use super::changes::{ChangeFile, Extent, Kind, Record};
+use super::directory::Files;
+use crate::failure::Failure;
+
+/// The TTL for a lease that expired before the archiver could look it up.
+const FALLBACK_TTL_S: i64 = 60;
+
+/// A restore target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreTarget {
+    /// The end of the archive.
+    End,
+    /// Milliseconds since the Unix epoch.
+    Time(i64),
+    Revision(i64),
+}
+
+/// The files needed to restore one revision.
+#[derive(Debug)]
+pub struct RestorePoint {
+    /// The latest snapshot at or before `revision`.
+    pub snapshot: PathBuf,
+    pub revision: i64,
+    snapshot_revision: i64,
+    changes: Vec<ChangeFile>,
+}
+
+impl RestorePoint {
+    /// Finds the files in the archive at `path`, which an archiver may be writing concurrently.
+    /// Fails if the archive does not cover `when` or is corrupt.
+    pub fn find(path: &Path, when: RestoreTarget) -> Result<RestorePoint, Failure> {
+        let files = Files::list(path)?;
+        let Some(oldest) = files.snapshots.first() else {
+            let why = "no archive snapshot found".into();
+            return Err(Failure::NotABackup { path: path.to_owned(), why });
+        };
+        let latest = *files.snapshots.last().expect("checked above");
+        let revision = match when {
+            RestoreTarget::Revision(revision) => revision,
+            RestoreTarget::End => {
+                let last = files.changes_from(i64::MAX).next_back().transpose()?;
+                last.map_or(latest, |file| file.extent.last.max(latest))
+            }
+            RestoreTarget::Time(time_ms) => revision_at(files.changes_from(0), time_ms)?,
+        };
+        let before = files.snapshots.partition_point(|snapshot| *snapshot <= revision);
+        let Some(snapshot_revision) = files.snapshots[..before].last().copied() else {
+            let text = format!("the archive begins with revision {oldest}, after {revision}");
+            return Err(Failure::Rejected(text));
+        };
+        let (mut changes, mut last) = (Vec::new(), snapshot_revision);
+        for file in files.changes_from(snapshot_revision + 1) {
+            let file = file?;
+            if last >= revision || file.first > last + 1 {
+                break;
+            }
+            if file.extent.last > last {
+                last = file.extent.last;
+                changes.push(file);
+            }
+        }
+        if last < revision {
+            let text = format!("the archive has no revision {} to {revision}", last + 1);
+            return Err(Failure::Rejected(text));
+        }
+        let snapshot = files.snapshot(snapshot_revision);
+        Ok(RestorePoint { snapshot, revision, snapshot_revision, changes })
+    }
+
+    /// Total size of the change files after the snapshot.
+    pub fn changes_bytes(&self) -> u64 {
+        self.changes.iter().map(|file| file.valid_bytes).sum()
+    }
+
+    /// Reads and verifies the changes between the snapshot and the target revision.
+    pub fn later(&self) -> Result<LaterChanges<'_>, Failure> {
+        let mut later =
+            LaterChanges { revision: Revision(self.revision), ..LaterChanges::default() };
+        let mut leases = BTreeMap::new();
+        for file in &self.changes {
+            file.check()?;
+            for record in file.records() {
+                match record.kind {
+                    Kind::Lease => drop(leases.insert(record.numbers().0, record.numbers().1)),
+                    Kind::Changes
+                        if record.revision > self.snapshot_revision
+                            && record.revision <= self.revision =>
+                    {
+                        later.add(&record).ok_or_else(|| Failure::Corrupt {
+                            path: file.path().to_owned(),
+                            why: format!("revision {} cannot be read", record.revision),
+                        })?;
+                    }
+                    _ => {}
+                }
+            }
+        }
+        // The sort is stable, so the versions of a key keep their order.
+        later.rows.sort_by(|a, b| a.key().cmp(b.key()));
+        for versions in later.rows.chunk_by(|a, b| a.key() == b.key()) {
+            let lease = versions.last().expect("a chunk has a row").version().lease;
+            if lease.is_some() {
+                let ttl_s = leases.get(&lease.0).copied().unwrap_or(FALLBACK_TTL_S);
+                later.leases.grant(lease, ttl_s);
+            }
+        }
+        Ok(later)
+    }
+}
+
+/// Returns the latest revision at `time_ms`.
+///
+/// The archiver's clock can jump, so times are not monotonic. Fails if the clock passed `time_ms`
+/// more than once, or if the archiver was disconnected then and the source changed in the meantime.
+fn revision_at(
+    files: impl Iterator<Item = Result<ChangeFile, Failure>>,
+    time_ms: i64,
+) -> Result<i64, Failure> {
+    let rejected = |text: String| Err(Failure::Rejected(text));
+    let shown = |ms: i64| timestamp(ms.max(0).cast_unsigned() * 1000);
+    let time = shown(time_ms);
+    let (mut begin_ms, mut end_ms) = (None, i64::MIN);
+    // The revision when the clock first passes `time_ms`, and when it was last at or before it.
+    let (mut first, mut last) = (None, None);
+    let mut revision = 0;
+    for file in files {
+        let file = file?;
+        let Extent { last: last_of_file, earliest_ms, latest_ms } = file.extent;
+        begin_ms.get_or_insert(earliest_ms);
+        end_ms = end_ms.max(latest_ms);
+        if last.is_some() && first.is_none() && file.first > revision + 1 && earliest_ms > time_ms {
+            let (from, through) = (revision + 1, file.first - 1);
+            return rejected(format!(
+                "the archive has no revision {from} to {through}, from around {time}"
+            ));
+        }
+        revision = file.first - 1;
+        if latest_ms <= time_ms {
+            (revision, last) = (last_of_file, Some(last_of_file));
+            continue;
+        }
+        if earliest_ms > time_ms {
+            first.get_or_insert(revision);
+            revision = last_of_file;
+            continue;
+        }
+        last = Some(revision);
+        let mut is_before = true;
+        for Record { kind, time_ms: at_ms, revision: record_revision, .. } in file.records() {
+            if at_ms > time_ms {
+                if is_before && kind == Kind::Latest && record_revision > revision {
+                    return rejected(format!(
+                        "the archiver was not connected at {time}. Revisions {} to {record_revision} came before {}. Choose a \
+                         --revision from {revision} to {record_revision}",
+                        revision + 1,
+                        shown(at_ms)
+                    ));
+                }
+                first.get_or_insert(revision);
+            }
+            is_before = at_ms <= time_ms;
+            if kind == Kind::Changes {
+                revision = record_revision;
+            }
+            if is_before {
+                last = Some(revision);
+            }
+        }
+    }
+    match (first, last) {
+        (Some(first), Some(last)) if first == last => Ok(first),
+        (Some(first), Some(last)) => rejected(format!(
+            "the clock of the archiver was set back, so it was {time} more than once: at revision {first} and at {last}. \
+             Choose with --revision"
+        )),
+        (None, Some(last)) => rejected(format!(
+            "the archive ends at {} with revision {last}, before {time}",
+            shown(end_ms)
+        )),
+        (_, None) => match begin_ms {
+            Some(ms) => rejected(format!("the archive begins at {}, after {time}", shown(ms))),
+            None => rejected("the archive has no times yet; choose a --revision".into()),
+        },
+    }
+}
+
+/// The changes to apply on top of a backup, sorted by key and borrowed from the mapped files. Uses
+/// 24 bytes per change, plus half as much while sorting.
+#[derive(Debug, Default)]
+pub struct LaterChanges<'a> {
+    /// The revision after these changes; zero if there are none.
+    pub revision: Revision,
+    /// The leases of the changed keys.
+    pub leases: Table,
+    rows: Vec<Row<'a>>,
+    next: usize,
+}
+
+/// One change.
+#[derive(Clone, Copy, Debug)]
+struct Row<'a> {
+    /// An encoded `mvccpb.KeyValue`.
+    message: &'a [u8],
+    /// The sub-revision.
+    sub: u32,
+}
+
+impl<'a> Row<'a> {
+    fn key(&self) -> &'a [u8] {
+        key_value::key(self.message)
+    }
+
+    fn version(&self) -> VersionRef<'a> {
+        let version = key_value::decode(self.message).expect("it was decoded before");
+        VersionRef { sub: self.sub, ..version }
+    }
+}
+
+impl<'a> LaterChanges<'a> {
+    /// Adds a revision's changes; `None` if they are malformed.
+    fn add(&mut self, record: &Record<'a>) -> Option<()> {
+        let mut content = record.content;
+        for sub in 0.. {
+            if content.is_empty() {
+                break;
+            }
+            let message = key_value::take_bytes(&mut content)?;
+            let version = key_value::decode(message)?;
+            if version.key.is_empty() || version.modified.0 != record.revision {
+                return None;
+            }
+            self.rows.push(Row { message, sub });
+        }
+        Some(())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Peeks at the next key.
+    pub fn key(&self) -> Option<&'a [u8]> {
+        self.rows.get(self.next).map(Row::key)
+    }
+
+    /// Consumes the next key and appends its versions, oldest first.
+    pub fn next_into(&mut self, versions: &mut Vec<VersionRef<'a>>) {
+        let key = self.key();
+        while self.key() == key && key.is_some() {
+            versions.push(self.rows[self.next].version());
+            self.next += 1;
+        }
+    }
+}

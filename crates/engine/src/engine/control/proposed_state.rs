@@ -1,0 +1,151 @@
+//! Changes to alarms, users and roles, and published member names and client URLs, on the
+//! coordinator.
+
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{self, Principal};
+use cored_store::redo::{Control, FOLLOWS};
+use pb::AlarmType;
+use pb::alarm_request::AlarmAction;
+
+use super::records::{ControlRecords, OnEffect};
+use crate::control_state::Alarms;
+use crate::engine::{Core, Origin};
+use crate::request::ReplyBody;
+
+/// The state as it will be once all logged records are in effect.
+#[derive(Default)]
+pub struct ProposedState {
+    alarms: Alarms,
+    auth: Arc<auth::Store>,
+}
+
+impl ProposedState {
+    /// Copies the current control state on becoming leader.
+    pub fn begin(&mut self, core: &Core) {
+        self.alarms.clone_from(&core.control.alarms);
+        self.auth.clone_from(&core.control.auth);
+    }
+
+    /// Raises an alarm for `member`. Returns false if it is already raised.
+    pub fn raise(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        member: u64,
+        alarm: i32,
+    ) -> bool {
+        let changes = self.alarms.set(alarm, member, true);
+        if changes {
+            records.log(core, Control::Alarm { member, alarm, on: true }, OnEffect::Nothing);
+        }
+        changes
+    }
+
+    /// Clears all alarms of this kind.
+    pub fn clear_all(&mut self, core: &mut Core, records: &mut ControlRecords, kind: i32) {
+        let raised = self.alarms.logged().filter(|(alarm, _)| *alarm == kind);
+        for (alarm, member) in raised.collect::<Vec<_>>() {
+            self.alarms.set(alarm, member, false);
+            records.log(core, Control::Alarm { member, alarm, on: false }, OnEffect::Nothing);
+        }
+    }
+
+    /// Whether this cluster is a standby and no promotion has been logged.
+    pub fn follows(&self) -> bool {
+        self.alarms.is_standby()
+    }
+
+    /// Promotes the standby, and responds once that is in effect on all cores.
+    pub fn end_following(&mut self, core: &mut Core, records: &mut ControlRecords, origin: Origin) {
+        self.alarms.set(FOLLOWS, 0, false);
+        let record = Control::Alarm { member: 0, alarm: FOLLOWS, on: false };
+        records.log(core, record, OnEffect::FollowingEnded(origin));
+    }
+
+    /// Lists, raises or clears alarms. As in etcd, the response to a change contains that alarm, or
+    /// nothing if the alarm to clear was not raised.
+    pub fn alarm(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        origin: Origin,
+        request: pb::AlarmRequest,
+    ) {
+        let pb::AlarmRequest { action, member_id, alarm } = request;
+        let on = match AlarmAction::try_from(action) {
+            Ok(AlarmAction::Activate) => true,
+            Ok(AlarmAction::Deactivate) => false,
+            Ok(AlarmAction::Get) | Err(_) => {
+                let alarms = core.control.alarms.of(alarm).collect();
+                return core.reply_state(origin, Ok(ReplyBody::Alarms(alarms)));
+            }
+        };
+        if alarm == AlarmType::None as i32 {
+            return core.reply_state(origin, Ok(ReplyBody::Alarms(Vec::new())));
+        }
+        let changes = self.alarms.set(alarm, member_id, on);
+        let reported = (on || changes).then_some(pb::AlarmMember { member_id, alarm });
+        // The reply must wait for earlier changes to take effect, so in that case a record is
+        // logged even if it changes nothing.
+        if changes || self.alarms != core.control.alarms {
+            let record = Control::Alarm { member: member_id, alarm, on };
+            records.log(core, record, OnEffect::Alarm(reported, origin));
+        } else {
+            core.reply_state(origin, Ok(ReplyBody::Alarms(reported.into_iter().collect())));
+        }
+    }
+
+    /// Changes users or roles, if the client is permitted to. Permission is checked against all
+    /// changes logged so far, so the reply must wait until they are in effect.
+    pub fn change_auth(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        origin: Origin,
+        by: Option<&Principal>,
+        command: &auth::Command,
+    ) {
+        let effective = &core.control.auth;
+        let is_settled = (self.auth.revision(), self.auth.is_enabled())
+            == (effective.revision(), effective.is_enabled());
+        let change = self.auth.check_admin(by).and_then(|()| self.auth.change(command));
+        let (change, outcome) = match change {
+            Ok(Some(change)) => (change, Ok(())),
+            Ok(None) if is_settled => return core.reply_state(origin, Ok(ReplyBody::Done)),
+            Err(rejection) if is_settled => return core.reply_state(origin, Err(rejection.into())),
+            // Log a no-op record, so that the reply waits for all earlier records.
+            Ok(None) => (self.auth.noop_record(), Ok(())),
+            Err(rejection) => (self.auth.noop_record(), Err(rejection)),
+        };
+        Arc::make_mut(&mut self.auth).apply(&change);
+        records.log(core, Control::Auth(change), OnEffect::Auth(outcome, origin));
+    }
+
+    /// Replaces all users and roles with those of the source cluster.
+    pub fn replace_users(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        origin: Origin,
+        users: &auth::Store,
+    ) {
+        let change = self.auth.diff_to(users);
+        Arc::make_mut(&mut self.auth).apply(&change);
+        records.log(core, Control::Auth(change), OnEffect::Auth(Ok(()), origin));
+    }
+}
+
+/// Logs a member's published name and client URLs.
+pub fn publish_member(
+    core: &mut Core,
+    records: &mut ControlRecords,
+    origin: Origin,
+    member: pb::Member,
+) {
+    if core.control.published.get(&member.id) == Some(&member) {
+        return core.reply_state(origin, Ok(ReplyBody::Done));
+    }
+    records.log(core, Control::Member(member), OnEffect::Published(origin));
+}

@@ -1,0 +1,522 @@
+//! Revokes leases and deletes their keys, on the coordinator (R9). Up to [`LEASES_MAX`] pending
+//! leases are revoked together, in one operation over all shards:
+//!
+//! ```text
+//! Leases   latch the leases in all shards, so that no more keys can be attached to them
+//! Ask      ask all shards for their keys, and log the revocation of the leases without keys
+//!          (if there are too many keys, the last leases wait for the next operation)
+//! Keys     latch the keys of the others, ask for them again, and log their deletion in one entry
+//! ```
+//!
+//! Leases are queued by `take_expired`, which runs every turn, or by `revoke`. No lease expires
+//! during a `CORRUPT` alarm or on a standby.
+//!
+//! Each lease's keys are deleted in one revision of their own, unless there are too many. Revoking
+//! a lease without keys takes no revision. A client may revoke a lease only if it may write all its
+//! keys, which is checked once the keys are known.
+//!
+//! Only one operation runs at a time; leases queued meanwhile wait for the next. To keep turns
+//! short, a lease with very many keys takes several operations: each deletes a batch, and the last
+//! one removes the lease.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_store::auth::{self, ForbiddenKeys};
+use cored_store::lease;
+use cored_store::limits::Limits;
+use cored_store::redo::{self, Change, Control, Record, Write};
+use cored_store::txn::TxnError;
+use cored_store::types::{KeyRange, LaneId, LeaseId};
+
+use super::records::{ControlRecords, OnEffect};
+use crate::engine::operations::claims::{ClaimStep, Claims};
+use crate::engine::operations::{ClaimResult, RecordToApply, Want};
+use crate::engine::reads::all_shards::OperationProgress;
+use crate::engine::{Core, Effects, Origin};
+use crate::request::{Error, Reply, ReplyBody};
+use crate::route::{Claim, ClaimId};
+
+/// Maximum number of leases revoked in one operation.
+const LEASES_MAX: usize = 256;
+
+/// A client that is revoking a lease.
+pub struct Revoker {
+    pub origin: Origin,
+    /// Keys that the client may not write. The revocation is rejected if the lease has any of them.
+    pub forbidden: Arc<ForbiddenKeys>,
+    /// Whether some keys are already deleted. The revocation then completes regardless of
+    /// permissions.
+    pub has_begun: bool,
+}
+
+/// Lease expiry times, and the leases that are pending revocation because they expired or a client
+/// revoked them.
+#[derive(Default)]
+pub struct LeaseRevocations {
+    /// Expiry times of all leases. Maintained only on the leader.
+    pub clock: lease::Clock,
+    /// False if a checkpoint block with leased keys is corrupt, so that some of a lease's keys may
+    /// be unknown.
+    pub are_keys_known: bool,
+    /// All leases pending revocation, each with the clients that revoked it after it was queued.
+    ending: BTreeMap<LeaseId, Vec<Revoker>>,
+    /// The queue for the next operations. Each lease has its revoking client, or `None` if it
+    /// expired.
+    waiting: VecDeque<(LeaseId, Option<Revoker>)>,
+    /// Whether an operation exists, even if it is still waiting for a range move.
+    is_under_way: bool,
+    operation: Option<RevokeOperation>,
+    /// The number of leases that have expired.
+    pub expired: u64,
+}
+
+/// A batch of leases being revoked.
+struct RevokeOperation {
+    claims: Claims,
+    leases: Vec<PendingRevocation>,
+    /// The shards have returned keys for the first `listed` leases. The rest wait for the next
+    /// operation.
+    listed: usize,
+    /// Leases without keys, whose revocation is being logged.
+    keyless: Vec<PendingRevocation>,
+    round: Round,
+}
+
+struct PendingRevocation {
+    id: LeaseId,
+    revoker: Option<Revoker>,
+    keys: Vec<Bytes>,
+    /// Whether it may have more keys, which later operations delete.
+    has_more: bool,
+}
+
+/// A step of the operation.
+///
+/// A transaction that attaches keys in several shards to a lease latches the lease only in the
+/// first shard, so it may still be running after this operation has latched the lease in the
+/// others. Keys are therefore listed only once the leases are latched in all shards.
+#[derive(Clone, Copy)]
+enum Round {
+    /// Latch the leases in all shards.
+    Leases,
+    /// List the leases' keys in all shards, without latching anything.
+    Query,
+    /// Latch those keys and list them again, since some may have been deleted meanwhile.
+    Keys,
+}
+
+impl RevokeOperation {
+    /// Adds one shard's keys, which may cover only a prefix of the leases.
+    fn add_keys(&mut self, keys: Vec<Vec<Bytes>>) {
+        self.listed = self.listed.min(keys.len());
+        for (lease, mut keys) in self.leases.iter_mut().zip(keys) {
+            lease.keys.append(&mut keys);
+        }
+    }
+
+    /// Starts a round that lists the keys of all leases, discarding earlier results.
+    fn start_round(&mut self, round: Round) -> Want {
+        self.round = round;
+        self.listed = self.leases.len();
+        self.leases.iter_mut().for_each(|lease| lease.keys.clear());
+        Want::KeysOf(self.leases.iter().map(|lease| lease.id).collect())
+    }
+}
+
+impl PendingRevocation {
+    /// Truncates the keys to what one operation deletes. Each shard has returned at least its share
+    /// of those.
+    fn keep_first_keys(&mut self, limits: &Limits) {
+        self.keys.sort_unstable();
+        if let Some(count) = first_keys(self.keys.iter().map(AsRef::as_ref), limits) {
+            self.keys.truncate(count);
+            self.has_more = true;
+        }
+    }
+
+    fn is_keyless(&self) -> bool {
+        self.keys.is_empty() && !self.has_more
+    }
+}
+
+impl LeaseRevocations {
+    pub fn new(are_keys_known: bool) -> LeaseRevocations {
+        LeaseRevocations { are_keys_known, ..LeaseRevocations::default() }
+    }
+
+    /// Whether a lease has expired or is being revoked.
+    pub fn is_ending(&self, lease: LeaseId) -> bool {
+        self.ending.contains_key(&lease)
+    }
+
+    /// Whether any lease has expired or is being revoked.
+    pub fn is_any_ending(&self) -> bool {
+        !self.ending.is_empty()
+    }
+
+    /// Whether no revocation operation has started.
+    pub fn is_idle(&self) -> bool {
+        self.operation.is_none()
+    }
+
+    /// Drops all pending revocations and their clients when the epoch ends.
+    pub fn leave(&mut self) {
+        self.ending.clear();
+        self.waiting.clear();
+        self.is_under_way = false;
+        self.operation = None;
+    }
+
+    fn add(&mut self, lease: LeaseId, revoker: Option<Revoker>) {
+        self.ending.insert(lease, Vec::new());
+        self.waiting.push_back((lease, revoker));
+    }
+
+    pub fn revoke(&mut self, core: &mut Core, by: Revoker, lease: LeaseId) {
+        let origin = by.origin;
+        if !core.control.leases.contains(lease) {
+            return core.reply_state(origin, Err(TxnError::LeaseNotFound.into()));
+        }
+        if !self.are_keys_known {
+            return core.reply_state(origin, Err(Error::Corrupt));
+        }
+        match self.ending.get_mut(&lease) {
+            Some(later) => later.push(by),
+            None => self.add(lease, Some(by)),
+        }
+    }
+
+    /// Queues the expired leases. Returns true if the caller must start a revocation operation,
+    /// because leases are queued and none is under way.
+    pub fn take_expired(&mut self, core: &Core) -> bool {
+        if !core.is_leading() || core.is_stopping() || self.is_under_way {
+            return false;
+        }
+        // In a corrupt store, some of the lease's keys could be unknown.
+        if self.are_keys_known && !core.control.alarms.suspends_lease_expiry() {
+            let room = LEASES_MAX.saturating_sub(self.waiting.len());
+            for lease in self.clock.expired(core.now_ms(), room) {
+                if !self.is_ending(lease) {
+                    self.add(lease, None);
+                    self.expired += 1;
+                }
+            }
+        }
+        self.is_under_way = !self.waiting.is_empty();
+        self.is_under_way
+    }
+
+    /// Starts the operation by latching the queued leases in all shards.
+    pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
+        let waiting = &mut self.waiting;
+        let count = waiting.len().min(LEASES_MAX);
+        let ending =
+            |(id, revoker)| PendingRevocation { id, revoker, keys: Vec::new(), has_more: false };
+        let leases: Vec<PendingRevocation> = waiting.drain(..count).map(ending).collect();
+        let revokes: Vec<LeaseId> = leases.iter().map(|lease| lease.id).collect();
+        let steps =
+            ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
+        let mut claims = Claims::new(core, steps);
+        claims.claim_next(core, fx);
+        let (keyless, round) = (Vec::new(), Round::Leases);
+        self.operation = Some(RevokeOperation { claims, leases, listed: 0, keyless, round });
+    }
+
+    pub fn is_operation(&self, op: ClaimId) -> bool {
+        self.operation.as_ref().is_some_and(|ending| ending.claims.op == op)
+    }
+
+    /// Handles a claim granted by a shard.
+    pub fn claimed(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        result: ClaimResult,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+        match result {
+            ClaimResult::Latches => {}
+            ClaimResult::Keys(keys) => ending.add_keys(keys),
+            ClaimResult::WrongOwner(_) => unreachable!("no range moves during a revocation"),
+            ClaimResult::Reads(_) | ClaimResult::Corrupt => {
+                unreachable!("only transactions read rows")
+            }
+        }
+        self.next_claim(core, records, fx)
+    }
+
+    /// Issues the next claim, or starts the next round once all claims of this one are granted.
+    fn next_claim(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+        if ending.claims.claim_next(core, fx) {
+            return OperationProgress::Waits;
+        }
+        match ending.round {
+            Round::Leases => {
+                let want = ending.start_round(Round::Query);
+                ending.claims.add(ClaimStep::for_all(core, &Claim::default(), &want));
+                self.next_claim(core, records, fx)
+            }
+            Round::Query | Round::Keys => {
+                let left = ending.leases.split_off(ending.listed);
+                for PendingRevocation { id, revoker, .. } in left.into_iter().rev() {
+                    self.waiting.push_front((id, revoker));
+                }
+                ending.leases.iter_mut().for_each(|lease| lease.keep_first_keys(&core.limits));
+                self.reject_revokers(core);
+                self.revoke_keyless(core, records, fx)
+            }
+        }
+    }
+
+    /// Removes from the operation each lease whose revoking client may not write all its keys. The
+    /// client's member has already checked this, but the keys may have changed since. By now they
+    /// are known and no more can be attached.
+    fn reject_revokers(&mut self, core: &mut Core) {
+        let Some(ending) = &mut self.operation else { return };
+        let mut rejected = Vec::new();
+        ending.leases.retain(|lease| {
+            match (check_revoke_permission(core, lease), &lease.revoker) {
+                (Err(rejection), Some(by)) => {
+                    rejected.push((lease.id, by.origin, rejection));
+                    false
+                }
+                _ => true,
+            }
+        });
+        for (lease, origin, rejection) in rejected {
+            self.revocation_rejected(core, lease, origin, rejection);
+        }
+    }
+
+    /// Rejects one client's revocation. The lease is still revoked if it has expired or another
+    /// client is revoking it too.
+    fn revocation_rejected(
+        &mut self,
+        core: &mut Core,
+        lease: LeaseId,
+        origin: Origin,
+        rejection: auth::AuthError,
+    ) {
+        core.reply_state(origin, Err(rejection.into()));
+        // If it has expired meanwhile, the clock must return it again.
+        self.clock.retry(lease);
+        for by in self.ending.remove(&lease).unwrap_or_default() {
+            self.revoke(core, by, lease);
+        }
+    }
+
+    /// Logs the revocation of the leases without keys, then continues with the others.
+    fn revoke_keyless(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+        let leases = std::mem::take(&mut ending.leases).into_iter();
+        (ending.keyless, ending.leases) = leases.partition(PendingRevocation::is_keyless);
+        if ending.keyless.is_empty() {
+            return self.revoke_remaining(core, records, fx);
+        }
+        let keyless: Vec<LeaseId> = ending.keyless.iter().map(|lease| lease.id).collect();
+        records.log_revocations(core, &keyless);
+        OperationProgress::Waits
+    }
+
+    /// Called when the revocation of the leases without keys is in effect on all cores.
+    pub fn keyless_revoked(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+        let revision = core.order.watermark();
+        for lease in std::mem::take(&mut ending.keyless) {
+            if let Some(Revoker { origin, .. }) = lease.revoker {
+                core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);
+            }
+        }
+        self.revoke_remaining(core, records, fx)
+    }
+
+    fn revoke_remaining(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+        if ending.leases.is_empty() {
+            self.end(core, fx)
+        } else if let Round::Keys = ending.round {
+            let partial = ending.leases.iter().filter(|lease| lease.has_more);
+            let partial: Vec<_> = partial.map(|lease| (lease.id, 1)).collect();
+            if !partial.is_empty() {
+                // Log a short TTL so that the next leader finishes revoking them. It would not
+                // otherwise know about a client's revocation.
+                records.log(core, Control::Remaining(partial), OnEffect::Nothing);
+            }
+            let records = delete_keys(&mut ending.leases, &mut self.waiting, core);
+            if records.is_empty() {
+                return self.end(core, fx);
+            }
+            ending.claims.apply(core, LaneId(0), records, fx);
+            OperationProgress::Waits
+        } else {
+            let keys = ending.leases.iter_mut().flat_map(|lease| std::mem::take(&mut lease.keys));
+            let keys = keys.collect();
+            let want = ending.start_round(Round::Keys);
+            ending.claims.add(key_steps(core, keys, &want));
+            self.next_claim(core, records, fx)
+        }
+    }
+
+    /// Called when a shard has applied the revocations. The operation finishes once all shards
+    /// have.
+    pub fn on_applied(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
+        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+        if ending.claims.applied(core) { self.end(core, fx) } else { OperationProgress::Waits }
+    }
+
+    fn end(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
+        if let Some(ending) = self.operation.take() {
+            ending.claims.release(core, fx);
+        }
+        self.is_under_way = false;
+        core.want_turn();
+        OperationProgress::Ended
+    }
+
+    /// Called when a lease has been removed from the control state, which frees its ID. Responds to
+    /// the other clients that were revoking it.
+    pub fn gone(&mut self, core: &mut Core, lease: LeaseId) {
+        self.clock.revoke(lease);
+        for by in self.ending.remove(&lease).unwrap_or_default() {
+            core.reply_state(by.origin, Err(Error::Rejected(TxnError::LeaseNotFound)));
+        }
+    }
+}
+
+/// Checks that the revoking client may write the lease's keys. Expired leases and leases without
+/// keys always pass.
+fn check_revoke_permission(core: &Core, lease: &PendingRevocation) -> Result<(), auth::AuthError> {
+    match &lease.revoker {
+        Some(Revoker { origin, forbidden, has_begun: false }) if !lease.keys.is_empty() => {
+            core.control.auth.admit(origin.id.permit)?;
+            forbidden.check(&lease.keys)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Builds claims for `keys` in ascending order: within each range of the range map, one span from
+/// the first key to the last.
+fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
+    keys.sort_unstable();
+    let mut steps: Vec<ClaimStep> = Vec::new();
+    let mut rest = &keys[..];
+    for (chunk, lane) in core.control.map.split(&KeyRange::all()) {
+        let (inside, behind) = rest.split_at(rest.partition_point(|key| chunk.contains(key)));
+        rest = behind;
+        let [first, ..] = inside else { continue };
+        let mut range = KeyRange::single(&inside[inside.len() - 1]);
+        range.start = first.to_vec();
+        match steps.last_mut() {
+            Some(step) if step.lane == lane => step.claim.ranges.push(range),
+            _ => steps.push(ClaimStep {
+                lane,
+                claim: Claim { ranges: vec![range], ..Claim::default() },
+                want: want.clone(),
+            }),
+        }
+    }
+    steps
+}
+
+/// Logs the revocations, once the leases and their keys are latched in all shards. Leases that may
+/// have more keys are requeued in `waiting`.
+fn delete_keys(
+    leases: &mut Vec<PendingRevocation>,
+    waiting: &mut VecDeque<(LeaseId, Option<Revoker>)>,
+    core: &mut Core,
+) -> Vec<RecordToApply> {
+    let mut records = Vec::new();
+    for PendingRevocation { id, revoker, keys, has_more } in std::mem::take(leases) {
+        if has_more {
+            if !keys.is_empty() {
+                records.push(log_deletion(core, keys, None));
+            }
+            waiting.push_back((id, revoker.map(|by| Revoker { has_begun: true, ..by })));
+            continue;
+        }
+        let record = log_deletion(core, keys, Some(id));
+        if let Some(Revoker { origin, .. }) = revoker {
+            let reply = Ok(Reply { revision: record.at, body: ReplyBody::Done });
+            core.respond_at(record.at, origin, reply);
+        }
+        records.push(record);
+    }
+    records
+}
+
+/// Returns how many of `keys` one operation deletes, or `None` if they are within the limits.
+pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Option<usize> {
+    let mut bytes = 0;
+    let exceeds = |(before, key): (usize, &[u8])| {
+        bytes += key.len();
+        before == limits.lease_keys || bytes > limits.lease_key_bytes
+    };
+    keys.enumerate().position(exceeds).map(|last| last + 1)
+}
+
+/// Logs the deletion of `keys` in a revision of its own, which also revokes the lease `ends`, if
+/// given.
+fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> RecordToApply {
+    let lane = LaneId(0);
+    let at = core.order.take(lane);
+    let writes = keys.into_iter().map(|key| Write { key, change: Change::Delete }).collect();
+    let record = match ends {
+        Some(lease) => Record::Revoke { at, lease, writes },
+        None => Record::Write { revision: at, writes },
+    };
+    let release = core.release();
+    let state = core.lane(lane);
+    redo::encode(state.proposals.batch(), &record, release);
+    state.add_revision(at, false);
+    let (Record::Revoke { writes, .. } | Record::Write { writes, .. }) = record else {
+        unreachable!("constructed above")
+    };
+    RecordToApply { at, writes: (0..).zip(writes).collect(), ends, part: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEYS_MAX: usize = Limits::SMALL.lease_keys;
+    const KEY_BYTES_MAX: usize = Limits::SMALL.lease_key_bytes;
+
+    #[test]
+    fn an_operation_deletes_a_limited_number_of_keys_and_bytes() {
+        let count = |lens: &[usize]| {
+            let keys: Vec<Vec<u8>> = lens.iter().map(|len| vec![7; *len]).collect();
+            first_keys(keys.iter().map(AsRef::as_ref), &Limits::SMALL)
+        };
+        assert_eq!(count(&[]), None);
+        assert_eq!(count(&[1; KEYS_MAX]), None);
+        assert_eq!(count(&[1; KEYS_MAX + 2]), Some(KEYS_MAX + 1));
+        assert_eq!(count(&[KEY_BYTES_MAX - 1, 1]), None);
+        assert_eq!(count(&[KEY_BYTES_MAX, 1, 1]), Some(2));
+        assert_eq!(count(&[KEY_BYTES_MAX + 1]), Some(1));
+    }
+}

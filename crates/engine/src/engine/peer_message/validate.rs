@@ -1,0 +1,210 @@
+//! Validates peer messages before the engine sees them, so that a buggy member cannot crash the
+//! others. Checks that need a lane's state are in `lane::validate`. A plausible but wrong value cannot
+//! be detected.
+
+use cored_store::redo::{Control, DecodeError, Reader, Record, RecordRef};
+use cored_store::types::LaneId;
+
+use super::{Frontier, PeerMessage};
+use crate::lane::{Cut, RaftMessage};
+
+/// An upper bound on terms, indexes, versions and revisions, so that arithmetic on them cannot
+/// overflow.
+const NUMBER_MAX: u64 = 1 << 60;
+
+/// Why a peer message is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidMessage {
+    #[error("a message for nonexistent lane {0}")]
+    Lane(u16),
+    #[error("a list with the wrong number of lanes")]
+    Lanes,
+    #[error("the number {0}, which is out of range")]
+    Number(u64),
+    #[error("entry {index} of term {term}")]
+    Term { index: u64, term: u64 },
+    #[error("entry {commit} is committed, but the receiver's last entry is {matched}")]
+    Commit { commit: u64, matched: u64 },
+    #[error("entry {index} of lane {lane} cannot be read: {source}")]
+    Entry { lane: u16, index: u64, source: DecodeError },
+    #[error("entry {index} of lane {lane} has a record that belongs in lane 0")]
+    Control { lane: u16, index: u64 },
+}
+
+impl PeerMessage {
+    /// Validates a peer message, which must not reach the engine if this fails. All members have
+    /// the same number of lanes.
+    pub fn check(&self, lanes: u16) -> Result<(), InvalidMessage> {
+        if let PeerMessage::Raft(lane, _)
+        | PeerMessage::FetchEntries { lane, .. }
+        | PeerMessage::SendEntries { lane, .. }
+        | PeerMessage::NeedsCheckpoint { lane, .. } = self
+            && lane.0 >= lanes
+        {
+            return Err(InvalidMessage::Lane(lane.0));
+        }
+        match self {
+            PeerMessage::Raft(lane, message) => check_raft(*lane, lanes, message),
+            PeerMessage::FetchEntries { term, commit, last, .. } => {
+                numbers([term, commit])?;
+                check_cut(*last)
+            }
+            PeerMessage::SendEntries { lane, term, previous, entries, last } => {
+                numbers([term])?;
+                check_cut(*previous)?;
+                check_cut(*last)?;
+                entries.iter().try_for_each(|it| entry(*lane, lanes, (it.index, it.term), &it.data))
+            }
+            PeerMessage::NeedsCheckpoint { kept, .. } => numbers([kept]),
+            PeerMessage::Frontier(Frontier { epoch, at, commits, replicated }) => {
+                if [commits, replicated].iter().any(|it| it.len() != usize::from(lanes)) {
+                    return Err(InvalidMessage::Lanes);
+                }
+                // `replicated` is not checked: a leader sends `u64::MAX` if no follower needs
+                // entries.
+                numbers([epoch, &(at.0 as u64)])?;
+                numbers(&**commits)
+            }
+            PeerMessage::Members(list) => numbers([&list.version]),
+            PeerMessage::Reply { reply: Ok(reply), .. } => numbers([&(reply.revision.0 as u64)]),
+            // A forwarded request is validated like a client's, when it is decoded.
+            PeerMessage::Forward { .. }
+            | PeerMessage::Reply { .. }
+            | PeerMessage::Disk { .. }
+            | PeerMessage::Token(_)
+            | PeerMessage::Ping(_)
+            | PeerMessage::Pong(_) => Ok(()),
+        }
+    }
+}
+
+fn numbers<'a>(all: impl IntoIterator<Item = &'a u64>) -> Result<(), InvalidMessage> {
+    let wrong = all.into_iter().find(|number| **number > NUMBER_MAX);
+    wrong.map_or(Ok(()), |number| Err(InvalidMessage::Number(*number)))
+}
+
+/// Only the position before the first entry has term 0. raft-rs would mistake an entry with that
+/// term for one that it already has.
+fn check_cut(Cut { index, term }: Cut) -> Result<(), InvalidMessage> {
+    numbers([&index, &term])?;
+    if (index == 0) == (term == 0) { Ok(()) } else { Err(InvalidMessage::Term { index, term }) }
+}
+
+fn check_raft(lane: LaneId, lanes: u16, message: &RaftMessage) -> Result<(), InvalidMessage> {
+    use raft::eraftpb::MessageType::{MsgAppend, MsgHeartbeat};
+    let RaftMessage { msg_type, term, index, log_term, commit, reject_hint, .. } = *message;
+    numbers([&term, &index, &log_term, &commit, &reject_hint])?;
+    if matches!(msg_type, MsgAppend | MsgHeartbeat) {
+        check_cut(Cut { index, term: log_term })?;
+    }
+    // A heartbeat carries the last entry that the receiver has acknowledged, if any.
+    if msg_type == MsgHeartbeat && index > 0 && commit > index {
+        return Err(InvalidMessage::Commit { commit, matched: index });
+    }
+    let mut entries = message.entries.iter();
+    entries.try_for_each(|it| entry(lane, lanes, (it.index, it.term), &it.data))
+}
+
+fn entry(
+    lane: LaneId,
+    lanes: u16,
+    (index, term): (u64, u64),
+    data: &[u8],
+) -> Result<(), InvalidMessage> {
+    check_cut(Cut { index, term })?;
+    let mut reader = Reader::new(data);
+    let malformed = |source| InvalidMessage::Entry { lane: lane.0, index, source };
+    while let Some(seen) = reader.record().map_err(malformed)? {
+        let has_all_lanes = match seen {
+            RecordRef::Write { .. } | RecordRef::Other(Record::NoOp { .. }) => continue,
+            _ if lane != LaneId(0) => return Err(InvalidMessage::Control { lane: lane.0, index }),
+            RecordRef::Other(Record::Epoch { barriers, .. }) => {
+                barriers.len() == usize::from(lanes)
+            }
+            RecordRef::Other(Record::Control { control: Control::Map { ranges, .. }, .. }) => {
+                ranges.iter().all(|(_, owner)| owner.0 < lanes)
+            }
+            _ => continue,
+        };
+        if !has_all_lanes {
+            return Err(InvalidMessage::Lanes);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use cored_store::format_version::Release;
+    use cored_store::redo::{self, Configuration};
+    use cored_store::types::Revision;
+    use raft::eraftpb::{Entry, MessageType};
+
+    use super::*;
+
+    fn frontier(commits: &[u64], replicated: &[u64], at: i64) -> PeerMessage {
+        let (commits, replicated) = (Arc::from(commits), Arc::from(replicated));
+        PeerMessage::Frontier(Frontier { epoch: 3, at: Revision(at), commits, replicated })
+    }
+
+    /// Builds a message that appends an entry with `record` to a lane.
+    fn append(lane: u16, term: u64, record: &Record) -> PeerMessage {
+        let mut data = Vec::new();
+        redo::encode(&mut data, record, Release::OWN);
+        let entry = Entry { index: 8, term, data: data.into(), ..Entry::default() };
+        let (msg_type, entries) = (MessageType::MsgAppend, vec![entry].into());
+        let (index, log_term) = (7, 1);
+        let message =
+            RaftMessage { msg_type, term: 3, index, log_term, entries, ..Default::default() };
+        PeerMessage::Raft(LaneId(lane), message)
+    }
+
+    fn heartbeat(index: u64, commit: u64) -> PeerMessage {
+        let (msg_type, log_term) = (MessageType::MsgHeartbeat, index.min(1));
+        let message = RaftMessage { msg_type, term: 3, index, log_term, commit, ..<_>::default() };
+        PeerMessage::Raft(LaneId(1), message)
+    }
+
+    #[test]
+    fn invalid_peer_messages_are_rejected() {
+        let map = |owner| {
+            let ranges = vec![("".into(), LaneId(0)), ("m".into(), LaneId(owner))];
+            let control = Control::Map { version: 2, ranges };
+            Record::Control { stamp: Revision(4), control }
+        };
+        let epoch = |lanes| Record::Epoch {
+            epoch: 3,
+            resume_revision: Revision(4),
+            barriers: vec![(1, 1); lanes],
+        };
+        let no_op = Record::NoOp { epoch: 3 };
+        let no_members = Record::Members(Configuration { version: 2, ..Configuration::default() });
+        let unreadable = || {
+            let source = DecodeError::At { offset_bytes: 4 };
+            Err(InvalidMessage::Entry { lane: 0, index: 8, source })
+        };
+        for (message, expected) in [
+            (frontier(&[7, 2], &[1, u64::MAX], 9), Ok(())),
+            (frontier(&[7], &[1, 0], 9), Err(InvalidMessage::Lanes)),
+            (frontier(&[7, 2], &[1], 9), Err(InvalidMessage::Lanes)),
+            (frontier(&[7, 2], &[1, 0], -1), Err(InvalidMessage::Number(u64::MAX))),
+            (frontier(&[7, u64::MAX], &[1, 0], 9), Err(InvalidMessage::Number(u64::MAX))),
+            (append(1, 1, &no_op), Ok(())),
+            (append(2, 1, &no_op), Err(InvalidMessage::Lane(2))),
+            (append(1, 0, &no_op), Err(InvalidMessage::Term { index: 8, term: 0 })),
+            (append(0, 1, &epoch(2)), Ok(())),
+            (append(0, 1, &epoch(1)), Err(InvalidMessage::Lanes)),
+            (append(0, 1, &map(1)), Ok(())),
+            (append(0, 1, &map(2)), Err(InvalidMessage::Lanes)),
+            (append(1, 1, &map(1)), Err(InvalidMessage::Control { lane: 1, index: 8 })),
+            (append(0, 1, &no_members), unreadable()),
+            (heartbeat(5, 5), Ok(())),
+            (heartbeat(0, 5), Ok(())),
+            (heartbeat(5, 6), Err(InvalidMessage::Commit { commit: 6, matched: 5 })),
+        ] {
+            assert_eq!(message.check(2), expected, "{message:?}");
+        }
+    }
+}

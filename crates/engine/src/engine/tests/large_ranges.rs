@@ -1,0 +1,57 @@
+//! Ranges that are too large for one turn.
+
+use super::*;
+use crate::request::LargeRange;
+
+/// Reads a whole range, slice by slice.
+fn read(node: &mut Node, large: &LargeRange) -> Vec<(Bytes, Bytes)> {
+    let mut rows = Vec::new();
+    let mut keys = KeyRange::all();
+    loop {
+        let slice = large.slice(keys);
+        let reply = node.call(rows.len() % 2, Request::Slice(Box::new(slice)));
+        let ReplyBody::Slice(sliced) = reply.expect("a slice").body else { panic!("a slice") };
+        let kvs = pb::RangeResponse::decode(sliced.kvs.freeze()).expect("well encoded").kvs;
+        rows.extend(kvs.into_iter().map(|kv| (kv.key, kv.value)));
+        let Some(start) = sliced.next else { return rows };
+        keys = KeyRange { start, end: None };
+    }
+}
+
+#[test]
+fn a_large_range_is_read_at_one_revision_despite_concurrent_changes() {
+    const KEYS: usize = 3000;
+    let mut node = two();
+    let value = "v".repeat(300);
+    for n in 0..KEYS {
+        node.put(0, &format!("{}{n:04}", if n % 2 == 0 { "a" } else { "x" }), &value);
+    }
+    let reply = node.call(1, Request::Range(everything())).expect("a range");
+    let ReplyBody::LargeRange(large) = reply.body else { panic!("it has {KEYS} keys") };
+    assert_eq!((large.count, *large.pin), (Some(KEYS as i64), reply.revision));
+    let before = read(&mut node, &large);
+    assert_eq!(before.len(), KEYS);
+    assert!(before.is_sorted() && before.iter().all(|(_, found)| *found == value));
+
+    // Half of the keys are deleted, the history is compacted, and a range moves to the other shard.
+    let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    node.call(0, Request::DeleteRange(delete)).expect("a deletion");
+    let latest = node.put(0, "x0001", "new");
+    let compact = Request::Compact { revision: latest, physical: true };
+    node.call(0, compact).expect("a compaction that waits for no reader");
+    node.move_range("a", Some("b"), 1);
+    node.settle();
+    assert!(read(&mut node, &large) == before);
+
+    let versions = |node: &Node| -> usize {
+        node.engines
+            .iter()
+            .flat_map(|it| &it.core.lanes)
+            .map(|it| it.shard.store().versions())
+            .sum()
+    };
+    assert!(versions(&node) > KEYS);
+    drop(large);
+    node.tick(1000);
+    assert_eq!(versions(&node), KEYS / 2);
+}

@@ -1,0 +1,58 @@
+//! Detects on the coordinator that another core has stalled, for example because it is starved of
+//! CPU or blocked on a page fault on a stalled disk.
+//!
+//! Lane 0's heartbeats continue in that case, so no other member would campaign. But no write can
+//! finish and no epoch can start or end here, so another voter must lead.
+
+use cored_store::types::CoreId;
+
+use super::tie_breaker;
+use crate::engine::{Core, Effects};
+
+/// A core counts as stalled after this many ticks (about 5 s) without a load report. Counted in
+/// ticks rather than time, because the whole member may have been paused.
+const STALL_TICKS: u32 = 50;
+
+/// Minimum ticks between transfers of lane 0, since the peers' cores may be stalled too. Not a
+/// multiple of the election timeout, after which raft-rs resets its activity flags.
+const RETRY_TICKS: u32 = 7;
+
+/// For each core, the ticks since its last load report.
+pub struct StallDetector(Vec<u32>);
+
+impl StallDetector {
+    pub fn new(core_count: u16) -> StallDetector {
+        StallDetector(vec![0; usize::from(core_count)])
+    }
+
+    /// Records a core's load report.
+    pub fn heard(&mut self, from: CoreId) {
+        self.0[usize::from(from.0)] = 0;
+    }
+
+    /// Whether any core has stalled.
+    pub fn has_stalled_core(&self) -> bool {
+        self.0.iter().any(|ticks| *ticks >= STALL_TICKS)
+    }
+
+    /// If a core has stalled, transfers lane 0 to another voter without draining.
+    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.0.iter_mut().for_each(|ticks| *ticks += 1);
+        let is_due = |ticks: &u32| *ticks >= STALL_TICKS && ticks.is_multiple_of(RETRY_TICKS);
+        let lane = &core.lanes[0];
+        if !self.0.iter().any(is_due) || !lane.group.is_leader() {
+            return;
+        }
+        let others = lane
+            .group
+            .followers()
+            .filter(|(member, _)| core.members.is_voter(*member) && lane.has_responded(*member));
+        let term = lane.group.term();
+        let rank = |&(member, matched): &(u64, u64)| {
+            (core.has_caught_up(member), matched, tie_breaker(member, term))
+        };
+        if let Some((to, _)) = others.max_by_key(rank) {
+            core.step_down_as_leader(Some(to), "one of its cores has stalled", fx);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! A single queue of everything that waits for the watermark to reach a revision. The actions form
+//! a closed enum, so that no kind of waiter can be overlooked.
+//!
+//! The watch hub and the followers' frontier are not in the queue, because they track every advance
+//! of the watermark. They get another turn instead.
+
+use std::collections::VecDeque;
+
+use cored_store::types::{CoreId, Revision};
+
+use super::Engine;
+use super::message::Origin;
+use super::moves;
+use super::turn::Effects;
+use crate::request::{Error, Reply, RequestId};
+
+/// An action to run when the watermark reaches a revision.
+#[derive(Debug)]
+pub(super) enum WaitAction {
+    /// Reply to a request (R1).
+    Reply(Origin, Result<Reply, Error>),
+    /// On a follower: deliver the leader's reply to a client (R7).
+    Forwarded(RequestId, Result<Reply, Error>),
+    /// On a follower: serve a client's read (R7).
+    Read(RequestId),
+    /// Report that all writes in a range to be moved are committed (R10).
+    Settled,
+    /// On the coordinator: apply the control record with this sequence number (R13).
+    TakeEffect(u64),
+    /// Request a turn, to apply a large revision or resume work that waited for one (R16).
+    Turn,
+    /// On the coordinator: the epoch can start, or the shards can be frozen for a checkpoint.
+    /// [`Engine::flush`] does both unless something else blocks them.
+    Proceed,
+}
+
+/// Pending actions, ordered by revision and then by arrival.
+#[derive(Default)]
+pub(super) struct WaitQueue {
+    list: VecDeque<(Revision, WaitAction)>,
+    /// The number of [`WaitAction::Reply`] entries.
+    replies: usize,
+}
+
+impl WaitQueue {
+    /// Nearly all revisions belong at the back or near the front, so an insertion moves few
+    /// entries.
+    pub(super) fn push(&mut self, at: Revision, then: WaitAction) {
+        self.replies += usize::from(matches!(then, WaitAction::Reply(..)));
+        match self.list.back() {
+            Some((last, _)) if *last > at => {
+                let place = self.list.partition_point(|(other, _)| *other <= at);
+                self.list.insert(place, (at, then));
+            }
+            _ => self.list.push_back((at, then)),
+        }
+    }
+
+    /// Pops the next action if `watermark` has reached it.
+    fn next(&mut self, watermark: Revision) -> Option<WaitAction> {
+        let (_, then) = self.list.pop_front_if(|(at, _)| *at <= watermark)?;
+        self.replies -= usize::from(matches!(then, WaitAction::Reply(..)));
+        Some(then)
+    }
+
+    pub(super) fn replies(&self) -> usize {
+        self.replies
+    }
+
+    /// The highest revision that a reply is waiting for.
+    pub(super) fn latest_reply(&self) -> Option<Revision> {
+        let is_reply = |(_, then): &&(Revision, WaitAction)| matches!(then, WaitAction::Reply(..));
+        self.list.iter().rev().find(is_reply).map(|(at, _)| *at)
+    }
+
+    /// The follower requests in the queue.
+    pub(super) fn as_follower(&self) -> impl Iterator<Item = RequestId> {
+        self.list.iter().filter_map(|(_, then)| match then {
+            WaitAction::Forwarded(id, _) | WaitAction::Read(id) => Some(*id),
+            _ => None,
+        })
+    }
+
+    /// Removes the follower requests on becoming leader, and returns those that already have a
+    /// reply.
+    pub(super) fn take_over(&mut self) -> Vec<(RequestId, Result<Reply, Error>)> {
+        let mut replied = Vec::new();
+        for (at, then) in std::mem::take(&mut self.list) {
+            match then {
+                WaitAction::Forwarded(id, reply) => replied.push((id, reply)),
+                WaitAction::Read(_) => {}
+                then => self.list.push_back((at, then)),
+            }
+        }
+        replied
+    }
+
+    /// Drops the actions that belong to the epoch that has ended.
+    pub(super) fn leave(&mut self) {
+        self.list
+            .retain(|(_, then)| matches!(then, WaitAction::Forwarded(..) | WaitAction::Read(_)));
+        self.replies = 0;
+    }
+
+    /// Asserts the invariants that hold between turns.
+    pub(super) fn check(&self) {
+        assert!(self.list.iter().is_sorted_by_key(|(at, _)| *at));
+    }
+}
+
+impl Engine {
+    /// Runs all actions that were waiting for a revision up to `watermark`.
+    pub(super) fn release(&mut self, watermark: Revision, fx: &mut Effects) {
+        if self.is_between_epochs() {
+            return;
+        }
+        while let Some(then) = self.core.waiting.next(watermark) {
+            match then {
+                WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),
+                WaitAction::Forwarded(id, reply) => {
+                    self.core.replies.reply_as_follower(id, reply, fx);
+                }
+                WaitAction::Read(id) => {
+                    if let Some(request) = self.core.replies.run_as_follower(id) {
+                        self.dispatch(id, request, fx);
+                    }
+                }
+                WaitAction::Settled => self.core.send(CoreId(0), moves::Message::Settled, fx),
+                WaitAction::TakeEffect(number) => {
+                    self.coordinate(|it, core| it.leading.records.release(core, number, fx));
+                }
+                WaitAction::Turn => self.core.want_turn(),
+                WaitAction::Proceed => {}
+            }
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            let epochs = self.follower.epochs();
+            coordinator.epoch_start.release(&mut self.core, epochs, watermark, fx);
+        }
+    }
+
+    /// Publishes the lowest revision that this core is waiting for, then reloads the watermark.
+    /// Returns whether [`Engine::release`] would have nothing to do.
+    pub(super) fn update_awaited(&mut self) -> bool {
+        let core = &mut self.core;
+        let coordinator = self.coordinator.as_deref();
+        let here = core.waiting.list.front().map(|(at, _)| *at);
+        let watches = self.watches.awaits();
+        let frontier = coordinator.and_then(|it| it.leading.frontier.awaits(core));
+        let awaited = here.into_iter().chain(watches).chain(frontier).min();
+        core.order.await_from(core.id, awaited);
+        let watermark = core.order.watermark();
+        if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark())
+        {
+            // The hub only sees the watermark from the start of a turn, so it needs another turn.
+            core.want_turn();
+        }
+        core.want_turn_if(frontier.is_some_and(|revision| revision <= watermark));
+        here.is_none_or(|revision| revision > watermark) || self.is_between_epochs()
+    }
+
+    /// Whether this core is leaving an epoch, or has not yet learned that one started or ended.
+    /// Nothing is released until a message resolves that. Must be called after loading the
+    /// watermark, because a reply may only be sent while its epoch lasts (R1).
+    fn is_between_epochs(&self) -> bool {
+        self.core.is_leaving() || self.core.order.epoch() != self.core.epoch()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn actions_run_in_revision_order_then_arrival_order() {
+        let mut waiting = WaitQueue::default();
+        for (at, number) in [(5, 1), (3, 2), (5, 3), (4, 4), (3, 5)] {
+            waiting.push(Revision(at), WaitAction::TakeEffect(number));
+        }
+        let mut next = |watermark| match waiting.next(Revision(watermark)) {
+            Some(WaitAction::TakeEffect(number)) => number,
+            _ => 0,
+        };
+        assert_eq!([2, 3, 3, 3, 9, 9, 9, 9].map(&mut next), [0, 2, 5, 0, 4, 1, 3, 0]);
+    }
+}

@@ -1,0 +1,162 @@
+//! Validates incoming Raft messages before raft-rs sees them. raft-rs trusts its peers, and panics
+//! if one contradicts the local log.
+//!
+//! That happens when a member loses entries it has acknowledged, for example because its disk was
+//! replaced by an older copy:
+//!
+//! ```text
+//! leader:      you have acknowledged entry 90        (a heartbeat)
+//! this member: my last entry is 70                   → [`Contradiction::Lost`]
+//! ```
+//!
+//! A quorum that included such a member would hold fewer copies than it assumes, so the member must
+//! exit and be replaced.
+
+use raft::StateRole;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use super::{Cut, Group};
+
+/// This member's log is inconsistent with the leader's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Contradiction {
+    /// This member has lost acknowledged entries.
+    #[error(
+        "this member has acknowledged entry {acknowledged} of lane {lane}, and now its log ends with entry {last}"
+    )]
+    Lost {
+        lane: u16,
+        /// The last entry the leader believes this member has.
+        acknowledged: u64,
+        /// The last entry it actually has.
+        last: u64,
+    },
+    /// This member and the leader committed different entries at the same index.
+    #[error(
+        "entry {index} of lane {lane} was committed here in term {term}, and the leader has another one, of term {theirs}"
+    )]
+    Differs {
+        lane: u16,
+        index: u64,
+        /// The entry's term here.
+        term: u64,
+        /// The term of this or a later entry at the leader.
+        theirs: u64,
+    },
+    /// This member has every entry the leader committed, yet a revision is missing.
+    #[error("the leader has committed revision {revision}, and no log of this member has it")]
+    Missing { revision: i64 },
+    /// A new leader has fewer revisions than its predecessor.
+    #[error(
+        "epoch {epoch} of the leader contradicts epoch {last} here, so a member has lost data, or the members began with different data"
+    )]
+    Epoch {
+        epoch: u64,
+        /// The preceding epoch.
+        last: u64,
+    },
+}
+
+/// The result of validating a message.
+pub(super) enum Validation {
+    /// Safe to pass to raft-rs.
+    Valid,
+    /// Malformed or stale, or it would make the leader lower a follower's match index.
+    Ignored,
+    Contradicts(Contradiction),
+}
+
+impl Group {
+    pub(super) fn check(&self, message: &Message) -> Validation {
+        let raft = &self.node.raft;
+        let leads = self.is_leader() && message.term == raft.term;
+        match message.msg_type {
+            // raft-rs ignores these itself.
+            _ if message.term < raft.term => Validation::Valid,
+            MessageType::MsgAppend | MessageType::MsgHeartbeat if leads => Validation::Ignored,
+            MessageType::MsgAppend => self.check_append(message),
+            MessageType::MsgHeartbeat => self.check_heartbeat(message),
+            MessageType::MsgAppendResponse if leads => self.check_response(message),
+            // See `Group::tick`.
+            MessageType::MsgTimeoutNow if !self.is_durable() => Validation::Ignored,
+            _ => Validation::Valid,
+        }
+    }
+
+    fn check_append(&self, message: &Message) -> Validation {
+        let previous = Cut { index: message.index, term: message.log_term };
+        let latest = message.entries.last().map_or(previous.term, |latest| latest.term);
+        if !follow(previous, &message.entries) || latest > message.term {
+            return Validation::Ignored;
+        }
+        let committed = self.cut_at(self.commit_index());
+        let entries = message.entries.iter().map(|it| Cut { index: it.index, term: it.term });
+        let known = [previous].into_iter().chain(entries);
+        let mut known = known.take_while(|entry| entry.index <= committed.index);
+        // The terms of evicted entries are unknown.
+        let wrong = known.find(|entry| entry.index >= self.evicted_index() && !self.has(*entry));
+        // Terms never decrease along a log, so the leader must have a different entry at our commit
+        // index.
+        let older = previous.index > committed.index && previous.term < committed.term;
+        match wrong.or(older.then_some(Cut { index: committed.index, ..previous })) {
+            Some(Cut { index, term: theirs }) => {
+                let (lane, term) = (self.lane.0, self.cut_at(index).term);
+                Validation::Contradicts(Contradiction::Differs { lane, index, term, theirs })
+            }
+            None => Validation::Valid,
+        }
+    }
+
+    /// A heartbeat carries the last entry this member acknowledged in the leader's term; see
+    /// [`Group::attach_match_index`].
+    fn check_heartbeat(&self, message: &Message) -> Validation {
+        let named = Cut { index: message.index, term: message.log_term };
+        let last = self.last_index();
+        let is_here = named.index < self.evicted_index() || self.has(named);
+        if is_here && message.commit <= last {
+            return Validation::Valid;
+        }
+        let acknowledged = named.index.max(message.commit);
+        Validation::Contradicts(Contradiction::Lost { lane: self.lane.0, acknowledged, last })
+    }
+
+    /// Validates a follower's append response on the leader.
+    fn check_response(&self, message: &Message) -> Validation {
+        let is_sound = if message.reject {
+            // A rejection at or below the match index is stale, or the follower has lost entries
+            // and will find out from the next heartbeat. raft-rs would simply resend them, although
+            // a quorum may have depended on them.
+            message.index > self.matched(message.from) && message.reject_hint <= message.index
+        } else {
+            message.index <= self.last_index()
+        };
+        if is_sound { Validation::Valid } else { Validation::Ignored }
+    }
+
+    /// Whether the log contains `entry`, which must not have been evicted.
+    pub fn has(&self, entry: Cut) -> bool {
+        entry.index <= self.last_index()
+            && self.node.raft.raft_log.match_term(entry.index, entry.term)
+    }
+
+    /// Stores the recipient's last acknowledged entry in each heartbeat, in fields that raft-rs
+    /// leaves unused.
+    pub(super) fn attach_match_index(&self, messages: &mut [Message]) {
+        for message in messages.iter_mut().filter(|it| it.msg_type == MessageType::MsgHeartbeat) {
+            let index = self.matched(message.to);
+            if self.node.raft.state == StateRole::Leader && index >= self.evicted_index() {
+                (message.index, message.log_term) = (index, self.cut_at(index).term);
+            }
+        }
+    }
+}
+
+/// Whether `entries` can directly follow `previous` in a log.
+pub(super) fn follow(previous: Cut, entries: &[Entry]) -> bool {
+    let mut before = previous;
+    entries.iter().all(|entry| {
+        let follows = before.index.checked_add(1) == Some(entry.index) && entry.term >= before.term;
+        before = Cut { index: entry.index, term: entry.term };
+        follows
+    })
+}

@@ -1,0 +1,144 @@
+//! Applies changes: adds versions, attaches keys to leases and creates events. The same code
+//! handles changes evaluated here, logged by another shard, or replayed.
+
+use cored_store::mvcc::{Position, VersionRef};
+use cored_store::redo::{ChangeRef, Part, Write};
+use cored_store::types::{CoreId, KeyRange, LeaseId, Revision};
+use cored_store::watch::{Event, MatchedEvent, WatcherId};
+
+use super::Shard;
+
+/// Events for the cores whose clients watch the keys, in the order of the changes.
+#[derive(Debug, Default)]
+pub struct OutgoingEvents {
+    /// Each event with its destination core and the matching watchers there.
+    pub events: Vec<(CoreId, MatchedEvent)>,
+    matching: Vec<(WatcherId, bool)>,
+}
+
+impl OutgoingEvents {
+    /// Adds an event for the watchers in `matching`.
+    fn push(&mut self, event: &Event) {
+        self.matching.sort_unstable_by_key(|(watcher, _)| *watcher);
+        for of_core in self.matching.chunk_by(|a, b| a.0.core == b.0.core) {
+            let watchers = of_core.iter().map(|(watcher, _)| watcher.number).collect();
+            self.events.push((of_core[0].0.core, MatchedEvent { event: event.clone(), watchers }));
+        }
+    }
+}
+
+impl Shard {
+    /// Applies changes of revision `at` that were evaluated elsewhere, each with its sub-revision.
+    /// `part` is their position in a large revision.
+    pub fn apply(
+        &mut self,
+        at: Revision,
+        part: Option<Part>,
+        writes: &[(u32, Write)],
+        outgoing: &mut OutgoingEvents,
+    ) {
+        for (sub, Write { key, change }) in writes {
+            match part {
+                None => self.apply_ref((at, *sub), key, change.borrowed(), outgoing),
+                Some(_) => self.apply_large((at, *sub), key, change.borrowed()),
+            }
+        }
+        if part.is_some_and(|part| part.is_last) {
+            self.finish_large(at, outgoing);
+        }
+    }
+
+    /// Applies one change decoded from a batch.
+    pub fn apply_ref(
+        &mut self,
+        at: Position,
+        key: &[u8],
+        change: ChangeRef<'_>,
+        outgoing: &mut OutgoingEvents,
+    ) {
+        self.store.apply(at, key, change);
+        self.changed(at, key, change.lease(), outgoing);
+    }
+
+    /// Applies one change of a large revision. Creates no event, because all of them would be held
+    /// in memory and sent in one turn. Call [`Shard::finish_large`] after the last change.
+    pub fn apply_large(&mut self, at: Position, key: &[u8], change: ChangeRef<'_>) {
+        self.store.apply(at, key, change);
+        self.attached.bind(key, change.lease());
+        let (lowest, highest) = self.large_keys.get_or_insert_with(|| (key.to_vec(), key.to_vec()));
+        if key > &highest[..] {
+            key.clone_into(highest);
+        } else if key < &lowest[..] {
+            key.clone_into(lowest);
+        }
+    }
+
+    /// Finishes the large revision `at`, and tells potentially affected watchers to read it from
+    /// the history.
+    pub fn finish_large(&mut self, at: Revision, outgoing: &mut OutgoingEvents) {
+        let Some((start, highest)) = self.large_keys.take() else { return };
+        outgoing.matching.clear();
+        let keys = KeyRange { start, ..KeyRange::single(&highest) };
+        self.registry.overlapping(&keys, &mut outgoing.matching);
+        outgoing.push(&Event::placeholder(at));
+    }
+
+    /// Rolls back all changes above `at`.
+    pub fn drop_above(&mut self, at: Revision) {
+        self.large_keys = None;
+        let mut keys = Vec::new();
+        self.store.history(&KeyRange::all(), at.next(), Revision::MAX, &mut |version| {
+            keys.push(version.key.to_vec());
+            true
+        });
+        if keys.is_empty() {
+            return;
+        }
+        self.store.drop_above(at);
+        for key in keys {
+            let lease = self.store.latest(&key).map_or(LeaseId::NONE, |version| version.lease);
+            self.attached.bind(&key, lease);
+        }
+    }
+
+    /// Attaches a key to its lease and creates its event. Must be called after every change.
+    pub(super) fn changed(
+        &mut self,
+        at: Position,
+        key: &[u8],
+        lease: LeaseId,
+        outgoing: &mut OutgoingEvents,
+    ) {
+        self.attached.bind(key, lease);
+        if !self.registry.is_empty() {
+            self.notify_watchers(at, key, outgoing);
+        }
+    }
+
+    fn notify_watchers(&mut self, at: Position, key: &[u8], outgoing: &mut OutgoingEvents) {
+        let matching = &mut outgoing.matching;
+        matching.clear();
+        self.registry.matching(key, matching);
+        if matching.is_empty() {
+            return;
+        }
+        let wants_previous = matching.iter().any(|(_, previous)| *previous);
+        let bad_reads = self.store.bad_reads();
+        // Do not use the key's latest version: a transaction can write a key and then delete it.
+        let version = self.store.version_at(key, at).expect("just applied");
+        let mut event = self.event(version, wants_previous);
+        event.lacks_previous = wants_previous && self.store.bad_reads() != bad_reads;
+        outgoing.push(&event);
+    }
+
+    /// Builds a version's event, including the previous version if `previous` is set.
+    pub(super) fn event(&self, version: VersionRef<'_>, previous: bool) -> Event {
+        let (key, at) = (version.key, version.position());
+        let before = if previous { self.store.before(key, at) } else { None };
+        if version.is_tombstone() {
+            Event::delete(key, at.0, at.1, before.as_ref())
+        } else {
+            Event::put(&version, before.as_ref())
+        }
+    }
+}

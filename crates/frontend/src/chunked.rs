@@ -1,0 +1,142 @@
+//! The body of a large response, produced as the client receives it.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use cored_api::LargeResponse;
+use cored_api::status::{Code, Status};
+use futures_lite::Stream;
+use http::HeaderMap;
+use http_body::Frame;
+
+use super::body::{Chunk, UnsentChunks};
+use super::{Call, grpc, json};
+
+/// The rest of a response could not be read, so its stream is reset.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the response was aborted")]
+pub(super) struct Aborted;
+
+/// A large response in flight.
+pub(super) struct ChunkedBody {
+    chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+    form: Format,
+    /// Exhausting `chunks` releases the reservation, so the last chunk must be sent first.
+    unsent: UnsentChunks,
+    call: Option<Call>,
+}
+
+enum Format {
+    /// One gRPC message.
+    Grpc {
+        /// The message length, until the frame header has been written.
+        len_bytes: Option<u32>,
+        /// Bytes of the message not yet read.
+        left_bytes: usize,
+    },
+    Json(json::ChunkedJson),
+    /// Just the value of a single row that was already read.
+    Value(Option<Bytes>),
+}
+
+impl ChunkedBody {
+    pub(super) fn grpc(response: LargeResponse, call: Call) -> ChunkedBody {
+        let (len_bytes, left_bytes) = (Some(response.len_bytes), response.len_bytes as usize);
+        ChunkedBody::new(response, Format::Grpc { len_bytes, left_bytes }, call)
+    }
+
+    pub(super) fn json(
+        response: LargeResponse,
+        json: json::ChunkedJson,
+        call: Call,
+    ) -> ChunkedBody {
+        ChunkedBody::new(response, Format::Json(json), call)
+    }
+
+    /// Sends a bare value. `response` has no more rows, but keeps its memory reserved until `value` is
+    /// sent.
+    pub(super) fn value(response: LargeResponse, value: Bytes, call: Call) -> ChunkedBody {
+        ChunkedBody::new(response, Format::Value(Some(value)), call)
+    }
+
+    fn new(response: LargeResponse, form: Format, call: Call) -> ChunkedBody {
+        ChunkedBody {
+            chunks: response.chunks,
+            form,
+            unsent: UnsentChunks::default(),
+            call: Some(call),
+        }
+    }
+
+    pub(super) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Chunk>, Aborted>>> {
+        let Some(call) = &mut self.call else { return Poll::Ready(None) };
+        if let Format::Value(value) = &mut self.form
+            && let Some(value) = value.take()
+        {
+            return Poll::Ready(Some(Ok(Frame::data(self.unsent.add(Chunk::plain(value))))));
+        }
+        // With gRPC we know whether another chunk follows, and can produce it while the previous
+        // one is being sent.
+        if !matches!(self.form, Format::Grpc { left_bytes: 1.., .. }) {
+            ready!(self.unsent.poll_none(cx));
+        }
+        let chunk = ready!(self.chunks.as_mut().poll_next(cx)).transpose().map_err(|_| Aborted)?;
+        let is_last = chunk.is_none();
+        let frame = match (&mut self.form, chunk) {
+            (Format::Grpc { len_bytes, left_bytes }, Some(chunk)) => {
+                *left_bytes = left_bytes.saturating_sub(chunk.len());
+                Frame::data(match len_bytes.take() {
+                    Some(len_bytes) => Chunk::first_part(len_bytes, chunk),
+                    None => Chunk::plain(chunk),
+                })
+            }
+            (Format::Grpc { .. }, None) => {
+                let mut trailers = HeaderMap::with_capacity(1);
+                grpc::status_headers(None, &mut trailers);
+                Frame::trailers(trailers)
+            }
+            (Format::Value(_), _) => Frame::data(Chunk::plain(Bytes::new())),
+            (Format::Json(json), chunk) => {
+                Frame::data(Chunk::plain(json.write(chunk.as_ref()).map_err(|_| Aborted)?))
+            }
+        };
+        if is_last {
+            call.finish(Code::Ok);
+            call.message_sent();
+            self.call = None;
+        }
+        Poll::Ready(Some(Ok(frame.map_data(|chunk| self.unsent.add(chunk)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+    use std::task::Waker;
+
+    use futures_lite::stream;
+
+    use super::*;
+    use crate::FrontEvent;
+
+    #[test]
+    fn a_response_finishes_only_after_its_last_chunk_is_sent() {
+        let chunks = ["ab", "c"].map(|chunk| Ok::<_, Status>(Bytes::from(chunk)));
+        let chunks = Box::pin(stream::iter(chunks));
+        let on_event = Rc::new(|_: FrontEvent| ());
+        let call = Call { on_event, method: 0, code: Code::Canceled, began: None };
+        let mut response = ChunkedBody::grpc(LargeResponse { len_bytes: 3, chunks }, call);
+        let mut next = || match response.poll_frame(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(frame) => Some(frame.expect("a frame").expect("it is all there")),
+            Poll::Pending => None,
+        };
+        let chunks = [next(), next()];
+        assert!(chunks.iter().flatten().all(Frame::is_data) && next().is_none());
+        drop(chunks);
+        assert!(next().expect("the end").is_trailers());
+    }
+}

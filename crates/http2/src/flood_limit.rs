@@ -1,0 +1,85 @@
+//! Rate limits for frames that cost the server work but serve no request, such as pings, resets and
+//! empty frames. The known HTTP/2 flood attacks are all built from these.
+
+use std::time::{Duration, Instant};
+
+/// Capacity of the token bucket.
+const UNITS_MAX: u32 = 10_000;
+
+/// Refill rate of the token bucket.
+const UNITS_PER_S: u32 = 5_000;
+
+/// Early pings tolerated before the connection is closed, as in grpc-go.
+const EARLY_PINGS_MAX: u32 = 2;
+
+/// Minimum ping interval for a client with no open streams, as in grpc-go.
+const IDLE_PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
+
+/// A token bucket for unproductive frames, plus grpc-go's ping policy.
+#[derive(Debug)]
+pub(crate) struct FloodLimit {
+    units: u32,
+    /// When the bucket was last refilled.
+    since: Option<Instant>,
+    now: Option<Instant>,
+    /// The time of the last ping.
+    last_ping: Option<Instant>,
+    early_pings: u32,
+    /// Whether we have sent headers or data since the last ping. If so, the next ping is never
+    /// early.
+    pub(crate) has_sent: bool,
+}
+
+impl Default for FloodLimit {
+    fn default() -> Self {
+        let (since, now, last_ping) = (None, None, None);
+        FloodLimit { units: UNITS_MAX, since, now, last_ping, early_pings: 0, has_sent: false }
+    }
+}
+
+/// The peer exceeded the flood limit.
+#[derive(Debug)]
+pub(crate) struct FloodLimitExceeded;
+
+impl FloodLimit {
+    pub(crate) fn set_now(&mut self, now: Instant) {
+        self.now = Some(now);
+        self.since.get_or_insert(now);
+    }
+
+    pub(crate) fn spend(&mut self, units: u32) -> Result<(), FloodLimitExceeded> {
+        if self.units < units {
+            let elapsed =
+                self.now.zip(self.since).map_or(Duration::ZERO, |(now, since)| now - since);
+            let refill = elapsed.as_millis() * u128::from(UNITS_PER_S) / 1000;
+            self.units = u128::from(UNITS_MAX).min(u128::from(self.units) + refill) as u32;
+            self.since = self.now;
+        }
+        self.units = self.units.checked_sub(units).ok_or(FloodLimitExceeded)?;
+        Ok(())
+    }
+
+    /// Refunds units after the peer has done something useful.
+    pub(crate) fn earn(&mut self, units: u32) {
+        self.units = UNITS_MAX.min(self.units + units);
+    }
+
+    /// Records a ping. Fails after too many early ones.
+    pub(crate) fn ping(
+        &mut self,
+        interval_min: Duration,
+        is_idle: bool,
+    ) -> Result<(), FloodLimitExceeded> {
+        let last = std::mem::replace(&mut self.last_ping, self.now);
+        if std::mem::take(&mut self.has_sent) {
+            self.early_pings = 0;
+            return Ok(());
+        }
+        let interval = if is_idle { IDLE_PING_INTERVAL } else { interval_min };
+        let elapsed = self.now.zip(last).map(|(now, last)| now - last);
+        if elapsed.is_some_and(|elapsed| elapsed < interval) {
+            self.early_pings += 1;
+        }
+        if self.early_pings > EARLY_PINGS_MAX { Err(FloodLimitExceeded) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,587 @@
+//! Checks client responses against the history: all writes in revision order, read from the logs at
+//! the end of a run. The checker computes the state at every revision, and verifies that:
+//!
+//! - Revisions have no gaps, and every acknowledged write is in the history, unchanged and at its
+//!   revision.
+//! - Every response matches the state at the revision in its header.
+//! - A response's revision is at least as high as any that a client saw before the request was
+//!   sent, and higher for a write. Together with the previous point, this is linearizability.
+//! - Watchers received every event in their range exactly once and in order (`watched`).
+//!
+//! Transactions are re-executed with the production code (`txn`) on the preceding state. So this
+//! checks ordering, atomicity and durability, but not the semantics of compares.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use bytes::Bytes;
+use cored_engine::request::{Error, Reply, ReplyBody, Request};
+use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::KeyValue;
+use cored_store::limits::Limits;
+use cored_store::redo::{Change, Write};
+use cored_store::txn;
+use cored_store::txn::gathered_state::{GatheredState, OwnedRow};
+use cored_store::types::{KeyRange, LeaseId, Revision};
+use pb::response_op::Response;
+use prost::Message as _;
+
+use super::leases::{Leases, Moment};
+use super::watch_checker::WatchChecker;
+
+/// A violated guarantee.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Violation(String);
+
+impl Violation {
+    pub(super) fn new(what: impl Into<String>) -> Violation {
+        Violation(what.into())
+    }
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl fmt::Debug for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// One revision of the history: its writes, and the lease whose revocation caused them, if any.
+#[derive(Clone)]
+pub(super) struct HistoryEntry {
+    pub(super) revision: Revision,
+    pub(super) ended: Option<LeaseId>,
+    pub(super) writes: Vec<Write>,
+}
+
+/// The keys at one revision, with their values.
+pub(super) type Rows = BTreeMap<Bytes, OwnedRow>;
+
+/// The state at every revision, from 1 on.
+#[derive(Debug)]
+pub(super) struct States {
+    at: Vec<Rows>,
+    pub(super) writes: BTreeMap<Revision, Vec<Write>>,
+}
+
+impl Default for States {
+    fn default() -> States {
+        States { at: vec![Rows::new(), Rows::new()], writes: BTreeMap::new() }
+    }
+}
+
+impl States {
+    pub(super) fn new(history: &[HistoryEntry]) -> Result<States, Violation> {
+        let mut states = States::default();
+        for HistoryEntry { revision, ended, writes } in history {
+            if *revision != states.latest().next() {
+                return Err(Violation::new(format!(
+                    "revision {revision} follows {}",
+                    states.latest()
+                )));
+            }
+            if let Some(lease) = ended {
+                let gone: Vec<&Bytes> = writes.iter().map(|write| &write.key).collect();
+                let held = keys_of_lease(states.at(revision.prev())?, *lease).collect();
+                expect_equal("keys deleted with their lease", &gone, &held)?;
+            }
+            states.push(writes.clone());
+        }
+        Ok(states)
+    }
+
+    pub(super) fn latest(&self) -> Revision {
+        Revision(self.at.len() as i64 - 1)
+    }
+
+    pub(super) fn push(&mut self, writes: Vec<Write>) {
+        let revision = self.latest().next();
+        let mut rows = self.at.last().expect("revision 1 at least").clone();
+        writes.iter().for_each(|write| apply(&mut rows, revision, write));
+        self.at.push(rows);
+        self.writes.insert(revision, writes);
+    }
+
+    /// Executes a transaction on the state at `before`. Returns its response and its writes.
+    pub(super) fn execute(
+        &self,
+        txn: &pb::TxnRequest,
+        before: Revision,
+        leases: BTreeSet<LeaseId>,
+    ) -> Result<(pb::TxnResponse, Vec<Write>), Violation> {
+        let mut model = GatheredState {
+            latest: self.at(before)?.clone(),
+            leases,
+            current: before,
+            limits: Limits::SMALL,
+            ..GatheredState::default()
+        };
+        for (_, revision) in txn::Footprint::of(txn).past {
+            if revision <= before {
+                model.past.insert(revision, self.at(revision)?.clone());
+            }
+        }
+        let plan = txn::plan(&model, txn).map_err(|rejection| {
+            Violation::new(format!("it should have been rejected: {rejection}"))
+        })?;
+        let executed = txn::execute(&mut model, txn, &plan, &mut || before.next());
+        Ok((executed.response, model.writes.to_vec()))
+    }
+
+    pub(super) fn at(&self, revision: Revision) -> Result<&Rows, Violation> {
+        usize::try_from(revision.0).ok().and_then(|at| self.at.get(at)).ok_or_else(|| {
+            Violation::new(format!("revision {revision} was acknowledged but is lost"))
+        })
+    }
+}
+
+fn apply(rows: &mut Rows, at: Revision, write: &Write) {
+    match &write.change {
+        Change::Put { value, create, version, lease } => {
+            let row = OwnedRow {
+                value: value.clone(),
+                create: *create,
+                modified: at,
+                version: *version,
+                lease: *lease,
+            };
+            rows.insert(write.key.clone(), row);
+        }
+        Change::Delete => {
+            rows.remove(&write.key);
+        }
+    }
+}
+
+/// A row as clients see it.
+pub(super) fn to_kv(key: &Bytes, row: &OwnedRow) -> KeyValue {
+    KeyValue {
+        key: key.clone(),
+        create_revision: row.create.0,
+        mod_revision: row.modified.0,
+        version: row.version,
+        value: row.value.clone(),
+        lease: row.lease.0,
+    }
+}
+
+/// The leases that a request refers to.
+fn leases_of(request: &Request) -> Vec<LeaseId> {
+    match request {
+        Request::LeaseGrant { id, .. }
+        | Request::LeaseRevoke { id, .. }
+        | Request::LeaseTimeToLive { id, .. } => vec![*id],
+        Request::LeaseKeepAlive { ids } => ids.clone(),
+        Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
+        _ => Vec::new(),
+    }
+}
+
+/// The keys that are attached to a lease, in ascending order.
+pub(super) fn keys_of_lease(rows: &Rows, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
+    rows.iter().filter(move |(_, row)| row.lease == lease).map(|(key, _)| key)
+}
+
+struct RecordedRequest {
+    request: Request,
+    when: Moment,
+    /// The request's leases, each with the time until which it was guaranteed to live.
+    leases: Vec<(LeaseId, Option<u64>)>,
+    /// The highest revision any client had seen when the request was sent.
+    floor: Revision,
+    reply: Option<Reply>,
+}
+
+/// Records client requests and their responses.
+#[derive(Default)]
+pub(super) struct Checker {
+    requests: BTreeMap<u64, RecordedRequest>,
+    watched: BTreeMap<u64, WatchChecker>,
+    highest_seen: Revision,
+    latest_compaction: Revision,
+    leases: Leases,
+    /// Whether the cluster always has one member.
+    is_alone: bool,
+    /// Number of requests and responses so far.
+    order: u64,
+}
+
+impl Checker {
+    pub(super) fn new(is_alone: bool) -> Checker {
+        Checker { is_alone, ..Checker::default() }
+    }
+
+    pub(super) fn requests(&mut self, id: u64, request: Request, now_ms: u64) {
+        let when = self.moment(now_ms);
+        match request {
+            Request::Compact { revision, .. } => {
+                self.latest_compaction = self.latest_compaction.max(Revision(revision));
+            }
+            Request::LeaseRevoke { id, .. } => self.leases.revoke_started(id, when),
+            _ => {}
+        }
+        let leases = leases_of(&request).into_iter();
+        let leases = leases.map(|lease| (lease, self.leases.until_ms(lease))).collect();
+        let floor = self.highest_seen;
+        self.requests.insert(id, RecordedRequest { request, when, leases, floor, reply: None });
+    }
+
+    fn moment(&mut self, now_ms: u64) -> Moment {
+        self.order += 1;
+        Moment { now_ms, order: self.order }
+    }
+
+    pub(super) fn request(&self, id: u64) -> Option<&Request> {
+        self.requests.get(&id).map(|requests| &requests.request)
+    }
+
+    /// Discards a request whose client has disconnected. In a cluster, it may still be on its way
+    /// to the leader.
+    pub(super) fn disconnected(&mut self, id: u64, now_ms: u64) {
+        if self.is_alone { self.lost(id, now_ms) } else { drop(self.requests.remove(&id)) }
+    }
+
+    /// Discards a request that will never execute.
+    pub(super) fn lost(&mut self, id: u64, now_ms: u64) {
+        let now = self.moment(now_ms);
+        if let Some(RecordedRequest { request: Request::LeaseRevoke { id, .. }, .. }) =
+            self.requests.remove(&id)
+        {
+            self.leases.revoke_finished(id, now);
+        }
+    }
+
+    /// Whether the request has succeeded.
+    pub(super) fn is_replied(&self, id: u64) -> bool {
+        self.requests.get(&id).is_some_and(|requests| requests.reply.is_some())
+    }
+
+    pub(super) fn highest_seen(&self) -> Revision {
+        self.highest_seen
+    }
+
+    pub(super) fn on_reply(
+        &mut self,
+        id: u64,
+        reply: Result<Reply, Error>,
+        now_ms: u64,
+    ) -> Result<(), Violation> {
+        self.check_lease_response(id, &reply, now_ms)?;
+        match reply {
+            Ok(reply) => {
+                let requests = self.requests.get_mut(&id).expect("asked before");
+                let is_fresh = match &requests.request {
+                    Request::Range(range) => !range.serializable,
+                    // Each member serves this from its own state, at whatever revision it has
+                    // reached.
+                    Request::HashKv { .. } => self.is_alone,
+                    _ => true,
+                };
+                if is_fresh && reply.revision < requests.floor {
+                    return Err(Violation::new(format!(
+                        "{:?} returned revision {}, but {} was seen earlier",
+                        requests.request, reply.revision, requests.floor
+                    )));
+                }
+                self.highest_seen = self.highest_seen.max(reply.revision);
+                requests.reply = Some(reply);
+            }
+            Err(
+                Error::Rejected(_)
+                | Error::Auth(_)
+                | Error::LeaseExists
+                | Error::NoLeader
+                | Error::Stopped
+                | Error::Member(_),
+            ) => {
+                self.lost(id, now_ms);
+            }
+            // The request may have executed, or may still do so. If it is a revocation, nothing
+            // more is expected of its lease.
+            Err(Error::LeaderChanged | Error::Timeout) => drop(self.requests.remove(&id)),
+            Err(error) => return Err(Violation::new(format!("unexpected error: {error}"))),
+        }
+        Ok(())
+    }
+
+    fn check_lease_response(
+        &mut self,
+        id: u64,
+        reply: &Result<Reply, Error>,
+        now_ms: u64,
+    ) -> Result<(), Violation> {
+        let now = self.moment(now_ms);
+        let RecordedRequest { request, when, leases, .. } = &self.requests[&id];
+        for (at, &(lease, until_ms)) in leases.iter().enumerate() {
+            let left_s = match (request, reply.as_ref().map(|reply| &reply.body)) {
+                (Request::LeaseRevoke { .. }, Ok(_)) => {
+                    self.leases.revoke_finished(lease, now);
+                    continue;
+                }
+                (Request::LeaseGrant { .. }, Ok(ReplyBody::Ttl(ttl_s))) => {
+                    self.leases.lives(lease, *ttl_s, *when);
+                    continue;
+                }
+                (Request::LeaseKeepAlive { .. }, Ok(ReplyBody::Ttls(ttls_s))) => {
+                    if ttls_s[at] > 0 {
+                        self.leases.lives(lease, ttls_s[at], *when);
+                        continue;
+                    }
+                    None
+                }
+                (Request::LeaseTimeToLive { .. }, Ok(ReplyBody::TimeToLive { ttl_s, .. })) => {
+                    (*ttl_s >= 0).then_some(*ttl_s)
+                }
+                (Request::Put(_), Err(Error::Rejected(txn::TxnError::LeaseNotFound))) => None,
+                _ => continue,
+            };
+            self.leases.on_reply(lease, left_s, until_ms, *when, now)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn watch_opened(&mut self, stream: u64, create: pb::WatchCreateRequest) {
+        self.watched.insert(stream, WatchChecker::new(create));
+    }
+
+    pub(super) fn watch_closed(&mut self, stream: u64) {
+        if let Some(watched) = self.watched.get_mut(&stream) {
+            watched.close();
+        }
+    }
+
+    pub(super) fn watch_cancel_requested(&mut self, stream: u64) {
+        if let Some(watched) = self.watched.get_mut(&stream) {
+            watched.cancel_requested();
+        }
+    }
+
+    pub(super) fn watched(
+        &mut self,
+        stream: u64,
+        response: pb::WatchResponse,
+    ) -> Result<(), Violation> {
+        // Unknown streams are ignored.
+        let Some(watched) = self.watched.get_mut(&stream) else { return Ok(()) };
+        if let Some(header) = &response.header {
+            self.highest_seen = self.highest_seen.max(Revision(header.revision));
+        }
+        watched.heard(response)
+    }
+
+    /// Called once the cluster is idle. Watchers must have received all events up to `watermark`.
+    pub(super) fn at_rest(&mut self, watermark: Revision) -> Result<(), Violation> {
+        self.highest_seen = self.highest_seen.max(watermark);
+        self.watched.values_mut().try_for_each(|watched| watched.at_rest(watermark))
+    }
+
+    /// Checks all responses and events against the history.
+    pub(super) fn finish(&self, history: &[HistoryEntry]) -> Result<(), Violation> {
+        let states = States::new(history)?;
+        states.at(self.highest_seen)?;
+        let mut taken = BTreeSet::new();
+        for requests in self.requests.values() {
+            if let Some(reply) = &requests.reply {
+                check(requests, reply, &states, &mut taken).map_err(|violation| {
+                    Violation::new(format!("{:?}: {violation}\n{reply:?}", requests.request))
+                })?;
+            }
+        }
+        let compacted = self.latest_compaction;
+        self.watched.values().try_for_each(|watched| watched.finish(&states, compacted))
+    }
+}
+
+fn expect_equal<T: PartialEq + fmt::Debug>(
+    what: &str,
+    on_reply: &T,
+    expected: &T,
+) -> Result<(), Violation> {
+    if on_reply == expected {
+        return Ok(());
+    }
+    Err(Violation::new(format!("{what}: got{on_reply:?}, expected {expected:?}")))
+}
+
+/// The request as a transaction, if it is a write or a transaction.
+pub(super) fn as_txn(request: &Request) -> Option<pb::TxnRequest> {
+    use pb::request_op::Request as Op;
+    let op = match request {
+        Request::Txn(txn) => return Some(txn.clone()),
+        Request::Put(put) => Op::RequestPut(put.clone()),
+        Request::DeleteRange(delete) => Op::RequestDeleteRange(delete.clone()),
+        _ => return None,
+    };
+    let success = vec![pb::RequestOp { request: Some(op) }];
+    Some(pb::TxnRequest { success, ..Default::default() })
+}
+
+/// The reply as a transaction response.
+fn as_response(body: &ReplyBody) -> Option<pb::TxnResponse> {
+    let response = match body {
+        ReplyBody::Txn(txn) => return Some(txn.clone()),
+        ReplyBody::Put(put) => Response::ResponsePut(put.clone()),
+        ReplyBody::DeleteRange(delete) => Response::ResponseDeleteRange(delete.clone()),
+        _ => return None,
+    };
+    let responses = vec![pb::ResponseOp { response: Some(response) }];
+    Some(pb::TxnResponse { succeeded: true, responses, ..Default::default() })
+}
+
+fn wrote(response: &pb::TxnResponse) -> bool {
+    response.responses.iter().any(|op| match &op.response {
+        Some(Response::ResponsePut(_)) => true,
+        Some(Response::ResponseDeleteRange(delete)) => delete.deleted > 0,
+        Some(Response::ResponseTxn(txn)) => wrote(txn),
+        _ => false,
+    })
+}
+
+fn check(
+    requests: &RecordedRequest,
+    reply: &Reply,
+    states: &States,
+    taken: &mut BTreeSet<Revision>,
+) -> Result<(), Violation> {
+    let at = reply.revision;
+    if let (Some(txn), Some(on_reply)) = (as_txn(&requests.request), as_response(&reply.body)) {
+        return check_txn(requests, &txn, on_reply, at, states, taken);
+    }
+    match (&requests.request, &reply.body) {
+        (Request::Range(request), ReplyBody::Range(reply)) => {
+            let read_at = if request.revision > 0 { Revision(request.revision) } else { at };
+            let mut on_reply = pb::RangeResponse::decode(&reply.kvs[..]).expect("well encoded");
+            (on_reply.count, on_reply.more) = (reply.count, reply.more);
+            expect_equal("range", &on_reply, &range(request, states.at(read_at)?))
+        }
+        (Request::LeaseRevoke { id, .. }, _) => {
+            expect_equal("keys of a revoked lease", &keys_of_lease(states.at(at)?, *id).count(), &0)
+        }
+        (Request::LeaseTimeToLive { id, .. }, ReplyBody::TimeToLive { ttl_s, keys, .. }) => {
+            let held: Vec<Bytes> = keys_of_lease(states.at(at)?, *id).cloned().collect();
+            // A nonexistent lease reports no keys, and none may be attached to it.
+            let what = if *ttl_s < 0 { "keys of a lease that is gone" } else { "keys of a lease" };
+            expect_equal(what, keys, &held)
+        }
+        (Request::HashKv { .. }, ReplyBody::Hash { hash, compact_revision, hash_revision }) => {
+            let (at, compacted) = (Revision(*hash_revision), Revision(*compact_revision));
+            expect_equal("digest", hash, &digest(states, at, compacted))
+        }
+        _ => states.at(at).map(drop),
+    }
+}
+
+fn check_txn(
+    requests: &RecordedRequest,
+    txn: &pb::TxnRequest,
+    mut on_reply: pb::TxnResponse,
+    at: Revision,
+    states: &States,
+    taken: &mut BTreeSet<Revision>,
+) -> Result<(), Violation> {
+    let wrote = wrote(&on_reply);
+    let before = if wrote { at.prev() } else { at };
+    if wrote && at <= requests.floor {
+        return Err(Violation::new(format!("written at {at}, not above {}", requests.floor)));
+    }
+    if wrote && !taken.insert(at) {
+        return Err(Violation::new(format!("two writes at {at}")));
+    }
+    let leases = (1..=3).map(LeaseId).collect();
+    let (mut response, writes) = states.execute(txn, before, leases)?;
+    strip_headers(&mut on_reply);
+    strip_headers(&mut response);
+    expect_equal("response", &on_reply, &response)?;
+    if wrote {
+        expect_equal("writes", &states.writes.get(&at), &Some(&writes))?;
+    }
+    Ok(())
+}
+
+fn strip_headers(response: &mut pb::TxnResponse) {
+    response.header = None;
+    for op in &mut response.responses {
+        match &mut op.response {
+            Some(Response::ResponseRange(range)) => range.header = None,
+            Some(Response::ResponsePut(put)) => put.header = None,
+            Some(Response::ResponseDeleteRange(delete)) => delete.header = None,
+            Some(Response::ResponseTxn(txn)) => strip_headers(txn),
+            None => {}
+        }
+    }
+}
+
+fn range(request: &pb::RangeRequest, rows: &Rows) -> pb::RangeResponse {
+    let keys = KeyRange::from_request(&request.key, &request.range_end);
+    let inside = rows.iter().filter(|(key, _)| keys.contains(key));
+    let kvs: Vec<KeyValue> = inside.map(|(key, row)| to_kv(key, row)).collect();
+    let mut response = pb::RangeResponse { count: kvs.len() as i64, ..Default::default() };
+    if !request.count_only {
+        let passes = |kv: &KeyValue| {
+            txn::passes_filters(request, Revision(kv.create_revision), modified(kv))
+        };
+        response.kvs = kvs;
+        response.kvs.retain(passes);
+        txn::sort_and_limit(request, &mut response);
+    }
+    response
+}
+
+fn modified(kv: &KeyValue) -> Revision {
+    Revision(kv.mod_revision)
+}
+
+/// The expected HashKV result at revision `at`, after a compaction at `compacted`. Writes up to the
+/// compaction count only if their value is still live at `at`. If no key is live at `at`, those
+/// that were live at the compaction count instead.
+fn digest(states: &States, at: Revision, compacted: Revision) -> u32 {
+    let values_at = |at: Revision| {
+        let mut latest = BTreeMap::new();
+        for (revision, writes) in states.writes.range(..=at) {
+            latest.extend(
+                (0_u64..).zip(writes).map(|(sub, write)| (&write.key, (*revision, sub, write))),
+            );
+        }
+        latest.retain(|_, (_, _, write)| write.change != Change::Delete);
+        latest
+    };
+    let mut left = values_at(at);
+    if left.is_empty() {
+        left = values_at(at.min(compacted));
+    }
+    let mut crc = crc32c::crc32c(b"key");
+    for (revision, writes) in states.writes.range(..=at) {
+        for (sub, write) in (0_u64..).zip(writes) {
+            let is_left =
+                left.get(&write.key).is_some_and(|left| (left.0, left.1) == (*revision, sub));
+            if *revision <= compacted && !is_left {
+                continue;
+            }
+            let mut record = revision.0.to_be_bytes().to_vec();
+            record.push(b'_');
+            record.extend_from_slice(&sub.to_be_bytes());
+            let kv = match &write.change {
+                Change::Put { value, create, version, lease } => KeyValue {
+                    key: write.key.clone(),
+                    create_revision: create.0,
+                    mod_revision: revision.0,
+                    version: *version,
+                    value: value.clone(),
+                    lease: lease.0,
+                },
+                Change::Delete => {
+                    record.push(b't');
+                    KeyValue { key: write.key.clone(), ..Default::default() }
+                }
+            };
+            record.extend_from_slice(&kv.encode_to_vec());
+            crc = crc32c::crc32c_append(crc, &record);
+        }
+    }
+    crc
+}

@@ -1,0 +1,318 @@
+//! On a corrupt image, every read must return the correct result or an error, and must not panic.
+
+use super::*;
+use crate::mvcc::base::CorruptionKind;
+
+const SIZES: BlockSizes = BlockSizes { block: 3_000, part: 1_000 };
+
+/// A history with tombstones and leases that fills several blocks. One key spans multiple blocks.
+fn sample(seed: u64, revisions: i64, keys: usize) -> (Model, Revision) {
+    let (mut model, mut random) = (Model::default(), Random::new(seed));
+    for revision in 2..revisions {
+        model.write(&mut random, Revision(revision), keys);
+    }
+    for revision in revisions..revisions + 20 {
+        model.put(&mut random, b"k-with-a-long-history", (Revision(revision), 0));
+    }
+    (model, Revision(revisions + 20))
+}
+
+/// An image in which no key spans multiple blocks, and its revision.
+fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
+    let (model, at) = sample(2, 200, 100);
+    let (rows, bytes) = blocks(&model, BlockSizes { part: 1 << 20, ..SIZES });
+    assert!(rows.len() > 3 && rows.iter().all(|row| row.keys > 0));
+    (rows, bytes, at)
+}
+
+/// The results of all read methods for these keys; `None` for an error.
+fn read_results(base: &Base, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<Row>>> {
+    let one = |found: Result<Option<VersionRef<'_>>, CorruptBlock>| {
+        found.ok().map(|found| found.map(row).into_iter().collect::<Vec<Row>>())
+    };
+    let number = |n: u64| vec![Row { at: (Revision(n as i64), 0), ..empty_row() }];
+    let mut all = Vec::new();
+    for key in keys {
+        all.push(one(base.latest(key)));
+        all.push(one(base.get_at(key, at)));
+        all.push(one(base.version_at(key, (at, 0))));
+        all.push(base.rank(key).ok().map(number));
+    }
+    let range = KeyRange { start: keys[keys.len() / 3].clone(), end: None };
+    for range in [range, KeyRange::all()] {
+        let mut rows = Some(Vec::new());
+        let mut cursor = base.cursor(&range);
+        loop {
+            match cursor.peek() {
+                Ok(None) => break,
+                Ok(Some(key)) => {
+                    let seen = [key.latest(), key.at(at)].into_iter().flatten();
+                    let seen: Vec<Row> = key.versions().chain(seen).map(row).collect();
+                    rows.iter_mut().for_each(|rows| rows.extend(seen.clone()));
+                }
+                Err(_) => rows = None,
+            }
+            cursor.advance();
+        }
+        all.push(rows);
+        for from in [Revision::ZERO, at] {
+            let ranges = [range.clone()];
+            let history = base.history(&ranges, from, Revision::MAX);
+            all.push(history.map(|v| v.map(row)).collect::<Result<_, _>>().ok());
+        }
+    }
+    let mut leased = Vec::new();
+    let mut each = |key: &[u8], lease| leased.push(Row { key: key.to_vec(), lease, ..empty_row() });
+    let whole = base.leased(&mut each).is_ok();
+    all.push(whole.then_some(leased));
+    all
+}
+
+fn empty_row() -> Row {
+    let (key, value, lease) = (Vec::new(), Vec::new(), LeaseId::NONE);
+    Row { key, value, create: Revision::ZERO, at: (Revision::ZERO, 0), version: 0, lease }
+}
+
+fn some_keys(model: &Model) -> Vec<Vec<u8>> {
+    let known = model.keys.keys().cloned();
+    known.clone().chain(known.step_by(7).map(|key| [&key[..], b"~"].concat())).collect()
+}
+
+/// Counts the errors, and asserts that all other results are correct.
+fn count_errors(expected: &[Option<Vec<Row>>], actual: &[Option<Vec<Row>>]) -> usize {
+    assert_eq!(expected.len(), actual.len());
+    for (expected, actual) in expected.iter().zip(actual) {
+        assert!(actual.is_none() || actual == expected, "{actual:?} is not {expected:?}");
+    }
+    actual.iter().filter(|result| result.is_none()).count()
+}
+
+#[test]
+fn every_bit_flip_in_a_small_image_is_detected() {
+    let (model, at) = sample(1, 90, 60);
+    let (rows, bytes) = blocks(&model, SIZES);
+    assert!(rows.len() > 3 && rows.iter().any(|row| row.keys == 0), "several kinds of blocks");
+    let keys = some_keys(&model);
+    let expected = read_results(&open(at, rows.clone(), bytes.clone()).expect("intact"), &keys, at);
+    assert_eq!(count_errors(&expected, &expected), 0);
+    for row in &rows {
+        let start = row.offset as usize;
+        for bit in 0..row.len as usize * 8 {
+            let mut bytes = bytes.clone();
+            bytes[start + bit / 8] ^= 1 << (bit % 8);
+            let base = open(at, rows.clone(), bytes).expect("open reads no block");
+            // Calling every method is slow, so do it only for a sample of the bits.
+            if bit % 61 == 0 {
+                assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
+            } else {
+                assert!(base.touch(&KeyRange::single(&row.first_key)).is_err());
+            }
+            let fault = base.fault().expect("the fault is recorded");
+            assert_eq!((fault.offset, fault.why), (row.offset, CorruptionKind::Checksum));
+        }
+    }
+}
+
+/// Flips every `step`th bit of an image of 256 KiB, and reads a key of the block.
+fn flip_large(step: usize) {
+    let (mut model, mut random) = (Model::default(), Random::new(3));
+    for n in 0..900 {
+        let at = (Revision(n + 2), 0);
+        let (create, lease) = (at.0, LeaseId(n % 3));
+        let value = (0..256).map(|_| random.index(256) as u8).collect();
+        let key = format!("/registry/pods/{n:05}").into_bytes();
+        model.push(Row { key, value, create, at, version: 1, lease });
+    }
+    let at = Revision(1_000);
+    let (rows, bytes) = blocks(&model, PRODUCTION_SIZES);
+    assert_eq!(rows.len(), 1);
+    assert!(rows[0].len > 256 << 10);
+    let mut random = Random::new(step as u64);
+    let mut bytes = bytes;
+    for bit in (0..bytes.len() * 8).step_by(step) {
+        bytes[bit / 8] ^= 1 << (bit % 8);
+        let base = open(at, rows.clone(), std::mem::take(&mut bytes)).expect("open reads no block");
+        let key = format!("/registry/pods/{:05}", random.index(900)).into_bytes();
+        let why = base.latest(&key).map_err(|corrupt| corrupt.why);
+        assert_eq!(why, Err(CorruptionKind::Checksum));
+        bytes = base.files[0].bytes().to_vec();
+        bytes[bit / 8] ^= 1 << (bit % 8);
+    }
+}
+
+#[test]
+fn sampled_bit_flips_in_a_large_image_are_detected() {
+    flip_large(1_009);
+}
+
+#[test]
+#[ignore = "takes minutes: flips each of two million bits"]
+fn every_bit_flip_in_a_large_image_is_detected() {
+    flip_large(1);
+}
+
+#[test]
+fn corrupt_blocks_with_valid_checksums_do_not_panic() {
+    let (mut accepted, mut rejected) = (0, 0);
+    for seed in 0..4 {
+        let (model, at) = sample(seed, 40, 25);
+        let (rows, bytes) = blocks(&model, SIZES);
+        let keys = some_keys(&model);
+        for number in 0..rows.len() {
+            let start = rows[number].offset as usize;
+            let end = start + rows[number].len as usize;
+            for bit in (start * 8..end * 8).step_by(if seed == 0 { 1 } else { 13 }) {
+                let (mut rows, mut bytes) = (rows.clone(), bytes.clone());
+                bytes[bit / 8] ^= 1 << (bit % 8);
+                rows[number].crc = crc32c::crc32c(&bytes[start..end]);
+                let base = open(at, rows, bytes).expect("open reads no block");
+                match base.check_block(number) {
+                    Ok(()) => accepted += 1,
+                    Err(corrupt) => {
+                        assert_ne!(corrupt.why, CorruptionKind::Checksum);
+                        rejected += 1;
+                    }
+                }
+                // Results may differ. The only requirement is that nothing panics.
+                if bit % 11 == 0 {
+                    read_results(&base, &keys, at);
+                }
+            }
+        }
+    }
+    // Without the checksum, bit flips in values, leases and most keys are undetectable.
+    assert!(accepted > 0 && rejected > accepted / 2, "{rejected} rejected, {accepted} accepted");
+}
+
+#[test]
+fn random_corruption_does_not_panic() {
+    let mut random = Random::new(11);
+    let (model, at) = sample(1, 90, 60);
+    let (rows, bytes) = blocks(&model, SIZES);
+    for _ in 0..3_000 {
+        let (mut rows, mut bytes) = (rows.clone(), bytes.clone());
+        let number = random.index(rows.len());
+        let (start, len) = (rows[number].offset as usize, rows[number].len as usize);
+        // The archive's root is at its end, so concentrate the corruption there.
+        let most = if random.percent(80) { len.min(100) } else { len };
+        for _ in 0..1 + random.index(8) {
+            let byte = start + len - 1 - random.index(most);
+            bytes[byte] = [0, 1, 0x7f, 0x80, 0xff, random.index(256) as u8][random.index(6)];
+        }
+        rows[number].crc = crc32c::crc32c(&bytes[start..start + len]);
+        let base = open(at, rows, bytes).expect("open reads no block");
+        read_results(&base, &some_keys(&model), at);
+    }
+}
+
+#[test]
+fn misplaced_and_missing_blocks_are_rejected() {
+    let (model, at) = sample(2, 200, 100);
+    let (rows, bytes) = blocks(&model, SIZES);
+    let keys = some_keys(&model);
+    let expected = read_results(&open(at, rows.clone(), bytes.clone()).expect("intact"), &keys, at);
+
+    // A descriptor that points at another block, without and with its checksum.
+    for a in 0..rows.len() {
+        for b in (0..rows.len()).filter(|b| *b != a) {
+            let mut wrong = rows.clone();
+            (wrong[a].offset, wrong[a].len) = (rows[b].offset, rows[b].len);
+            let base = open(at, wrong.clone(), bytes.clone()).expect("open reads no block");
+            assert_eq!(base.check_block(a).map_err(|c| c.why), Err(CorruptionKind::Checksum));
+            wrong[a].crc = rows[b].crc;
+            let base = open(at, wrong, bytes.clone()).expect("open reads no block");
+            assert!(base.check_block(a).is_err());
+            assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
+        }
+    }
+
+    // Descriptors out of order.
+    let mut wrong = rows.clone();
+    wrong.swap(0, 1);
+    assert_eq!(
+        open(at, wrong, bytes.clone()).map_err(|c| c.why).err(),
+        Some(CorruptionKind::OutOfOrder)
+    );
+
+    // A multi-block key without its last block.
+    let part = rows.iter().position(|row| row.keys == 0).expect("a key in several blocks");
+    let wrong = rows[..=part].to_vec();
+    assert_eq!(
+        open(at, wrong, bytes.clone()).map_err(|c| c.why).err(),
+        Some(CorruptionKind::OutOfOrder)
+    );
+
+    // A zeroed block, and a truncated file.
+    for row in &rows {
+        let mut zeros = bytes.clone();
+        zeros[row.offset as usize..][..row.len as usize].fill(0);
+        let base = open(at, rows.clone(), zeros).expect("open reads no block");
+        assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
+        let short = bytes[..row.offset as usize + row.len as usize - 1].to_vec();
+        assert_eq!(
+            open(at, rows.clone(), short).map_err(|c| c.why).err(),
+            Some(CorruptionKind::Truncated)
+        );
+    }
+    let mut far = rows.clone();
+    far[0].offset = u64::MAX - 5;
+    assert_eq!(
+        open(at, far, bytes.clone()).map_err(|c| c.why).err(),
+        Some(CorruptionKind::Truncated)
+    );
+    let mut other = rows.clone();
+    other[1].file = 2;
+    let corrupt = open(at, other, bytes).expect_err("no such file");
+    assert_eq!(corrupt.to_string(), "block 1 at byte 4096 of file 2: the file is missing");
+}
+
+#[test]
+fn a_wrong_descriptor_is_detected() {
+    type Mutation = fn(&mut BlockRef);
+    let mutations: &[Mutation] = &[
+        |row| row.keys += 1,
+        |row| row.live += 1,
+        |row| row.live -= 1,
+        |row| row.versions += 1,
+        |row| row.leased ^= 1,
+        |row| row.bytes += 1,
+        |row| row.oldest.0 -= 1,
+        |row| row.latest.0 += 1,
+        |row| row.garbage_from = row.garbage_from.next(),
+        |row| row.first_key.push(0),
+        |row| _ = row.first_key.pop(),
+    ];
+    let (rows, bytes, at) = without_parts();
+    for mutate in mutations {
+        let mut rows = rows.clone();
+        mutate(&mut rows[1]);
+        match open(at, rows, bytes.clone()) {
+            Err(corrupt) => assert_eq!(corrupt.why, CorruptionKind::OutOfOrder),
+            Ok(base) => assert!(base.check_block(1).is_err()),
+        }
+    }
+    // Some versions are newer than the base's revision.
+    let base = open(Revision(30), rows, bytes).expect("open reads no block");
+    assert!((0..base.blocks().len()).any(|n| base.check_block(n).is_err()));
+}
+
+#[test]
+fn the_first_fault_is_retained() {
+    let (rows, mut bytes, at) = without_parts();
+    for row in [&rows[0], &rows[2]] {
+        bytes[row.offset as usize + 5] ^= 1;
+    }
+    let base = open(at, rows.clone(), bytes).expect("open reads no block");
+    assert_eq!((base.fault(), base.touch(&KeyRange::single(&rows[1].first_key))), (None, Ok(())));
+    let third = base.check_block(2).expect_err("corrupt");
+    let first = base.touch(&KeyRange::all()).expect_err("corrupt");
+    assert_eq!((third.block, first.block), (2, 0));
+    assert_eq!(base.fault(), Some(third));
+    // Reading the same block again gives the same error, and a cursor skips it.
+    assert_eq!(base.latest(&rows[0].first_key).err(), Some(first.clone()));
+    let mut cursor = base.cursor(&KeyRange::all());
+    assert_eq!(cursor.peek().err(), Some(first));
+    cursor.advance();
+    let next = cursor.peek().expect("intact").expect("a key");
+    assert_eq!(next.key(), rows[1].first_key);
+}

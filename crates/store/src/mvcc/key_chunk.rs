@@ -1,0 +1,89 @@
+//! Moves keys and their history between shards in bounded chunks. The keys are not read while they
+//! move.
+
+use std::fmt;
+
+use super::Store;
+use super::layer::LowerVersion;
+use super::slots::KeyEntry;
+use crate::types::KeyRange;
+
+/// Keys in transit between two stores.
+///
+/// A key with many versions may span several chunks, oldest versions first, so chunks must be
+/// imported in export order.
+pub struct KeyChunk {
+    parts: Vec<ChunkPart>,
+    bytes: usize,
+}
+
+struct ChunkPart {
+    entry: KeyEntry,
+    /// The key's version in the base. It does not move, since all shards share the base.
+    lower: LowerVersion,
+}
+
+impl fmt::Debug for KeyChunk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Piece")
+            .field("keys", &self.parts.len())
+            .field("bytes", &self.bytes)
+            .finish_non_exhaustive()
+    }
+}
+
+impl KeyChunk {
+    /// True if the range had no keys left.
+    pub fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Memory used by its versions.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+const _: () = {
+    const fn is_send<T: Send>() {}
+    is_send::<KeyChunk>();
+};
+
+impl Store {
+    /// Removes the first keys in `range` with their versions, exceeding `max_bytes` by at most one
+    /// version. Call it until the range has no [first key](Store::first_key). O(log n) per version.
+    pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> KeyChunk {
+        let mut chunk = KeyChunk { parts: Vec::new(), bytes: 0 };
+        while chunk.bytes <= max_bytes
+            && let Some(slot) = self.active.first_slot(range)
+        {
+            let mut moved = KeyEntry::new(self.active.slots.key(slot));
+            let lower = self.active.lower_version(slot);
+            while chunk.bytes <= max_bytes && !self.active.slots.get(slot).versions.is_empty() {
+                let version = self.active.pop_oldest(slot);
+                chunk.bytes += version.stats().block_bytes as usize;
+                moved.versions.push(version);
+            }
+            if self.active.slots.get(slot).versions.is_empty() {
+                self.active.take_entry(slot);
+            }
+            chunk.bytes += moved.frame_bytes();
+            chunk.parts.push(ChunkPart { entry: moved, lower });
+        }
+        chunk
+    }
+
+    /// Adds the keys that another store exported. Garbage below this store's collection bound is
+    /// dropped immediately.
+    pub fn import(&mut self, chunk: KeyChunk) {
+        for ChunkPart { mut entry, lower } in chunk.parts {
+            let mut slot = self.active.locate(entry.key());
+            while let Some(version) = entry.versions.pop_oldest() {
+                let at = version.position();
+                slot = Ok(self.active.push(at, entry.key(), slot, version, lower));
+                self.highest = self.highest.max(at.0);
+            }
+            self.prune(slot.expect("a part has a version"), usize::MAX);
+        }
+    }
+}

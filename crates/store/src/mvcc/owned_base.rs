@@ -1,0 +1,301 @@
+//! A store's view of the base, restricted to the key ranges that it owns.
+//!
+//! A corrupt block reads as empty. The base records the fault, and the engine checks for it before
+//! it responds to a request.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::base::{self, Base, BlockRef, CorruptBlock, History, HistoryMerge, KeyRef};
+use super::layer::LowerVersion;
+use super::{Position, VersionRef};
+use crate::types::{KeyRange, LeaseId, Revision};
+
+/// Up to this many changes are always counted individually, even if the range has fewer keys.
+const CHANGES_MIN: usize = 1024;
+
+pub(super) struct OwnedBase {
+    base: Option<Arc<Base>>,
+    /// Sorted and disjoint.
+    owned: Vec<KeyRange>,
+    sizes: OwnedSizes,
+}
+
+/// Sizes of the blocks whose first key is owned, so that a block shared by several stores is
+/// counted once.
+#[derive(Clone, Copy, Default)]
+struct OwnedSizes {
+    file_bytes: u64,
+    logical_bytes: u64,
+    bytes_in_use: u64,
+    /// Average key and value bytes per version, over the whole base.
+    average_bytes: u64,
+}
+
+impl Default for OwnedBase {
+    fn default() -> OwnedBase {
+        OwnedBase { base: None, owned: vec![KeyRange::all()], sizes: OwnedSizes::default() }
+    }
+}
+
+impl OwnedBase {
+    /// Sets a new base and returns the old one.
+    pub(super) fn set(&mut self, base: Arc<Base>, collected: Revision) -> Option<Arc<Base>> {
+        let before = self.base.replace(base);
+        self.measure(collected);
+        before
+    }
+
+    pub(super) fn own(&mut self, ranges: Vec<KeyRange>, collected: Revision) {
+        self.owned = ranges;
+        self.owned.retain(|range| !range.is_empty());
+        self.owned.sort_unstable();
+        self.measure(collected);
+    }
+
+    pub(super) fn get(&self) -> Option<&Arc<Base>> {
+        self.base.as_ref()
+    }
+
+    pub(super) fn is_some(&self) -> bool {
+        self.base.is_some()
+    }
+
+    /// The base's revision, or zero if there is no base.
+    pub(super) fn at(&self) -> Revision {
+        self.base.as_ref().map_or(Revision::ZERO, |base| base.at())
+    }
+
+    /// Size of the owned blocks, including garbage.
+    pub(super) fn file_bytes(&self) -> usize {
+        self.sizes.file_bytes as usize
+    }
+
+    /// Key and value bytes, including garbage.
+    pub(super) fn logical_bytes(&self) -> usize {
+        self.sizes.logical_bytes as usize
+    }
+
+    /// Key and value bytes, minus estimated garbage.
+    pub(super) fn bytes_in_use(&self) -> usize {
+        self.sizes.bytes_in_use as usize
+    }
+
+    /// An average-sized stand-in for a live version in the base.
+    pub(super) fn average(&self) -> LowerVersion {
+        let bytes = self.sizes.average_bytes as usize;
+        LowerVersion { live: self.base.is_some(), bytes }
+    }
+
+    pub(super) fn touch(&self, range: &KeyRange) -> Result<(), CorruptBlock> {
+        let Some(base) = &self.base else { return Ok(()) };
+        self.parts(range).iter().try_for_each(|part| base.touch(part))
+    }
+
+    /// The latest version of `key` at or before `at`; it may be a tombstone.
+    pub(super) fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
+        let base = self.of(key)?;
+        let found = if at >= base.at() { base.latest(key) } else { base.get_at(key, at) };
+        found.unwrap_or_default()
+    }
+
+    pub(super) fn version_at(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
+        self.of(key)?.version_at(key, position).unwrap_or_default()
+    }
+
+    /// The number of live keys in `range`. O(log n).
+    pub(super) fn live(&self, range: &KeyRange) -> i64 {
+        let Some(base) = &self.base else { return 0 };
+        let live = |part: KeyRange| {
+            let start = base.rank(&part.start).ok()?;
+            let end = part.end.map_or(Some(base.live()), |end| base.rank(&end).ok())?;
+            Some(end.saturating_sub(start) as i64)
+        };
+        self.parts(range).into_iter().filter_map(live).sum()
+    }
+
+    /// The number of keys in `range` that are live at `at`, or `None` if counting takes more than
+    /// about `steps_max` steps. O(log n + versions above `at`) or O(keys in the range), whichever
+    /// is less.
+    pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
+        let Some(base) = &self.base else { return Some(0) };
+        let latest = self.live(range);
+        let is_live = |version: Option<VersionRef<'_>>| version.is_some_and(|v| !v.is_tombstone());
+        let changes_max = CHANGES_MIN.max(latest as usize).min(steps_max);
+        let mut changed = BTreeSet::new();
+        let above = base.history(&self.parts(range), at.next(), Revision::MAX);
+        for (step, version) in above.flatten().enumerate() {
+            if step > changes_max {
+                let (mut live, mut steps) = (0, 0);
+                let mut keys = self.keys(range);
+                while let Some(key) = keys.peek() {
+                    if steps == steps_max {
+                        return None;
+                    }
+                    steps += 1;
+                    live += i64::from(is_live(key.at(at)));
+                    keys.advance();
+                }
+                return Some(live);
+            }
+            changed.insert(version.key);
+        }
+        let change = |key: &&[u8]| {
+            let (now, before) = (base.latest(key), base.get_at(key, at));
+            i64::from(is_live(now.unwrap_or_default()))
+                - i64::from(is_live(before.unwrap_or_default()))
+        };
+        Some(latest - changed.iter().map(change).sum::<i64>())
+    }
+
+    /// Visits versions in position order until `each` returns false. Returns whether to continue
+    /// with the next layer.
+    pub(super) fn history(
+        &self,
+        range: &KeyRange,
+        from: Position,
+        through: Revision,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> bool {
+        let Some(base) = &self.base else { return true };
+        base.history_from(&self.parts(range), from, through.min(base.at())).flatten().all(each)
+    }
+
+    /// Iterates over all owned versions in position order, resuming from `left` if given.
+    pub(super) fn walk(
+        &self,
+        left: Option<HistoryMerge>,
+        from: Position,
+        through: Revision,
+    ) -> Option<History<'_>> {
+        let base = self.base.as_ref()?;
+        let begin =
+            || base.history_from(&self.parts(&KeyRange::all()), from, through.min(base.at()));
+        Some(left.map_or_else(begin, |left| base.resume(left)))
+    }
+
+    pub(super) fn keys(&self, range: &KeyRange) -> OwnedKeys<'_> {
+        let mut parts = self.parts(range).into_iter();
+        let cursor = self.base.as_ref().zip(parts.next()).map(|(base, part)| base.cursor(&part));
+        OwnedKeys { owned: self, whole: true, cursor, parts }
+    }
+
+    /// The base, if `key` is owned.
+    fn of(&self, key: &[u8]) -> Option<&Base> {
+        let base = self.base.as_deref()?;
+        let count = self.owned.partition_point(|range| range.start.as_slice() <= key);
+        self.owned[..count].last().filter(|range| range.contains(key)).map(|_| base)
+    }
+
+    /// Visits every owned key whose latest version has a lease.
+    pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), CorruptBlock> {
+        let Some(base) = &self.base else { return Ok(()) };
+        base.leased(&mut |key, lease| {
+            if self.of(key).is_some() {
+                visit(key, lease);
+            }
+        })
+    }
+
+    /// The owned parts of `range`, in key order.
+    fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
+        if self.base.is_none() {
+            return Vec::new();
+        }
+        self.owned.iter().filter_map(|owned| owned.intersect(range)).collect()
+    }
+
+    /// Recomputes the sizes. Garbage up to `collected` no longer counts as in use, although it
+    /// stays until the next checkpoint. O(blocks).
+    pub(super) fn measure(&mut self, collected: Revision) {
+        let Some(base) = &self.base else { return };
+        let mut sizes = OwnedSizes {
+            average_bytes: base.logical_bytes() / base.versions().max(1),
+            ..OwnedSizes::default()
+        };
+        for range in &self.owned {
+            let blocks = base.blocks();
+            let first = blocks.partition_point(|row| row.first_key < range.start);
+            let own = |row: &&BlockRef| {
+                range.end.as_deref().is_none_or(|end| row.first_key.as_slice() < end)
+            };
+            for row in blocks[first..].iter().take_while(own) {
+                sizes.file_bytes += u64::from(row.len);
+                sizes.logical_bytes += row.bytes;
+                sizes.bytes_in_use += row.bytes - garbage_bytes(row, collected);
+            }
+        }
+        self.sizes = sizes;
+    }
+}
+
+/// Estimates how many key and value bytes of a block are garbage after a compaction at `compacted`.
+///
+/// A compaction above all revisions leaves one version per live key. The estimate assumes equally
+/// sized versions that became garbage at a constant rate between the first and the last revision.
+fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
+    if row.garbage_from > compacted || row.versions == 0 {
+        return 0;
+    }
+    let garbage = row.bytes / u64::from(row.versions) * u64::from(row.versions - row.live);
+    let time = |from: Revision, to: Revision| (to.0.saturating_sub(from.0)).max(1) as u128;
+    let whole = time(row.garbage_from, row.latest.next());
+    let passed = time(row.garbage_from, compacted.next()).min(whole);
+    (u128::from(garbage) * passed / whole) as u64
+}
+
+/// A cursor over the owned keys in a range that skips corrupt blocks.
+pub(super) struct OwnedKeys<'a> {
+    owned: &'a OwnedBase,
+    /// False once a corrupt block has been skipped.
+    whole: bool,
+    cursor: Option<base::Cursor<'a>>,
+    parts: std::vec::IntoIter<KeyRange>,
+}
+
+impl<'a> OwnedKeys<'a> {
+    pub(super) fn peek(&mut self) -> Option<KeyRef<'a>> {
+        self.query(|cursor, _| cursor.peek())
+    }
+
+    /// See [`base::Cursor::compare`].
+    #[inline]
+    pub(super) fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
+        // If a corrupt block was skipped, `key` may have been in it.
+        self.query(|cursor, whole| cursor.compare(key, is_ahead && whole))
+    }
+
+    pub(super) fn advance(&mut self) {
+        self.cursor.iter_mut().for_each(base::Cursor::advance);
+    }
+
+    /// Like [`OwnedKeys::advance`], for a key that was not read.
+    #[inline]
+    pub(super) fn pass(&mut self) {
+        self.cursor.iter_mut().for_each(base::Cursor::skip);
+    }
+
+    /// Runs a query on the cursor at the next key, moving on to later ranges and past corrupt
+    /// blocks.
+    #[inline]
+    fn query<T>(
+        &mut self,
+        request: impl Fn(&mut base::Cursor<'a>, bool) -> Result<Option<T>, CorruptBlock>,
+    ) -> Option<T> {
+        loop {
+            let cursor = self.cursor.as_mut()?;
+            match request(cursor, self.whole) {
+                Ok(Some(result)) => return Some(result),
+                Ok(None) => {
+                    let next = self.owned.base.as_ref().zip(self.parts.next());
+                    self.cursor = next.map(|(base, part)| base.cursor(&part));
+                }
+                Err(_) => {
+                    self.whole = false;
+                    cursor.advance();
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The rows that a multi-shard transaction has [read](super::reads) under latches.
+//!
+//! They implement [`State`], so the same evaluation code runs on them as on a single shard. Writes
+//! are buffered, to be logged and applied later.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::State;
+use crate::limits::Limits;
+use crate::mvcc::VersionRef;
+use crate::redo::{Change, Chunk, Chunks, Write};
+use crate::types::set::KeySet;
+use crate::types::{KeyRange, LeaseId, Revision};
+
+/// An owned copy of a key's version.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OwnedRow {
+    /// Empty if the transaction does not need the value.
+    pub value: Bytes,
+    /// Revision at which the key was created.
+    pub create: Revision,
+    /// The mod revision.
+    pub modified: Revision,
+    /// Number of puts since the key was created, including this one.
+    pub version: i64,
+    pub lease: LeaseId,
+}
+
+/// What a transaction has read from its shards.
+#[derive(Clone, Debug, Default)]
+pub struct GatheredState {
+    /// The latest live rows.
+    pub latest: BTreeMap<Bytes, OwnedRow>,
+    /// The live rows at old revisions, by revision.
+    pub past: BTreeMap<Revision, BTreeMap<Bytes, OwnedRow>>,
+    /// For each range operation, in execution order: how many of its keys are only counted, because
+    /// they are neither among these rows nor written by an earlier operation.
+    pub omitted: VecDeque<i64>,
+    /// Tombstones for the keys in `listed_ranges`, indexed by each chunk's first key. A chunk
+    /// belongs to one deletion, and no earlier operation writes a key within it.
+    pub listed: BTreeMap<Vec<u8>, Chunk>,
+    /// Ranges that are deleted without reading their rows.
+    pub listed_ranges: KeySet,
+    /// The leases that exist.
+    pub leases: BTreeSet<LeaseId>,
+    /// The revision of the last compaction.
+    pub compacted: Revision,
+    /// The latest revision that a client can have seen.
+    pub current: Revision,
+    /// The highest revision applied in these shards, which is the response's gate.
+    pub highest: Revision,
+    /// The transaction's writes, in sub-revision order.
+    pub writes: Chunks,
+    /// The keys that it has put.
+    pub put_keys: BTreeSet<Bytes>,
+    pub limits: Limits,
+}
+
+impl GatheredState {
+    /// Adds a range's rows. Some may already be present, with or without values.
+    pub(super) fn add(&mut self, at: Option<Revision>, added: Vec<(Bytes, OwnedRow)>) {
+        let rows = match at {
+            None => &mut self.latest,
+            Some(at) => self.past.entry(at).or_default(),
+        };
+        if rows.is_empty() {
+            // The rows are sorted, so bulk construction is much faster than inserting them one by
+            // one.
+            *rows = added.into_iter().collect();
+            return;
+        }
+        for (key, row) in added {
+            if !row.value.is_empty() || !rows.contains_key(&key) {
+                rows.insert(key, row);
+            }
+        }
+    }
+
+    fn rows(&self, at: Option<Revision>) -> Option<&BTreeMap<Bytes, OwnedRow>> {
+        match at {
+            None => Some(&self.latest),
+            Some(at) => self.past.get(&at),
+        }
+    }
+
+    pub(super) fn within(
+        &self,
+        range: &KeyRange,
+        at: Option<Revision>,
+    ) -> impl Iterator<Item = (&Bytes, &OwnedRow)> {
+        use std::ops::Bound::{Excluded, Included, Unbounded};
+        let start = Included(&range.start[..]);
+        let end = range.end.as_deref().map_or(Unbounded, Excluded);
+        // `BTreeMap::range` panics on an inverted range.
+        let rows = self.rows(at).filter(|_| !range.is_empty());
+        rows.into_iter().flat_map(move |rows| rows.range::<[u8], _>((start, end)))
+    }
+}
+
+pub(super) fn version<'a>((key, row): (&'a Bytes, &'a OwnedRow)) -> VersionRef<'a> {
+    VersionRef {
+        key,
+        value: &row.value,
+        create: row.create,
+        modified: row.modified,
+        // Unused.
+        sub: 0,
+        version: row.version,
+        lease: row.lease,
+    }
+}
+
+impl State for GatheredState {
+    fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    fn get(&self, key: &[u8]) -> Option<VersionRef<'_>> {
+        self.latest.get_key_value(key).map(version)
+    }
+
+    fn scan<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Option<Revision>,
+        visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    ) {
+        for found in self.within(range, at) {
+            if !visit(version(found)) {
+                return;
+            }
+        }
+    }
+
+    fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64 {
+        self.within(range, at).count() as i64 + self.omitted.pop_front().unwrap_or(0)
+    }
+
+    fn has_lease(&self, lease: LeaseId) -> bool {
+        self.leases.contains(&lease)
+    }
+
+    fn compacted(&self) -> Revision {
+        self.compacted
+    }
+
+    fn current(&self) -> Revision {
+        self.current
+    }
+
+    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) {
+        let key = Bytes::copy_from_slice(key);
+        let value = Bytes::copy_from_slice(value);
+        let before = self.latest.get(&key);
+        let create = before.map_or(at, |row| row.create);
+        let version = before.map_or(1, |row| row.version + 1);
+        let change = Change::Put { value: value.clone(), create, version, lease };
+        self.writes.push(&Write { key: key.clone(), change }, &self.limits);
+        self.put_keys.insert(key.clone());
+        self.latest.insert(key, OwnedRow { value, create, modified: at, version, lease });
+    }
+
+    fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
+        let keys: Vec<Bytes> = self.within(range, None).map(|(key, _)| key.clone()).collect();
+        let listed = self.listed.range(range.start.clone()..).map(|(first, _)| first);
+        let listed: Vec<_> = listed.take_while(|first| range.contains(first)).cloned().collect();
+        let mut listed = listed.into_iter().peekable();
+        let mut deleted = 0;
+        // Merge rows and chunks in key order. `None` sorts after all keys.
+        for key in keys.into_iter().map(Some).chain([None]) {
+            let is_before = |first: &Vec<u8>| key.as_ref().is_none_or(|key| first[..] < key[..]);
+            while let Some(first) = listed.next_if(is_before) {
+                let chunk = self.listed.remove(&first).expect("the chunk was just listed");
+                deleted += chunk.count();
+                self.writes.append(chunk, &self.limits);
+            }
+            let Some(key) = key else { break };
+            self.latest.remove(&key);
+            // Skip a listed key whose row another operation has read: its chunk already deletes it.
+            if !self.listed_ranges.contains(&key) || self.put_keys.contains(&key) {
+                deleted += 1;
+                self.writes.push(&Write { key, change: Change::Delete }, &self.limits);
+            }
+        }
+        if deleted > 0 {
+            at();
+        }
+        deleted
+    }
+}

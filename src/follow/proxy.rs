@@ -1,0 +1,342 @@
+//! Proxies client calls to the source. Messages are forwarded in both directions without being
+//! decoded, along with the token and other metadata.
+//!
+//! A proxied call has only the permissions of its client's token. The source would run a call
+//! without a token as the user that `--follow-cert` names, so such a call is marked as
+//! [`Anonymization`].
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_api::Caller;
+use cored_api::status::{Code, Status};
+use cored_net::client::{Call as _, Client, Error, Settings, Stream, UNAVAILABLE};
+use cored_proto::{Method, etcdserverpb as pb};
+use cored_store::sizes::MESSAGE_BYTES_MAX;
+use futures_lite::future::or;
+use prost::Message as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::timeout;
+
+/// Messages buffered per direction of a streaming call.
+pub(super) const MESSAGES_MAX: usize = 16;
+
+/// A write cannot be retried, so its response cannot wait for memory. Up to this size it needs no
+/// reservation.
+const WRITE_RESPONSE_BYTES: usize = 16 << 20;
+
+/// Responses up to this size are covered by the caller's own memory reservation.
+const SMALL_RESPONSE_BYTES: usize = 1 << 20;
+
+/// Memory budget shared by all larger responses. A single response may take all of it while the
+/// others wait, even if it exceeds the budget.
+const LARGE_RESPONSE_BUDGET_BYTES: usize = 256 << 20;
+
+/// A stream is closed if its client leaves pending messages unread for this long. Unread messages
+/// consume the flow-control window of the shared connection to the source.
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A token that no server accepts.
+const INVALID_TOKEN: &str = "anonymous";
+
+/// Longer tokens are invalid. The source accepts 64 KiB for all headers of a call.
+const TOKEN_BYTES_MAX: usize = 32 << 10;
+
+const CERTIFICATE_USER: Status = Status::fixed(
+    Code::PermissionDenied,
+    "this cluster follows another one, and cannot forward the user of a client certificate: until it takes over, \
+     use a password or the endpoints of the other cluster",
+);
+
+/// The metadata that keep the source from identifying a call by the certificate of the connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Anonymization {
+    /// None are needed, because this member presents no certificate.
+    NotNeeded,
+    /// [`INVALID_TOKEN`]. A token has precedence over the certificate, and is ignored while
+    /// authentication is disabled.
+    InvalidToken,
+    /// The header of etcd's JSON gateway (CVE-2018-16886), for releases of etcd 3.4 and 3.5 that
+    /// reject an invalid token even while authentication is disabled. Not for others: cored 0.2
+    /// ignores it, and etcd logs a warning for each such call.
+    GatewayHeader,
+}
+
+/// A client call to be proxied.
+#[derive(Debug)]
+pub(super) struct ProxiedCall {
+    path: String,
+    metadata: Vec<(&'static str, String)>,
+    has_token: bool,
+    /// The error for a client without a token, if the source requires a user.
+    no_user: Status,
+    body: Body,
+}
+
+#[derive(Debug)]
+pub(super) enum Body {
+    /// A unary call. It may be retried if `is_read`.
+    Unary {
+        request: Bytes,
+        is_read: bool,
+        response: oneshot::Sender<Result<Bytes, Status>>,
+    },
+    Stream {
+        requests: mpsc::Receiver<Bytes>,
+        responses: mpsc::Sender<Result<Bytes, Status>>,
+    },
+}
+
+impl ProxiedCall {
+    pub(super) fn new(method: &Method, caller: &Caller, body: Body) -> ProxiedCall {
+        // A malformed header would make the source reset the stream, which looks like an outage.
+        let is_malformed = |value: &str| {
+            !(1..=TOKEN_BYTES_MAX).contains(&value.len())
+                || !value.bytes().all(|byte| byte.is_ascii_graphic())
+        };
+        let token = caller.token.as_deref();
+        let token = token.map(|token| if is_malformed(token) { INVALID_TOKEN } else { token });
+        let version = caller.client_api_version.as_deref();
+        let metadata = [
+            ("token", token),
+            ("client-api-version", version.filter(|it| it.len() < 64 && !is_malformed(it))),
+            ("hasleader", caller.requires_leader.then_some("true")),
+        ];
+        let metadata = metadata.into_iter().filter_map(|(name, value)| Some((name, value?.into())));
+        let path = format!("/{}/{}", method.service, method.name);
+        let is_named = caller.common_name.is_some() && !caller.json;
+        let no_user = if is_named { CERTIFICATE_USER } else { Status::USER_EMPTY };
+        ProxiedCall {
+            path,
+            metadata: metadata.collect(),
+            has_token: token.is_some(),
+            no_user,
+            body,
+        }
+    }
+
+    async fn run(self, proxy: &Proxy) {
+        let ProxiedCall { path, metadata, has_token, no_user, body } = self;
+        let metadata = async {
+            let mut metadata: Vec<_> =
+                metadata.iter().map(|(name, value)| (*name, value.as_str())).collect();
+            if !has_token {
+                metadata.extend(proxy.anonymous().await?.metadata());
+            }
+            Ok::<_, Error>(metadata)
+        };
+        let status = |error| match status(error) {
+            Status { message, .. } if !has_token && requires_user(&message) => no_user,
+            status => status,
+        };
+        match body {
+            Body::Unary { request, is_read, mut response } => {
+                let work = async {
+                    let metadata = metadata.await?;
+                    call_unary(&proxy.short, &path, &metadata, &request, is_read, &proxy.large)
+                        .await
+                };
+                let gone = async {
+                    response.closed().await;
+                    None
+                };
+                if let Some(responded) = or(gone, async { Some(work.await) }).await {
+                    // The client may have disconnected.
+                    let _ = response.send(responded.map_err(status));
+                }
+            }
+            Body::Stream { mut requests, responses } => {
+                let gone = async {
+                    responses.closed().await;
+                    Ok(())
+                };
+                let is_short = path.ends_with("/LeaseKeepAlive");
+                let source = if is_short { &proxy.short } else { &proxy.streams };
+                let work = async {
+                    let mut stream = source.open_with(&path, &metadata.await?).await?;
+                    exchange(source, &mut stream, &mut requests, &responses).await
+                };
+                if let Err(error) = or(gone, work).await {
+                    let _ = responses.send(Err(status(error))).await;
+                }
+            }
+        }
+    }
+}
+
+impl Anonymization {
+    fn metadata(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Anonymization::NotNeeded => None,
+            Anonymization::InvalidToken => Some(("token", INVALID_TOKEN)),
+            Anonymization::GatewayHeader => Some(("grpcgateway-accept", "*/*")),
+        }
+    }
+}
+
+/// Whether this is the source's error for an anonymous call that needs a user.
+fn requires_user(message: &str) -> bool {
+    message == Status::INVALID_AUTH_TOKEN.message || message == Status::USER_EMPTY.message
+}
+
+/// The state that all proxied calls share.
+struct Proxy {
+    short: Client,
+    /// Streams whose clients may read slowly use a separate connection, so they cannot delay other
+    /// calls.
+    streams: Client,
+    /// See [`LARGE_RESPONSE_BUDGET_BYTES`].
+    large: Arc<Semaphore>,
+    /// `None` until the source has been probed.
+    anonymous: Cell<Option<Anonymization>>,
+}
+
+impl Proxy {
+    /// Returns how to tag an anonymous call. The first use probes the source with an invalid token.
+    async fn anonymous(&self) -> Result<Anonymization, Error> {
+        if let Some(known) = self.anonymous.get() {
+            return Ok(known);
+        }
+        let probe = async |path, request: Vec<u8>| {
+            let token = [("token", INVALID_TOKEN)];
+            match call_unary(&self.short, path, &token, &request.into(), false, &self.large).await {
+                Err(Error::Status { message, .. }) if requires_user(&message) => Ok(None),
+                response => response.map(Some),
+            }
+        };
+        let status = probe(pb::StatusRequest::PATH, Vec::new()).await?;
+        let status = status.and_then(|status| pb::StatusResponse::decode(status).ok());
+        let version = status.map(|status| status.version).unwrap_or_default();
+        let is_old_etcd = version.starts_with("3.4.") || version.starts_with("3.5.");
+        let key = Bytes::from_static(b"\0");
+        let range = pb::RangeRequest { key, serializable: true, ..Default::default() };
+        let needs_header =
+            is_old_etcd && probe(pb::RangeRequest::PATH, range.encode_to_vec()).await?.is_none();
+        let found =
+            if needs_header { Anonymization::GatewayHeader } else { Anonymization::InvalidToken };
+        self.anonymous.set(Some(found));
+        Ok(found)
+    }
+}
+
+/// Makes a unary call. The response size is known from its first bytes. A read with a large
+/// response is cancelled and retried once memory has been reserved for it.
+async fn call_unary(
+    source: &Client,
+    path: &str,
+    metadata: &[(&str, &str)],
+    request: &Bytes,
+    is_read: bool,
+    large: &Arc<Semaphore>,
+) -> Result<Bytes, Error> {
+    let permits = |bytes: usize| bytes.min(LARGE_RESPONSE_BUDGET_BYTES) as u32;
+    let (mut bytes_max, mut memory) =
+        (if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES }, None);
+    loop {
+        let mut stream = source.open_with(path, metadata).await?;
+        let mut response = stream.only_encoded(request, bytes_max).await;
+        if let Err(Error::TooLarge { len, .. }) = response
+            && !is_read
+            && let Ok(reserved) = Arc::clone(large).try_acquire_many_owned(permits(len))
+        {
+            memory = Some(reserved);
+            response = stream.resume_only(len).await;
+        }
+        match response {
+            Err(Error::TooLarge { len, .. }) if is_read && len <= MESSAGE_BYTES_MAX => {
+                drop(memory.take());
+                // The response may grow before the retry.
+                bytes_max = len + len / 8;
+                let reserved = Arc::clone(large).acquire_many_owned(permits(bytes_max)).await;
+                memory = Some(reserved.expect("the semaphore is never closed"));
+            }
+            Err(error) => {
+                source.note_failure(&stream, &error);
+                return Err(error);
+            }
+            Ok(message) => {
+                return Ok(Bytes::from_owner(ReservedResponse { message, _memory: memory }));
+            }
+        }
+    }
+}
+
+/// A response that holds its memory reservation until the client has received it.
+struct ReservedResponse {
+    message: Bytes,
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for ReservedResponse {
+    fn as_ref(&self) -> &[u8] {
+        &self.message
+    }
+}
+
+/// Forwards messages in both directions until the source finishes the call.
+async fn exchange(
+    source: &Client,
+    stream: &mut Stream,
+    requests: &mut mpsc::Receiver<Bytes>,
+    responses: &mpsc::Sender<Result<Bytes, Status>>,
+) -> Result<(), Error> {
+    enum RelayEvent {
+        Request(Option<Bytes>),
+        Response(Option<Bytes>),
+    }
+    let mut is_sending = true;
+    loop {
+        let request = async {
+            match is_sending {
+                true => Ok(RelayEvent::Request(requests.recv().await)),
+                false => std::future::pending().await,
+            }
+        };
+        let response = async { stream.next_encoded().await.map(RelayEvent::Response) };
+        let next = or(request, response).await;
+        match next.inspect_err(|error| source.note_failure(stream, error))? {
+            RelayEvent::Request(Some(message)) => stream.send_encoded(&message, false),
+            RelayEvent::Request(None) => {
+                stream.end();
+                is_sending = false;
+            }
+            RelayEvent::Response(None) => return Ok(()),
+            RelayEvent::Response(Some(message)) => {
+                // The client may have disconnected.
+                if timeout(UNREAD_TIMEOUT, responses.send(Ok(message))).await.is_err() {
+                    let message = "the client does not read its messages".to_owned();
+                    return Err(Error::Status { code: UNAVAILABLE, message });
+                }
+            }
+        }
+    }
+}
+
+/// Passes the source's status through, and maps other errors to the retryable `UNAVAILABLE`.
+fn status(error: Error) -> Status {
+    match error {
+        Error::Status { code, message } => {
+            Status { code: Code::from_number(code), message: message.into() }
+        }
+        error => Status { code: Code::Unavailable, message: format!("the source: {error}").into() },
+    }
+}
+
+/// Proxies calls until the member exits.
+pub(super) async fn run(settings: Settings, mut calls: mpsc::UnboundedReceiver<ProxiedCall>) {
+    let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some());
+    let settings = Settings { credentials: None, ..settings };
+    let proxy = Rc::new(Proxy {
+        short: Client::new(settings.clone()),
+        streams: Client::new(settings),
+        large: Arc::new(Semaphore::new(LARGE_RESPONSE_BUDGET_BYTES)),
+        anonymous: Cell::new((!has_certificate).then_some(Anonymization::NotNeeded)),
+    });
+    while let Some(call) = calls.recv().await {
+        let proxy = Rc::clone(&proxy);
+        tokio::task::spawn_local(async move { call.run(&proxy).await });
+    }
+}

@@ -1,0 +1,311 @@
+//! The replicator: watches the source and imports its revisions. It runs on every member, but only
+//! the leader makes progress, because the engine rejects imports elsewhere.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cored_engine::order::Epoch;
+use cored_engine::request::{self, Import, Request};
+use cored_net::client::Client;
+use cored_net::client::revisions::{self, Changes, KnownRevision, Revisions, Step};
+use cored_proto::mvccpb::event::EventType;
+use cored_proto::mvccpb::{Event, KeyValue};
+use cored_store::auth::Store;
+use cored_store::limits::Limits;
+use cored_store::redo::{Change, Chunks, Write};
+use cored_store::txn::TxnError;
+use cored_store::types::{LeaseId, Revision};
+use futures_lite::future::{or, poll_once};
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use super::users::PendingUsers;
+use super::{Command, EngineReply, EngineRequest, Error};
+
+/// Limits on one import batch. The byte limit is soft.
+const IMPORT_BYTES: usize = 1 << 20;
+const IMPORT_REVISIONS: usize = 1000;
+
+/// Interval for polling the source's leases and compaction, and for retrying after an error.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which a non-leader checks whether it has become the leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An operator command and its reply channel.
+pub(super) type OperatorRequest = (Command, oneshot::Sender<Value>);
+
+pub(super) struct Replicator {
+    pub(super) source: Rc<Client>,
+    engine_requests: mpsc::Sender<EngineRequest>,
+    /// This cluster's ID, which tags the alarms that it raises at the source.
+    pub(super) cluster_id: u64,
+    /// The epoch in the engine's last reply, and the epoch in which this member started
+    /// replicating. If they differ, another leader may have unfenced the source, so this member
+    /// must start over.
+    reported_epoch: Epoch,
+    pub(super) epoch: Epoch,
+    /// The last imported revision.
+    pub(super) revision: Revision,
+    /// The source's latest known revision, and when changes were last received.
+    pub(super) latest: Revision,
+    pub(super) last_received: Option<Instant>,
+    /// Whether this cluster is still a standby, and its users and roles.
+    follows: bool,
+    pub(super) users: Arc<Store>,
+    /// The copy of the source's users and roles that is in progress, if any.
+    pub(super) copying: Option<PendingUsers>,
+    /// For temporary files.
+    pub(super) directory: PathBuf,
+    /// Whether the final import has been sent.
+    pub(super) sent_final_import: bool,
+    pub(super) leases: BTreeSet<LeaseId>,
+    pub(super) compacted: i64,
+    /// The last hash comparison: its revision, whether the hashes matched, and its duration.
+    pub(super) last_comparison: Option<(Revision, bool, Duration)>,
+}
+
+/// The next event for the replication loop.
+enum LoopEvent {
+    Revision(Result<Step, revisions::Error>),
+    Command(Option<OperatorRequest>),
+    Poll,
+}
+
+impl Replicator {
+    pub(super) fn new(
+        source: Rc<Client>,
+        engine_requests: mpsc::Sender<EngineRequest>,
+        cluster_id: u64,
+        directory: PathBuf,
+    ) -> Replicator {
+        Replicator {
+            source,
+            engine_requests,
+            cluster_id,
+            reported_epoch: 0,
+            epoch: 0,
+            revision: Revision::ZERO,
+            latest: Revision::ZERO,
+            last_received: None,
+            follows: true,
+            users: Arc::default(),
+            copying: None,
+            directory,
+            sent_final_import: false,
+            leases: BTreeSet::new(),
+            compacted: 0,
+            last_comparison: None,
+        }
+    }
+
+    /// Replicates until this cluster has taken over.
+    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<OperatorRequest>) {
+        let mut last = String::new();
+        while self.follows {
+            let Err(error) = self.follow(&mut commands).await else { continue };
+            if !self.follows {
+                break;
+            }
+            let (text, delay) = match &error {
+                Error::Own(request::Error::NoLeader) => (String::new(), LEADER_POLL_INTERVAL),
+                error => (error.to_string(), POLL_INTERVAL),
+            };
+            if text != last && !text.is_empty() {
+                tracing::warn!(error = text, "cannot follow the source now; retrying");
+            }
+            last = text;
+            self.wait(&mut commands, &error, Instant::now() + delay).await;
+        }
+        tracing::info!("this cluster does not follow another one any more; --follow has no effect");
+        while let Some((_, response)) = commands.recv().await {
+            let _ = response.send(json!({ "follows": false, "revision": self.revision.0 }));
+        }
+    }
+
+    /// Waits for the retry deadline or one operator command, after replication has failed with
+    /// `error`.
+    async fn wait(
+        &mut self,
+        commands: &mut mpsc::Receiver<OperatorRequest>,
+        error: &Error,
+        until: Instant,
+    ) {
+        let leads = !matches!(error, Error::Own(request::Error::NoLeader));
+        let next = async { Some(commands.recv().await) };
+        let later = async {
+            sleep_until(until).await;
+            None
+        };
+        let Some(Some((command, response))) = or(next, later).await else { return };
+        let done = match command {
+            _ if !leads => Ok(json!({ "follows": true, "leads": false })),
+            Command::WithoutSource => self.serve_without().await,
+            _ => Ok(self.report(vec![error.to_string()])),
+        };
+        let _ = response.send(done.unwrap_or_else(|error| self.report(vec![error.to_string()])));
+    }
+
+    /// Replicates until an error occurs or this cluster has taken over.
+    async fn follow(
+        &mut self,
+        commands: &mut mpsc::Receiver<OperatorRequest>,
+    ) -> Result<(), Error> {
+        self.begin().await?;
+        let last = KnownRevision::number(self.revision.0);
+        let mut feed = Revisions::after(Rc::clone(&self.source), last);
+        self.poll_source().await?;
+        let mut look = Instant::now() + POLL_INTERVAL;
+        tracing::info!(revision = self.revision.0, "following the source");
+        while self.follows {
+            let revision = async { LoopEvent::Revision(feed.next().await) };
+            let command = async { LoopEvent::Command(commands.recv().await) };
+            let later = async {
+                sleep_until(look).await;
+                LoopEvent::Poll
+            };
+            match or(or(later, command), revision).await {
+                LoopEvent::Revision(next) => self.import(&mut feed, next?).await?,
+                LoopEvent::Poll => {
+                    self.poll_source().await?;
+                    self.copy_users(false).await?;
+                    // A former leader's fence may have reached the source late.
+                    self.unfence().await?;
+                    look = Instant::now() + POLL_INTERVAL;
+                }
+                // The operator has disconnected.
+                LoopEvent::Command(Some((_, response))) if response.is_closed() => {}
+                LoopEvent::Command(Some((command, response))) => {
+                    let done = self.execute(command, &mut feed, || response.is_closed()).await;
+                    let report = match &done {
+                        Ok(report) => report.clone(),
+                        Err(error) => self.report(vec![error.to_string()]),
+                    };
+                    // The operator may have disconnected.
+                    let _ = response.send(report);
+                    // After an error, an import may have been interrupted.
+                    done?;
+                }
+                LoopEvent::Command(None) => return std::future::pending().await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that this member leads a standby cluster, and loads its revision and leases.
+    async fn begin(&mut self) -> Result<(), Error> {
+        self.read_position().await?;
+        // An empty import is rejected unless this member is the leader and no earlier import is in
+        // flight.
+        self.write(Vec::new(), false).await?;
+        let request::ReplyBody::Leases(leases) =
+            self.request_engine(Request::LeaseLeases).await?.body
+        else {
+            unreachable!("a list of leases")
+        };
+        self.leases = leases.into_iter().collect();
+        self.sent_final_import = false;
+        // An interrupted takeover may have left the source fenced.
+        self.unfence().await
+    }
+
+    /// Reads this cluster's current revision and epoch.
+    pub(super) async fn read_position(&mut self) -> Result<(), Error> {
+        self.revision = self.request_engine(Request::ReadIndex).await?.revision;
+        self.epoch = self.reported_epoch;
+        Ok(())
+    }
+
+    /// Sends a request to the engine.
+    pub(super) async fn request_engine(
+        &mut self,
+        request: Request,
+    ) -> Result<request::Reply, Error> {
+        let (reply, responded) = oneshot::channel();
+        let stopped = Error::Own(request::Error::Stopped);
+        if self.engine_requests.send((request, reply)).await.is_err() {
+            return Err(stopped);
+        }
+        let Ok(EngineReply { reply, follows, epoch, users }) = responded.await else {
+            return Err(stopped);
+        };
+        (self.follows, self.reported_epoch, self.users) = (follows, epoch, users);
+        Ok(reply?)
+    }
+
+    /// Imports the next revisions. If `is_last`, this cluster then leaves standby mode.
+    pub(super) async fn write(
+        &mut self,
+        revisions: Vec<Chunks>,
+        is_last: bool,
+    ) -> Result<(), Error> {
+        let (first, count) = (self.revision.next(), revisions.len() as i64);
+        self.send(Import { epoch: self.epoch, first, revisions, users: None, is_last }).await?;
+        self.revision = Revision(self.revision.0 + count);
+        Ok(())
+    }
+
+    pub(super) async fn send(&mut self, import: Import) -> Result<(), Error> {
+        let first = import.first;
+        match self.request_engine(Request::Import(Box::new(import))).await {
+            Err(Error::Own(request::Error::Rejected(TxnError::FutureRevision))) if self.follows => {
+                Err(Error::Rejected(format!("revision {} is not the next one here", first.0)))
+            }
+            done => done.map(drop),
+        }
+    }
+
+    /// Imports `first` in one batch with any revisions that have already arrived after it.
+    async fn import(&mut self, feed: &mut Revisions, first: Step) -> Result<(), Error> {
+        let (mut revisions, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        while let Some(step) = next.take() {
+            match step {
+                Step::Opened { latest } => self.latest = self.latest.max(Revision(latest)),
+                Step::Changes(Changes { events, .. }) => {
+                    self.last_received = Some(Instant::now());
+                    let writes = Chunks::of(events.into_iter().filter_map(change), &Limits::SERVER);
+                    bytes += writes.len_bytes();
+                    revisions.push(writes);
+                }
+            }
+            if bytes < IMPORT_BYTES && revisions.len() < IMPORT_REVISIONS {
+                next = poll_once(feed.next()).await.transpose()?;
+            }
+        }
+        if !revisions.is_empty() {
+            self.grant_new(&revisions).await?;
+            self.write(revisions, false).await?;
+            self.latest = self.latest.max(self.revision);
+        }
+        Ok(())
+    }
+
+    /// Imports until this cluster has reached `revision`.
+    pub(super) async fn catch_up_to(
+        &mut self,
+        feed: &mut Revisions,
+        revision: Revision,
+    ) -> Result<(), Error> {
+        while self.revision < revision {
+            let next = feed.next().await?;
+            self.import(feed, next).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Converts a watch event to a write.
+fn change(event: Event) -> Option<Write> {
+    let is_delete = event.r#type == EventType::Delete as i32;
+    let KeyValue { key, create_revision, version, value, lease, .. } = event.kv?;
+    let create = Revision(create_revision);
+    let change = match is_delete {
+        true => Change::Delete,
+        false => Change::Put { value, create, version, lease: LeaseId(lease) },
+    };
+    Some(Write { key, change })
+}

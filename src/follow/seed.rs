@@ -1,0 +1,160 @@
+//! Seeds a standby member's data directory from a snapshot of the source on first startup.
+//! Afterwards only users and roles are copied again, when they change.
+//!
+//! The snapshot is downloaded to an unnamed file in the data directory, so a crash leaves nothing
+//! behind. If the source compacts past the snapshot's revision in the meantime, replication could
+//! not resume from it, so the copy is retried.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use cored_config::Config;
+use cored_disk::backup::{Backup, etcd, native};
+use cored_disk::files;
+use cored_disk::restore::{Blocks, InitialState, restore};
+use cored_net::client::{Client, Settings, snapshot};
+use cored_store::auth::Store;
+use cored_store::lease::LoggedLease;
+use cored_store::mvcc::base::{BlockRef, Image};
+use cored_store::mvcc::build::{Builder, Sink as _};
+use cored_store::redo::{Control, FOLLOWS};
+use cored_store::types::Revision;
+use memmap2::Mmap;
+use tokio::runtime::{self, LocalOptions, LocalRuntime};
+
+use super::Error;
+use super::leases::is_readable;
+
+/// Seeds `config.data_dir`, which must not contain member data. Blocks the thread.
+pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
+    let runtime = runtime()?;
+    let client = Client::new(settings);
+    loop {
+        tracing::info!("copying the source; this member starts serving when the copy is complete");
+        let (mapped, bytes) = snapshot(&runtime, &client, &config.data_dir)?;
+        let is_readable = |Revision(revision)| runtime.block_on(is_readable(&client, revision));
+        let result = match cored_engine::checkpoint_format::Snapshot::has_magic(mapped.bytes()) {
+            true => restore_cored(
+                config,
+                &native::Snapshot::open(Arc::new(mapped), bytes)?,
+                is_readable,
+            ),
+            false => {
+                restore_etcd(config, &etcd::Snapshot::open(&mapped.bytes()[..bytes])?, is_readable)
+            }
+        };
+        match result {
+            Err(Error::Compacted) => {
+                tracing::warn!("the source compacted past the snapshot; copying again");
+            }
+            result => {
+                tracing::info!(bytes, "copied the source");
+                return result;
+            }
+        }
+    }
+}
+
+/// Copies only users and roles. Blocks the thread.
+pub(super) fn users(settings: Settings, directory: &Path) -> Result<Arc<Store>, Error> {
+    let (mapped, bytes) = snapshot(&runtime()?, &Client::new(settings), directory)?;
+    let backup = match cored_engine::checkpoint_format::Snapshot::has_magic(mapped.bytes()) {
+        true => native::Snapshot::open(Arc::new(mapped), bytes)?.backup,
+        false => etcd::Snapshot::open(&mapped.bytes()[..bytes])?.backup,
+    };
+    Ok(backup.control.auth)
+}
+
+fn runtime() -> io::Result<LocalRuntime> {
+    runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
+}
+
+/// Downloads and maps a snapshot of the source. Also returns its length, excluding the checksum.
+fn snapshot(
+    runtime: &LocalRuntime,
+    client: &Client,
+    directory: &Path,
+) -> Result<(Map, usize), Error> {
+    let file = files::unnamed(directory)?;
+    runtime.block_on(snapshot::download(client, snapshot::Format::Native, &file)).map_err(
+        |error| match error {
+            snapshot::Error::Server(error) => Error::Source(error),
+            snapshot::Error::File(error) => Error::Io(error),
+            snapshot::Error::Corrupt(_) => {
+                Error::Rejected("the snapshot of the source has a wrong checksum".into())
+            }
+        },
+    )?;
+    // SAFETY: no other process can open the file, and this one does not change it any more.
+    let mapped = unsafe { Mmap::map(&file)? };
+    let bytes = mapped.len() - snapshot::SHA256_BYTES;
+    Ok((Map(mapped), bytes))
+}
+
+fn restore_etcd(
+    config: &Config,
+    snapshot: &etcd::Snapshot<'_>,
+    is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
+) -> Result<(), Error> {
+    create_data_dir(config, &snapshot.backup, is_readable, |blocks| {
+        let mut by_key = snapshot.by_key()?;
+        let mut builder = Builder::new(blocks, snapshot.backup.control.compacted);
+        let mut versions = Vec::new();
+        while let Some(key) = by_key.next_into(&mut versions) {
+            builder.add(key, &versions)?;
+        }
+        Ok(builder.finish()?)
+    })
+}
+
+fn restore_cored(
+    config: &Config,
+    snapshot: &native::Snapshot,
+    is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
+) -> Result<(), Error> {
+    create_data_dir(config, &snapshot.backup, is_readable, |blocks| {
+        let mut rows = Vec::new();
+        for block in snapshot.blocks() {
+            let (mut row, bytes) = block?;
+            (row.file, row.offset) = blocks.block(bytes)?;
+            rows.push(row);
+        }
+        Ok(rows)
+    })
+}
+
+/// Creates the data directory. `fill` writes the keys; `is_readable` then checks that the source
+/// has not compacted the snapshot's revision.
+fn create_data_dir(
+    config: &Config,
+    backup: &Backup,
+    is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, Error>,
+) -> Result<(), Error> {
+    let Backup { revision: at, mut control } = backup.clone();
+    // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
+    let leases: Vec<_> = control.leases.iter().collect();
+    for (lease, LoggedLease { ttl_s, .. }) in leases {
+        control.leases.insert(lease, LoggedLease { ttl_s, left_s: 0 });
+    }
+    // The source's alarms refer to its own members.
+    control.alarms = Default::default();
+    control.change(&Control::Alarm { member: 0, alarm: FOLLOWS, on: true });
+    let compacted = control.compacted;
+    let records = Backup { revision: at, control }.records();
+    let beginning = InitialState { at, compacted, control: records, fingerprint: None };
+    restore(config, beginning, |blocks| {
+        let rows = fill(blocks)?;
+        if is_readable(at)? { Ok(rows) } else { Err(Error::Compacted) }
+    })?;
+    Ok(())
+}
+
+struct Map(Mmap);
+
+impl Image for Map {
+    fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}

@@ -1,0 +1,202 @@
+//! Logs the engine's notes and slow requests, using etcd's messages where they exist.
+
+use std::time::Duration;
+
+use cored_config::{Retention, go};
+use cored_engine::{Decision, LogEvent, MembershipChange, Step};
+use cored_metrics::slow_requests::SlowRequest;
+use cored_os::timestamp;
+use cored_proto::etcdserverpb::AlarmType;
+use cored_store::cluster::MemberLabel;
+use cored_store::format_version::{ClusterVersion, Downgrade};
+use cored_store::redo::{FOLLOWS, FULL_DISK};
+
+pub(super) fn log(event: LogEvent) {
+    match event {
+        LogEvent::Alarm { alarm, on } => {
+            let from = format!("{:x}", alarm.member_id);
+            let alarm = match AlarmType::try_from(alarm.alarm) {
+                Ok(known) => known.as_str_name().to_owned(),
+                Err(_) if alarm.alarm == FULL_DISK => "NOSPACE (full disk)".to_owned(),
+                Err(_) if alarm.alarm == FOLLOWS => "follows another cluster".to_owned(),
+                Err(_) => alarm.alarm.to_string(),
+            };
+            if on {
+                tracing::warn!(alarm, from, "alarm raised");
+            } else {
+                tracing::warn!(alarm, from, "alarm disarmed");
+            }
+        }
+        LogEvent::Election { term, why_lost } => {
+            let reason = match why_lost {
+                Some(why) => format!("the last leader no longer leads: {why}"),
+                None => "this member has not heard from a leader since startup".to_owned(),
+            };
+            tracing::info!(term, reason, "starting an election");
+        }
+        LogEvent::Leads { leader, term } => {
+            tracing::info!(%leader, term, "a member leads the cluster")
+        }
+        LogEvent::LeaderLost { leader, reason } => {
+            tracing::warn!(%leader, reason, "a member no longer leads the cluster");
+        }
+        LogEvent::Version(ClusterVersion { release, downgrade }) => match downgrade {
+            Downgrade::No => {
+                tracing::info!(cluster_version = %release, "the cluster version changed")
+            }
+            Downgrade::Begun => {
+                tracing::info!(cluster_version = %release, "downgrading the cluster to an older release")
+            }
+            Downgrade::Written => {}
+        },
+        LogEvent::Member { member, change } => log_member(&member, change),
+        LogEvent::Disk { member, is_full } => {
+            if is_full {
+                tracing::warn!(%member, "the disk of another member is full");
+            } else {
+                tracing::info!(%member, "the disk of another member has space again");
+            }
+        }
+        LogEvent::Decision(decision) => log_decision(decision),
+        LogEvent::SlowDisk { to, is_stalled } => {
+            let reason = if is_stalled {
+                "a write to this member's disk has stalled"
+            } else {
+                "the disks of other members are much faster"
+            };
+            tracing::warn!(%to, reason, "transferring leadership");
+        }
+        LogEvent::Corrupt { fault } => {
+            tracing::error!(error = %fault, "found a corrupt checkpoint")
+        }
+        LogEvent::AutoCompaction { at, retention, step } => log_compaction(at.0, retention, step),
+    }
+}
+
+fn log_compaction(revision: i64, retention: Retention, step: Step) {
+    match retention {
+        Retention::Period { ms } => {
+            let period = duration(ms);
+            match step {
+                Step::Starting => tracing::info!(
+                    revision,
+                    "compact-period" = period,
+                    "starting auto periodic compaction"
+                ),
+                Step::Completed { took_ms } => tracing::info!(
+                    revision,
+                    "compact-period" = period,
+                    took = duration(took_ms),
+                    "completed auto periodic compaction"
+                ),
+                Step::Failed { error, retry_ms } => tracing::warn!(
+                    revision,
+                    "compact-period" = period,
+                    "retry-interval" = duration(retry_ms),
+                    %error,
+                    "failed auto periodic compaction"
+                ),
+            }
+        }
+        Retention::Revisions(kept) => match step {
+            Step::Starting => tracing::info!(
+                revision,
+                "revision-compaction-retention" = kept,
+                "starting auto revision compaction"
+            ),
+            Step::Completed { took_ms } => tracing::info!(
+                revision,
+                "revision-compaction-retention" = kept,
+                took = duration(took_ms),
+                "completed auto revision compaction"
+            ),
+            Step::Failed { error, retry_ms } => tracing::warn!(
+                revision,
+                "revision-compaction-retention" = kept,
+                "retry-interval" = duration(retry_ms),
+                %error,
+                "failed auto revision compaction"
+            ),
+        },
+    }
+}
+
+fn log_member(member: &MemberLabel, change: MembershipChange) {
+    match change {
+        MembershipChange::Added { urls, is_learner } => {
+            tracing::info!(%member, urls = urls.join(","), is_learner, "a member was added");
+        }
+        MembershipChange::Promoted => tracing::info!(%member, "a learner was promoted"),
+        MembershipChange::Votes => {
+            tracing::info!(%member, "a new member has caught up and is now a voter");
+        }
+        MembershipChange::Updated { urls } => {
+            tracing::info!(%member, urls = urls.join(","), "a member has new URLs");
+        }
+        MembershipChange::Removed => tracing::warn!(%member, "a member was removed"),
+    }
+}
+
+/// Logs a request that exceeded `--warning-unary-request-duration`, with etcd's message and field
+/// names. Unknown counts are -1, as in etcd. Values are never logged.
+pub(super) fn log_slow(request: &SlowRequest) {
+    let SlowRequest { method, key, range_end, keys, error, .. } = request;
+    let keys = keys.map_or(-1, |keys| i64::try_from(keys).unwrap_or(i64::MAX));
+    // Request and response counts, as etcd defines them.
+    let (request_count, response_count) = match method.name {
+        "Put" => (1, 0),
+        "Range" | "DeleteRange" => (0, keys),
+        "Txn" => (keys, 0),
+        _ => (-1, -1),
+    };
+    let mut content = String::new();
+    for (name, bytes) in [("key", key), ("range_end", range_end)] {
+        if !bytes.is_empty() {
+            let space = if content.is_empty() { "" } else { " " };
+            content.push_str(&format!("{space}{name}:\"{}\"", bytes.escape_ascii()));
+        }
+    }
+    let remote = request.client.map_or_else(String::new, |client| client.to_string());
+    tracing::warn!(
+        "start time" = timestamp(request.since_1970_ms * 1000),
+        "time spent" = go::duration(request.took),
+        remote,
+        "response type" = format!("/{}/{}", method.service, method.name),
+        "request count" = request_count,
+        "request size" = request.request_bytes,
+        "response count" = response_count,
+        "response size" = request.response_bytes,
+        "request content" = content,
+        error = error.as_deref(),
+        "request stats"
+    );
+}
+
+/// Logs, at debug level, a decision that is invisible to clients.
+fn log_decision(decision: Decision) {
+    match decision {
+        Decision::Checkpoint { reason, log_bytes, memory_bytes } => {
+            tracing::debug!(reason, log_bytes, memory_bytes, "starting a checkpoint");
+        }
+        Decision::Move { range, from, to } => {
+            let start = String::from_utf8_lossy(&range.start);
+            let end = range.end.as_deref().map(String::from_utf8_lossy);
+            tracing::debug!(
+                start = &*start,
+                end = end.as_deref(),
+                from = from.0,
+                to = to.0,
+                "moving keys to another lane to balance the cores"
+            );
+        }
+        Decision::Backpressure { on: true } => {
+            tracing::debug!("throttling writes until a checkpoint is ready");
+        }
+        Decision::Backpressure { on: false } => tracing::debug!("no longer throttling writes"),
+    }
+}
+
+/// Formats a duration as etcd logs it.
+fn duration(ms: u64) -> String {
+    go::duration(Duration::from_millis(ms))
+}

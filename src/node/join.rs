@@ -1,0 +1,86 @@
+//! A member that joins an existing cluster copies the leader's checkpoint before it opens its logs
+//! and accepts clients. This avoids a restart, which would drop client requests.
+//!
+//! ```text
+//! new member   finds the leader ─▶ copies the checkpoint ─▶ opens its logs ─▶ accepts clients
+//! leader       builds a checkpoint if necessary, and keeps the entries after it
+//! ```
+//!
+//! There is no timeout. The member cannot vote yet, so the cluster does not wait for it.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cored_config::Config;
+use cored_config::tls::Tls;
+use cored_disk::checkpoints::Checkpoints;
+use cored_engine::checkpoint_format::Needs;
+use cored_store::cluster::Members;
+
+use super::Failure;
+
+/// How long to insist on the leader's checkpoint. After that, any member's will do.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Bounds of the exponential backoff between rounds, for example during an election.
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_millis(500);
+
+/// Copies a peer's checkpoint. `follows` is set for the initial members of a standby cluster. Fails
+/// with [`Failure::Removed`] if this member is removed in the meantime.
+pub(super) fn copy_checkpoint(
+    checkpoints: &mut Checkpoints,
+    (peers, tls): (&cored_peer::CheckpointClient, &Tls),
+    mut members: Members,
+    config: &Config,
+    follows: bool,
+) -> Result<(), Failure> {
+    let (began, mut retry) = (Instant::now(), RETRY_MIN);
+    let mut last_errors = BTreeMap::new();
+    while members.own().is_some() {
+        for member in members.others() {
+            // A new standby cluster has no leader yet, so any member will do.
+            let must_lead = !follows && began.elapsed() < LEADER_TIMEOUT;
+            let from = format!("{:016x}", member.id);
+            let response =
+                peers.request(member.id, &member.peer_ur_ls, &Needs::default(), must_lead);
+            let copied = response.map_err(|error| error.to_string()).and_then(|found| {
+                let Some(mut socket) = found else { return Ok(None) };
+                tracing::info!(
+                    from,
+                    "this member is new; copying the checkpoint of another member"
+                );
+                checkpoints.receive(&mut socket).map(Some).map_err(|error| error.to_string())
+            });
+            match copied {
+                Ok(None) => {}
+                Ok(Some(revision)) => {
+                    tracing::info!(revision, took = ?began.elapsed(), "copied the checkpoint");
+                    return Ok(());
+                }
+                Err(error) if last_errors.get(&member.id) != Some(&error) => {
+                    tracing::warn!(error, from, "cannot get a checkpoint of another member");
+                    last_errors.insert(member.id, error);
+                }
+                Err(_) => {}
+            }
+        }
+        thread::sleep(retry);
+        retry = RETRY_MAX.min(2 * retry);
+        update(&mut members, tls);
+    }
+    Err(cored_disk::Error::Removed { path: config.data_dir.clone() }.into())
+}
+
+/// Refreshes the membership from the peers, which may be replaced while this member waits.
+fn update(members: &mut Members, tls: &Tls) {
+    let found = members
+        .others()
+        .filter_map(|member| cored_peer::fetch_cluster_info(&member.peer_ur_ls, tls).ok());
+    let lists = found.filter(|it| it.cluster_id == members.cluster_id).map(|it| it.configuration);
+    let latest = lists.max_by_key(|list| list.version);
+    if let Some(list) = latest.filter(|list| list.version > members.configuration.version) {
+        members.configuration = list;
+    }
+}

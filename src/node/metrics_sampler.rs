@@ -1,0 +1,84 @@
+//! Metrics that the drive loop samples, apart from the per-request counters.
+
+use std::sync::PoisonError;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use cored_engine::{CoreStats, Engine};
+use cored_store::types::Revision;
+
+/// etcd's threshold for a slow apply. Here it applies to a turn, which evaluates many clients'
+/// requests.
+const SLOW_APPLY: Duration = Duration::from_millis(100);
+
+/// Interval for counting watchers, which costs a few nanoseconds per watcher.
+const WATCHER_COUNT_INTERVAL_MS: u64 = 1000;
+
+#[derive(Default)]
+pub(super) struct MetricsSampler {
+    /// The write being sampled for commit latency: its revision, and the start of the turn that
+    /// evaluated it. Only one write is sampled at a time.
+    write: Option<(Revision, Instant)>,
+    /// The compaction revision at the last tick.
+    compacted: Option<Revision>,
+    watchers_due_ms: u64,
+}
+
+impl MetricsSampler {
+    /// Records a completed turn.
+    pub(super) fn turn(
+        &mut self,
+        engine: &Engine,
+        (began, took): (Instant, Duration),
+        metrics: &cored_metrics::Core,
+    ) {
+        if took > SLOW_APPLY {
+            metrics.slow_applies.add(1);
+        }
+        if !engine.is_serving() {
+            self.write = None;
+            return;
+        }
+        if let Some((_, began)) = self.write.take_if(|(at, _)| *at <= engine.order().watermark()) {
+            metrics.durations.commit.observe(began.elapsed());
+        }
+        if self.write.is_none() {
+            self.write = engine.latest_write().map(|at| (at, began));
+        }
+    }
+
+    /// Copies the counters and sizes of the engine. Called several times a second.
+    pub(super) fn tick(&mut self, engine: &Engine, metrics: &cored_metrics::Core, now_ms: u64) {
+        let stats = engine.stats();
+        note_stats(metrics, &stats);
+        *metrics.alarms.lock().unwrap_or_else(PoisonError::into_inner) = engine.alarms();
+        if self.compacted.replace(stats.compacted).is_some_and(|before| before != stats.compacted) {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            metrics.compacted_s.set(now.as_secs());
+        }
+        if now_ms >= self.watchers_due_ms {
+            self.watchers_due_ms = now_ms + WATCHER_COUNT_INTERVAL_MS;
+            let counts = engine.watch_counts();
+            metrics.watchers.set(counts.watchers as u64);
+            metrics.slow_watchers.set(counts.slow as u64);
+            metrics.pending_events.set(counts.pending as u64);
+        }
+    }
+}
+
+fn note_stats(metrics: &cored_metrics::Core, stats: &CoreStats) {
+    metrics.allocated_bytes.set(stats.allocated_bytes as u64);
+    metrics.db_bytes.set(stats.bytes as u64);
+    metrics.db_in_use_bytes.set(stats.bytes_in_use as u64);
+    metrics.keys.set(stats.keys as u64);
+    metrics.compacted.set(stats.compacted.0.max(0) as u64);
+    metrics.collected.set(stats.collected);
+    metrics.put_bytes.set(stats.put_bytes);
+    metrics.events.set(stats.events);
+    metrics.leases_expired.set(stats.leases_expired);
+    metrics.is_disk_full.set(stats.is_disk_full.into());
+    metrics.raft_committed.set(stats.raft_index);
+    metrics.raft_applied.set(stats.raft_applied);
+    metrics.late_heartbeats.set(stats.late_heartbeats);
+    metrics.read_indexes_failed.set(stats.read_indexes_failed);
+    metrics.read_indexes_slow.set(stats.read_indexes_slow);
+}

@@ -1,0 +1,55 @@
+//! Startup of a standby (`--follow`). The first member in `--initial-cluster` copies the source's
+//! data, and the others copy that member's checkpoint, so all start at the same revision. Each
+//! member then starts the standby thread ([`follow`]).
+
+use std::sync::Arc;
+
+use cored_config::Config;
+use cored_disk::data_dir::read_identity;
+
+use super::{Failure, bootstrap, discovery};
+use crate::follow::{self, EngineRequests, Source};
+
+/// Seeds the data directory from the source, if this is the first member's first startup.
+pub(super) fn copy(config: &Config) -> Result<(), Failure> {
+    let Some(service) = config.follow.as_deref().filter(|_| !config.joins) else { return Ok(()) };
+    let is_first = config.initial_cluster.first().is_some_and(|(name, _)| *name == config.name);
+    if !is_first || config.data_dir.is_dir() && read_identity(&config.member_dir())?.is_some() {
+        return Ok(());
+    }
+    // Rejects a member that has participated before with a different data directory.
+    let (_, lanes_of_cluster) = bootstrap::begin(config)?;
+    if lanes_of_cluster.is_some() {
+        // The member was re-added, and gets its data from its peers.
+        return Ok(());
+    }
+    let settings = discovery::settings(service)?;
+    follow::copy(config, settings).map_err(Failure::follow)
+}
+
+/// Returns whether this is a new standby member that must copy the first member's checkpoint.
+pub(super) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
+    config.follow.is_some() && !config.joins && !has_data && config.initial_cluster.len() > 1
+}
+
+/// Starts the standby thread if `--follow` is set.
+pub(super) fn start(
+    config: &Config,
+    cluster: u64,
+) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
+    let Some(service) = &config.follow else { return Ok((None, None)) };
+    let mut urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    let is_open = !config.client_tls.requires_certificate() || urls.any(|url| !url.is_secure());
+    if service.pair.is_some() && is_open {
+        tracing::warn!(
+            "clients without a certificate can reach the source through this member, which presents --follow-cert; \
+             use only https:// client URLs and --client-cert-auth to prevent that"
+        );
+    }
+    let started = follow::start(discovery::settings(service)?, cluster, config.data_dir.clone())
+        .map_err(|source| Failure::System {
+            what: "start the thread that follows a cluster".into(),
+            source,
+        })?;
+    Ok((Some(started.0), Some(started.1)))
+}

@@ -1,0 +1,81 @@
+//! Handling of a full disk. Segments are created ahead of time, so no record is lost when there is
+//! no space for the next one: the log continues in the current segment and retries. Running out of
+//! file descriptors is handled the same way.
+
+use super::Log;
+use crate::disk::Disk;
+use crate::error::Error;
+
+/// After a failure, creating the next segment is retried each time another 1/8 of the current one
+/// has been written.
+const RETRY_FRACTION: u64 = 8;
+
+/// The next segment could not be created because the disk is full, or too many files are open.
+#[derive(Clone, Debug)]
+pub(super) struct PrepareFailure {
+    error: Error,
+    /// The write offset in the current segment at the time of the failure.
+    offset_bytes: u64,
+}
+
+impl<D: Disk> Log<D> {
+    /// Whether the next segment could not be created. Records are still written while the current
+    /// segment has space.
+    pub fn is_prepare_blocked(&self) -> bool {
+        self.rejected.is_some()
+    }
+
+    /// Whether the next segment could not be created for lack of file descriptors rather than
+    /// space. False while a retry is in flight.
+    pub fn is_out_of_descriptors(&self) -> bool {
+        let lacks = |rejected: &PrepareFailure| !rejected.error.is_full();
+        self.preparing.is_none() && self.rejected.as_ref().is_some_and(lacks)
+    }
+
+    /// Whether writes are stalled until the next segment can be created.
+    pub fn is_stuck(&self) -> bool {
+        self.is_prepare_blocked()
+            && self.preparing.is_none()
+            && self.pending()
+            && self.in_flight.is_empty()
+    }
+
+    /// Retries creating the next segment if the last attempt failed. Call this when space or
+    /// descriptors may have been freed.
+    pub fn retry_prepare_next(&mut self) -> Result<(), Error> {
+        self.check()?;
+        // An attempt that is already in flight may still fail.
+        self.retry_prepare = self.preparing.is_some();
+        if self.is_prepare_blocked() { self.prepare_next() } else { Ok(()) }
+    }
+
+    /// Stops waiting for space. If [the next segment could not be created](Log::is_prepare_blocked), fails
+    /// the log with that error and returns it. Pending records are dropped without ever being
+    /// reported durable.
+    pub fn give_up(&mut self) -> Result<(), Error> {
+        self.check()?;
+        let rejected = self.rejected.clone();
+        self.fail_on_error(rejected.map_or(Ok(()), |rejected| Err(rejected.error)))
+    }
+
+    /// Sets whether recycled segment files are kept for reuse, which avoids zero-filling. `false`
+    /// also removes the existing spares, to free space on a full disk.
+    pub fn keep_spares(&mut self, keep: bool) -> Result<(), Error> {
+        self.check()?;
+        let result = self.disk.keep_spares(keep);
+        self.io("remove a spare of", self.current.header.segment, 0, result)
+    }
+
+    pub(super) fn record_prepare_failure(&mut self, error: Error) {
+        let offset_bytes = self.current.offset_bytes;
+        self.preparing = None;
+        self.stats.segments_failed += u64::from(error.is_full());
+        self.rejected = Some(PrepareFailure { error, offset_bytes });
+    }
+
+    /// Whether to request the next segment now. Rate-limits retries after a failure.
+    pub(super) fn may_prepare(&self) -> bool {
+        let grown = self.current.header.segment_bytes / RETRY_FRACTION;
+        self.rejected.as_ref().is_none_or(|at| self.current.offset_bytes >= at.offset_bytes + grown)
+    }
+}

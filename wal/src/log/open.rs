@@ -1,0 +1,88 @@
+//! The disk writes made while opening a log: creating the first segment of a new log, or making a
+//! recovered log safe to append to. All functions block.
+
+use super::check_write_len;
+use crate::buffer::Buffer;
+use crate::disk::{Completion, Disk};
+use crate::error::Error;
+use crate::options::Options;
+use crate::recover::{RecoveredState, Void};
+use crate::segment::{self, SegmentHeader};
+
+/// The maximum write size when zeroing a torn tail.
+const VOID_BYTES_MAX: u64 = 1 << 20;
+
+pub(super) fn first_segment<D: Disk>(
+    disk: &mut D,
+    options: &Options,
+    epoch: u64,
+) -> Result<SegmentHeader, Error> {
+    let header = SegmentHeader::new(options, 1, options.first_segment_bytes(), epoch);
+    let failed = |source| Error::io("prepare", segment::file_name(options.log, 1), 0, source);
+    disk.prepare(1, header.segment_bytes, header.encode()).map_err(failed)?;
+    match disk.reap(true).map_err(failed)? {
+        Some(Completion::Prepared { result, .. }) => result.map_err(failed)?,
+        other => unreachable!("only a segment was requested, not {other:?}"),
+    }
+    Ok(header)
+}
+
+/// Makes the recovered records durable and overwrites the dropped tail with zeros.
+pub(super) fn sync_and_zero_tail<D: Disk>(
+    disk: &mut D,
+    options: &Options,
+    found: &RecoveredState,
+) -> Result<(), Error> {
+    // Two writes may have been in flight, and the second may have opened a segment.
+    let current = found.current;
+    for header in &found.headers[current.saturating_sub(1)..=current] {
+        disk.sync(header.segment).map_err(|source| {
+            Error::io("sync", segment::file_name(options.log, header.segment), 0, source)
+        })?;
+    }
+    found.voids.iter().try_for_each(|void| overwrite(disk, options, void))
+}
+
+/// Removes the preallocated segments after the end of the log if any of them, created with
+/// different options, is too small for a head and a group. Removes the last one first, so that a
+/// crash leaves no gap.
+pub(super) fn retire_small_segments<D: Disk>(
+    disk: &mut D,
+    options: &Options,
+    found: &mut RecoveredState,
+) -> Result<(), Error> {
+    let ready = &found.headers[found.current + 1..];
+    if ready.iter().all(|header| header.segment_bytes >= options.first_segment_bytes()) {
+        return Ok(());
+    }
+    for header in found.headers.drain(found.current + 1..).rev() {
+        let segment = header.segment;
+        let failed =
+            |source| Error::io("retire", segment::file_name(options.log, segment), 0, source);
+        disk.retire(segment).map_err(failed)?;
+        match disk.reap(true).map_err(failed)? {
+            Some(Completion::Retired { result, .. }) => result.map_err(failed)?,
+            other => unreachable!("only a retirement was requested, not {other:?}"),
+        }
+    }
+    Ok(())
+}
+
+fn overwrite<D: Disk>(disk: &mut D, options: &Options, void: &Void) -> Result<(), Error> {
+    let mut at = void.from_bytes;
+    while at < void.to_bytes {
+        let bytes = (void.to_bytes - at).min(VOID_BYTES_MAX) as usize;
+        let failed = |source| {
+            Error::io("overwrite", segment::file_name(options.log, void.segment), at, source)
+        };
+        disk.write(0, void.segment, at, Buffer::zeroed(bytes)).map_err(failed)?;
+        match disk.reap(true).map_err(failed)? {
+            Some(Completion::Written { result, .. }) => {
+                result.and_then(|written| check_write_len(written, bytes)).map_err(failed)?
+            }
+            other => unreachable!("only a write was requested, not {other:?}"),
+        }
+        at += bytes as u64;
+    }
+    Ok(())
+}

@@ -1,0 +1,237 @@
+//! Corruption of a cleanly closed log. All its records are acknowledged and sealed, so whichever
+//! byte changes, opening must either return every record or fail.
+
+use std::thread;
+
+use cored_wal::disk::memory::{Crash, MemoryDisk};
+use cored_wal::{Error, Options};
+
+use crate::model::{Model, corruption_location, open, options, written};
+
+/// Opens the log and asserts that it returns every record or fails. Returns the location in the
+/// error.
+fn assert_intact_or_rejected(
+    disk: &MemoryDisk,
+    model: &Model,
+    options: &Options,
+    what: &str,
+) -> Option<(u64, u64)> {
+    let result = open(disk, options);
+    let place = corruption_location(&result);
+    if let Ok(opened) = &result {
+        let mut model = model.clone();
+        model.check_recovery(opened).unwrap_or_else(|wrong| panic!("{what}: {wrong}"));
+        assert_eq!(opened.items, model.items, "{what}");
+    }
+    place
+}
+
+fn copy(disk: &MemoryDisk) -> MemoryDisk {
+    disk.crash(Crash::Kill)
+}
+
+/// 64 KiB of log, in four segments of 16 KiB.
+fn sixty_four_kib() -> (MemoryDisk, Model, Options) {
+    let options = Options { segment_bytes: 16 << 10, group_bytes_max: 4 << 10, ..options() };
+    let mut records = 40;
+    loop {
+        let (disk, model) = written(11, &options, records);
+        if disk.segments().len() >= 4 {
+            return (disk, model, options);
+        }
+        records += 5;
+    }
+}
+
+#[test]
+fn every_bit_flip_is_detected_or_harmless() {
+    let (disk, model, options) = &sixty_four_kib();
+    // This opens half a million logs, so use several threads.
+    let rejected: u64 = thread::scope(|scope| {
+        let flip = |segment| scope.spawn(move || flip_every_bit(disk, segment, model, options));
+        let threads: Vec<_> = disk.segments().into_iter().take(4).map(flip).collect();
+        threads.into_iter().map(|thread| thread.join().expect("no bit went unnoticed")).sum()
+    });
+    assert!(rejected > 100_000, "too few flips were detected: {rejected}");
+}
+
+/// Flips each bit of a segment in turn. Returns how many flips were reported as corruption.
+fn flip_every_bit(disk: &MemoryDisk, segment: u64, model: &Model, options: &Options) -> u64 {
+    let mut rejected = 0;
+    for bit in 0..(16_usize << 10) * 8 {
+        let copy = copy(disk);
+        copy.edit(segment, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
+        let what = format!("segment {segment}, byte {}, bit {}", bit / 8, bit % 8);
+        if let Some((named, offset)) = assert_intact_or_rejected(&copy, model, options, &what) {
+            rejected += 1;
+            assert_eq!(named, segment, "{what}");
+            assert!(offset <= bit as u64 / 8, "{what}: names byte {offset}");
+            assert_eq!(copy.content(segment).len(), 16 << 10);
+        }
+    }
+    rejected
+}
+
+#[test]
+fn failed_recovery_leaves_the_disk_unchanged() {
+    let (disk, _, options) = sixty_four_kib();
+    let copy = copy(&disk);
+    copy.edit(2, |bytes| bytes[5000] ^= 1);
+    let before: Vec<Vec<u8>> = copy.segments().iter().map(|&it| copy.content(it)).collect();
+    for _ in 0..3 {
+        assert!(corruption_location(&open(&copy, &options)).is_some());
+    }
+    let after: Vec<Vec<u8>> = copy.segments().iter().map(|&it| copy.content(it)).collect();
+    assert!(before == after);
+}
+
+#[test]
+fn truncation_at_any_byte_is_detected() {
+    let (disk, model, options) = sixty_four_kib();
+    for segment in disk.segments() {
+        for cut in 0..16_usize << 10 {
+            let copy = copy(&disk);
+            copy.edit(segment, |bytes| bytes.truncate(cut));
+            let result = open(&copy, &options);
+            assert!(
+                matches!(result, Err(Error::Corrupt { segment: named, .. }) if named == segment),
+                "segment {segment} cut at {cut}: {result:?}"
+            );
+        }
+    }
+    drop(model);
+}
+
+#[test]
+fn overwritten_sectors_are_detected_or_harmless() {
+    let (disk, model, options) = sixty_four_kib();
+    // Corruption of the seal itself is undetectable.
+    let end = open(&copy(&disk), &options).unwrap().log.position();
+    let seal = end.offset_bytes as usize - 4096;
+    for segment in disk.segments() {
+        for sector in 0..32 {
+            for garbage in [false, true] {
+                for sectors in [1, 4, 8, 32] {
+                    if segment == end.segment && (sector + sectors) * 512 > seal {
+                        continue;
+                    }
+                    let copy = copy(&disk);
+                    copy.edit(segment, |bytes| {
+                        let end = bytes.len().min((sector + sectors) * 512);
+                        for (index, byte) in bytes[sector * 512..end].iter_mut().enumerate() {
+                            *byte = if garbage { (index * 7 + 13) as u8 } else { 0 };
+                        }
+                    });
+                    let what = format!("segment {segment}, sector {sector}, {sectors} sectors");
+                    assert_intact_or_rejected(&copy, &model, &options, &what);
+                }
+            }
+        }
+    }
+}
+
+/// In large segments, recovery reads only the head of the segment after the end of the log.
+#[test]
+fn an_overwritten_segment_tail_is_detected() {
+    let options = Options { segment_bytes: 64 << 10, group_bytes_max: 4 << 10, ..options() };
+    let (disk, model) = written(12, &options, 120);
+    // Skip the last segment, because corruption of the seal is undetectable.
+    let last = open(&copy(&disk), &options).unwrap().log.position().segment;
+    assert!(last >= 4);
+    for segment in 1..last {
+        for block in 1..16 {
+            for garbage in [false, true] {
+                let copy = copy(&disk);
+                copy.edit(segment, |bytes| {
+                    for (index, byte) in bytes[block * 4096..].iter_mut().enumerate() {
+                        *byte = if garbage { (index * 7 + 13) as u8 } else { 0 };
+                    }
+                });
+                let what = format!("segment {segment} from block {block} on");
+                assert!(
+                    assert_intact_or_rejected(&copy, &model, &options, &what).is_some(),
+                    "{what}: opened"
+                );
+            }
+        }
+    }
+}
+
+/// After a long gap without frames, recovery only samples the rest of the segment.
+#[test]
+fn a_hole_of_any_size_in_a_large_segment_is_detected() {
+    let options = Options { segment_bytes: 1 << 20, group_bytes_max: 4 << 10, ..options() };
+    let mut records = 1500;
+    let (disk, model, large, end) = loop {
+        let (disk, model) = written(13, &options, records);
+        let position = open(&copy(&disk), &options).unwrap().log.position();
+        let end = position.offset_bytes as usize / 4096;
+        if disk.content(position.segment).len() == 1 << 20 && end >= 120 {
+            break (disk, model, position.segment, end);
+        }
+        records += 30;
+    };
+    assert!(end < 180, "{end}");
+    for first in [1, 2, 9, end / 2] {
+        for blocks in [1, 5, 63, 64, 65, 66, 90] {
+            // Leave at least one sampling interval of blocks after the hole.
+            if first + blocks + 16 < end {
+                let copy = copy(&disk);
+                copy.edit(large, |bytes| bytes[first * 4096..][..blocks * 4096].fill(0));
+                let what = format!("{blocks} blocks from block {first} on");
+                let place = assert_intact_or_rejected(&copy, &model, &options, &what);
+                assert!(
+                    place.is_some_and(|(it, at)| it < large || at <= first as u64 * 4096),
+                    "{what}: {place:?}"
+                );
+            }
+        }
+    }
+    // Stale bytes after the end of the log, from an earlier use of the file, are not corruption.
+    let copy = copy(&disk);
+    copy.edit(large, |bytes| bytes[(end + 70) * 4096..].fill(0x55));
+    assert_eq!(assert_intact_or_rejected(&copy, &model, &options, "old bytes"), None);
+}
+
+#[test]
+fn a_misdirected_block_is_detected_or_harmless() {
+    let (disk, model, options) = sixty_four_kib();
+    let segments = disk.segments();
+    for &from in &segments {
+        for &to in &segments {
+            for place in 0..16 {
+                let (source, target) = (place / 4 * 4096, place % 4 * 4096);
+                let block = disk.content(from)[source..source + 4096].to_vec();
+                let copy = copy(&disk);
+                copy.edit(to, |bytes| bytes[target..target + 4096].copy_from_slice(&block));
+                let what = format!("block {source} of {from} at {target} of {to}");
+                assert_intact_or_rejected(&copy, &model, &options, &what);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_missing_segment_is_named() {
+    let (disk, _, options) = sixty_four_kib();
+    let segments = disk.segments();
+    for &segment in &segments[1..segments.len() - 1] {
+        let copy = copy(&disk);
+        copy.remove(segment);
+        let Err(Error::Missing { file }) = open(&copy, &options) else {
+            panic!("the loss of segment {segment} went undetected");
+        };
+        assert_eq!(file, format!("00003-{segment:012}.wal"));
+    }
+}
+
+#[test]
+fn foreign_logs_are_rejected() {
+    let (disk, _, options) = sixty_four_kib();
+    let mut other = options.clone();
+    other.owner.member += 1;
+    assert!(matches!(open(&disk, &other), Err(Error::Foreign { .. })));
+    let mut other = options;
+    other.log += 1;
+    assert!(matches!(open(&disk, &other), Err(Error::WrongLog { .. })));
+}
