@@ -29,7 +29,7 @@ use crate::Error;
 const CHECKPOINT_NUMBER: u64 = 1;
 
 /// The restored state counts as each lane's first entry. A member with empty logs is therefore
-/// missing entries and must fetch a checkpoint (R14), instead of applying the logs to an empty
+/// missing entries and must fetch a checkpoint (R16), instead of applying the logs to an empty
 /// store.
 const CUT: Cut = Cut { index: 1, term: 1 };
 
@@ -138,7 +138,7 @@ fn write<E: From<Error>>(
     let InitialState { at, compacted, mut control, .. } = initial;
     let lanes = usize::from(identity.lanes);
     // A cluster that started empty can have the same first entries, but its epochs contradict this
-    // one (R5).
+    // one (R6).
     let barriers = vec![(CUT.index, CUT.term); lanes];
     let epoch = Record::Epoch { epoch: CUT.term, resume_revision: at, barriers };
     redo::encode(&mut control, &epoch, Release::OLDEST);

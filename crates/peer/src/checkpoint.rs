@@ -1,4 +1,4 @@
-//! Checkpoint transfer between members (R14). The requester opens a dedicated connection and states
+//! Checkpoint transfer between members (R16). The requester opens a dedicated connection and states
 //! what it needs. The other member takes a new checkpoint if necessary, and sends it in the backup
 //! format.
 //!

@@ -4,7 +4,7 @@
 /// The bounds that an engine runs with. [`Default`] is [`Limits::SERVER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Writes in a full chunk of a large revision (R16). Applying them takes a few milliseconds.
+    /// Writes in a full chunk of a large revision (R12). Applying them takes a few milliseconds.
     pub chunk_writes: usize,
     /// The next part of a large revision is proposed only while fewer bytes are in flight, so that
     /// heartbeats do not queue behind it.

@@ -1,4 +1,4 @@
-//! Transfers checkpoints between members (R14). The sender streams its latest checkpoint in the
+//! Transfers checkpoints between members (R16). The sender streams its latest checkpoint in the
 //! backup format. The receiver publishes it as its own latest checkpoint and loads it after a
 //! restart.
 

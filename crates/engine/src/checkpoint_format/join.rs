@@ -1,4 +1,4 @@
-//! How a member continues with its own checkpoint and that of another one (R14).
+//! How a member continues with its own checkpoint and that of another one (R16).
 //!
 //! Each of the two can be ahead of the other one, and in several ways. The member gets the newer of each part:
 //!
@@ -14,7 +14,7 @@ use cored_store::types::{LaneId, Revision};
 
 use super::Manifest;
 
-/// What a member needs of the checkpoint of another one (R14). The default is for a member without a checkpoint.
+/// What a member needs of the checkpoint of another one (R16). The default is for a member without a checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Needs {
     /// The revision of its own checkpoint.
@@ -119,7 +119,7 @@ enum Part {
     Epochs,
     /// With an older list, the member could count a quorum that is none any more.
     Members,
-    /// A member without a leader checks serializable reads with these users (R12).
+    /// A member without a leader checks serializable reads with these users (R15).
     Users,
     /// The keys may lack the history before it.
     Compaction,

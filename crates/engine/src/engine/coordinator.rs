@@ -303,7 +303,7 @@ impl Coordinator {
     }
 
     /// Returns whether a large revision is partly applied, and if so requests a turn for when W
-    /// reaches it. Work that is O(versions above W) should wait until then (R16).
+    /// reaches it. Work that is O(versions above W) should wait until then (R12).
     fn await_large_revision(&mut self, core: &mut Core) -> bool {
         let Some(at) = core.order.applying(core.now_ms()) else { return false };
         if self.awaited_large.replace(at) != Some(at) {

@@ -210,7 +210,7 @@ impl Core {
         self.is_stopping = true;
     }
 
-    /// Steps down in lane 0, which ends the epoch (R6). The `successor`, if any, campaigns
+    /// Steps down in lane 0, which ends the epoch (R7). The `successor`, if any, campaigns
     /// immediately. `reason` is logged. Coordinator only.
     pub(super) fn step_down_as_leader(
         &mut self,
@@ -259,7 +259,7 @@ impl Core {
         self.want_turn();
     }
 
-    /// Leaves `epoch` and drops its requests and messages (R6).
+    /// Leaves `epoch` and drops its requests and messages (R7).
     pub(super) fn leave(&mut self, epoch: u64) {
         self.role = EpochRole::Leaving(epoch);
         self.replies.leave();

@@ -94,7 +94,7 @@ from_protocols!(
 impl Message {
     /// Whether the message is valid only in the epoch in which it was sent. When an epoch ends,
     /// each core fails its pending requests, and a reply that arrives later can no longer be
-    /// confirmed (R7).
+    /// confirmed (R4).
     pub(super) fn is_epoch_scoped(&self) -> bool {
         match self {
             Message::Requests(_) | Message::Operations(_) | Message::Confirmation(_) => true,

@@ -443,7 +443,7 @@ impl Engine {
     }
 
     /// Sends the frontier to followers (R8) and requests the leadership confirmations that pending
-    /// requests need (R7).
+    /// requests need (R4).
     fn send_to_peers(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         if core.members.is_alone {
@@ -491,7 +491,7 @@ impl Engine {
             let sends = core.is_coordinator() && core.is_leading() && !core.members.is_alone;
             self.late_heartbeats += u64::from(is_late && sends);
             self.raft_tick_due_ms = core.now_ms() + self.raft_tick_ms;
-            // Only lane 0 starts an election after a timeout (R4).
+            // Only lane 0 starts an election after a timeout (R5).
             let ticks =
                 |state: &&mut LaneState| state.lane() == LaneId(0) || state.group.is_leader();
             core.lanes.iter_mut().filter(ticks).for_each(|state| state.group.tick());

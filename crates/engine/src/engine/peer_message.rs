@@ -23,7 +23,7 @@ use crate::request::{Error, Reply, Request, RequestId};
 pub enum PeerMessage {
     Raft(LaneId, RaftMessage),
     /// The sender has won lane 0 in `term`, and requests the entries that it is missing in another
-    /// lane (R4).
+    /// lane (R5).
     FetchEntries {
         lane: LaneId,
         term: u64,
@@ -46,7 +46,7 @@ pub enum PeerMessage {
     },
     /// The cluster membership. If the receiver is not in it, it was removed.
     Members(Arc<Configuration>),
-    /// The receiver needs entries that the sender has only in its latest checkpoint (R14).
+    /// The receiver needs entries that the sender has only in its latest checkpoint (R16).
     NeedsCheckpoint {
         lane: LaneId,
         /// The sender has the entries after this index in memory.
@@ -105,7 +105,7 @@ impl PeerMessage {
 }
 
 /// This member must copy another member's latest checkpoint, because it needs entries that the
-/// other has only there (R14).
+/// other has only there (R16).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeedsCheckpoint {
     /// The member to copy from.

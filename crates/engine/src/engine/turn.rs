@@ -125,7 +125,7 @@ pub struct Effects {
     /// be duplicated.
     pub peers: Vec<(u64, PeerMessage)>,
     /// This member is missing entries that a peer has only in its checkpoint. The drive loop must
-    /// copy that checkpoint and restart the member (R14). Set repeatedly, on the coordinator.
+    /// copy that checkpoint and restart the member (R16). Set repeatedly, on the coordinator.
     pub needs_checkpoint: Option<NeedsCheckpoint>,
     /// A corrupt checkpoint block was read. The drive loop must ask the leader to raise the
     /// `CORRUPT` alarm for this member. Set on the coordinator.

@@ -19,15 +19,15 @@ use crate::request::{Error, Reply, RequestId};
 pub(super) enum WaitAction {
     /// Reply to a request (R1).
     Reply(Origin, Result<Reply, Error>),
-    /// On a follower: deliver the leader's reply to a client (R7).
+    /// On a follower: deliver the leader's reply to a client (R4).
     Forwarded(RequestId, Result<Reply, Error>),
-    /// On a follower: serve a client's read (R7).
+    /// On a follower: serve a client's read (R4).
     Read(RequestId),
     /// Report that all writes in a range to be moved are committed (R10).
     Settled,
     /// On the coordinator: apply the control record with this sequence number (R13).
     TakeEffect(u64),
-    /// Request a turn, to apply a large revision or resume work that waited for one (R16).
+    /// Request a turn, to apply a large revision or resume work that waited for one (R12).
     Turn,
     /// On the coordinator: the epoch can start, or the shards can be frozen for a checkpoint.
     /// [`Engine::flush`] does both unless something else blocks them.

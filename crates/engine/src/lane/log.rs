@@ -147,7 +147,7 @@ pub struct Cut {
 }
 
 impl Cut {
-    /// Whether a log ending here is more up to date than one ending at `other` (R4). As in Raft's
+    /// Whether a log ending here is more up to date than one ending at `other` (R5). As in Raft's
     /// voting rule, terms are compared first: a longer log may end in entries that a later leader
     /// replaced.
     pub fn is_ahead_of(self, other: Cut) -> bool {
@@ -176,7 +176,7 @@ impl RecoveredLane {
     ///
     /// A checkpoint copied from another member may disagree with the log at the cut. In that case
     /// nothing in the log from there on was committed, and the lane restarts empty after the cut
-    /// (R14).
+    /// (R16).
     ///
     /// # Errors
     /// [`CorruptLane`] if a record is unknown or too short, or if entries after the cut are missing.

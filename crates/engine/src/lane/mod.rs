@@ -3,7 +3,7 @@
 //! The group never blocks. It returns [`LogRecord`] records for the caller to write to the log, and
 //! the caller reports them durable with [`Group::persisted`]. Entry contents are opaque to it.
 //!
-//! All lanes of a cluster share the same voters, leader and term (R4). Lane 0 holds ordinary Raft
+//! All lanes of a cluster share the same voters, leader and term (R5). Lane 0 holds ordinary Raft
 //! elections ([`Group::tick`], [`Group::campaign`]). Its leader then fetches the entries it is
 //! missing in the other lanes ([`Group::append_missing`]) and campaigns there in the same term
 //! ([`Group::campaign_in`]).
@@ -383,7 +383,7 @@ impl Group {
         Ok(self.last_index())
     }
 
-    /// Asks a quorum to confirm that this member still leads (R7). On success, `number` appears in
+    /// Asks a quorum to confirm that this member still leads (R4). On success, `number` appears in
     /// [`Output::confirmed`]. A non-leader gets no response.
     pub fn confirm(&mut self, number: u64) {
         self.node.read_index(number.to_le_bytes().to_vec());

@@ -1,4 +1,4 @@
-//! Computes the revision from which a new epoch resumes (R5), and which records of earlier epochs
+//! Computes the revision from which a new epoch resumes (R6), and which records of earlier epochs
 //! it voids. This is only arithmetic; the protocol is in `engine::epoch`.
 //!
 //! That resume revision, P, is called the epoch's `resume_revision` in the code. It is unrelated to a
@@ -126,7 +126,7 @@ impl Runs {
     }
 }
 
-/// Computes P (R5): the end of the gap-free sequence of revisions that the lanes hold after `base`.
+/// Computes P (R6): the end of the gap-free sequence of revisions that the lanes hold after `base`.
 /// O(runs · lanes).
 pub fn resume_revision(base: Revision, lanes: &[Runs]) -> Revision {
     let mut rest: Vec<&[(Revision, Revision)]> = lanes.iter().map(|lane| &lane.0[..]).collect();

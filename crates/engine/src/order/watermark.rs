@@ -2,7 +2,7 @@
 //!
 //! A lane takes a revision with [`Order::take`] and logs it. The revision becomes visible when the
 //! [watermark](Order::watermark) reaches it: everything up to the watermark is committed, applied
-//! and queued for watchers, without gaps. See R1, R2 and R5 in `docs/design.md`.
+//! and queued for watchers, without gaps. See R1, R2 and R6 in `docs/design.md`.
 
 use std::sync::Arc;
 use std::sync::atomic::{
@@ -179,7 +179,7 @@ impl Order {
         Revision(self.watermark.0.fetch_max(all, SeqCst).max(all))
     }
 
-    /// Starts serving `epoch` at revision `resume_revision`, with nothing in flight (R5, last step).
+    /// Starts serving `epoch` at revision `resume_revision`, with nothing in flight (R6, last step).
     pub fn serve(&self, epoch: u64, resume_revision: Revision) {
         for bound in &self.oldest_inflight {
             bound.0.store(i64::MAX, SeqCst);
@@ -218,7 +218,7 @@ impl Order {
     }
 
     /// Retains the entries after a checkpoint until `until_ms`, by when the member copying it will
-    /// have restarted from it (R14).
+    /// have restarted from it (R16).
     pub fn keep_for_copy(&self, until_ms: u64) {
         self.copied_until_ms.fetch_max(until_ms, SeqCst);
     }
@@ -262,7 +262,7 @@ impl Order {
         &self.pins
     }
 
-    /// Ends `epoch` on all cores, as the first step of R6. Does nothing if it has already ended.
+    /// Ends `epoch` on all cores, as the first step of R7. Does nothing if it has already ended.
     pub fn end_epoch(&self, epoch: u64) {
         let _ = self.epoch.0.compare_exchange(epoch, 0, SeqCst, SeqCst);
     }

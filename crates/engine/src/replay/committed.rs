@@ -1,5 +1,5 @@
 //! What a member's logs prove to be committed. After a restart, a member must not expose less than
-//! it did before, even without a leader (R12).
+//! it did before, even without a leader (R15).
 
 use bytes::Bytes;
 use cored_store::redo::{Control, Reader, Record, RecordRef};

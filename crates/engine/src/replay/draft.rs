@@ -2,7 +2,7 @@
 //! Each lane's writes are applied to its own draft.
 //!
 //! Which records are void and which lane owns a key is known only after all logs have been read
-//! (R5, R10). At that point:
+//! (R6, R10). At that point:
 //!
 //! - Records above the next epoch's resume revision are void, and are removed.
 //! - Keys written by several lanes, after a range move or by a cross-shard transaction, are merged.

@@ -13,7 +13,7 @@
 //! Within a lane, revisions ascend, apart from voided ones. So the merge keeps one cursor per lane
 //! and advances the one with the lowest revision. A control record follows the revision of its
 //! stamp. A large revision spans consecutive records in one lane, and is complete only with the
-//! last (R16).
+//! last (R12).
 
 mod committed;
 mod draft;
@@ -151,13 +151,13 @@ impl Merge {
         if is_new { self.epochs.push(epoch) } else { Ok(()) }
     }
 
-    /// The resume revision P (R5): the highest revision up to which none is missing. Panics if a
+    /// The resume revision P (R6): the highest revision up to which none is missing. Panics if a
     /// lane's revisions do not ascend.
     pub fn resume_revision(&self) -> Revision {
         self.resume_revision_up_to(u64::MAX)
     }
 
-    /// The highest revision up to which none is missing or can still become void (R12). An epoch's
+    /// The highest revision up to which none is missing or can still become void (R15). An epoch's
     /// entries count only once its record has arrived, because that record may void earlier
     /// entries.
     pub fn proven(&self) -> Revision {
@@ -191,7 +191,7 @@ impl Merge {
     /// Never passes a [missing](Merge::missing) revision.
     ///
     /// If a committed large revision follows `upto`, all its parts but the last are visited too. No
-    /// epoch can void them (R5), and followers thus apply them at the same time as the leader.
+    /// epoch can void them (R6), and followers thus apply them at the same time as the leader.
     pub fn step(
         &mut self,
         upto: Revision,

@@ -343,7 +343,7 @@ fn epochs(lanes: &[LaneRead], checkpoint: &CheckpointState) -> Result<Epochs, Re
     Ok(epochs)
 }
 
-/// The latest membership known to be committed. It must take effect before the member votes (R12).
+/// The latest membership known to be committed. It must take effect before the member votes (R15).
 fn members(
     lanes: &[LaneRead],
     checkpoint: &CheckpointState,

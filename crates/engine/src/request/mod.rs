@@ -37,7 +37,7 @@ impl RequestId {
 /// A unary request to the engine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// Read keys. Linearizable (R7) unless the client asks for a serializable read.
+    /// Read keys. Linearizable (R4) unless the client asks for a serializable read.
     Range(pb::RangeRequest),
     /// Read the next part of a range that is too large for one step.
     Slice(Box<Slice>),
@@ -119,7 +119,7 @@ pub enum Request {
     Status,
     /// Add, remove or change a member.
     Members(MemberChange),
-    /// Return the current revision, once the leader has confirmed its leadership (R7).
+    /// Return the current revision, once the leader has confirmed its leadership (R4).
     ReadIndex,
     /// Return the revision that this member has reached, for a serializable read.
     Watermark,

@@ -35,7 +35,7 @@ impl World {
         let known = core.engine.membership_version();
         for (_, message) in &core.fx.peers {
             // With a stale membership, its quorum may not overlap one that has committed entries
-            // (R4).
+            // (R5).
             if let PeerMessage::FetchEntries { term, .. } = message
                 && let Some((_, newer)) = self.lists.range(..term).find(|(_, it)| **it > known)
             {

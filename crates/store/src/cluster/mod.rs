@@ -100,7 +100,7 @@ pub enum IdentityError {
 }
 
 /// Checks `member`'s identity against the local membership `list`. Every member does this on every
-/// peer connection (R15).
+/// peer connection (R14).
 pub fn check_data_identity(
     list: &Configuration,
     member: u64,

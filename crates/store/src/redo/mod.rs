@@ -70,19 +70,19 @@ pub enum Record {
         writes: Vec<Write>,
     },
     /// A leader logs this in every lane after a membership change, because committing it proves
-    /// that the lane has a quorum under the new membership (R15).
+    /// that the lane has a quorum under the new membership (R14).
     NoOp { epoch: u64 },
     /// Starts an epoch. Records of earlier epochs with a revision above `resume_revision` are void (lane 0,
-    /// R5).
+    /// R6).
     Epoch {
         epoch: u64,
-        /// The resume revision (P in R5).
+        /// The resume revision (P in R6).
         resume_revision: Revision,
         /// For each lane, the index and term of the entry that opens the epoch.
         barriers: Vec<(u64, u64)>,
     },
     /// A new membership (lane 0). It takes effect as soon as it is committed, and no epoch voids it
-    /// (R15).
+    /// (R14).
     Members(Configuration),
 }
 

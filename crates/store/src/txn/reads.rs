@@ -8,7 +8,7 @@
 //!
 //! Each shard receives the rows collected so far, so it knows how many more a limit allows and
 //! copies only rows that can end up in the response. For a deleted range a shard only lists the
-//! keys, one chunk per visit, and is visited again until it is done (R16).
+//! keys, one chunk per visit, and is visited again until it is done (R12).
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -57,7 +57,7 @@ impl Event {
         Event::new(&tombstone, true, before)
     }
 
-    /// Stands in for a large revision's events, which watchers read from the history (R16). It
+    /// Stands in for a large revision's events, which watchers read from the history (R12). It
     /// sorts after all of them and is never sent to a client.
     pub fn placeholder(revision: Revision) -> Event {
         let (sub, body) = (u32::MAX, Bytes::new());

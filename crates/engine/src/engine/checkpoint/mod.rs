@@ -94,7 +94,7 @@ pub enum Message {
     /// The receiver's client write limit in bytes per second, or `None` for no limit.
     Backpressure(Option<u64>),
     /// To the coordinator: this member is missing entries that another member has only in its
-    /// checkpoint (R14).
+    /// checkpoint (R16).
     NeedsCheckpoint(NeedsCheckpoint),
 }
 

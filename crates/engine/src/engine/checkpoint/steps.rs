@@ -82,7 +82,7 @@ pub fn swap(
 }
 
 /// Evicts applied entries from memory once all members have them, or once they are in the
-/// second-latest checkpoint (or an older one that is being copied) (R14). `effective` is as in
+/// second-latest checkpoint (or an older one that is being copied) (R16). `effective` is as in
 /// [`collect_cuts`].
 pub fn evict_entries(core: &mut Core, follower: &Follower, effective: u64) {
     let leads = core.is_leading();

@@ -1,4 +1,4 @@
-//! Leadership confirmation for linearizable reads (R7), like Raft's ReadIndex.
+//! Leadership confirmation for linearizable reads (R4), like Raft's ReadIndex.
 //!
 //! A deposed leader may not know yet that it was replaced, so a reply that logged nothing could be
 //! stale. Such a reply is held until a quorum confirms this member's leadership. The confirmation

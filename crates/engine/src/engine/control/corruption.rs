@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Until then, requests that need the block are rejected. The logs are left untouched, so the
-//! member loses neither acknowledged entries nor its votes (R14).
+//! member loses neither acknowledged entries nor its votes (R16).
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::base::CorruptBlock;

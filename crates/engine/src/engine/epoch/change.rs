@@ -74,7 +74,7 @@ impl EpochStart {
                 return core.step_down_as_leader(Some(member), reason, fx);
             }
         }
-        // Until this entry is committed, the latest membership may be unknown here (R4).
+        // Until this entry is committed, the latest membership may be unknown here (R5).
         if self.opened[0].is_some() && !self.takes {
             self.takes = true;
             core.send_to_all(|| Message::Take { term }, fx);

@@ -156,7 +156,7 @@ impl Follower {
         }
         if self.proven_at.is_none() && self.has_received(&self.proven.commits) {
             // Every later epoch starts at or above this revision, so none of these records can
-            // become void (R12).
+            // become void (R15).
             self.upto = self.upto.max(self.merge.proven());
             self.proven_at = Some(self.upto);
         }

@@ -1,4 +1,4 @@
-//! How lane 0's leader wins the other lanes (R4). It first fetches any entries that it is missing
+//! How lane 0's leader wins the other lanes (R5). It first fetches any entries that it is missing
 //! from the other voters. Once a quorum is not ahead of it, it campaigns in the term that it won in
 //! lane 0.
 

@@ -1,7 +1,7 @@
-//! Elections and epoch changes (R4 to R8).
+//! Elections and epoch changes (R5 to R8).
 //!
 //! An epoch is the period in which one member leads all lanes. Its number is lane 0's term. A
-//! member's cores exchange these messages when an epoch starts and ends (R5, R6):
+//! member's cores exchange these messages when an epoch starts and ends (R6, R7):
 //!
 //! ```text
 //! message    sender     when
@@ -23,7 +23,7 @@
 //!
 //! ```text
 //! change          on core 0: drives these steps      steps         on every core: executes them
-//! lane_election   takes a lane (R4)                  replacement   campaigns early if there is no leader
+//! lane_election   takes a lane (R5)                  replacement   campaigns early if there is no leader
 //! follower        applies what the leader has        frontier      tells followers how far they may apply (R8)
 //!                 committed (R8)
 //! ```
@@ -51,7 +51,7 @@ use crate::replay::CommittedEntries;
 #[derive(Debug)]
 pub enum Message {
     /// This member has won lane 0 in `term`. The receiver campaigns for its lanes in the same term
-    /// (R4).
+    /// (R5).
     Take { term: u64 },
     /// A lane led by this member has committed the first entry of its term.
     Opened {
@@ -65,7 +65,7 @@ pub enum Message {
         /// All recorded epochs.
         epochs: Arc<Epochs>,
     },
-    /// This member has lost a lane, which ends the epoch (R6).
+    /// This member has lost a lane, which ends the epoch (R7).
     Ended { epoch: u64 },
     /// The sender has left the epoch and has none of its work in progress.
     Left { epoch: u64 },

@@ -104,7 +104,7 @@ impl Engine {
     }
 
     /// Steps down in all of this core's lanes and leaves the epoch, after the member has lost a
-    /// lane. No lane can be won again in the same term (R4).
+    /// lane. No lane can be won again in the same term (R5).
     pub(in crate::engine) fn epoch_ended(&mut self, epoch: u64, fx: &mut Effects) {
         let core = &mut self.core;
         core.note_ended(epoch);

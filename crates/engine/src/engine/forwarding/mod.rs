@@ -1,4 +1,4 @@
-//! Handles client requests while this member is not the leader (R7).
+//! Handles client requests while this member is not the leader (R4).
 //!
 //! Reads are served locally, at a revision confirmed by the leader. All other requests are
 //! forwarded to the leader, at most once. Their replies are held until this member has applied
@@ -51,7 +51,7 @@ const DIGEST_TIMEOUT_MS: u64 = 600_000;
 const OLD_LEADER_GRACE_MS: u64 = 1000;
 
 /// If a member finds no leader for this long after startup, it serves what it can from local data
-/// (R12). It waits first because the others may have newer data.
+/// (R15). It waits first because the others may have newer data.
 const ALONE_AFTER_MS: u64 = 1000;
 
 /// With a stalled disk, this member cannot apply the revisions that requests are waiting for. They
@@ -184,7 +184,7 @@ impl Forwarding {
                 return Some(waiting.request.clone());
             }
             // Until this core is open, its W can be ahead of the leader's, so a later read on
-            // another member could return older data (R7).
+            // another member could return older data (R4).
             (Responder::ThisConfirmed, Some(_)) if is_open => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);

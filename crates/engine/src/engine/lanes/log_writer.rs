@@ -102,7 +102,7 @@ impl LogWriter {
         self.log_commits(core, fx);
     }
 
-    /// Logs any new commit indexes, so that recovery knows that these entries are committed (R12).
+    /// Logs any new commit indexes, so that recovery knows that these entries are committed (R15).
     fn log_commits(&mut self, core: &mut Core, fx: &mut Effects) {
         let now_ms = core.now_ms();
         for state in &mut core.lanes {

@@ -3,7 +3,7 @@
 //! ```text
 //! state        one lane and its shard
 //! proposals    uncommitted records and unfinished revisions (R2, R3)
-//! log_writer   logs the Raft groups' records, and sends their messages once those are durable (R12)
+//! log_writer   logs the Raft groups' records, and sends their messages once those are durable (R15)
 //! ```
 
 pub mod log_writer;

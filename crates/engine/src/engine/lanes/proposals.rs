@@ -19,11 +19,11 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 pub enum TrackedRecord {
     /// A control record, by sequence number.
     Control(u64),
-    /// The epoch record (R5).
+    /// The epoch record (R6).
     Epoch,
     /// A membership change.
     Members,
-    /// The first entry under the latest membership (R15).
+    /// The first entry under the latest membership (R14).
     Configured,
 }
 

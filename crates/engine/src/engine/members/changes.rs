@@ -141,7 +141,7 @@ impl MemberChanges {
         let mut changed = (*core.members.configuration).clone();
         add_directory_ids(core, &mut changed);
         // Without its directory ID in the membership, the others could reject it after a restart
-        // even though they need its vote (R15). The cores will report again.
+        // even though they need its vote (R14). The cores will report again.
         let is_listed = changed.incarnation == 0 || changed.marks.contains_key(&member);
         if let Some(at) = changed.joining.iter().position(|joining| *joining == member)
             && is_listed

@@ -1,4 +1,4 @@
-//! Cluster membership and membership changes (R15).
+//! Cluster membership and membership changes (R14).
 //!
 //! ```text
 //! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed ─▶ responds

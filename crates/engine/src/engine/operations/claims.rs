@@ -9,7 +9,7 @@
 //! The directing core is the one whose lane logs the record, so the revision is taken in the same
 //! turn that appends the record (R3).
 //!
-//! A large revision is logged in parts and applied one part per turn (R16). Applying starts only
+//! A large revision is logged in parts and applied one part per turn (R12). Applying starts only
 //! when all its parts and all earlier revisions are committed, so it never waits for a quorum, and
 //! a checkpoint can safely wait for it.
 

@@ -1,4 +1,4 @@
-//! Cross-shard transactions (R9), and transactions that delete too many keys for one turn (R16);
+//! Cross-shard transactions (R9), and transactions that delete too many keys for one turn (R12);
 //! see [`claims`](super::claims) and [`reads`](cored_store::txn::reads).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -125,7 +125,7 @@ pub enum ShardReadReply {
 pub fn receive(engine: &mut Engine, from: CoreId, message: Message, fx: &mut Effects) {
     let core = &mut engine.core;
     match message {
-        // The shards still hold revisions above W. Defer the read until they are removed (R6).
+        // The shards still hold revisions above W. Defer the read until they are removed (R7).
         Message::Read(part) if core.is_leaving() => engine.follower.read_later(from, part),
         Message::Read(part) => engine.requests.receive_read(core, from, part, fx),
         Message::ReadReply { op, part, found } => {

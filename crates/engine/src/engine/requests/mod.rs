@@ -6,7 +6,7 @@
 //!                                                 none, it changes control state: Command ─▶ core 0
 //! owner's core     evaluates it, takes a revision, appends the record to its lane
 //! owner's core     waits until W ≥ gate (R1)
-//! owner's core     Answer ─▶ client's core        waits for leadership confirmation (R7), then responds
+//! owner's core     Answer ─▶ client's core        waits for leadership confirmation (R4), then responds
 //! ```
 //!
 //! If the keys have moved to another shard, the owner's core sends the request back (`WrongOwner`).

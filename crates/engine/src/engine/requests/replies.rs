@@ -3,7 +3,7 @@
 //! ```text
 //! gate           the watermark must reach a revision (R1)
 //! confirmation   if other members could lead: a quorum must confirm that this member led when the
-//!                request arrived (R7)
+//!                request arrived (R4)
 //! delivery       to the client, or to the member that forwarded the request
 //! ```
 
@@ -144,7 +144,7 @@ impl Replies {
     }
 
     /// Replies to one of this core's requests. In a multi-member cluster, the reply is held until a
-    /// quorum confirms that this member was the leader when the request arrived (R7).
+    /// quorum confirms that this member was the leader when the request arrived (R4).
     pub fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
         let has_failed = fx.failed.is_some_and(|(latest, _)| id <= latest);
         if has_failed && !self.as_follower.contains_key(&id) {

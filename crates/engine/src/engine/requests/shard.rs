@@ -155,7 +155,7 @@ impl ShardRequests {
         core.evaluate(index, origin, request, fx);
     }
 
-    /// Reads a range from one shard. The read is linearizable (R7): everything up to the watermark
+    /// Reads a range from one shard. The read is linearizable (R4): everything up to the watermark
     /// is applied, and the watermark covers all writes acknowledged before the request arrived.
     fn range(
         &mut self,

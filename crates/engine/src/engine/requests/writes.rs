@@ -76,7 +76,7 @@ impl Core {
     }
 
     /// Evaluates a write whose keys the shard owns and no latch blocks. A large deletion becomes a
-    /// latched operation that takes many turns (R16).
+    /// latched operation that takes many turns (R12).
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);

@@ -1,4 +1,4 @@
-//! Revisions that are too large for one turn (R16).
+//! Revisions that are too large for one turn (R12).
 
 use cored_store::limits::Limits;
 use pb::watch_request::RequestUnion;

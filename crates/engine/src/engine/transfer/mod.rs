@@ -8,7 +8,7 @@
 //! ```
 //!
 //! When all cores have drained, or after a second, core 0 tells another voter to campaign
-//! immediately and steps down. The epoch ends as usual (R6), and each core forwards its held
+//! immediately and steps down. The epoch ends as usual (R7), and each core forwards its held
 //! requests to the new leader.
 //!
 //! A transfer is never cancelled: requests forwarded meanwhile were rejected, and their senders
@@ -31,7 +31,7 @@ use crate::engine::{Core, Effects, Engine};
 #[derive(Debug)]
 pub enum Message {
     /// A transfer is starting. The receiver holds back new requests and reports when all others
-    /// have been replied to (R6).
+    /// have been replied to (R7).
     HoldRequests,
     /// The sender has replied to all requests that it is not holding back.
     Drained,

@@ -1,4 +1,4 @@
-//! Assembles a watcher's response for a large revision over many turns (R16).
+//! Assembles a watcher's response for a large revision over many turns (R12).
 //!
 //! A client gets a revision in one response, or in fragments with nothing in between, so nothing is
 //! sent until the whole revision is encoded. That can take a lot of memory, so a core does it for

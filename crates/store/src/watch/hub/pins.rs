@@ -1,4 +1,4 @@
-//! Pins the history for live watchers that must read a large revision from it (R16).
+//! Pins the history for live watchers that must read a large revision from it (R12).
 //!
 //! Such a watcher has not been slow, so a compaction must not cancel it, and compacting right after
 //! a large deletion is common. The history stays pinned until the watcher is live again.

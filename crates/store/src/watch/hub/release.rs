@@ -82,7 +82,7 @@ impl Hub {
         event.into_iter().chain(progress).chain(awaited).min()
     }
 
-    /// Drops events above `w`, which are void because their epoch has ended (R6).
+    /// Drops events above `w`, which are void because their epoch has ended (R7).
     pub fn drop_above(&mut self, w: Revision) {
         self.pending.split_off(&(w.next(), 0));
         self.pins.retain(|revision| revision <= w);
