@@ -1,18 +1,18 @@
-//! Mutants with which a member needs more memory or disk than it promises.
+//! Mutants that make a member exceed its memory or disk limits.
 
 use super::table::Mutant;
 
-/// The simulation finds these when clients write as fast as they can.
+/// Detected when clients write at full speed.
 pub const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "only values count as memory",
+        name: "memory accounting ignores keys and per-version overhead",
         rule: "load",
         file: "crates/store/src/mvcc/mod.rs",
         replace: "(VERSION_BYTES + key.len()) as u64 + ",
         with: "",
     },
     Mutant {
-        name: "writes are not delayed while a checkpoint is built",
+        name: "writes are not throttled while a checkpoint is built",
         rule: "load",
         file: "crates/engine/src/engine/checkpoint/director.rs",
         replace: "let limit = limit.filter(|_| is_building);",
@@ -20,9 +20,9 @@ pub const MUTANTS: &[Mutant] = &[
     },
 ];
 
-/// The simulation finds these when three members have that load.
+/// Detected under the same load with three members.
 pub const OF_CLUSTER: &[Mutant] = &[Mutant {
-    name: "a follower takes all entries while its memory is used up",
+    name: "a follower accepts all entries while it is out of memory",
     rule: "load",
     file: "crates/engine/src/engine/requests/backpressure.rs",
     replace: "if !is_used_up ||",

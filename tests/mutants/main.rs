@@ -6,9 +6,8 @@
 //! mutated body, which runs only if `CORED_MUTANT` names that mutant (*mutant schemata*: Untch,
 //! Offutt and Harrold, 1993).
 //!
-//! `cargo test --test mutants -- --ignored
-//! --nocapture` runs all of them. To select some, set `CORED_MUTANTS='part of a name,part of
-//! another'`.
+//! `cargo test --test mutants -- --ignored --nocapture` runs all of them. To select some, set
+//! `CORED_MUTANTS='part of a name,part of another'`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,6 +44,10 @@ fn every_mutant_still_applies() {
 #[ignore = "builds the engine once more"]
 fn the_simulation_finds_every_mutant() {
     let wanted = std::env::var("CORED_MUTANTS").unwrap_or_default();
+    for part in wanted.split(',') {
+        let is_known = all_mutants().any(|mutant| mutant.name.contains(part));
+        assert!(is_known, "CORED_MUTANTS: {part:?} matches no mutant");
+    }
     let is_wanted = |mutant: &&Mutant| wanted.split(',').any(|part| mutant.name.contains(part));
     let binary = build();
     let mut faults = Vec::new();

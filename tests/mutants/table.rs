@@ -1,22 +1,19 @@
-//! The changes of all mutants, and the rules that they violate.
+//! The definition of a mutant, and the mutants that a single member exposes.
 
 pub struct Mutant {
-    /// What the mutant does wrong.
+    /// The bug, as a unique sentence without commas: `CORED_MUTANTS` is split on them.
     pub name: &'static str,
     /// The rule that it violates.
     pub rule: &'static str,
-    /// The changed file.
     pub file: &'static str,
-    /// The replaced text, which occurs exactly once in the file.
+    /// Must occur exactly once in `file`.
     pub replace: &'static str,
-    /// The new text.
     pub with: &'static str,
 }
 
-/// All mutants, by rule.
 pub const MUTANTS: &[Mutant] = &[
     Mutant {
-        name: "a write is answered before its gate",
+        name: "a write is acknowledged before its gate",
         rule: "R1",
         file: "crates/engine/src/engine/core.rs",
         replace: "self.waiting.push(gate, WaitAction::Reply(origin, reply));",
@@ -24,21 +21,21 @@ pub const MUTANTS: &[Mutant] = &[
         self.waiting.push(Revision::ZERO, WaitAction::Reply(origin, reply));",
     },
     Mutant {
-        name: "a failed compare is answered without a gate",
+        name: "the response to a failed compare is not gated",
         rule: "R1",
         file: "crates/engine/src/engine/requests/writes.rs",
         replace: "Ok(Outcome { reply: body, revision: None }) => (seen,",
         with: "Ok(Outcome { body, revision: None }) => (Revision::ZERO,",
     },
     Mutant {
-        name: "a failed compare across shards is answered without a gate",
+        name: "the response to a failed cross-shard compare is not gated",
         rule: "R1",
         file: "crates/engine/src/engine/operations/transactions.rs",
         replace: "return core.respond_at(seen, origin, Ok(Reply { revision: seen, body }));",
         with: "return core.respond(origin, Ok(Reply { revision: seen, body }), fx);",
     },
     Mutant {
-        name: "the header is the watermark when the answer is sent",
+        name: "the header revision is the watermark at the time of the response",
         rule: "R1",
         file: "crates/engine/src/engine/wait_queue.rs",
         replace: "WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),",
@@ -48,7 +45,7 @@ pub const MUTANTS: &[Mutant] = &[
                 }",
     },
     Mutant {
-        name: "a read sees what is not committed",
+        name: "a read sees uncommitted writes",
         rule: "R1",
         file: "crates/engine/src/engine/requests/shard.rs",
         replace: "let watermark = core.order.watermark();
@@ -71,7 +68,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "self.oldest_inflight.iter().skip(1).map(|bound| bound.0.load(SeqCst))",
     },
     Mutant {
-        name: "a revision is finished before every shard has installed it",
+        name: "a revision is finished before every shard has applied it",
         rule: "R2",
         file: "crates/engine/src/engine/lanes/proposals.rs",
         replace: "            && flight.is_applied
@@ -86,7 +83,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "&& flight.index < u64::MAX",
     },
     Mutant {
-        name: "a member stands for election before its entries are durable",
+        name: "a member campaigns before its entries are durable",
         rule: "R5",
         file: "crates/engine/src/lane/mod.rs",
         replace: "log.persisted == log.last_index()",
@@ -108,7 +105,7 @@ pub const MUTANTS: &[Mutant] = &[
         *barriers.last_mut().expect(\"a lane\") = (0, 0);",
     },
     Mutant {
-        name: "the last valid revision of an epoch ignores a lane",
+        name: "the resume revision ignores a lane",
         rule: "R6",
         file: "crates/engine/src/replay/mod.rs",
         replace: "epoch::resume_revision(self.at.max(self.visited), &runs.collect::<Vec<_>>())",
@@ -122,14 +119,14 @@ pub const MUTANTS: &[Mutant] = &[
         with: "self.0.get(behind).map(|_| Revision::MAX)",
     },
     Mutant {
-        name: "only the newest epoch voids records",
+        name: "only the latest epoch voids records",
         rule: "R6",
         file: "crates/engine/src/order/epoch.rs",
         replace: "self.0.get(behind).map(|epoch| epoch.resume_revision)",
         with: "self.0.get(behind).and(self.0.last()).map(|epoch| epoch.resume_revision)",
     },
     Mutant {
-        name: "a checkpoint has only the newest epoch",
+        name: "a checkpoint keeps only the latest epoch",
         rule: "R6",
         file: "crates/engine/src/order/epoch.rs",
         replace: "self.0.retain(needed);",
@@ -143,14 +140,14 @@ pub const MUTANTS: &[Mutant] = &[
         with: "RecordRef::Other(record @ Record::Control { stamp, .. }) => {",
     },
     Mutant {
-        name: "lanes are replayed one after the other",
+        name: "lanes are replayed in lane order instead of revision order",
         rule: "R8",
         file: "crates/engine/src/replay/mod.rs",
         replace: ".min_by_key(|(_, next)| next.as_ref().map(Next::order))",
         with: ".min_by_key(|(cursor, _)| cursor.number)",
     },
     Mutant {
-        name: "latches are released before the install",
+        name: "latches are released before the writes are applied",
         rule: "R9",
         file: "crates/engine/src/engine/operations/claims.rs",
         replace: "for (lane, records) in per_lane {",
@@ -160,7 +157,7 @@ pub const MUTANTS: &[Mutant] = &[
         for (lane, records) in per_lane {",
     },
     Mutant {
-        name: "an operation across shards does not latch",
+        name: "a cross-shard operation takes no latches",
         rule: "R9",
         file: "crates/engine/src/engine/operations/latches.rs",
         replace: "match self.lanes[index].latches.claim(op, claim.clone(), kind, waiter) {",
@@ -175,7 +172,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "ClaimKind::Later => self.waiting.range(..number).next_back(),",
     },
     Mutant {
-        name: "a key is bound to a lease that is being revoked",
+        name: "a key is attached to a lease that is being revoked",
         rule: "R9",
         file: "crates/engine/src/engine/requests/shard.rs",
         replace: "binds: leases_of(&request), ..",
@@ -203,7 +200,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "let here = Some(request);",
     },
     Mutant {
-        name: "the owner of the keys is not checked again after a wait for a latch",
+        name: "key ownership is not rechecked after waiting for a latch",
         rule: "R10",
         file: "crates/engine/src/engine/operations/latches.rs",
         replace: "let here = self.keep_if_here(index, origin, request, &ranges, fx);",
@@ -228,21 +225,21 @@ pub const MUTANTS: &[Mutant] = &[
         self.store.import",
     },
     Mutant {
-        name: "events after the ones just released wait for an unrelated turn",
+        name: "newly releasable events wait for an unrelated turn",
         rule: "R11",
         file: "crates/engine/src/engine/mod.rs",
         replace: "let is_settled = self.update_awaited() && self.requests.is_empty();",
         with: "let is_settled = self.requests.is_empty();",
     },
     Mutant {
-        name: "a watcher gets events again that it already got as history",
+        name: "a watcher receives duplicates of events it read from the history",
         rule: "R11",
         file: "crates/store/src/watch/hub/release.rs",
         replace: "} else if event.revision >= watcher.next",
         with: "} else if event.revision > Revision::ZERO",
     },
     Mutant {
-        name: "a new watcher does not get the events before its registration",
+        name: "a new watcher misses the events before its registration",
         rule: "R11",
         file: "crates/engine/src/engine/requests/shard.rs",
         replace: "let history = shard.history(range, from, through, previous, REGISTER_BYTES_MAX);",
@@ -257,7 +254,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "if logged.unapplied.as_ref().is_some_and(|rest| !rest.is_empty()) {",
     },
     Mutant {
-        name: "a large revision counts without its last part",
+        name: "a large revision is valid without its last part",
         rule: "R12",
         file: "crates/engine/src/replay/mod.rs",
         replace: "                    && writes.is_last_part()
@@ -265,7 +262,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "                    && writes.part.is_none_or(|part| part.first_sub == 0)\n",
     },
     Mutant {
-        name: "acknowledgements leave before events",
+        name: "acknowledgements are sent before events",
         rule: "R11",
         file: "crates/engine/src/engine/mod.rs",
         replace: "self.continue_long_work(fx);",
@@ -273,14 +270,14 @@ pub const MUTANTS: &[Mutant] = &[
         self.continue_long_work(fx);",
     },
     Mutant {
-        name: "the watermark is loaded after the inbox was taken",
+        name: "the watermark is loaded after the inbox is drained",
         rule: "R11",
         file: "crates/engine/src/engine/core.rs",
         replace: "        self.turn_watermark\n",
         with: "        self.order.watermark()\n",
     },
     Mutant {
-        name: "the order inside a revision is lost across shards",
+        name: "sub-revision order is lost across shards",
         rule: "R11",
         file: "crates/engine/src/engine/operations/claims.rs",
         replace: "parts.entry(lane).or_default().push((sub, write));",
@@ -317,7 +314,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "if renewed.must_log && false {",
     },
     Mutant {
-        name: "a shard answers reads of compacted revisions",
+        name: "a shard serves reads at compacted revisions",
         rule: "R13",
         file: "crates/engine/src/engine/requests/shard.rs",
         replace: "ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),",
@@ -338,7 +335,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "        if lease.is_some() {\n            self.attached.bind(key, lease);\n        }\n        if",
     },
     Mutant {
-        name: "the image is of a revision above the watermark",
+        name: "a checkpoint is taken at a revision above the watermark",
         rule: "R13",
         file: "crates/engine/src/engine/checkpoint/director.rs",
         replace: "let control = control_at(core, epochs, watermark, &cuts);",
@@ -346,35 +343,35 @@ pub const MUTANTS: &[Mutant] = &[
         let control = control_at(core, epochs, watermark, &cuts);",
     },
     Mutant {
-        name: "the image claims to contain one log entry too many",
+        name: "a checkpoint's cut is one entry too high",
         rule: "R13",
         file: "crates/engine/src/engine/checkpoint/steps.rs",
         replace: "state.group.cut_at(covered)",
         with: "state.group.cut_at(covered + 1)",
     },
     Mutant {
-        name: "the image lacks the writes of its own revision",
+        name: "a checkpoint omits the writes of its own revision",
         rule: "R13",
         file: "crates/store/src/mvcc/freeze.rs",
         replace: "while let Some(popped) = self.active.pop_above(at) {",
         with: "while let Some(popped) = self.active.pop_above(Revision(at.0 - 1)) {",
     },
     Mutant {
-        name: "the image contains a version above its revision",
+        name: "a checkpoint contains a version above its revision",
         rule: "R13",
         file: "crates/store/src/mvcc/freeze.rs",
         replace: "while let Some(popped) = self.active.pop_above(at) {",
         with: "while let Some(popped) = self.active.pop_above(at.next()) {",
     },
     Mutant {
-        name: "the log loses a segment above the image",
+        name: "the log recycles a segment that the checkpoint does not cover",
         rule: "R13",
         file: "crates/engine/src/lane/retention.rs",
         replace: "first.or(self.segments.last_key_value()).map(|(&segment, _)| segment)",
         with: "first.or(self.segments.last_key_value()).map(|(&segment, _)| segment + 1)",
     },
     Mutant {
-        name: "writes that the image contains are installed again",
+        name: "writes that the checkpoint contains are applied again",
         rule: "R13",
         file: "crates/engine/src/replay/mod.rs",
         replace: "RecordRef::Write { revision, writes }
@@ -383,7 +380,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "RecordRef::Write { revision, writes } if revision <= self.limit => {",
     },
     Mutant {
-        name: "a tombstone above the image is collected",
+        name: "a tombstone that shadows a checkpointed key is collected",
         rule: "R13",
         file: "crates/store/src/mvcc/compact.rs",
         replace: "Some(false) if self.active.is_below(self.active.slots.key(slot)) => older - 1,",
@@ -397,7 +394,7 @@ pub const MUTANTS: &[Mutant] = &[
         with: "",
     },
     Mutant {
-        name: "a shard is asked for a lease's keys before all are latched",
+        name: "a lease's keys are listed before it is latched in all shards",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
         replace: "let steps =
@@ -414,14 +411,14 @@ pub const MUTANTS: &[Mutant] = &[
         self.operation = Some(RevokeOperation { claims, leases, listed, keyless, round });",
     },
     Mutant {
-        name: "a lease ends before every shard has reported its keys",
+        name: "a lease is revoked before every shard has reported its keys",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
         replace: "self.listed = self.listed.min(keys.len());",
         with: "self.listed = self.listed.max(keys.len());",
     },
     Mutant {
-        name: "of leases that end together only the first is latched",
+        name: "only the first lease of a revocation batch is latched",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
         replace: "leases.iter().map(|lease| lease.id).collect();
@@ -430,21 +427,21 @@ pub const MUTANTS: &[Mutant] = &[
         let steps",
     },
     Mutant {
-        name: "a lease that has ended keeps its expiry time",
+        name: "a revoked lease keeps its deadline",
         rule: "R13",
         file: "crates/engine/src/engine/control/revocation.rs",
         replace: "        self.clock.revoke(lease);",
         with: "",
     },
     Mutant {
-        name: "a write is permitted although users have changed since the check",
+        name: "a write is permitted although auth has changed since it was authorized",
         rule: "R13",
         file: "crates/engine/src/engine/requests/writes.rs",
         replace: "            auth.admit(origin.id.permit)?;",
         with: "",
     },
     Mutant {
-        name: "a hash is continued after a compaction of its revision",
+        name: "hashing continues after its revision is compacted",
         rule: "R13",
         file: "crates/engine/src/engine/reads/all_shards.rs",
         replace: "if read.corrupt || overtaken {",
@@ -465,14 +462,14 @@ pub const MUTANTS: &[Mutant] = &[
         with: "(true || self.sections.iter().all(is_kept))",
     },
     Mutant {
-        name: "a draft ends leases although an epoch has voided their end",
+        name: "a draft applies lease revocations that an epoch has voided",
         rule: "R6",
         file: "crates/engine/src/replay/lane.rs",
         replace: "self.control.iter().all(takes_effect)",
         with: "(true || self.control.iter().all(takes_effect))",
     },
     Mutant {
-        name: "a shard that begins with a draft loses the leases of its keys",
+        name: "a shard initialized from a draft loses its lease bindings",
         rule: "R9",
         file: "crates/engine/src/replay/draft.rs",
         replace: "shard.init_with(self.store, owned, self.has_leases)",
@@ -493,21 +490,21 @@ pub const MUTANTS: &[Mutant] = &[
         with: "if false {",
     },
     Mutant {
-        name: "drafts are merged in the order of the lanes",
+        name: "drafts are merged in lane order instead of revision order",
         rule: "R8",
         file: "crates/store/src/mvcc/slots.rs",
         replace: "all.sort_by_key(Version::position);",
         with: "",
     },
     Mutant {
-        name: "the version below a key in the image is taken from the wrong draft",
+        name: "a key's checkpointed version is taken from the wrong draft",
         rule: "R8",
         file: "crates/store/src/mvcc/layer.rs",
         replace: "match oldest(&entry) < oldest(own) {",
         with: "match oldest(&entry) > oldest(own) {",
     },
     Mutant {
-        name: "an epoch that begins while a log is installed voids what was installed",
+        name: "an epoch that starts during replay voids revisions that were already applied",
         rule: "R6",
         file: "crates/engine/src/replay/mod.rs",
         replace: "epoch::resume_revision(self.at.max(self.visited),",
