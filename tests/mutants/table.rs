@@ -24,8 +24,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the response to a failed compare is not gated",
         rule: "R1",
         file: "crates/engine/src/engine/requests/writes.rs",
-        replace: "Ok(Outcome { reply: body, revision: None }) => (seen,",
-        with: "Ok(Outcome { body, revision: None }) => (Revision::ZERO,",
+        replace: "(seen, Ok(Reply { revision: seen, body }))\n",
+        with: "(Revision::ZERO, Ok(Reply { revision: seen, body }))\n",
     },
     Mutant {
         name: "the response to a failed cross-shard compare is not gated",
@@ -325,7 +325,7 @@ pub const MUTANTS: &[Mutant] = &[
         rule: "R13",
         file: "crates/store/src/lease/index.rs",
         replace: "            self.detach(before, key);",
-        with: "            let _ = (before, Self::forget);",
+        with: "            let _ = (before, Self::detach);",
     },
     Mutant {
         name: "a key stays attached to its lease after its own transaction has deleted it",
