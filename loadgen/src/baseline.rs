@@ -91,7 +91,6 @@ impl Baseline {
             .collect()
     }
 
-    /// Formats the comparison for the terminal.
     pub fn table(&self, now: &Value) -> String {
         let mut out =
             format!("\ncompared with {}\n{:<32}{:>12}{:>12}\n", self.name, "", "before", "now");

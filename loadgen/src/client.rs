@@ -23,7 +23,6 @@ use prost::Message as _;
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// The gRPC status code for an invalid or expired token.
 const UNAUTHENTICATED: u32 = 16;
-/// Delay after a failed connection attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// The gRPC methods that the loads use.
@@ -53,7 +52,6 @@ const PATHS: [&str; 7] = [
 /// been applied.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The server returned an error status.
     #[error("{message} (code {code})")]
     Status { code: u32, message: String },
     #[error("connect to {address}: {source}")]
@@ -77,7 +75,6 @@ impl From<Error> for CallError {
     }
 }
 
-/// An established HTTP/2 connection.
 #[derive(Debug)]
 struct Session {
     client: Client,
@@ -124,7 +121,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// With a `login`, the connection authenticates each time it connects.
+    /// With `credentials`, the connection authenticates each time it connects.
     pub fn new(endpoint: &Endpoint, credentials: Option<Credentials>) -> Rc<Connection> {
         let (session, connecting) = Default::default();
         Rc::new(Connection { endpoint: endpoint.clone(), credentials, session, connecting })

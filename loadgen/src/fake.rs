@@ -33,7 +33,6 @@ use tokio::time::Instant;
 pub struct Faults {
     /// Puts that are acknowledged but not stored.
     pub lose_puts: u64,
-    /// Puts that are rejected with an error.
     pub reject_puts: u64,
     /// Puts that never get a response.
     pub stall_puts: u64,
@@ -53,7 +52,6 @@ pub struct Fake {
 }
 
 impl Fake {
-    /// Starts a server with these faults on a free port.
     pub fn start(faults: Faults) -> Fake {
         let (stop, stopped) = oneshot::channel();
         let (address_tx, address_rx) = mpsc::channel();

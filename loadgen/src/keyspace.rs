@@ -37,7 +37,6 @@ impl KeyNames {
         if ours { std::str::from_utf8(digits).ok()?.parse().ok() } else { None }
     }
 
-    /// The name of key `number`.
     pub fn name(&self, mut number: u64) -> Vec<u8> {
         let mut name = Vec::with_capacity(self.prefix.len() + self.digits);
         name.extend_from_slice(&self.prefix);
@@ -53,7 +52,6 @@ impl KeyNames {
 /// The key distribution, as named on the command line.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum KeyDistribution {
-    /// All keys equally often.
     Uniform,
     /// The key of rank k is chosen in proportion to 1/k^exponent. Ranks are spread over the
     /// numbers.
@@ -67,7 +65,6 @@ pub enum KeyDistribution {
     Hot {
         /// Percentage of requests that use the hot keys.
         percent: f64,
-        /// Number of hot keys.
         keys: u64,
     },
     /// Each client has a key of its own.
@@ -159,7 +156,6 @@ impl KeyPicker {
         (start < self.count).then(|| start..(start + keys.max(1)).min(self.count))
     }
 
-    /// The next key that `client` reads.
     pub fn pick_to_read(&self, random: &mut Random, client: u32) -> u64 {
         match (self.shape, &self.zipf) {
             (KeyDistribution::Latest, Some(zipf)) => {
@@ -170,7 +166,6 @@ impl KeyPicker {
         }
     }
 
-    /// The next key that `client` writes.
     pub fn pick(&self, random: &mut Random, client: u32) -> u64 {
         match (self.shape, &self.zipf) {
             (KeyDistribution::Sequential | KeyDistribution::Latest, _) => {

@@ -20,7 +20,6 @@ use cored_loadgen::sweep::Sweep;
 use cored_loadgen::verify::Verdict;
 use cored_loadgen::workload::Tag;
 
-/// The load could not run.
 const EXIT_UNABLE: u8 = 1;
 /// Invalid command line. clap uses the same code.
 const EXIT_USAGE: u8 = 2;

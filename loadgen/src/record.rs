@@ -75,7 +75,6 @@ impl Record {
         Record { kinds: vec![KindRecord::new(); kinds], errors: BTreeMap::new() }
     }
 
-    /// Records a successful operation.
     pub fn succeeded(
         &mut self,
         kind: usize,
@@ -120,7 +119,6 @@ impl Record {
         }
     }
 
-    /// Adds another record of the same kinds.
     pub fn add(&mut self, other: &Record) {
         for (mine, theirs) in self.kinds.iter_mut().zip(&other.kinds) {
             mine.add(theirs);
@@ -130,7 +128,6 @@ impl Record {
         }
     }
 
-    /// The sum of all kinds.
     pub fn total(&self) -> KindRecord {
         let mut total = KindRecord::new();
         for kind in &self.kinds {

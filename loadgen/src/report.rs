@@ -43,7 +43,6 @@ impl Report<'_> {
         }
     }
 
-    /// Whether a guarantee was violated.
     fn is_broken(&self) -> bool {
         self.verdict.is_some_and(|verdict| !verdict.is_good())
             || self.measured.tally.is_some_and(|tally| !tally.is_good())
@@ -332,7 +331,6 @@ pub(crate) fn per_second(count: u64, time: Duration) -> f64 {
     count as f64 / time.as_secs_f64().max(1e-9)
 }
 
-/// Nanoseconds as milliseconds.
 pub(crate) fn milliseconds(ns: u64) -> String {
     short(ns as f64 / 1e6)
 }

@@ -24,7 +24,6 @@ use crate::worker::{ClientThread, Outcome, Plan, ThreadStats};
 const START_DELAY: Duration = Duration::from_millis(20);
 /// The duration used for loads that stop after a request count or once all keys are written.
 const FAR_AWAY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// The progress report interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The clients and watchers of one run.
@@ -61,7 +60,6 @@ pub enum RunError {
     /// A client or watcher could not connect.
     #[error("cannot start the load: {0}")]
     Begin(#[source] CallError),
-    /// A system call failed.
     #[error("{what}: {source}")]
     Machine { what: &'static str, source: io::Error },
     /// A thread panicked and has printed the reason.
@@ -74,7 +72,6 @@ pub enum RunError {
 pub struct Progress<'a> {
     /// Time since the load began.
     pub since_start: Duration,
-    /// Time since the last report.
     pub interval: Duration,
     /// Whether the warm-up is still running. Nothing is recorded then.
     pub warming_up: bool,
@@ -89,9 +86,7 @@ pub struct Progress<'a> {
 pub struct Measurements {
     /// All requests that were due in the measurement window.
     pub record: Record,
-    /// When the load began.
     pub begun: SystemTime,
-    /// Length of the window.
     pub window: Duration,
     /// The window's time series.
     pub history: History,
@@ -99,9 +94,7 @@ pub struct Measurements {
     pub spent: Option<UsageDelta>,
     /// Each server's final and peak resident memory, in KiB.
     pub resident_kib: Vec<Option<(u64, u64)>>,
-    /// The final results of the client threads.
     pub outcome: Outcome,
-    /// The final results of the watchers.
     pub tally: Option<WatchCounts>,
 }
 
@@ -111,7 +104,6 @@ enum Role {
     Watchers(Arc<WatchPlan>, u32),
 }
 
-/// The start signal for a thread.
 struct StartSignal {
     timeline: Timeline,
     left: Option<Arc<AtomicI64>>,

@@ -49,7 +49,6 @@ impl Schedule {
         schedule
     }
 
-    /// When the next operation is due.
     pub fn next_due_ns(&self) -> u64 {
         self.next_ns
     }

@@ -7,7 +7,6 @@ use std::io::{self, IsTerminal, Write as _};
 use crate::report::{grouped, milliseconds, per_second};
 use crate::run::Progress;
 
-/// How many seconds the rate sparkline covers.
 const SECONDS_SHOWN: usize = 40;
 
 #[derive(Debug)]
@@ -38,7 +37,6 @@ impl Screen {
         Screen { style, lines: 0, rates: VecDeque::new(), failed: 0 }
     }
 
-    /// Shows the last second.
     pub fn show(&mut self, progress: &Progress) {
         match self.style {
             Style::Quiet => {}

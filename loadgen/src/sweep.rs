@@ -15,7 +15,6 @@ const FIRST_PER_S: u64 = 1000;
 const GAP: f64 = 0.05;
 /// The search gives up after this many runs, in case the results are too noisy to converge.
 const RUNS_MAX: usize = 60;
-/// Higher rates are not tried.
 const RATE_MAX_PER_S: u64 = 500_000_000;
 /// Above this CPU utilization, the load generator itself may be causing the high latencies.
 const BUSY: f64 = 0.9;
@@ -52,7 +51,6 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// A search that begins with `rate_per_s`.
     pub fn new(slo: Duration, rate_per_s: Option<f64>) -> Sweep {
         let first_per_s = rate_per_s.map_or(FIRST_PER_S, |rate| (rate as u64).max(1));
         Sweep { slo, first_per_s, steps: Vec::new() }

@@ -15,7 +15,6 @@ const TICK: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     pub at: Instant,
-    /// This process.
     pub own: Duration,
     /// The servers; zero if no PID was given.
     pub servers: Duration,
@@ -37,7 +36,6 @@ impl Usage {
     }
 }
 
-/// The CPU time used by this process.
 pub fn own_time() -> io::Result<Duration> {
     let usage = getrusage(UsageWho::RUSAGE_SELF)?;
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
@@ -47,11 +45,8 @@ pub fn own_time() -> io::Result<Duration> {
 /// The time spent between two snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UsageDelta {
-    /// Wall clock.
     pub wall: Duration,
-    /// This process.
     pub own: Duration,
-    /// The servers.
     pub servers: Duration,
     /// All other processes, which may have disturbed the measurement, and the kernel's threads.
     pub foreign: Duration,
@@ -70,7 +65,6 @@ impl UsageDelta {
         }
     }
 
-    /// Adds the next interval.
     pub fn add(&mut self, next: &UsageDelta) {
         self.wall += next.wall;
         self.own += next.own;

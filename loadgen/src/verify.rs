@@ -22,13 +22,11 @@ pub fn write_tag(value: &mut [u8], tag: u64) {
     }
 }
 
-/// The tag at the start of a value, if it has one.
 pub fn read_tag(value: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(value.get(..TAG_BYTES)?).ok()?;
     u64::from_str_radix(text, 16).ok()
 }
 
-/// What is known about one key.
 #[derive(Clone, Debug, Default)]
 struct KeyState {
     /// The revision of the latest acknowledged write, or 0.
@@ -86,7 +84,6 @@ impl WriteLedger {
         }
     }
 
-    /// Adds another client's writes.
     pub fn merge(&mut self, other: WriteLedger) {
         self.out_of_order += other.out_of_order;
         for (key, theirs) in other.keys {
@@ -153,15 +150,12 @@ impl WriteLedger {
     }
 }
 
-/// Maximum number of violations described in detail.
 const EXAMPLES_MAX: usize = 10;
 
 /// The result of reading everything back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Keys that were compared.
     pub keys: u64,
-    /// Keys whose acknowledged write is lost.
     pub lost: u64,
     /// Keys with a wrong value at the acknowledged revision.
     pub wrong: u64,
@@ -169,7 +163,6 @@ pub struct Verdict {
     pub foreign: u64,
     /// Acknowledgements whose revision was not above the previous one of the same client.
     pub out_of_order: u64,
-    /// Descriptions of the first violations.
     pub examples: Vec<String>,
 }
 

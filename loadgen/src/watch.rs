@@ -64,7 +64,6 @@ pub struct WatchCounts {
 }
 
 impl WatchCounts {
-    /// Adds the results of another thread.
     pub fn add(&mut self, other: WatchCounts) {
         self.watchers += other.watchers;
         self.events += other.events;
@@ -133,7 +132,6 @@ impl WatcherThread {
     }
 }
 
-/// What one watcher has received.
 #[derive(Clone, Debug, Default)]
 struct WatcherProgress {
     revision: i64,

@@ -42,7 +42,6 @@ pub struct Plan {
     pub clients: u32,
     pub threads: u32,
     pub pacing: Pacing,
-    /// Time under load before measuring starts.
     pub warmup: Duration,
     /// How long to measure, if limited by time.
     pub duration: Option<Duration>,
@@ -105,7 +104,6 @@ pub struct Outcome {
     pub acknowledged: WriteLedger,
     /// Requests still in flight when `timeout` expired.
     pub pending: u64,
-    /// Requests that were due but not sent.
     pub unsent: u64,
 }
 

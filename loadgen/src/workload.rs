@@ -22,15 +22,12 @@ use crate::wire;
 /// The kinds of operations that can be mixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Write one key.
     Put,
     /// Read one key, or a range of them.
     Range,
     /// Write one key if it has not changed since this client last saw it, otherwise read it.
     TxnCas,
-    /// Delete one key.
     Delete,
-    /// Renew the client's lease.
     LeaseKeepalive,
     /// Write the next keys, many in one transaction.
     Fill,
@@ -68,7 +65,6 @@ impl FromStr for Kind {
 pub struct Mix(Vec<(Kind, f64)>);
 
 impl Mix {
-    /// Only `kind`.
     pub fn only(kind: Kind) -> Mix {
         Mix(vec![(kind, 100.0)])
     }
@@ -142,11 +138,8 @@ pub struct Settings {
     pub range_keys: u64,
     /// Maximum number of keys that a range returns; 0 for all.
     pub limit: i64,
-    /// Use serializable instead of linearizable reads.
     pub serializable: bool,
-    /// Read without values.
     pub keys_only: bool,
-    /// Read only the number of keys.
     pub count_only: bool,
     /// Keys per transaction of a fill; 1 uses plain puts.
     pub fill_keys_per_txn: u64,
@@ -181,7 +174,6 @@ pub struct Operation {
 /// The effect of an operation on its keys, if it succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Nothing.
     None,
     /// A value with this tag, for `keys` consecutive keys.
     Value {
@@ -189,7 +181,6 @@ pub enum Write {
         tag: u64,
         keys: u64,
     },
-    /// The key is deleted.
     Deletion,
 }
 
@@ -198,7 +189,6 @@ pub enum Write {
 pub struct ResponseSummary {
     /// The revision of the write, if it happened.
     pub written_at: Option<i64>,
-    /// Keys in the response.
     pub keys: u64,
     /// Whether a compare failed or the lease has expired.
     pub compare_failed: bool,
@@ -239,7 +229,6 @@ impl Workload {
         }
     }
 
-    /// Sets the lease that keepalives renew.
     pub fn set_lease(&mut self, id: i64) {
         self.lease = id;
     }
@@ -283,7 +272,6 @@ impl Workload {
         Some(Operation { kind: position, rpc, framed, key, write })
     }
 
-    /// Decodes the reply to `operation`.
     pub fn handle_response(
         &mut self,
         operation: &Operation,

@@ -46,10 +46,8 @@ pub struct Method {
     pub output: &'static str,
 }
 
-/// Every method of every service, from the descriptors.
 pub const METHODS: &[Method] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
-/// The index of a method in [`METHODS`].
 pub fn index(service: &str, name: &str) -> Option<usize> {
     METHODS.iter().position(|method| (method.name, method.service) == (name, service))
 }

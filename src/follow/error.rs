@@ -9,10 +9,8 @@ use cored_store::mvcc::base::CorruptBlock;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The source is unreachable or rejected a call.
     #[error("the source: {0}")]
     Source(#[from] client::Error),
-    /// The local engine rejected a request.
     #[error("this cluster: {0}")]
     Own(#[from] request::Error),
     #[error("the copy of the source: {0}")]
@@ -23,10 +21,8 @@ pub enum Error {
     /// The snapshot of a cored source is corrupt.
     #[error("the snapshot of the source: {0}")]
     OwnSnapshot(#[from] native::Error),
-    /// The data directory could not be created.
     #[error(transparent)]
     Disk(#[from] cored_disk::Error),
-    /// The source has compacted revisions that were not replicated yet.
     #[error(
         "the source has compacted revisions that are missing here. Stop all members of this cluster, remove their data \
          directories, and start them again"
@@ -35,7 +31,6 @@ pub enum Error {
     /// The source sent unexpected revisions.
     #[error("{0}")]
     Revisions(revisions::Error),
-    /// Anything else.
     #[error("{0}")]
     Rejected(String),
 }

@@ -52,7 +52,6 @@ use cored_store::auth::{Permit, Store};
 use proxy::{Body, MESSAGES_MAX, ProxiedCall};
 use replicator::Replicator;
 
-/// Capacity of the operator command queue.
 const COMMANDS_MAX: usize = 8;
 
 /// The cores' handle to the standby thread.
@@ -102,7 +101,6 @@ impl Upstream for Source {
     }
 }
 
-/// The engine's reply, with the local cluster's state at that time.
 #[derive(Debug)]
 struct EngineReply {
     reply: Result<Reply, request::Error>,

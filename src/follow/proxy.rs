@@ -51,10 +51,10 @@ const CERTIFICATE_USER: Status = Status::fixed(
      use a password or the endpoints of the other cluster",
 );
 
-/// The metadata that keep the source from identifying a call by the certificate of the connection.
+/// Metadata that stops the source from identifying a call by the connection's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Anonymization {
-    /// None are needed, because this member presents no certificate.
+    /// This member presents no certificate.
     NotNeeded,
     /// [`INVALID_TOKEN`]. A token has precedence over the certificate, and is ignored while
     /// authentication is disabled.
@@ -65,7 +65,6 @@ enum Anonymization {
     GatewayHeader,
 }
 
-/// A client call to be proxied.
 #[derive(Debug)]
 pub(super) struct ProxiedCall {
     path: String,
@@ -182,13 +181,11 @@ fn requires_user(message: &str) -> bool {
     message == Status::INVALID_AUTH_TOKEN.message || message == Status::USER_EMPTY.message
 }
 
-/// The state that all proxied calls share.
 struct Proxy {
     short: Client,
     /// Streams whose clients may read slowly use a separate connection, so they cannot delay other
     /// calls.
     streams: Client,
-    /// See [`LARGE_RESPONSE_BUDGET_BYTES`].
     large: Arc<Semaphore>,
     /// `None` until the source has been probed.
     anonymous: Cell<Option<Anonymization>>,

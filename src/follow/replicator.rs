@@ -36,7 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a non-leader checks whether it has become the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An operator command and its reply channel.
 pub(super) type OperatorRequest = (Command, oneshot::Sender<Value>);
 
 pub(super) struct Replicator {
@@ -59,9 +58,7 @@ pub(super) struct Replicator {
     pub(super) users: Arc<Store>,
     /// The copy of the source's users and roles that is in progress, if any.
     pub(super) copying: Option<PendingUsers>,
-    /// For temporary files.
     pub(super) directory: PathBuf,
-    /// Whether the final import has been sent.
     pub(super) sent_final_import: bool,
     pub(super) leases: BTreeSet<LeaseId>,
     pub(super) compacted: i64,
@@ -69,7 +66,6 @@ pub(super) struct Replicator {
     pub(super) last_comparison: Option<(Revision, bool, Duration)>,
 }
 
-/// The next event for the replication loop.
 enum LoopEvent {
     Revision(Result<Step, revisions::Error>),
     Command(Option<OperatorRequest>),
@@ -213,14 +209,12 @@ impl Replicator {
         self.unfence().await
     }
 
-    /// Reads this cluster's current revision and epoch.
     pub(super) async fn read_position(&mut self) -> Result<(), Error> {
         self.revision = self.request_engine(Request::ReadIndex).await?.revision;
         self.epoch = self.reported_epoch;
         Ok(())
     }
 
-    /// Sends a request to the engine.
     pub(super) async fn request_engine(
         &mut self,
         request: Request,
@@ -298,7 +292,6 @@ impl Replicator {
     }
 }
 
-/// Converts a watch event to a write.
 fn change(event: Event) -> Option<Write> {
     let is_delete = event.r#type == EventType::Delete as i32;
     let KeyValue { key, create_revision, version, value, lease, .. } = event.kv?;

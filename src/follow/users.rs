@@ -19,7 +19,6 @@ use super::{Error, seed};
 /// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: u32 = 12;
 
-/// The pending result of a copy of users and roles.
 pub(super) type PendingUsers = oneshot::Receiver<Result<Arc<Store>, Error>>;
 
 fn start(settings: Settings, directory: PathBuf) -> io::Result<PendingUsers> {

@@ -17,7 +17,6 @@ use super::{Failure, system};
 /// 0.8 s; at niceness 10 it took 3 s.
 const NICENESS: i32 = 5;
 
-/// Cores per hashing thread.
 const CORES_PER_THREAD: u16 = 4;
 
 pub(super) fn issuer(config: &Config) -> Result<Issuer, Failure> {

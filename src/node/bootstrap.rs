@@ -19,7 +19,6 @@ pub enum Error {
     /// `--initial-cluster` lists no other member to query about the existing cluster.
     #[error("--initial-cluster-state existing: --initial-cluster has no other member")]
     NoOthers,
-    /// No member of the existing cluster responded.
     #[error("could not retrieve cluster information from the given URLs: {0}")]
     NoResponse(String),
     /// The other members belong to a cluster that these flags do not describe.

@@ -62,10 +62,8 @@ const PAUSE_AFTER_TURNS: u32 = 32;
 /// most this long. On a slower disk the executor parks once the wait times out.
 const LONE_WAIT: Duration = Duration::from_micros(250);
 
-/// Longer turns are counted as slow.
 const SLOW_TURN: Duration = Duration::from_millis(1);
 
-/// The parts that a drive loop connects.
 pub(super) struct Parts<D> {
     pub engine: Engine,
     pub log: Log<D>,
@@ -73,7 +71,7 @@ pub(super) struct Parts<D> {
     pub retained: SegmentRetention,
     pub mesh: Mesh<CoreMessage>,
     pub links: Links,
-    /// Is told about the tokens that other members issue.
+    /// Receives the tokens that other members issue.
     pub issuer: Arc<Issuer>,
     pub queue: Rc<RequestQueue>,
     pub linger: Rc<Linger<CoreMessage>>,
@@ -143,11 +141,8 @@ struct DriveLoop<D> {
     stopping: bool,
 }
 
-/// A turn that appended records to the log.
 struct LoggedTurn {
-    /// Its last record.
     last: Sequence,
-    /// The engine's turn number.
     turn: u64,
     at_ms: u64,
 }
@@ -398,7 +393,6 @@ impl<D: Disk> DriveLoop<D> {
         self.writes.note(&self.parts.log.stats(), &self.parts.metrics);
     }
 
-    /// Whether to begin the next turn without waiting.
     fn wants_turn(&self) -> bool {
         let polls = self.finished.is_none() && self.parts.log.pending();
         let Parts { engine, links, .. } = &self.parts;
@@ -568,7 +562,6 @@ fn append<D: Disk>(
     last
 }
 
-/// Client inputs waiting for a turn.
 #[derive(Default)]
 struct Backlog {
     requests: VecDeque<(RequestId, Request)>,

@@ -40,11 +40,9 @@ const PAUSE_FACTOR: u32 = 100;
 /// The member ID in the alarm when it is unknown which member is corrupt.
 const UNKNOWN: u64 = 0;
 
-/// A member's HashKV response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Digest {
     hash: u32,
-    /// The revision that was hashed.
     revision: i64,
     compact_revision: i64,
     /// The member's current revision when it responded.
@@ -257,7 +255,6 @@ async fn compare_compacted(
     Ok(())
 }
 
-/// The result of a comparison of all members.
 #[derive(PartialEq, Eq, Debug)]
 enum Verdict {
     Equal,

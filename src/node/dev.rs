@@ -67,7 +67,6 @@ impl Options {
 enum Event {
     Ready(usize),
     Ended(usize),
-    /// An exited member is due for a restart.
     Restart(usize),
     /// This process received a signal: all members stop.
     Signal,

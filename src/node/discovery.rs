@@ -15,7 +15,6 @@ use cored_store::sizes::MESSAGE_BYTES_MAX;
 /// A discovery error. Those that also exist in etcd use etcd's wording.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The SRV lookups failed.
     #[error("error setting up initial cluster: {}", .0.join("\n"))]
     Dns(Vec<String>),
     /// No SRV record matches a URL that this member advertises.
@@ -29,7 +28,6 @@ pub enum Error {
     Service(#[from] discovery::Error),
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// The discovery service returned invalid peer URLs.
     #[error("failed to join discovery cluster (discovery: invalid peer URL): {0}")]
     Urls(String),
 }

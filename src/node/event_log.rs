@@ -196,7 +196,6 @@ fn log_decision(decision: Decision) {
     }
 }
 
-/// Formats a duration as etcd logs it.
 fn duration(ms: u64) -> String {
     go::duration(Duration::from_millis(ms))
 }

@@ -71,15 +71,12 @@ const WATCH_RESPONSES_BYTES_MAX: usize = 128 << 20;
 /// Approximate size of one read from the history for a watcher.
 const WATCH_HISTORY_BYTES: usize = 1 << 20;
 
-/// Retry interval for publishing this member's client URLs.
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Events for the main thread.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A core has started serving.
     Serves,
-    /// The cluster has removed this member.
     Removed,
     /// The given peer rejected this member, because it knows it under a different directory ID.
     Rejected(u64),
@@ -96,7 +93,6 @@ pub(super) enum Event {
 
 /// State and settings that all cores share.
 pub(super) struct Shared {
-    /// Whether to run the initial corruption check before accepting clients.
     pub has_initial_corrupt_check: bool,
     /// Whether the checkpoint replaced a corrupt one and the `CORRUPT` alarm still has to be
     /// cleared.
@@ -105,7 +101,6 @@ pub(super) struct Shared {
     pub order: Arc<Order>,
     /// Log bytes after the latest checkpoint, as of startup.
     pub log_bytes: u64,
-    /// Memory that this process may use.
     pub memory_bytes: u64,
     pub checkpoint_dir: PathBuf,
     pub latest: LatestCheckpoint,
@@ -123,7 +118,6 @@ pub(super) struct Shared {
     pub config: Config,
 }
 
-/// State that belongs to one core.
 pub(super) struct CoreSetup {
     pub core: CoreId,
     /// The CPU it is pinned to, if any.
@@ -240,7 +234,6 @@ async fn live(
     .await
 }
 
-/// Creates a core's engine from its share of the recovered state.
 fn engine(
     shared: &Shared,
     core: CoreId,

@@ -20,11 +20,7 @@ use super::logging;
 pub enum Failure {
     /// An OS error without a more specific variant.
     #[error("{what}: {source}")]
-    System {
-        /// The operation that failed.
-        what: String,
-        source: io::Error,
-    },
+    System { what: String, source: io::Error },
     #[error(
         "io_uring is not available: {source}. It needs Linux 5.11 or newer, sysctl \
          kernel.io_uring_disabled=0, and in a container a seccomp profile that allows \
@@ -33,13 +29,7 @@ pub enum Failure {
     Uring { source: io::Error },
     /// A resource limit is too low.
     #[error("{what} is {limit}, {needed} are needed: raise it with {remedy}")]
-    Limit {
-        what: &'static str,
-        limit: u64,
-        needed: u64,
-        /// How to raise the limit.
-        remedy: &'static str,
-    },
+    Limit { what: &'static str, limit: u64, needed: u64, remedy: &'static str },
     /// The port is in use, or the address is not local.
     #[error("cannot listen on {url}: {source}{}", user(.holder))]
     Listen {
@@ -85,7 +75,6 @@ pub enum Failure {
     /// Corruption on a cluster member, which can be fixed by replacing the member.
     #[error("{0}.{advice}", advice = REPLACE_ADVICE)]
     Replaceable(Box<Failure>),
-    /// The `--auth-token` keys are invalid.
     #[error(transparent)]
     Token(#[from] jwt::Error),
 }
@@ -94,7 +83,6 @@ pub enum Failure {
 const REPLACE_ADVICE: &str = " If other members of the cluster run, replace this one: `etcdctl member remove`, `etcdctl member \
      add`, then start it with an empty data directory and --initial-cluster-state existing";
 
-/// Returns the operator advice for a contradiction.
 fn contradiction_advice(contradiction: &Contradiction) -> String {
     match contradiction {
         // Every member receives that epoch's record, so a replacement would fail in the same way.
@@ -139,7 +127,6 @@ impl Failure {
     }
 }
 
-/// The exit code after a panic.
 const PANIC_EXIT_CODE: i32 = 70;
 
 /// After a panic the process exits within this time, even if its output is blocked.

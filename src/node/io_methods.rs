@@ -42,7 +42,6 @@ impl IoMethods {
         }
     }
 
-    /// The socket and log backend names, for logs and metrics.
     pub(crate) fn names(self) -> (&'static str, &'static str) {
         let sockets = match self.sockets {
             Driver::Uring => "io_uring",

@@ -22,7 +22,6 @@ const FILES: u64 = 64;
 pub(super) struct Machine {
     /// Name and release of the kernel.
     pub kernel: String,
-    /// The limit on open descriptors.
     pub nofile: u64,
 }
 

@@ -25,7 +25,6 @@ const RING_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Cap on the backoff: each timeout doubles the number of waits that are skipped next.
 const SKIPS_MAX: u32 = 64;
 
-/// A core's lingering state.
 pub(super) struct Linger<M> {
     ear: SocketWaiter<M>,
     queue: Rc<RequestQueue>,
@@ -35,7 +34,6 @@ pub(super) struct Linger<M> {
     idle: Cell<bool>,
     /// When the executor was last known to poll its rings.
     last_ring_poll: Cell<Instant>,
-    /// Remaining waits to skip.
     skips_left: Cell<u32>,
     /// Waits to skip after the next timeout.
     next_skips: Cell<u32>,
@@ -90,7 +88,6 @@ impl<M> Linger<M> {
         self.idle.set(idle);
     }
 
-    /// Records that the executor is polling its rings.
     pub(super) fn note_ring_poll(&self) {
         self.last_ring_poll.set(Instant::now());
     }

@@ -19,7 +19,6 @@ use pb::request_op::Request as Op;
 /// Target number of sampled operations per second. Each costs about half a microsecond.
 const SAMPLES: u64 = 1000;
 
-/// Upper bound on the sampling interval.
 const SAMPLE_INTERVAL_MAX: u32 = 1 << 20;
 
 /// How often the sampling interval is recomputed.
@@ -110,7 +109,6 @@ impl Load {
         (self.counted, self.operations, self.adapted_ms) = (0, 0, now_ms);
     }
 
-    /// Records a turn that appended to the log.
     pub(super) fn logged(&mut self) {
         self.logged += 1;
     }

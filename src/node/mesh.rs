@@ -53,7 +53,7 @@ struct Inbox<M> {
 pub(super) struct Mesh<M> {
     core: CoreId,
     posts: Arc<[Inbox<M>]>,
-    /// The sum of `forwarded_bytes` of all parcels in all queues.
+    /// The sum of `forwarded_bytes` over all queued batches.
     forwarded_bytes: Arc<AtomicUsize>,
     /// Returns a peer message's size, and 0 for other messages.
     weigh: fn(&M) -> usize,
@@ -93,7 +93,6 @@ impl<M> Mesh<M> {
         (0..cores).map(end).collect()
     }
 
-    /// Returns a handle for waking the cores from other threads.
     pub(super) fn bell(&self) -> CoreWaker<M> {
         CoreWaker(Arc::clone(&self.posts))
     }

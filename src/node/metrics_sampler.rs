@@ -24,7 +24,6 @@ pub(super) struct MetricsSampler {
 }
 
 impl MetricsSampler {
-    /// Records a completed turn.
     pub(super) fn turn(
         &mut self,
         engine: &Engine,

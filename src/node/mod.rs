@@ -205,12 +205,10 @@ fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
     Ok(has_started)
 }
 
-/// Wraps an OS error with the operation that failed.
 fn system(what: &str) -> impl FnOnce(io::Error) -> Failure {
     move |source| Failure::System { what: what.to_owned(), source }
 }
 
-/// Returns a closure that rings `bell`.
 fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
     move || bell.ring()
 }
@@ -228,7 +226,6 @@ fn start_background(
         .map_err(system("start the thread that builds checkpoints"))
 }
 
-/// Starts the threads for peer connections.
 fn start_links(
     shared: &Shared,
     background: &Background,
@@ -360,7 +357,7 @@ fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
     );
 }
 
-/// Prints the greeting on a terminal, and warns about client URLs that are open to the network.
+/// Prints the banner on a terminal, and warns about client URLs that are open to the network.
 fn greet(config: &Config, io: IoMethods) {
     if logging::is_human_readable(&config.log) {
         logging::print_stderr(&banner::text(config, io));
@@ -464,7 +461,6 @@ fn begin_shutdown(shared: &Shared, event: &Event) {
     shared.shutdown.request();
 }
 
-/// How long [`supervise`] waits for the next event.
 enum StopDeadline {
     Never,
     /// When to force the cores to stop.

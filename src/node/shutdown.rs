@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// The shutdown state shared by all cores.
 pub(super) struct Shutdown {
     requested: AtomicBool,
     forced: AtomicBool,
@@ -33,7 +32,6 @@ impl Shutdown {
         })
     }
 
-    /// Starts a graceful shutdown.
     pub(super) fn request(&self) {
         self.requested.store(true, SeqCst);
         (self.ring)();
@@ -45,7 +43,6 @@ impl Shutdown {
         self.fails_in_flight.store(true, SeqCst);
     }
 
-    /// Whether [`Shutdown::fail_in_flight`] was called.
     pub(super) fn fails_in_flight(&self) -> bool {
         self.fails_in_flight.load(SeqCst)
     }
@@ -61,7 +58,6 @@ impl Shutdown {
         self.requested.load(SeqCst)
     }
 
-    /// Records that `core` has closed all its client connections.
     pub(super) fn note_front_closed(&self, core: usize) {
         self.pass(&self.fronts_closed, core);
     }

@@ -24,7 +24,6 @@ pub(super) struct StoredState {
     /// Locked as long as this value lives.
     pub data_dir: DataDirectory,
     pub checkpoints: Checkpoints,
-    /// The latest checkpoint.
     pub base: Option<Arc<Base>>,
     pub logs: Logs,
     /// The last known membership.

@@ -4,14 +4,12 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-/// Size of an eventfd's counter.
 const COUNTER_BYTES: usize = 8;
 
 /// A cross-thread wake-up. It stays pending until a wait consumes it.
 #[derive(Debug)]
 pub(super) struct Wakeup(OwnedFd);
 
-/// Why a wait returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitOutcome {
     Readable,

@@ -17,7 +17,6 @@ use cored_os::Clock;
 /// A core's tick interval, and so the maximum time between its heartbeats.
 pub(super) const BEAT_MS: u64 = 100;
 
-/// Interval between watchdog checks.
 const CHECK_INTERVAL_MS: u64 = 20;
 
 /// A core is late after this long without a heartbeat. Half a tick of slack allows for late timers.
@@ -34,7 +33,6 @@ const CHECKS_AFTER_PAUSE: u32 = 10;
 /// Minimum time between log lines. Every kick is still counted.
 const LOG_INTERVAL_MS: u64 = 1000;
 
-/// The heartbeat of one core.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct Heartbeat {
@@ -97,7 +95,6 @@ impl PauseDetector {
     }
 }
 
-/// The state of a core at the last check.
 #[derive(Clone, Copy, Default)]
 struct LastCheck {
     turns: u64,

@@ -31,7 +31,6 @@ use crate::node::logging;
 /// Interval between scrubs of the latest checkpoint. Scrubbing only runs while there are no jobs.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Delay before retrying a failed checkpoint fetch.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Pause between scrubbed blocks, which gives about 2.5 MB/s.
@@ -39,9 +38,7 @@ const SCRUB_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// Build the next checkpoint.
     Build(Box<CheckpointBuild>),
-    /// Free these structures.
     Drop(Vec<mvcc::ReplacedLayers>),
     /// Fetch the latest checkpoint from the peer at these URLs, and restart from it.
     Fetch(NeedsCheckpoint, Vec<String>),
@@ -56,14 +53,12 @@ pub(crate) enum Job {
 pub(crate) enum ReplaceReason {
     /// It was too old: the peer's log no longer has the entries that this member needs.
     Old,
-    /// It had corrupt blocks.
     Corrupt,
 }
 
 /// The result of a [`Job::Build`]: the new image, or `None` if it failed.
 pub(crate) type BuildResult = Option<Arc<Base>>;
 
-/// A handle for sending jobs to the thread and receiving its results.
 #[derive(Clone)]
 pub(crate) struct Background {
     jobs: Sender<Job>,
@@ -176,7 +171,6 @@ impl Background {
         }
     }
 
-    /// Returns a handle for disabling build throttling.
     pub(crate) fn hurry_handle(&self) -> ThrottleOverride {
         self.hurry.clone()
     }

@@ -59,7 +59,6 @@ impl Source for Backups {
     }
 }
 
-/// A native-format backup in progress.
 struct NativeBackup {
     _slot: Slot,
     path: PathBuf,
@@ -67,7 +66,6 @@ struct NativeBackup {
     /// unused images.
     found: MappedCheckpoint,
     head: Option<Bytes>,
-    /// Index of the next block.
     next: usize,
     /// The number and handle of the last block's file. Only one is kept open, because a checkpoint
     /// can have many files.

@@ -11,7 +11,6 @@ use cored_engine::checkpoint_format::Needs;
 use cored_peer::CheckpointSource;
 use cored_store::format_version::Release;
 
-/// Serves the latest checkpoint to other members.
 #[derive(Debug)]
 pub(crate) struct CheckpointSender(pub OutgoingCheckpoint);
 

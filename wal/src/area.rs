@@ -85,7 +85,6 @@ pub struct ReceivedPart<'a> {
 }
 
 impl ReceivedPart<'_> {
-    /// The byte range within the area.
     pub fn range(&self) -> Range<usize> {
         self.area.handed_out..self.upto
     }

@@ -37,7 +37,6 @@ impl Buffer {
         Buffer { start, capacity_bytes, len_bytes: 0 }
     }
 
-    /// A buffer of `bytes` zeros.
     pub fn zeroed(bytes: usize) -> Buffer {
         let mut buffer = Buffer::with_capacity(bytes);
         buffer.len_bytes = bytes;

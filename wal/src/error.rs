@@ -32,7 +32,6 @@ pub enum Error {
         /// The lane in the corrupt frame's header, if readable. It may itself be corrupt.
         lane: Option<u16>,
     },
-    /// A segment between two others is missing.
     #[error("{file}: missing, though later segments exist")]
     Missing { file: String },
     /// The files belong to another cluster or member.
@@ -41,16 +40,13 @@ pub enum Error {
     /// The log ID in the file's header does not match its name.
     #[error("{file}: holds log {found}, not log {expected}")]
     WrongLog { file: String, expected: u16, found: u16 },
-    /// The file was written by a newer release.
     #[error("{file}: format {found}, this release reads up to {supported}")]
     NewerFormat { file: String, found: u32, supported: u32 },
-    /// Another process uses the directory.
     #[error("{directory}: locked, another process is using it")]
     Locked { directory: String },
     /// The kernel or the file system lacks a feature that the log needs.
     #[error("{what} does not work in {directory}: {source}")]
     Unsupported { what: &'static str, directory: String, source: Arc<io::Error> },
-    /// The options contradict each other.
     #[error("log options: {0}")]
     Options(&'static str),
 }

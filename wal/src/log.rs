@@ -56,7 +56,6 @@ pub struct Log<D> {
     stats: Stats,
 }
 
-/// The segment being written.
 #[derive(Clone, Copy, Debug)]
 struct CurrentSegment {
     header: SegmentHeader,
@@ -249,7 +248,6 @@ impl<D: Disk> Log<D> {
         Sequence(self.durable)
     }
 
-    /// Whether a record was appended that is not durable yet.
     pub fn pending(&self) -> bool {
         !self.queue.is_empty() || !self.in_flight.is_empty()
     }

@@ -25,7 +25,6 @@ impl fmt::Display for Owner {
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The ID of this log within its directory.
     pub log: u16,
     pub owner: Owner,
     /// The maximum segment size, a multiple of 4 KiB. Segments grow towards it with the write
@@ -72,12 +71,10 @@ impl Options {
         usize::try_from(self.first_segment_bytes() / 4).unwrap_or(usize::MAX)
     }
 
-    /// Size of the first segment, which is the smallest.
     pub(crate) fn first_segment_bytes(&self) -> u64 {
         self.segment_bytes.min(self.first_segment_groups * self.group_bytes_max as u64)
     }
 
-    /// Fails with [`Error::Options`], naming the violated constraint.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let block = BLOCK_BYTES as u64;
         let group = self.group_bytes_max as u64;

@@ -4,7 +4,6 @@
 use crate::buffer::Buffer;
 use crate::segment::Key;
 
-/// The maximum record size: 1 GiB.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 
 pub const HEADER_BYTES: usize = 40;
@@ -18,9 +17,7 @@ const _: () = assert!(HEADER_BYTES.is_multiple_of(FRAME_ALIGN), "payloads must s
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Sequence(pub u64);
 
-/// The first frame of a record.
 pub const FIRST: u8 = 1;
-/// The last frame of a record.
 pub const LAST: u8 = 2;
 /// Carried state at a segment's head, always a single frame. Combined with [`LAST`] on the head's
 /// final carried frame.

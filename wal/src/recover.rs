@@ -71,15 +71,11 @@ pub struct Record<'a> {
 /// A summary of what recovery found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoverySummary {
-    /// Ordinary records returned.
     pub records: u64,
-    /// Carried records returned.
     pub carries: u64,
-    /// Payload bytes returned.
     pub bytes: u64,
     /// Bytes of the segments up to the end of the log, padding included.
     pub used_bytes: u64,
-    /// The number of segments.
     pub segments: u64,
     pub oldest_segment: u64,
     /// The latest record returned.

@@ -11,7 +11,6 @@ pub const FORMAT_VERSION: u32 = 1;
 /// touches it.
 pub const FIRST_FRAME: u64 = BLOCK_BYTES as u64;
 
-/// The first bytes of every segment.
 pub const MAGIC: [u8; 8] = *b"coredwal";
 
 /// The first block of every segment, little-endian. It is written and synced before the file is

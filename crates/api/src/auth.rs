@@ -67,7 +67,6 @@ impl Api {
         }
     }
 
-    /// Verifies a user's password and issues a token.
     async fn authenticate(
         &self,
         client: Option<SocketAddr>,

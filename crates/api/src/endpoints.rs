@@ -26,7 +26,6 @@ pub struct Page {
     pub body: Bytes,
 }
 
-/// A liveness or readiness check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Check {
     /// Specific to cored, so it is listed only when it fails.

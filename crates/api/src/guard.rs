@@ -25,7 +25,6 @@ const TOKEN_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(200);
 pub(super) enum Credential {
     /// No token or certificate was given, or authentication is disabled.
     Anonymous,
-    /// The token is unknown, expired or forged.
     Invalid,
     /// The user may have been deleted since authenticating.
     User(Principal),
@@ -229,7 +228,6 @@ impl Api {
     }
 }
 
-/// Whether a request may attach keys to leases.
 fn may_attach_lease(request: &Request) -> bool {
     match request {
         Request::Put(put) => put.lease != 0,

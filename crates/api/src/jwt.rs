@@ -111,7 +111,6 @@ fn method(name: &str) -> Option<(&'static str, Family, &'static dyn Verification
 }
 
 impl Jwt {
-    /// Loads the keys.
     pub fn open(options: &JwtOptions) -> Result<Jwt, Error> {
         let (method, family, verification) = method(&options.method).ok_or(Error::Method)?;
         let ttl = options.ttl;

@@ -233,7 +233,6 @@ impl<'a> SendOnDrop<'a> {
         SendOnDrop { queue, request: Some(request) }
     }
 
-    /// Disarms the guard, so the caller keeps its key.
     pub(super) fn cancel(mut self) {
         self.request = None;
     }

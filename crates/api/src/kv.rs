@@ -278,7 +278,6 @@ impl Api {
     }
 }
 
-/// Encodes a `RangeResponse`.
 pub(super) fn range_response(header: Option<pb::ResponseHeader>, reply: RangeReply) -> Bytes {
     let header_len = header.map_or(0, |header| {
         let len = header.encoded_len();
@@ -316,7 +315,6 @@ fn put_header(buffer: &mut BytesMut, header: Option<pb::ResponseHeader>) {
     }
 }
 
-/// Wraps `chunk` in a `RangeStreamResponse`.
 fn stream_response(chunk: Bytes) -> Bytes {
     let len = chunk.len();
     let mut buffer = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + len);

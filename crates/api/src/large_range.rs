@@ -56,7 +56,6 @@ impl Response {
 
 /// An encoded response that is streamed in chunks.
 pub struct LargeResponse {
-    /// Total length of the message.
     pub len_bytes: u32,
     /// Chunks end after a field (at any depth) or after an embedded message's length prefix, never
     /// inside a row. The items of a repeated field are contiguous. An error terminates the stream.
@@ -87,7 +86,6 @@ pub(super) struct Reader {
     began: Instant,
 }
 
-/// The unread part of a range.
 #[derive(Clone)]
 struct Remainder {
     /// The remaining keys; `None` at the end of the range.
@@ -116,7 +114,6 @@ impl Rows {
         Ok(Rows::with(queue, range, held))
     }
 
-    /// Starts reading a range with an existing reservation.
     pub(super) fn with(queue: &Rc<RequestQueue>, range: LargeRange, held: Reservation) -> Rows {
         let request = &range.request;
         let rows = match request.limit {
@@ -187,7 +184,6 @@ impl Rows {
         Ok(measured)
     }
 
-    /// Returns the next encoded rows, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.sorter.is_none() && needs_sorting(self.reader.request()) {
             self.measure_sorted(false).await?;

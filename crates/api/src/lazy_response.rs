@@ -54,13 +54,11 @@ enum Part {
 }
 
 impl Parts {
-    /// Starts a message with already encoded fields.
     pub(super) fn of(bytes: Bytes) -> Parts {
         let (len_bytes, kept_bytes) = (bytes.len() as u64, bytes.len());
         Parts { parts: [Part::Bytes(bytes)].into(), len_bytes, kept_bytes }
     }
 
-    /// Builds the `RangeResponse` for `range`.
     pub(super) async fn range(
         queue: &Rc<RequestQueue>,
         header: Option<pb::ResponseHeader>,
@@ -75,7 +73,6 @@ impl Parts {
         Ok(response)
     }
 
-    /// Whether `bytes` more can be buffered.
     pub(super) fn can_keep(&self, bytes: usize) -> bool {
         self.kept_bytes + bytes <= KEPT_BYTES_MAX
     }
@@ -145,7 +142,6 @@ impl Parts {
     }
 }
 
-/// Produces a response's chunks.
 struct PartReader {
     queue: Rc<RequestQueue>,
     parts: VecDeque<Part>,
@@ -155,7 +151,6 @@ struct PartReader {
 }
 
 impl PartReader {
-    /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some((key, rows)) = &mut self.rows {

@@ -99,7 +99,6 @@ pub struct Caller {
     pub token: Option<String>,
     /// Whether the call must fail if there is no leader (`hasleader: true`).
     pub requires_leader: bool,
-    /// The `client-api-version` metadata.
     pub client_api_version: Option<String>,
     /// Whether the call came through the JSON gateway.
     pub json: bool,
@@ -134,16 +133,12 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 /// The member's configuration and shared state, identical on all cores.
 #[derive(Clone)]
 pub struct Settings {
-    /// `--max-request-bytes`.
     pub max_request_bytes: usize,
-    /// `--max-txn-ops`.
     pub max_txn_ops: usize,
     /// `--advertise-client-urls`.
     pub client_urls: Vec<String>,
     pub leader: Arc<Leader>,
-    /// `--election-timeout`.
     pub election: Duration,
-    /// Returns a future that completes after the given time.
     pub sleep: fn(Duration) -> Sleep,
     /// `--quota-backend-bytes`; negative for no quota.
     pub quota_bytes: i64,
@@ -156,7 +151,6 @@ pub struct Settings {
     /// Issues and verifies tokens as configured by `--auth-token`.
     pub issuer: Arc<Issuer>,
     pub passwords: Arc<Passwords>,
-    /// Per-core metrics.
     pub cores: Arc<[Arc<cored_metrics::Core>]>,
     /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,
@@ -173,7 +167,6 @@ pub struct Settings {
 pub struct Api {
     settings: Settings,
     queue: Rc<RequestQueue>,
-    /// Cache of valid tokens.
     tokens: TokenCache,
     /// Provides backups. If `None`, `Snapshot` returns `Unimplemented`.
     source: Option<Rc<dyn Source>>,
@@ -314,7 +307,6 @@ impl Api {
         responses.end(end);
     }
 
-    /// Rejects a caller that requires a leader if this member knows of none.
     fn require_leader(&self, caller: &Caller) -> Result<(), Status> {
         match self.settings.leader.id() {
             None if caller.requires_leader => Err(Status::NO_LEADER),

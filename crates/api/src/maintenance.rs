@@ -213,7 +213,6 @@ impl Api {
         Ok((self.queue.header(revision.0), status))
     }
 
-    /// Returns the active alarms.
     pub(super) async fn alarms(&self) -> Result<Alarms, Status> {
         let (_, StatusReply { alarms, .. }) = self.engine_status().await?;
         Ok(alarms.into_iter().collect())

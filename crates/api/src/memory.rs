@@ -34,7 +34,7 @@ const OVERTAKEN_ROUNDS_MAX: u32 = 3;
 /// Maximum connections that a request can overtake. Bounds the cost of scanning the queue.
 const OVERTAKEN_MAX: usize = 100;
 
-/// A connection without a reservation immediately gets up to `1 / SMALL_PARTS` of the memory (1
+/// A connection without a reservation immediately gets up to `1 / SMALL_DIVISOR` of the memory (1
 /// KiB), even if none is free. Health checks and other small responses thus never wait.
 const SMALL_DIVISOR: usize = 1 << 16;
 
@@ -86,7 +86,6 @@ struct Client {
     sending: RefCell<VecDeque<InFlight>>,
 }
 
-/// Counts of in-flight responses by kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct InFlight {
     responses: usize,
@@ -96,13 +95,11 @@ struct InFlight {
 impl InFlight {
     const NOTHING: InFlight = InFlight { responses: 0, backups: 0 };
 
-    /// The counter that `held` belongs to.
     fn of(&mut self, held: &Reservation) -> &mut usize {
         if held.may_stall { &mut self.backups } else { &mut self.responses }
     }
 }
 
-/// A request waiting for `bytes` of memory.
 struct Waiter {
     bytes: usize,
     since: Instant,
@@ -147,7 +144,6 @@ impl Memory {
         self.0.round_time
     }
 
-    /// Opens an account for a new connection.
     pub fn account(&self) -> Account {
         Account(Some(Rc::new(Client {
             number: self.0.number(),
@@ -234,7 +230,6 @@ impl Account {
         })
     }
 
-    /// Whether any response is in flight.
     pub fn is_sending(&self) -> bool {
         let Some(client) = &self.0 else { return false };
         client.sending.borrow().iter().any(|counts| *counts != InFlight::NOTHING)
@@ -369,7 +364,6 @@ impl Drop for WaitGuard<'_> {
 }
 
 impl Reservation {
-    /// Whether no memory was reserved.
     pub fn is_none(&self) -> bool {
         self.client.is_none()
     }

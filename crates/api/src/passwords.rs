@@ -146,7 +146,6 @@ impl Passwords {
         .await
     }
 
-    /// The main loop of a hashing thread.
     pub fn work(&self) -> ! {
         loop {
             self.run_next();

@@ -40,7 +40,6 @@ pub struct Inbox {
     pub watch: Vec<(StreamId, WatchInput)>,
     /// Requests whose client has disconnected or cancelled the call.
     pub abandoned: Vec<RequestId>,
-    /// Newly issued tokens to broadcast to the other members.
     pub issued_tokens: Vec<IssuedToken>,
 }
 
@@ -175,7 +174,6 @@ impl RequestQueue {
         Arc::clone(&self.auth.borrow())
     }
 
-    /// Borrows the current users and roles.
     pub fn auth(&self) -> Ref<'_, Store> {
         Ref::map(self.auth.borrow(), |auth| &**auth)
     }
@@ -287,7 +285,6 @@ impl RequestQueue {
         self.inbox.take()
     }
 
-    /// Broadcasts a newly issued token to the other members.
     pub fn announce(&self, credentials: IssuedToken) {
         self.push(|inbox| inbox.issued_tokens.push(credentials));
     }
@@ -330,7 +327,6 @@ impl RequestQueue {
         self.turn_ended.set(Some(at));
     }
 
-    /// When the latest turn finished.
     pub fn turn_ended(&self) -> Option<Instant> {
         self.turn_ended.get()
     }
@@ -346,7 +342,6 @@ impl RequestQueue {
         self.now_ms.set(now_ms);
     }
 
-    /// For the drive loop: sets [`RequestQueue::is_alone`].
     pub fn set_alone(&self, is_alone: bool) {
         self.is_alone.set(is_alone);
     }
@@ -359,7 +354,6 @@ impl RequestQueue {
         }
     }
 
-    /// For the drive loop: sets [`RequestQueue::version`].
     pub fn set_version(&self, version: ClusterVersion) {
         self.version.set(version);
     }
@@ -483,7 +477,6 @@ impl WatchStream {
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Forwards a client message to the engine.
     pub fn send(&self, request: pb::WatchRequest) {
         let input = (self.id, WatchInput::Request(request));
         self.queue.push(|inbox| inbox.watch.push(input));
@@ -494,7 +487,6 @@ impl WatchStream {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The polling form of [`WatchStream::next`].
     pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut streams = self.queue.streams.borrow_mut();
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");

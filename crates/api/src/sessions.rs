@@ -165,7 +165,6 @@ impl Drop for TokenArrival<'_> {
     }
 }
 
-/// Whether `text` has the format that [`token`] generates.
 fn is_token(text: &str) -> bool {
     text.split_once('.').is_some_and(|(letters, number)| {
         letters.len() == LETTERS

@@ -125,13 +125,11 @@ statuses! {
     RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: response is too large";
     COMPACTED = OutOfRange "etcdserver: mvcc: required revision has been compacted";
     FUTURE_REVISION = OutOfRange "etcdserver: mvcc: required revision is a future revision";
-    /// The lease does not exist, or has expired.
     LEASE_NOT_FOUND = NotFound "etcdserver: requested lease not found";
     LEASE_EXISTS = FailedPrecondition "etcdserver: lease already exists";
     LEASE_TTL_TOO_LARGE = OutOfRange "etcdserver: too large lease TTL";
     /// The write would exceed the quota, or the `NOSPACE` alarm is active.
     NO_SPACE = ResourceExhausted "etcdserver: mvcc: database space exceeded";
-    /// The `CORRUPT` alarm is active.
     CORRUPT = DataLoss "etcdserver: corrupt cluster";
     /// etcd declares this as `ResourceExhausted`, but sends `Unknown`.
     TOO_MANY_REQUESTS = Unknown "etcdserver: too many requests";
@@ -140,12 +138,10 @@ statuses! {
     NOT_LEADER = FailedPrecondition "etcdserver: not leader";
     /// Leadership can only be transferred to a voter.
     BAD_LEADER_TRANSFEREE = FailedPrecondition "etcdserver: bad leader transferee";
-    /// The transferee did not become leader in time.
     MOVE_TOO_LONG = Unknown "etcdserver: request timed out, leader transfer took too long";
     DOWNGRADE_IN_PROCESS = FailedPrecondition "etcdserver: cluster has a downgrade job in progress";
     WRONG_DOWNGRADE_VERSION_FORMAT = InvalidArgument "etcdserver: wrong downgrade target version format";
     INVALID_DOWNGRADE_TARGET = InvalidArgument "etcdserver: invalid downgrade target version";
-    /// An unknown downgrade action.
     UNKNOWN_METHOD = Unknown "etcdserver: unknown method";
     LEADER_CHANGED = Unavailable "etcdserver: leader changed";
     STOPPED = Unavailable "etcdserver: server stopped";
@@ -173,15 +169,12 @@ statuses! {
     INVALID_AUTH_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
     STREAM_SORTED = Unimplemented "RangeStream does not support custom sort orders";
     STREAM_FILTERED = Unimplemented "RangeStream does not support revision filters";
-    /// The election has no candidates.
     ELECTION_NO_LEADER = Unknown "election: no leader";
     ELECTION_NOT_LEADER = Unknown "election: not leader";
     ELECTION_LEADER_MISSING = Unknown r#""leader" field must be provided"#;
     /// The lease expired while its owner was waiting for the lock.
     LOCK_SESSION_EXPIRED = Unknown "mutex: session is expired";
-    /// A health check named an unknown service.
     UNKNOWN_SERVICE = NotFound "unknown service";
-    /// A server-streaming call had no request message.
     NO_REQUEST = Internal "cardinality violation: received no request message from non-client-streaming RPC";
 }
 

@@ -39,7 +39,6 @@ struct Shared {
 }
 
 impl Shared {
-    /// Accounts for a message that was dequeued.
     fn on_dequeue(&mut self, message: &Bytes) {
         self.bytes -= cost_bytes(message);
         if self.queue.is_empty() {
@@ -100,7 +99,6 @@ impl Requests {
         self.0.borrow().waits_for_last
     }
 
-    /// The polling form of [`Requests::next`].
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let mut shared = self.0.borrow_mut();
         if let Some(message) = shared.queue.pop_front() {
@@ -151,7 +149,6 @@ impl Responses {
         poll_fn(|cx| self.poll_ready(cx)).await
     }
 
-    /// The polling form of [`Responses::ready`].
     pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut shared = self.0.borrow_mut();
         if shared.closed || shared.bytes <= WAITING_BYTES_MAX {
@@ -161,7 +158,6 @@ impl Responses {
         Poll::Pending
     }
 
-    /// Whether the reader has taken all messages.
     pub fn is_empty(&self) -> bool {
         self.0.borrow().queue.is_empty()
     }

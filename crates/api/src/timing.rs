@@ -58,7 +58,6 @@ impl Default for SlowFilter {
     }
 }
 
-/// Times one in-flight unary call.
 pub(super) struct CallTimer<'a> {
     api: &'a Rc<Api>,
     /// Its index in [`METHODS`].

@@ -21,7 +21,6 @@ pub enum Issuer {
     None,
     /// Random tokens that the member stores.
     Simple(Sessions),
-    /// Signed tokens.
     Jwt(Jwt),
 }
 
@@ -88,7 +87,6 @@ impl Issuer {
     }
 }
 
-/// One core's token cache.
 pub(super) struct TokenCache {
     issuer: Arc<Issuer>,
     known: RefCell<CacheState>,
@@ -115,7 +113,6 @@ impl TokenCache {
         &self.issuer
     }
 
-    /// Returns the token's user, if the token is valid.
     pub(super) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
         let mut known = self.known.borrow_mut();
         if known.revision != auth.revision() || known.tokens.len() > CACHED_MAX {

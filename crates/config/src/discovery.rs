@@ -14,27 +14,22 @@ use super::{Error, Level, Notice};
 /// How the members of a new cluster find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
-    /// DNS SRV records.
     Dns {
         /// `--discovery-srv`.
         domain: String,
         /// `--discovery-srv-name`, the suffix of the record names.
         service_name: String,
     },
-    /// A discovery service.
     Service(Box<Service>),
 }
 
 /// How to reach another cluster: a discovery service, or the source for `--follow`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// `--discovery-endpoints`.
     pub endpoints: Vec<String>,
     /// `--discovery-token`: the new cluster's name in the service.
     pub token: String,
-    /// `--discovery-dial-timeout`.
     pub dial_timeout: Duration,
-    /// `--discovery-request-timeout`.
     pub request_timeout: Duration,
     /// `--discovery-keepalive-time` and `--discovery-keepalive-timeout`.
     pub keepalive: (Duration, Duration),
@@ -42,11 +37,9 @@ pub struct Service {
     pub is_secure: bool,
     /// `--discovery-insecure-skip-tls-verify`.
     pub skips_verification: bool,
-    /// `--discovery-cacert`.
     pub trusted_ca_file: Option<PathBuf>,
     /// `--discovery-cert` and `--discovery-key`.
     pub pair: Option<Pair>,
-    /// `--discovery-user` and `--discovery-password`.
     pub user: Option<User>,
 }
 

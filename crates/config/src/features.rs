@@ -81,7 +81,6 @@ impl Features {
         self.is_on(feature.expect("a feature of etcd"))
     }
 
-    /// Returns every gate and whether it is enabled.
     pub fn all(&self) -> impl Iterator<Item = (&'static Feature, bool)> {
         FEATURES.iter().map(|feature| (feature, self.is_on(feature)))
     }

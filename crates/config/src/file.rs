@@ -51,7 +51,6 @@ const MAY_BE_EMPTY: &[&str] = &["auth-token", "initial-cluster-token"];
 pub enum Error {
     #[error("open {path}: {reason}")]
     Open { path: String, reason: String },
-    /// The file is neither YAML nor JSON.
     #[error("error converting YAML to JSON: yaml: {0}")]
     Syntax(String),
     /// The top-level value is not a map.
@@ -74,7 +73,6 @@ pub enum Error {
     Value { key: String, reason: String },
 }
 
-/// A parsed configuration file.
 #[derive(Default)]
 pub(super) struct Content {
     /// Keyed by flag name.
@@ -82,7 +80,6 @@ pub(super) struct Content {
     pub ignored: Vec<IgnoredSetting>,
 }
 
-/// A flag's value in the file.
 pub(super) struct Setting {
     /// The value in command-line syntax, except for [`ITEM_END`]. Already validated.
     pub text: String,

@@ -13,11 +13,9 @@ pub enum Form {
     OneOf(&'static [&'static str]),
     /// Comma-separated strings.
     List,
-    /// `true` or `false`. A bare flag means `true`.
     Bool,
     /// A non-negative integer.
     Count,
-    /// A signed integer.
     Number,
     /// A duration in Go's format: `1h30m`, `100ms`.
     Duration,
@@ -42,7 +40,6 @@ pub enum Support {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
-    /// The name, without dashes.
     pub name: &'static str,
     pub default: &'static str,
     pub form: Form,

@@ -49,7 +49,6 @@ pub fn help() -> String {
     text
 }
 
-/// Lists the flags with the given support, several per line.
 fn names(support: Support) -> String {
     let mut text = String::new();
     let mut line = String::from(" ");

@@ -15,7 +15,6 @@
 use super::tls::{CertificateFilter, Tls, Version};
 use super::{Config, Error, Level, Notice, Url, table};
 
-/// A setting that has no effect.
 #[derive(Clone, Debug)]
 pub(super) struct IgnoredSetting {
     /// As written: a flag, a variable, or a dotted key path.
@@ -25,7 +24,6 @@ pub(super) struct IgnoredSetting {
     pub cause: Cause,
 }
 
-/// Why a setting has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     UnknownKey,

@@ -39,7 +39,6 @@ pub use url::{Scheme, Url};
 /// detection.
 pub const ETCD_VERSION: &str = "3.7.3";
 
-/// cored's own version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The subdirectory of the data directory that holds a member's state, as in etcd.
@@ -61,7 +60,6 @@ pub struct Config {
     pub listen_metrics_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
     pub listen_peer_urls: Vec<Url>,
-    /// Whether `--listen-peer-urls` was set explicitly.
     pub has_explicit_peer_urls: bool,
     /// `--initial-advertise-peer-urls`.
     pub advertise_peer_urls: Vec<Url>,
@@ -69,7 +67,6 @@ pub struct Config {
     pub reuse_port: bool,
     pub client_tls: tls::Tls,
     pub peer_tls: tls::Tls,
-    /// `--enable-grpc-gateway`: serve the JSON API.
     pub has_gateway: bool,
     /// Origins allowed to read responses. Empty allows all.
     pub cors: Vec<String>,
@@ -87,7 +84,6 @@ pub struct Config {
     pub joins: bool,
     /// Removes all other members at startup.
     pub force_new_cluster: bool,
-    /// `--initial-cluster-token`.
     pub cluster_token: String,
     /// At most [`REQUEST_BYTES_MAX`](cored_store::sizes::REQUEST_BYTES_MAX).
     pub max_request_bytes: usize,
@@ -98,17 +94,13 @@ pub struct Config {
     pub quota_bytes: i64,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`. `None` keeps all history.
     pub auto_compaction: Option<Retention>,
-    /// `--heartbeat-interval`.
     pub heartbeat: Duration,
-    /// `--election-timeout`.
     pub election: Duration,
     /// `--grpc-keepalive-min-time`: the minimum interval between client pings.
     pub keepalive_min_time: Duration,
     /// `--grpc-keepalive-interval`. Zero disables pings to clients.
     pub keepalive_interval: Duration,
-    /// `--grpc-keepalive-timeout`.
     pub keepalive_timeout: Duration,
-    /// `--watch-progress-notify-interval`.
     pub watch_progress_interval: Duration,
     /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,
@@ -118,7 +110,6 @@ pub struct Config {
     pub corrupt_check_time: Option<Duration>,
     /// `None` if the `CompactHashCheck` feature gate is off.
     pub compact_hash_check_time: Option<Duration>,
-    /// `--feature-gates`.
     pub features: Features,
     pub auth_token: AuthToken,
     /// A simple token expires after being unused for this long.
@@ -267,11 +258,7 @@ pub enum Error {
         "{name} would be ignored ({reason}), which could leave this member with less protection than intended: \
          correct or remove it"
     )]
-    Ignored {
-        /// The flag, variable or configuration key.
-        name: String,
-        reason: &'static str,
-    },
+    Ignored { name: String, reason: &'static str },
     #[error("--{flag}[{value}] must be between {min} and {max}")]
     Bounds { flag: &'static str, value: u64, min: u64, max: u64 },
 }

@@ -21,11 +21,9 @@ pub enum Level {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
-    /// `--log-level`.
     pub level: Level,
     /// `--log-outputs`: `stderr`, `stdout` or file paths.
     pub outputs: Vec<String>,
-    /// `--log-format`.
     pub format: LogFormat,
     /// `--enable-log-rotation`. Applies to the single file among the outputs.
     pub rotation: Option<Rotation>,
@@ -48,7 +46,6 @@ pub struct Rotation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// JSON, as in etcd.
     Json,
     /// Tab-separated fields.
     Console,

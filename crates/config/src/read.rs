@@ -60,7 +60,6 @@ impl From<Error> for EarlyExit {
     }
 }
 
-/// Where a value came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Source {
     Default,
@@ -91,7 +90,6 @@ impl Values {
         }
     }
 
-    /// Whether the flag was set by any source.
     pub(super) fn is_set(&self, flag: &str) -> bool {
         self.0[flag].1 != Source::Default
     }

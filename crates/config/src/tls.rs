@@ -14,9 +14,7 @@ pub struct Tls {
     /// `--client-cert-file` and `--client-key-file`: a separate certificate for outgoing
     /// connections.
     pub client_pair: Option<Pair>,
-    /// `--trusted-ca-file`: the CAs that verify the other side.
     pub trusted_ca_file: Option<PathBuf>,
-    /// `--client-crl-file`: revoked certificates.
     pub crl_file: Option<PathBuf>,
     /// `--client-cert-auth`: the other side must present a certificate, and is identified by its
     /// common name.
@@ -29,9 +27,7 @@ pub struct Tls {
     /// Whether a peer must connect from an address listed in its certificate. Off for clients and
     /// with `--peer-skip-client-san-verification`.
     pub check_address: bool,
-    /// `--tls-min-version`.
     pub min: Version,
-    /// `--tls-max-version`.
     pub max: Version,
     /// `--cipher-suites`, by their Go names. Empty allows all.
     pub cipher_suites: Vec<String>,
@@ -62,7 +58,6 @@ impl Tls {
         self.pair.is_some() || self.auto
     }
 
-    /// Whether the other side must present a certificate.
     pub fn requires_certificate(&self) -> bool {
         self.trusted_ca_file.is_some() || self.client_cert_auth
     }

@@ -7,9 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 pub enum Scheme {
     Http,
     Https,
-    /// A Unix socket without TLS.
     Unix,
-    /// A Unix socket with TLS.
     Unixs,
 }
 
@@ -32,17 +30,14 @@ impl Url {
         Some(urls)
     }
 
-    /// Whether the URL uses TLS.
     pub fn is_secure(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
 
-    /// Whether both URLs have the same host and port.
     pub fn has_same_address(&self, other: &Url) -> bool {
         (&self.host, self.port) == (&other.host, other.port)
     }
 
-    /// Whether this is a Unix socket.
     pub fn is_local(&self) -> bool {
         matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
     }

@@ -13,7 +13,6 @@ const PARSE_ERROR: &str = "parse error";
 /// Go's error for a number that is too large.
 const OUT_OF_RANGE: &str = "value out of range";
 
-/// Validates the syntax of `text`.
 pub(super) fn check(form: Form, text: &str) -> Result<(), String> {
     match form {
         Form::Text | Form::List => Ok(()),
@@ -30,7 +29,6 @@ pub(super) fn check(form: Form, text: &str) -> Result<(), String> {
     }
 }
 
-/// Whether two values of this format are equal.
 pub(super) fn is_same(form: Form, one: &str, other: &str) -> bool {
     one == other || (form == Form::Bool && boolean(one) == boolean(other))
 }

@@ -29,7 +29,6 @@ const EXPANDED_BYTES_MAX: usize = 16 << 20;
 /// The prefix that `!!` abbreviates.
 const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
-/// All documents in a file.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
     pub documents: Vec<Node>,
@@ -38,7 +37,6 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Whether `node` has an anchor, and an alias uses it elsewhere.
     pub fn is_aliased(&self, node: &Node) -> bool {
         self.aliased.contains(&node.anchor)
     }
@@ -112,7 +110,6 @@ impl Loader<'_> {
         self.parser.parse().map(|event| event.data).map_err(|error| error.to_string())
     }
 
-    /// Reads the node that starts with `event`.
     fn node(&mut self, event: Event, depth: usize) -> Result<Node, String> {
         check_depth(depth)?;
         let (value, anchor) = match event {

@@ -54,9 +54,7 @@ const FILE_BYTES: u64 = 64 << 20;
 /// A new snapshot is taken once the changes since the last one exceed both its size and this. A
 /// restore therefore never sorts many more changes than there are keys.
 const CHANGES_BYTES: u64 = 1 << 30;
-/// Delay before retrying a failed snapshot.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Delay before reconnecting to the source.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in [`restore_point`].
 const LEASE_LOOKUPS_MAX: usize = 1000;
@@ -369,7 +367,6 @@ impl Archiver {
     }
 }
 
-/// Why the archiver stopped tailing the source.
 enum StopReason {
     Source(Error),
     Failed(Failure),
@@ -381,7 +378,6 @@ impl From<Failure> for StopReason {
     }
 }
 
-/// Reads a backup's revision and size.
 fn saved(path: &Path) -> Result<SavedSnapshot, Failure> {
     let file = BackupFile::open(path)?;
     let backup = match file.kind() {

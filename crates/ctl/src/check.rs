@@ -19,7 +19,6 @@ use crate::flags::Context;
 use crate::print::{Outcome, Printer};
 use crate::{go, kv, process};
 
-/// Duration of the performance check.
 const SECONDS: u64 = 60;
 /// Command timeout, long enough for the cleanup.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -93,7 +92,6 @@ impl Load {
 }
 
 impl Check {
-    /// Runs the check and prints the result. Fails if the cluster does not pass.
     pub async fn run(self, context: Context) -> Outcome {
         let (Check::Perf { load, prefix } | Check::Datascale { load, prefix }) = &self;
         let size = load.size()?;

@@ -44,7 +44,6 @@ enum EndpointCommand {
 }
 
 impl Endpoint {
-    /// Queries the members and prints their responses. Fails if any member does not respond.
     pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
         let endpoints = endpoints(&client, self.cluster).await?;
@@ -100,7 +99,6 @@ pub struct Defrag {
 }
 
 impl Defrag {
-    /// Defragments the members one at a time. Fails if any of them fails.
     pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
         let mut done = Ok(());

@@ -25,41 +25,30 @@ pub enum Code {
 pub enum Failure {
     /// An etcdctl-compatible command failed.
     #[error("{text}")]
-    Command {
-        /// The exit code.
-        code: u8,
-        text: String,
-        /// A hint on how to fix it.
-        advice: Option<String>,
-    },
+    Command { code: u8, text: String, advice: Option<String> },
     /// An etcdctl-compatible command partly failed and has already printed the error.
     #[error("")]
     AlreadyPrinted,
-    /// Standard input or output failed.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The server was unreachable or returned an error.
     #[error("{endpoint}: {source}")]
     Server { endpoint: String, source: client::Error },
-    /// A file or directory could not be created, read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
     /// The target already exists or is in use.
     #[error("{0}")]
     Occupied(String),
-    /// The file is not a backup.
     #[error("{path}: {why}")]
     NotABackup { path: PathBuf, why: String },
     /// The backup is valid but cannot be used as requested.
     #[error("{0}")]
     Rejected(String),
-    /// The file was written by a newer release.
     #[error("{path}: {why}")]
     Newer { path: PathBuf, why: String },
     /// An error that would also stop a member.
     #[error(transparent)]
     Node(#[from] cored_disk::Error),
-    /// A backup is corrupt.
     #[error("{path}: {why}")]
     Corrupt { path: PathBuf, why: String },
 }
@@ -71,17 +60,14 @@ impl From<Error> for Failure {
 }
 
 impl Failure {
-    /// An error from an etcdctl-compatible command.
     pub fn new(code: Code, text: impl Into<String>) -> Failure {
         Failure::Command { code: code as u8, text: text.into(), advice: None }
     }
 
-    /// Invalid arguments to an etcdctl-compatible command.
     pub fn bad_args(text: impl Into<String>) -> Failure {
         Failure::new(Code::BadArgs, text)
     }
 
-    /// Converts a failed call.
     pub fn call(code: Code, error: &Error) -> Failure {
         let code = if let Error::Authentication(_) = error { Code::BadConnection } else { code };
         Failure::Command { code: code as u8, text: error.to_string(), advice: advice(error) }
@@ -95,7 +81,6 @@ impl Failure {
         self
     }
 
-    /// A hint on how to fix the error, if one is known.
     pub fn advice(&self) -> Option<String> {
         match self {
             Failure::Command { advice, .. } => advice.clone(),
@@ -104,7 +89,6 @@ impl Failure {
         }
     }
 
-    /// Returns a converter for I/O errors on `path`.
     pub fn file(path: &Path) -> impl Fn(io::Error) -> Failure + use<'_> {
         move |source| Failure::File { path: path.to_owned(), source }
     }
@@ -136,7 +120,6 @@ impl Failure {
         }
     }
 
-    /// The exit code.
     pub fn code(&self) -> u8 {
         match self {
             Failure::Command { code, .. } => *code,
@@ -162,7 +145,6 @@ impl Failure {
     }
 }
 
-/// Returns a hint for a connection error.
 fn connection_advice(why: &str) -> &'static str {
     let advice = [
         ("UnknownIssuer", "Pass the server's CA certificate with --cacert."),
@@ -173,7 +155,6 @@ fn connection_advice(why: &str) -> &'static str {
     found.map_or("Specify the members with --endpoints.", |(_, advice)| advice)
 }
 
-/// Returns a hint for a failed call.
 fn advice(error: &Error) -> Option<String> {
     let message = match error {
         Error::Deadline { last: Some((endpoint, why)) } => {

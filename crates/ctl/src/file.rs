@@ -151,7 +151,6 @@ pub struct Part {
 }
 
 impl Part {
-    /// The temporary path.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -116,12 +116,10 @@ impl Context {
         Ok(Context { flags, out: Printer::new(format, hex) })
     }
 
-    /// Whether `--command-timeout` was set explicitly.
     pub fn has_command_timeout(&self) -> bool {
         self.flags.command_timeout.is_some() || variable("command-timeout").is_some()
     }
 
-    /// Creates a client from [`settings`](Self::settings).
     pub fn client(&self) -> Result<Client, Failure> {
         Ok(Client::new(self.settings()?))
     }
@@ -236,7 +234,6 @@ pub struct TlsFlags {
     pub cacert: Option<PathBuf>,
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
-    /// Skip verification of the server's certificate.
     pub skips_verification: bool,
     /// Use TLS even if no file is given.
     pub transport: bool,

@@ -19,7 +19,6 @@ use crate::print::{Format, Outcome, Printer, event};
 use crate::watch::{Feed, is_delete};
 use crate::{kv, readable};
 
-/// Interval between watch progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Shows all versions of a key since the last compaction, oldest first.

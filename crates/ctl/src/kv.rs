@@ -112,7 +112,6 @@ impl Get {
         context.out.range(&response)
     }
 
-    /// Builds the request. Fails on conflicting arguments.
     pub fn request(&self) -> Result<RangeRequest, Failure> {
         let (key, range_end) = span("get", &self.words, self.prefix, self.from_key)?;
         if self.keys_only && self.count_only {
@@ -214,7 +213,6 @@ impl Put {
         put(&context.out, &response)
     }
 
-    /// Builds the request. Fails on conflicting arguments or a missing value.
     pub fn request(&self) -> Result<PutRequest, Failure> {
         const MISSING_ARGUMENTS: &str =
             "put command needs 1 argument and input from stdin or 2 arguments";
@@ -315,7 +313,6 @@ impl Compaction {
     }
 }
 
-/// Prints a put response.
 pub fn put(out: &Printer, response: &PutResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
@@ -330,7 +327,6 @@ pub fn put(out: &Printer, response: &PutResponse) -> Outcome {
     }
 }
 
-/// Prints a delete response.
 pub fn deleted(out: &Printer, response: &DeleteRangeResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
@@ -376,7 +372,6 @@ fn span(
     })
 }
 
-/// The range of all keys with the prefix `key`.
 pub fn prefix(key: Bytes) -> (Bytes, Bytes) {
     if key.is_empty() {
         return (OPEN.into(), OPEN.into());
@@ -385,7 +380,6 @@ pub fn prefix(key: Bytes) -> (Bytes, Bytes) {
     (key, end)
 }
 
-/// Parses `--consistency`.
 pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "s" => Ok(true),

@@ -149,7 +149,6 @@ async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> 
     }
 }
 
-/// Parses a lease ID.
 fn id([text]: &[String; 1]) -> Result<i64, Failure> {
     let id = go::parse_number(text, 16);
     id.map_err(|why| Failure::bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
@@ -244,7 +243,6 @@ fn flat(header: Option<ResponseHeader>, fields: Value) -> Value {
     all
 }
 
-/// A keep-alive stream for one lease.
 struct Renewal {
     client: Rc<Client>,
     id: i64,
@@ -279,7 +277,6 @@ pub struct Session {
 }
 
 impl Session {
-    /// Grants a new lease.
     pub async fn new(client: &Rc<Client>, ttl: i64) -> Result<Session, Error> {
         let granted = client.call(&LeaseGrantRequest { ttl, id: 0 }).await?;
         let renewal = Renewal::open(client, granted.id).await?;

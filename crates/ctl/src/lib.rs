@@ -163,7 +163,6 @@ impl Name {
     }
 }
 
-/// Runs the command in the arguments of the process.
 pub fn main() -> ExitCode {
     let name = Name::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

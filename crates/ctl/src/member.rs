@@ -160,7 +160,6 @@ fn urls(given: &str) -> Result<Vec<String>, Failure> {
     Ok(given.split(',').map(str::to_owned).collect())
 }
 
-/// Prints the response to a membership change.
 fn changed<A: Response>(out: &Printer, text: &str, response: &A) -> Outcome {
     match out.format() {
         Format::Simple => out.line(format_args!("{text}")),

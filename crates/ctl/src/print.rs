@@ -22,17 +22,13 @@ use crate::{go, readable};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// Plain text.
     Simple,
     /// Like `Simple`, with human-readable values.
     Terminal,
-    /// One line per field.
     Fields,
     /// Single-line JSON.
     Json,
-    /// The encoded message.
     Protobuf,
-    /// A table with borders.
     Table,
 }
 
@@ -129,7 +125,6 @@ impl Printer {
         }
     }
 
-    /// Prints single-line JSON.
     pub fn json(&self, value: &Value) -> Outcome {
         self.line(format_args!("{}", json::text(value)))
     }
@@ -138,7 +133,6 @@ impl Printer {
         self.text(table(names, rows).as_bytes())
     }
 
-    /// The error for a format that the command does not support.
     pub fn unsupported(&self) -> Failure {
         let format = match self.format {
             Format::Simple | Format::Terminal => "simple",
@@ -150,7 +144,6 @@ impl Printer {
         Failure::new(Code::BadFeature, format!("{format} not supported as output format"))
     }
 
-    /// Prints a range response.
     pub fn range(&self, response: &RangeResponse) -> Outcome {
         match self.format() {
             Format::Simple => response.kvs.iter().try_for_each(|kv| self.pair(kv)),
@@ -197,7 +190,6 @@ impl Printer {
         }
     }
 
-    /// Prints a response header in `fields` format.
     pub fn header(&self, header: Option<&ResponseHeader>) -> Outcome {
         let header = header.copied().unwrap_or_default();
         self.id("ClusterID", header.cluster_id)?;
@@ -208,7 +200,6 @@ impl Printer {
         self.line(format_args!("\"RaftTerm\" : {}", header.raft_term))
     }
 
-    /// Prints an ID in `fields` format.
     pub fn id(&self, name: &str, id: u64) -> Outcome {
         match self.hex {
             true => self.line(format_args!("\"{name}\" : {id:x}")),

@@ -34,7 +34,6 @@ use verdict::{Facts, verdict};
 /// Interval between the two metric samples that rates are computed from.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum slow requests per member.
 const SLOW_MAX: usize = 50;
 
 /// Writes a diagnostic archive of a cluster, for a colleague or a bug report.
@@ -123,7 +122,6 @@ async fn targets(client: &Client, members: &[Member]) -> Vec<(String, String)> {
     members.iter().map(|member| (name(member), endpoint(member).unwrap_or_default())).collect()
 }
 
-/// Everything collected from one member.
 struct MemberReport {
     facts: Facts,
     command_line: Vec<String>,

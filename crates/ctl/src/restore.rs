@@ -31,7 +31,6 @@ pub struct Options {
     pub bump_revision: u64,
     /// Marks everything up to the increased revision as compacted. Required with `bump_revision`.
     pub mark_compacted: bool,
-    /// Omits users and roles.
     pub without_auth: bool,
     /// `--wal-dir`, which must not exist yet.
     pub wal_dir: Option<PathBuf>,

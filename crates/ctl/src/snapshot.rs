@@ -201,7 +201,6 @@ impl Restore {
     }
 }
 
-/// Parses an RFC 3339 time into Unix milliseconds.
 fn time_ms(text: &str) -> Result<i64, String> {
     let time = OffsetDateTime::parse(text, &Rfc3339)
         .map_err(|_| "expected a time such as 2026-12-24T02:15:00Z")?;

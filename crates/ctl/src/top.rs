@@ -23,7 +23,6 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A member that takes longer to respond is shown without numbers.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum rows in the method table.
 const METHODS_MAX: usize = 12;
 
 /// Shows a cluster's requests, latencies, members and watchers, refreshed every second.
@@ -75,7 +74,6 @@ impl Top {
 /// One sample or error per member.
 pub type Samples = Vec<Result<Sample, Failure>>;
 
-/// Samples all members concurrently.
 async fn samples(client: &Client, endpoints: &[String]) -> Samples {
     let command_timeout = client.settings().command_timeout.min(SAMPLE_TIMEOUT);
     let fetch = |endpoint: &String| {

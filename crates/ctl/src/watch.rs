@@ -25,7 +25,6 @@ use crate::flags::Context;
 use crate::print::{Format, Outcome, Printer, value};
 use crate::{go, kv, process, readable};
 
-/// Delay before reopening a feed.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Prints changes as they happen.
@@ -115,7 +114,6 @@ impl Watch {
     }
 }
 
-/// The key and range end from the environment.
 struct EnvironmentRange {
     words: Vec<OsString>,
 }

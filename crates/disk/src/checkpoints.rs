@@ -111,8 +111,9 @@ impl Checkpoints {
     /// that can be slow.
     ///
     /// # Errors
-    /// [`Error::Directory`], [`Error::Checkpoint`], [`Error::NewerFormat`], [`Error::NotOurs`]. If the newest
-    /// checkpoint is damaged, an older one cannot replace it: the logs no longer hold what came between them.
+    /// [`Error::Checkpoint`] if the latest checkpoint is corrupt. An older one cannot replace it,
+    /// because the logs no longer hold the entries in between. Also [`Error::Directory`],
+    /// [`Error::NewerFormat`] and [`Error::NotOurs`].
     pub fn open(data_dir: &Path, identity: &Identity) -> Result<Checkpoints, Error> {
         let path = data_dir.join(DIRECTORY);
         let directory = |source| Error::Directory { path: path.clone(), source };
@@ -471,7 +472,6 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Returns a handle for disabling throttling.
     pub fn hurry(&self) -> ThrottleOverride {
         self.hurry.clone()
     }

@@ -269,9 +269,6 @@ impl DataDirectory {
     }
 
     /// Writes the identity file.
-    ///
-    /// # Errors
-    /// [`Error::Directory`].
     pub fn write(&self) -> Result<(), Error> {
         let path = || self.path.join(IDENTITY);
         write(&self.path, &self.identity)
@@ -346,7 +343,6 @@ fn make(config: &Config) -> Result<(PathBuf, FileLock), Error> {
     Ok((path, lock))
 }
 
-/// Locks the `member` directory.
 pub fn lock(path: &Path) -> Result<FileLock, Error> {
     let directory = |source| Error::Directory { path: path.join(LOCK), source };
     let mut options = OpenOptions::new();
@@ -395,7 +391,6 @@ fn encode(identity: &Identity) -> String {
     format!("{text}check: {check:08x}\n")
 }
 
-/// Reads the identity file in the `member` directory `path`, if it exists.
 pub fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
     let file = path.join(IDENTITY);
     let text = match fs::read_to_string(&file) {

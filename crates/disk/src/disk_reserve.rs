@@ -97,7 +97,6 @@ struct State {
     wal_dir: PathBuf,
 }
 
-/// Disk usage, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct DiskUsage {
     /// Total size of each log's latest segment, excluding first segments.
@@ -350,9 +349,7 @@ impl State {
     }
 }
 
-/// The outcome of [`Reserve::make`].
 enum Allocation {
-    /// The reserve was already large enough.
     Unchanged,
     /// The reserve was grown to this many bytes.
     Grown(u64),
@@ -532,7 +529,6 @@ impl LogReserve {
     }
 }
 
-/// Size and free space of a file system.
 struct Space {
     size: u64,
     /// Bytes available to non-root users.
@@ -569,7 +565,6 @@ fn device(path: &Path) -> Option<u64> {
     fs::metadata(existing(path)).ok().map(|found| found.dev())
 }
 
-/// The size of a full-size segment.
 fn segment_bytes() -> u64 {
     Options::default().segment_bytes
 }

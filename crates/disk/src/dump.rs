@@ -104,7 +104,6 @@ pub fn dump(options: &Options, out: impl Write) -> Result<(), Error> {
 
 struct Dump<W: Write> {
     out: BufWriter<W>,
-    /// The first failure.
     first: Option<Error>,
 }
 

@@ -27,10 +27,8 @@ pub enum Error {
     Removed { path: PathBuf },
     #[error("{path} is locked by another process{}", holder(.pid))]
     Locked { path: PathBuf, pid: Option<u32> },
-    /// An I/O error in the data directory.
     #[error("{path}: {source}{}", remedy(is_full(.source)))]
     Directory { path: PathBuf, source: io::Error },
-    /// The directory is not this member's data directory.
     #[error("{path} is not a data directory of cored: {why}")]
     NotOurs { path: PathBuf, why: String },
     /// The directory contains etcd data that cannot be converted safely.
@@ -45,7 +43,6 @@ pub enum Error {
         /// Shell commands that restore the snapshot in its place.
         commands: String,
     },
-    /// The directory was written by release 0.1 or 0.2.
     #[error(
         "{path} has data of cored 0.1 or 0.2, which this release cannot open. Nothing was changed. Start the old release \
          again, and move the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save FILE`, \
@@ -54,10 +51,8 @@ pub enum Error {
          `coredctl follow take-over`. See docs/operations/upgrades.md"
     )]
     Preview { path: PathBuf },
-    /// The file was written by a newer release.
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
     NewerFormat { path: PathBuf, found: u32, supported: u32 },
-    /// A log record was written by a newer release.
     #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
     NewerRecord {
         /// Describes the record and its location.
@@ -70,7 +65,6 @@ pub enum Error {
     Lanes { path: PathBuf, requested: u16, found: u16 },
     #[error("{path} lacks log {log}, which this member has written: is it the right --wal-dir?")]
     LogMissing {
-        /// The WAL directory.
         path: PathBuf,
         /// The ID of the first missing log.
         log: u16,
@@ -80,20 +74,12 @@ pub enum Error {
         "{path} has the logs of an earlier member with the same IDs, and the data directory is new. The earlier writes \
          would reappear: remove {path} if nobody needs them, or give another --wal-dir"
     )]
-    EarlierLogs {
-        /// The WAL directory.
-        path: PathBuf,
-    },
+    EarlierLogs { path: PathBuf },
     /// A log could not be opened, or failed later.
     #[error("log {log}: {source}{}", remedy(.source.is_full()))]
     Log { log: u16, source: LogError },
-    /// A checkpoint is corrupt or incomplete.
     #[error("checkpoint {path}: {why}; the logs no longer hold what it holds")]
-    Checkpoint {
-        /// The manifest's path.
-        path: PathBuf,
-        why: String,
-    },
+    Checkpoint { path: PathBuf, why: String },
     #[error("the logs contradict each other: {0}")]
     Recover(RecoverError),
     #[error("log {log} holds records of lane {lane}, this member has {lanes} lanes")]
@@ -129,7 +115,6 @@ impl Error {
 const DOWNGRADE_ADVICE: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
      downgrade enable`, see docs/operations/upgrades.md";
 
-/// Advice for a full disk.
 fn remedy(is_full: bool) -> &'static str {
     if !is_full {
         return "";

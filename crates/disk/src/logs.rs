@@ -33,7 +33,6 @@ const BATCHES_MAX: usize = 2;
 /// themselves.
 const RECOVERY_OVERHEAD_BYTES: u64 = 128 << 20;
 
-/// Lower bound of [`segment_bytes`].
 const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 
 /// The combined size of all logs' first segments, in groups (8 MiB). It is exceeded with more than
@@ -46,9 +45,7 @@ pub struct Logs {
     pub open: Vec<Log<DirectDisk>>,
     /// For each open log, which entries its segments hold.
     pub retained: Vec<SegmentRetention>,
-    /// The recovered lanes.
     pub recovery: Recovery,
-    /// Number of records read.
     pub records: u64,
     /// Total size of those records.
     pub bytes: u64,
@@ -125,7 +122,6 @@ impl Disks {
     }
 }
 
-/// A log, what was read from it, and which entries its segments hold.
 type OpenLog = (Log<DirectDisk>, RecoverySummary, SegmentRetention);
 
 /// The records read from a lane, and the draft to which its versions were applied.
@@ -299,7 +295,6 @@ fn read_drafting(
 /// Tracks the memory needed for the versions in the logs. A member restarted with the same memory
 /// limit always has enough.
 struct VersionsMemory {
-    /// The process's memory limit.
     limit: u64,
     /// Memory needed by the versions read so far.
     versions: AtomicU64,
@@ -370,7 +365,6 @@ struct LaneReaders<'a, 'checkpoint> {
     batches: Vec<DraftSender>,
 }
 
-/// The channel to a draft.
 struct DraftSender {
     sender: SyncSender<Batch>,
     /// Number of batches that the draft has not taken yet.
@@ -390,7 +384,6 @@ impl DraftSender {
 }
 
 impl LaneReaders<'_, '_> {
-    /// Passes a record to the lane's reader.
     fn record(&self, lane: usize, kind: u8, bytes: Bytes) {
         self.apply(lane, |reader| reader.record(kind, bytes));
     }

@@ -25,7 +25,6 @@ use super::data_dir::{DataDirectory, IDENTITY};
 use super::files::{DIRECTORY_MODE, FILE_MODE, make_directory, sync_directory};
 use crate::Error;
 
-/// The number of the first checkpoint and its block file.
 const CHECKPOINT_NUMBER: u64 = 1;
 
 /// The restored state counts as each lane's first entry. A member with empty logs is therefore

@@ -19,13 +19,10 @@ use crate::Error;
 pub struct DirectorySummary {
     pub cluster: u64,
     pub member: u64,
-    /// Revision of the checkpoint, if there is one.
     pub checkpoint: Option<Revision>,
-    /// Number of blocks in the checkpoint.
     pub blocks: usize,
     /// Number of live keys in the checkpoint.
     pub keys: u64,
-    /// Number of records in the logs.
     pub records: u64,
     /// Total size of those records.
     pub bytes: u64,

@@ -65,7 +65,6 @@ impl Access {
     }
 }
 
-/// Strips the port from `host:port`.
 fn host_of(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, _)) if host.starts_with('[') && host.ends_with(']') => &host[1..host.len() - 1],

@@ -39,12 +39,10 @@ pub struct Chunk {
 pub(super) struct UnsentChunks(Rc<RefCell<Option<Waker>>>);
 
 impl UnsentChunks {
-    /// Tracks `chunk` until it is dropped.
     pub(super) fn add(&self, chunk: Chunk) -> Chunk {
         Chunk { _unsent: Some(self.clone()), ..chunk }
     }
 
-    /// Ready when all chunks have been sent.
     pub(super) fn poll_none(&self, cx: &mut Context<'_>) -> Poll<()> {
         if Rc::strong_count(&self.0) == 1 {
             return Poll::Ready(());
@@ -85,7 +83,6 @@ impl Chunk {
         Chunk { head, at: 0, rest: part, held: Reservation::default(), _unsent: None }
     }
 
-    /// Bytes without a header.
     pub(super) fn plain(bytes: Bytes) -> Chunk {
         let (head, at) = ([0; FRAME_HEAD_BYTES], FRAME_HEAD_BYTES as u8);
         Chunk { head, at, rest: bytes, held: Reservation::default(), _unsent: None }
@@ -119,13 +116,10 @@ impl Buf for Chunk {
 }
 
 pub(super) enum Body {
-    /// An empty or exhausted body.
     Nothing,
-    /// The whole body in one buffer.
     Whole(Bytes, Reservation),
     /// A response that is produced as the client receives it.
     Chunked(Box<ChunkedBody>),
-    /// The messages of a streaming call.
     Stream(Box<Relay>),
 }
 

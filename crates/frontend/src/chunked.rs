@@ -18,7 +18,6 @@ use super::{Call, grpc, json};
 #[error("the response was aborted")]
 pub(super) struct Aborted;
 
-/// A large response in flight.
 pub(super) struct ChunkedBody {
     chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
     form: Format,
@@ -28,11 +27,9 @@ pub(super) struct ChunkedBody {
 }
 
 enum Format {
-    /// One gRPC message.
     Grpc {
         /// The message length, until the frame header has been written.
         len_bytes: Option<u32>,
-        /// Bytes of the message not yet read.
         left_bytes: usize,
     },
     Json(json::ChunkedJson),

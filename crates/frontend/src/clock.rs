@@ -36,7 +36,6 @@ impl Clock {
         Clock(Arc::default())
     }
 
-    /// Completes after `duration`.
     pub(super) fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(Instant::now() + duration)
     }
@@ -100,7 +99,6 @@ impl hyper::rt::Timer for Clock {
     }
 }
 
-/// A future that completes at its deadline.
 #[derive(Debug)]
 pub(super) struct Sleep {
     clock: Clock,

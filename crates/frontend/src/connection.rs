@@ -29,7 +29,6 @@ use super::{ConnectionInfo, Front, FrontEvent, Service, http2, route, websocket}
 /// more by default, but no client needs it.
 pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// Timeout for flushing the remaining output on close.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<C> Owner for Front<C> {
@@ -47,7 +46,6 @@ impl<C> Owner for Front<C> {
     }
 }
 
-/// Serves a connection until it is closed.
 pub(super) async fn serve<C: Service>(front: Rc<Front<C>>, connection: Connection) {
     let Connection { stream, session, offer, admission } = connection;
     let mut ticket = front.stop.join();
@@ -197,7 +195,6 @@ where
     .await
 }
 
-/// Why a connection was closed or lost.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
     #[error("the member is shutting down")]

@@ -31,10 +31,8 @@ const EVICTED_PER_SHORTAGE: usize = 4;
 /// After this long, whatever needed descriptors has probably got them or no longer needs them.
 const SHORTAGE_DURATION: Duration = Duration::from_secs(60);
 
-/// Minimum interval between "too many connections" log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Tracks all open connections.
 #[derive(Debug)]
 pub(super) struct ConnectionTracker {
     connections: Mutex<Connections>,
@@ -122,7 +120,6 @@ impl ConnectionTracker {
         }
     }
 
-    /// Waits up to `timeout` for a connection to close.
     pub(super) fn wait_for_close(&self, timeout: Duration) {
         drop(self.closed.wait_timeout(self.connections(), timeout).expect("never poisoned"));
     }
@@ -133,7 +130,6 @@ impl ConnectionTracker {
 }
 
 impl Connections {
-    /// The current connection limit.
     fn max(&self) -> usize {
         let short = self.short.filter(|(_, noticed)| noticed.elapsed() < SHORTAGE_DURATION);
         short.map_or(self.max, |(fewer, _)| fewer)

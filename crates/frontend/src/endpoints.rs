@@ -28,7 +28,6 @@ const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=und
 /// This endpoint has side effects, so it requires a POST that is not cross-site.
 const TAKE_OVER_PATH: &str = "/debug/take-over";
 
-/// The web page at `/`.
 pub(super) const INDEX_HTML: &str = include_str!("page.html");
 
 /// The page's content security policy: only its own script and styles, and connections only to this
@@ -49,7 +48,6 @@ static INDEX_POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
     HeaderValue::try_from(policy).expect("ASCII")
 });
 
-/// Whether [`Protocols::Monitoring`](super::Protocols::Monitoring) includes `path`.
 pub(super) fn is_monitoring(path: &str) -> bool {
     let first = path.trim_start_matches('/').split('/').next();
     matches!(first, Some("metrics" | "health" | "livez" | "readyz"))
@@ -61,12 +59,10 @@ fn expected_bytes(path: &str) -> usize {
     if is_monitoring(path) && path != "/metrics" { 1 << 10 } else { 256 << 10 }
 }
 
-/// The response for an unknown path.
 pub(super) fn not_found() -> Response<Body> {
     text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-/// Serves a request for an HTTP endpoint.
 pub(super) async fn respond<C: Service, B>(
     front: &Front<C>,
     origin: &ConnectionInfo,

@@ -61,7 +61,6 @@ impl Default for Heads {
     }
 }
 
-/// The parsed request headers of a call.
 #[derive(Clone)]
 pub(super) struct CallHeaders {
     /// An index into [`METHODS`].
@@ -114,7 +113,6 @@ fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
     String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)])
 }
 
-/// Starts a call.
 pub(super) fn call<C: Service>(front: &Rc<Front<C>>, requested: CallHeaders, exchange: Exchange) {
     let call = Call::begin(&front.config, requested.method);
     let timer = requested.timeout.map(|timeout| front.clock.sleep(timeout));
@@ -257,7 +255,6 @@ where
     }
 }
 
-/// Extracts the caller from a non-gRPC request.
 pub(super) fn caller(headers: &HeaderMap, origin: &ConnectionInfo) -> Caller {
     let headers = headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
     metadata(headers, origin, true).0
@@ -397,7 +394,6 @@ impl<B> Messages<B>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    /// Reads messages of at most `len_max` bytes each from `body`.
     pub fn new(body: B, len_max: usize, budget: &Budget) -> Messages<B> {
         let (chunk, partial) = (Bytes::new(), BytesMut::new());
         Messages { body, len_max, is_gzip: false, chunk, partial, held: budget.share() }

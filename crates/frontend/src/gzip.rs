@@ -12,7 +12,6 @@ use flate2::write::{GzDecoder, GzEncoder};
 
 use super::budget::RequestShare;
 
-/// The value of `grpc-encoding`.
 pub(super) const NAME: &str = "gzip";
 
 /// Input bytes processed between clock checks. Compressed input can expand a thousandfold.

@@ -175,7 +175,6 @@ pub struct Config {
     /// Renders `/debug/vars`.
     pub vars: Box<dyn Fn() -> String>,
     pub on_event: Rc<dyn Fn(FrontEvent)>,
-    /// Whether to measure call durations.
     pub measures_durations: bool,
     /// Briefly blocks the core until the socket is readable, and returns whether it is. Called
     /// after sending a response if the core has only one connection. May return `false`
@@ -193,7 +192,6 @@ pub trait Service: 'static {
         request: Bytes,
     ) -> impl Future<Output = Result<Response, Status>> + 'static;
 
-    /// Serves a streaming call to completion.
     fn stream(
         self: Rc<Self>,
         method: &'static Method,
@@ -241,7 +239,6 @@ impl Service for Api {
     }
 }
 
-/// State shared by all connections of a core.
 struct Front<C> {
     config: Config,
     calls: Rc<C>,
@@ -262,13 +259,9 @@ struct Front<C> {
     received: Cell<Instant>,
 }
 
-/// Per-connection properties that apply to all its requests.
 struct ConnectionInfo {
-    /// The protocols that its listener serves.
     offer: Protocols,
-    /// Whether it uses TLS.
     is_secure: bool,
-    /// The client certificate's common name.
     common_name: Option<Arc<str>>,
     /// `None` for a Unix socket.
     client: Option<SocketAddr>,
@@ -276,7 +269,6 @@ struct ConnectionInfo {
     has_certificate: bool,
     /// The request that upgrades the connection to a WebSocket.
     upgrade: websocket::Slot,
-    /// The connection's share of response memory.
     memory: Account,
 }
 

@@ -115,7 +115,6 @@ impl Acceptor {
         Ok((acceptor, incoming))
     }
 
-    /// Number of open connections across all cores.
     pub fn open(&self) -> usize {
         self.shared.open.count()
     }

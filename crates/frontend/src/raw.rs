@@ -52,7 +52,6 @@ const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found
 const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
 
-/// Serves a request for `key`.
 pub(super) async fn respond<C, B>(
     front: &Front<C>,
     origin: &ConnectionInfo,
@@ -257,7 +256,6 @@ fn revision(tag: &str) -> Option<i64> {
     tag.trim_matches('"').parse().ok()
 }
 
-/// Buffers a request body.
 async fn whole<C, B>(
     front: &Front<C>,
     origin: &ConnectionInfo,

@@ -23,7 +23,6 @@ const BATCH_BYTES: usize = 16 << 10;
 
 /// Encodes a stream's messages and final status.
 pub(super) trait StreamEncoder {
-    /// Appends one message.
     fn message(&self, message: Bytes, out: &mut BytesMut);
 
     /// Appends the end of the stream and returns the trailers. No status means success.
@@ -35,7 +34,6 @@ pub(super) trait StreamEncoder {
     fn framed(&self) -> bool;
 }
 
-/// gRPC frames, with the status in the trailers.
 pub(super) struct Frames;
 
 impl StreamEncoder for Frames {
@@ -58,7 +56,6 @@ impl StreamEncoder for Frames {
 /// A future that the relay polls, and drops once it completes.
 pub(super) type SubTask = Pin<Box<dyn Future<Output = ()>>>;
 
-/// The body of a streaming response.
 pub(super) struct Relay {
     /// The service's handler, which reads requests and writes responses.
     handler: Option<SubTask>,
@@ -75,7 +72,6 @@ pub(super) struct Relay {
     ended: bool,
     /// Set for bidirectional streams, which would not finish on their own during shutdown.
     stop: Option<Ticket>,
-    /// Completes when the call's deadline expires.
     timer: Option<Sleep>,
     call: Call,
 }
@@ -250,11 +246,9 @@ impl Relay {
     }
 }
 
-/// A stream's first event.
 pub(super) enum FirstEvent {
     /// A message, which starts the body.
     Message,
-    /// The stream failed before its first message.
     Failed(Status),
     /// The stream finished without any messages.
     Nothing,

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// The stages of a shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     #[default]
@@ -45,7 +44,6 @@ impl Shutdown {
         self.advance(Stage::Closing);
     }
 
-    /// Ready when no connections are left.
     pub(super) fn poll_empty(&self, cx: &Context<'_>) -> Poll<()> {
         if self.0.live.borrow().is_empty() {
             return Poll::Ready(());

@@ -157,7 +157,6 @@ impl<O: Owner> Socket<O> {
         self.state.borrow_mut().read = 0;
     }
 
-    /// Flushes the buffered output.
     pub(super) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.state.borrow_mut().poll_send(cx, &*self.owner)
     }
@@ -195,7 +194,6 @@ impl<O: Owner> Socket<O> {
         Poll::Ready(Ok(Some(take(&std::mem::take(&mut state.unread)))))
     }
 
-    /// Moves `output` into the output buffer.
     pub(super) fn add_output(&self, output: &mut Vec<u8>) {
         let mut state = self.state.borrow_mut();
         let gathering = state.output_buffer(self.owner.buffers());
@@ -329,7 +327,6 @@ impl State {
         }
     }
 
-    /// The buffer to append output to.
     fn output_buffer(&mut self, buffers: &Buffers) -> &mut Vec<u8> {
         let gathering = match self.session {
             Some(_) => &mut self.unsealed,

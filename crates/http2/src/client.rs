@@ -15,7 +15,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{Connection, End, Head, Inbox, Limits, Reason, StreamReset};
 
-/// Size of the socket read buffer.
 const READ_BYTES: usize = 64 << 10;
 
 /// Reading pauses while more than this many bytes are waiting to be sent.
@@ -28,7 +27,6 @@ pub const PREFIX_BYTES: usize = 5;
 /// executed it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The server returned an error status.
     #[error("{message} (code {code})")]
     Status { code: u32, message: String },
     /// The server reset this call's stream. [`Reason::REFUSED_STREAM`] means the call never
@@ -70,9 +68,7 @@ struct Shared {
     connection: RefCell<Connection<Bytes>>,
     /// Wakes the driver task when there is output.
     sender: Cell<Option<Waker>>,
-    /// Why the connection was lost.
     lost: RefCell<Option<String>>,
-    /// When data was last received.
     last_received: Cell<Instant>,
     bytes_max: usize,
 }
@@ -149,7 +145,6 @@ impl Client {
         self.shared().connection.borrow().open_streams()
     }
 
-    /// When data was last received.
     pub fn last_received(&self) -> Instant {
         self.shared().last_received.get()
     }
@@ -204,7 +199,6 @@ struct Driver<S> {
     socket: S,
     shared: Rc<Shared>,
     out: Vec<u8>,
-    /// Bytes of `out` already sent.
     sent: usize,
 }
 
@@ -301,12 +295,10 @@ impl Call {
         self.poll_send(&mut Context::from_waker(Waker::noop()));
     }
 
-    /// Whether this call runs on `client`'s connection.
     pub fn belongs_to(&self, client: &Client) -> bool {
         Rc::ptr_eq(&self.client.0, &client.0)
     }
 
-    /// Sets the maximum size of incoming messages.
     pub fn accept(&mut self, bytes_max: usize) {
         self.received.bytes_max = bytes_max;
     }
@@ -388,7 +380,6 @@ pub fn head(authority: &str, path: &str, user_agent: &str) -> Head {
         .with("user-agent", user_agent)
 }
 
-/// Appends the gRPC prefix for a message of `len` bytes.
 pub fn put_prefix(out: &mut BytesMut, len: usize) {
     out.put_u8(0);
     out.put_u32(u32::try_from(len).expect("a request is far below 4 GiB"));
@@ -415,7 +406,6 @@ fn check_status(trailers: Option<&Head>) -> Result<(), Error> {
     }
 }
 
-/// Decodes the percent escapes of a gRPC status text.
 fn percent_decoded(text: &[u8]) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;

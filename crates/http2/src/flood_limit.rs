@@ -22,7 +22,6 @@ pub(crate) struct FloodLimit {
     /// When the bucket was last refilled.
     since: Option<Instant>,
     now: Option<Instant>,
-    /// The time of the last ping.
     last_ping: Option<Instant>,
     early_pings: u32,
     /// Whether we have sent headers or data since the last ping. If so, the next ping is never
@@ -37,7 +36,6 @@ impl Default for FloodLimit {
     }
 }
 
-/// The peer exceeded the flood limit.
 #[derive(Debug)]
 pub(crate) struct FloodLimitExceeded;
 

@@ -81,7 +81,6 @@ pub(crate) enum Fault {
     TooManyPings,
 }
 
-/// A decoded frame header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameHead {
     pub(crate) len: usize,
@@ -101,7 +100,6 @@ impl FrameHead {
         self.flags & flag != 0
     }
 
-    /// The payload without padding.
     pub(crate) fn unpadded<'a>(&self, payload: &'a [u8]) -> Result<&'a [u8], Fault> {
         if !self.has(PADDED) {
             return Ok(payload);
@@ -121,7 +119,6 @@ pub(crate) fn number(bytes: &[u8]) -> u32 {
     bytes.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }
 
-/// Appends a frame header.
 pub(crate) fn begin(out: &mut Vec<u8>, len: usize, kind: u8, flags: u8, stream: u32) {
     let ([_, a, b, c], id) = ((len as u32).to_be_bytes(), stream.to_be_bytes());
     out.extend_from_slice(&[a, b, c, kind, flags, id[0], id[1], id[2], id[3]]);

@@ -10,13 +10,11 @@ pub struct Head {
     text: Vec<u8>,
     /// End offsets in `text` of each field's name and value.
     ends: Vec<(u32, u32)>,
-    /// See [`Head::repeated`].
     pub(crate) is_repeated: bool,
     /// The parsed `content-length` of a received header list.
     pub(crate) content_length: Option<u64>,
 }
 
-/// The role of a received header list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeadRole {
     Request,
@@ -55,7 +53,6 @@ impl Head {
         self.ends.push((name_end, self.text.len() as u32));
     }
 
-    /// Iterates over `(name, value)` pairs.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut start = 0;
         self.ends.iter().map(move |&(name_end, end)| {

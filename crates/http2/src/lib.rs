@@ -25,5 +25,4 @@ pub use frame::Reason;
 pub use head::Head;
 pub use stream::{End, StreamReset};
 
-/// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

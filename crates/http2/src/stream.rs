@@ -15,7 +15,6 @@ pub enum End {
     /// More data.
     #[default]
     Open,
-    /// The end of the stream.
     Last,
     /// Trailers, which end the stream.
     Trailers(Rc<Head>),
@@ -91,7 +90,6 @@ pub(crate) struct Stream<D> {
     pub(crate) is_responded: bool,
     /// We have ended our side of the stream.
     pub(crate) is_sent: bool,
-    /// Whether the stream is in the connection's send queue.
     pub(crate) is_queued: bool,
     /// Woken once `chunk` has been sent.
     pub(crate) writer: Option<Waker>,

@@ -27,7 +27,6 @@ struct Counts {
 }
 
 impl Clients {
-    /// Counts a unary request or a new stream.
     pub fn count(&self, version: Option<&str>, is_stream: bool) {
         let counts = version.and_then(|version| self.counts(version)).unwrap_or(&self.unknown);
         if is_stream { counts.stream.add(1) } else { counts.unary.add(1) }

@@ -68,7 +68,6 @@ impl Counts {
     }
 }
 
-/// The keys that an entry covers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Span<'a> {
     Key(&'a [u8]),
@@ -211,7 +210,6 @@ pub struct Rate {
 /// Per-second rates across all cores.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// All requests.
     pub all: Counts,
     /// The busiest keys, in descending order.
     pub keys: Vec<Rate>,

@@ -41,17 +41,14 @@ pub use slow_requests::SlowLog;
 pub struct Number(AtomicU64);
 
 impl Number {
-    /// Adds to a counter.
     pub fn add(&self, n: u64) {
         self.0.store(self.0.load(Relaxed) + n, Relaxed);
     }
 
-    /// Sets a gauge, or mirrors a counter kept elsewhere.
     pub fn set(&self, n: u64) {
         self.0.store(n, Relaxed);
     }
 
-    /// Subtracts from a gauge.
     pub fn sub(&self, n: u64) {
         self.0.store(self.0.load(Relaxed).saturating_sub(n), Relaxed);
     }
@@ -87,7 +84,6 @@ pub struct CheckResults {
     pub error: Number,
 }
 
-/// Number of gRPC status codes.
 pub const CODES: usize = CODE_NAMES.len();
 
 /// Call metrics for one method.
@@ -176,7 +172,6 @@ pub struct Core {
     pub pending_events: Number,
     /// Requests by client version.
     pub clients: Clients,
-    /// Results of `/health`.
     pub health: CheckResults,
     /// Results of the checks of `/livez` and `/readyz`, in the order of [`CHECKS`].
     pub checks: [CheckResults; CHECKS.len()],
@@ -225,11 +220,9 @@ pub struct Core {
     pub wal_segment_waits: Number,
     /// When the oldest unfinished WAL write started, in milliseconds since startup; 0 if none.
     pub wal_unfinished_since_ms: Number,
-    /// Turns of the drive loop.
     pub turns: Number,
     /// Turns longer than 100 ms.
     pub slow_applies: Number,
-    /// Turns longer than a millisecond.
     pub slow_turns: Number,
     /// The longest turn, in nanoseconds.
     pub turn_longest: Number,

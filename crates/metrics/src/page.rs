@@ -23,7 +23,6 @@ pub struct Facts {
     pub revision: i64,
     pub auth_revision: u64,
     pub features: Features,
-    /// `--quota-backend-bytes`.
     pub quota_bytes: i64,
     /// Whether to include the durations of calls (`--metrics extensive`).
     pub extensive: bool,

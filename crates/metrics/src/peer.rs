@@ -24,7 +24,6 @@ pub struct Peer {
     pub received_bytes: Number,
     /// Connections closed because of corrupt or unknown messages.
     pub received_failures: Number,
-    /// Ping round-trip times.
     pub round_trip: Histogram,
 }
 

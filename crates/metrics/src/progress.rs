@@ -44,7 +44,6 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Records the state after a turn.
     pub fn record(&mut self, sample: ProgressSample) {
         if let (Some(started), Some(last)) = (self.started, self.samples.back_mut())
             && sample.at - started < SAMPLE_INTERVAL

@@ -11,7 +11,6 @@ pub(super) enum Type {
     Histogram,
 }
 
-/// A metrics page under construction.
 #[derive(Default)]
 pub(super) struct Text(String);
 

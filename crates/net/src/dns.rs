@@ -1,7 +1,7 @@
-//! Looks up SRV records in DNS: names and ports of members. It asks the nameservers of `/etc/resolv.conf`, or the one in
-//! the variable `CORED_NAMESERVER`. It blocks the thread.
+//! Blocking DNS lookups of SRV records, which list the members' hosts and ports. Queries the
+//! nameservers in `/etc/resolv.conf`, or the one in `CORED_NAMESERVER`.
 //!
-//! The C library has no function for this that can be called with another nameserver.
+//! The C library's resolver cannot be pointed at another nameserver.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -10,30 +10,29 @@ use std::time::{Duration, Instant};
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
-/// Names the nameserver, as `IP` or `IP:PORT`.
+/// Overrides the nameserver, as `IP` or `IP:PORT`.
 const VARIABLE: &str = "CORED_NAMESERVER";
 
-/// As in the C library: time for an answer, rounds through all nameservers, and their largest number.
+/// The C library's limits: the response timeout, attempts per nameserver, and number of
+/// nameservers.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const ROUNDS: usize = 2;
 const SERVERS_MAX: usize = 3;
 
-/// The port of nameservers.
 const PORT: u16 = 53;
 
-/// An answer over UDP has at most 512 bytes, because the query has no EDNS.
+/// A UDP response is at most 512 bytes, because the query does not use EDNS.
 const UDP_BYTES_MAX: usize = 4096;
 
-/// The place of a service.
+/// The target of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Its host, without a dot at the end.
+    /// Without a trailing dot.
     pub host: String,
-    /// Its port.
     pub port: u16,
 }
 
-/// Why there are no records. The texts are those of Go.
+/// Why a lookup failed. The texts match Go's.
 #[derive(Debug, thiserror::Error)]
 #[error("lookup {name} on {server}: {why}")]
 pub struct Error {
@@ -52,18 +51,16 @@ enum Why {
     Io(#[from] io::Error),
 }
 
-/// The name of a service of etcd: `etcd-client` with its ending for TLS and `--discovery-srv-name`.
+/// Builds an etcd service name: `kind`, such as `etcd-client`, plus the suffixes for TLS and
+/// `--discovery-srv-name`.
 pub fn service(kind: &str, is_secure: bool, name: &str) -> String {
     let secure = if is_secure { "-ssl" } else { "" };
     let name = if name.is_empty() { String::new() } else { format!("-{name}") };
     format!("{kind}{secure}{name}")
 }
 
-/// Finds the places of `service` in `domain`. They are sorted by priority; of several with the same one, each is the
-/// first as often as its weight says.
-///
-/// # Errors
-/// [`Error`]
+/// Looks up the SRV targets of `service` in `domain`, sorted by priority. Targets of equal priority
+/// are shuffled by weight.
 pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
     let name = format!("_{service}._tcp.{domain}");
     let system = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
@@ -75,7 +72,7 @@ pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
                 Ok(targets) => return Ok(targets),
                 Err(why) => why,
             };
-            // Another server would say the same.
+            // Another nameserver would give the same response.
             let is_missing = matches!(why, Why::Missing);
             last = Some(Error { name: name.clone(), server, why });
             if is_missing {
@@ -86,8 +83,8 @@ pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
     Err(last.expect("there is a nameserver"))
 }
 
-/// The names that `name` can stand for, as in the C library: with each domain of the line `search`, and without one. The
-/// latter comes first if the name has enough dots. `system` has the form of `/etc/resolv.conf`.
+/// Expands `name` as the C library does: with each `search` domain, and as is. The latter comes
+/// first if the name has enough dots. `system` is in `/etc/resolv.conf` format.
 fn full_names(name: &str, system: &str) -> Vec<String> {
     if let Some(full) = name.strip_suffix('.') {
         return vec![full.to_owned()];
@@ -122,7 +119,7 @@ fn nameservers(system: &str) -> Vec<SocketAddr> {
     servers
 }
 
-/// The nameservers in a text of the form of `/etc/resolv.conf`.
+/// Parses the nameservers from text in `/etc/resolv.conf` format.
 fn listed(text: &str) -> Vec<SocketAddr> {
     let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let servers = words.filter_map(|words| match words[..] {
@@ -172,7 +169,7 @@ fn ask(server: SocketAddr, name: &str) -> Result<Vec<Target>, Why> {
     Ok(found.into_iter().map(|(_, _, target)| target).collect())
 }
 
-/// A random number. Of several records, each has the lowest one with a probability in proportion to its weight.
+/// A random sort key. A record's chance of getting the lowest is proportional to its weight.
 fn turn(weight: u16) -> Result<f64, Why> {
     let mut random = [0; 4];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
@@ -181,7 +178,7 @@ fn turn(weight: u16) -> Result<f64, Why> {
     Ok(-random.ln() / f64::from(weight).max(1e-6))
 }
 
-/// An answer to query `id`.
+/// Returns `None` unless `bytes` is a response to query `id`.
 fn parsed(bytes: &[u8], id: u16) -> Option<Packet<'_>> {
     let packet = Packet::parse(bytes).ok()?;
     (packet.id() == id && packet.has_flags(PacketFlag::RESPONSE)).then_some(packet)
@@ -193,7 +190,7 @@ fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0))?;
-    // The kernel then drops packets of others.
+    // The kernel then drops packets from other senders.
     socket.connect(server)?;
     socket.send(query)?;
     let until = Instant::now() + ANSWER_WITHIN;
@@ -205,7 +202,7 @@ fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
         }
         socket.set_read_timeout(Some(left))?;
         let len = socket.recv(&mut answer)?;
-        // An answer to another query may be late.
+        // A late response to another query may arrive first.
         if parsed(&answer[..len], id).is_some() {
             answer.truncate(len);
             return Ok(answer);
@@ -213,7 +210,7 @@ fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Asks for an answer that is too long for UDP. Over TCP, its length comes first.
+/// Retries a query whose response is too large for UDP. Over TCP, messages are length-prefixed.
 fn over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut socket = TcpStream::connect_timeout(&server, ANSWER_WITHIN)?;
     socket.set_read_timeout(Some(ANSWER_WITHIN))?;
@@ -237,7 +234,7 @@ mod tests {
 
     const NAME: &str = "_etcd-server._tcp.example.test";
 
-    /// The answer to `query` with these records: priority, weight and port.
+    /// The response to `query` with these (priority, weight, port) records.
     fn answer(query: &[u8], records: &[(u16, u16, u16)], rcode: RCODE) -> Packet<'static> {
         let query = Packet::parse(query).expect("a query");
         assert_eq!(query.questions[0].qname.to_string(), NAME);
@@ -252,7 +249,8 @@ mod tests {
         reply
     }
 
-    /// Asks a nameserver that answers as `reply` says. With `is_long` the records come over TCP.
+    /// Queries a nameserver that responds with `reply`. With `is_long`, the records arrive over
+    /// TCP.
     fn asked(
         records: &'static [(u16, u16, u16)],
         rcode: RCODE,

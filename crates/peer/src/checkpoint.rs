@@ -33,7 +33,6 @@ use super::socket::Connection;
 /// The hello's `core` value that identifies a checkpoint connection.
 pub(super) const CHECKPOINT: u16 = u16::MAX;
 
-/// Timeout for each read and write.
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Serves this member's latest checkpoint.

@@ -26,7 +26,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const WAIT_MIN: Duration = Duration::from_millis(50);
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Another member, with a handle to its connector thread.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: u64,
@@ -34,7 +33,6 @@ pub(super) struct Peer {
     addresses: Arc<Addresses>,
 }
 
-/// A notification from a core to a connector thread.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ConnectorEvent {
     /// This core's connection has closed.
@@ -104,14 +102,12 @@ impl Addresses {
         self.member().peer_ur_ls.clone()
     }
 
-    /// The peer's name for log lines.
     fn name(&self) -> String {
         MemberLabel::of(&self.member()).to_string()
     }
 }
 
 pub(super) struct Connector {
-    /// The hello to send to the peer.
     own: Hello,
     /// Used for `https://` URLs.
     tls: Arc<Tls>,
@@ -124,7 +120,6 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// Spawns the connector thread.
     pub(super) fn start(self) -> io::Result<()> {
         thread::Builder::new().name("connect".into()).spawn(move || self.run()).map(drop)
     }

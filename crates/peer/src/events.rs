@@ -24,9 +24,7 @@ pub(super) enum Event {
     Accepted(u64, u16, Connection),
     /// The membership, as reported by the member.
     Members(u64, Arc<Configuration>),
-    /// The member's directory ID.
     DirectoryId(u64, u64),
-    /// The member's release.
     Release(u64, Release),
     /// The member rejected us because it knows us with a different data directory.
     Replaced(u64),
@@ -114,12 +112,10 @@ impl EventQueues {
         }
     }
 
-    /// Notifies every core that a connection with `member` closed or could not be opened.
     pub(super) fn disconnected(&self, member: u64) {
         (0..self.cores()).for_each(|core| self.push(core, Event::Disconnected(member)));
     }
 
-    /// Notifies every core that a member was added.
     pub(super) fn joined(&self, peer: &Peer) {
         (0..self.cores()).for_each(|core| self.push(core, Event::Joined(peer.clone())));
     }

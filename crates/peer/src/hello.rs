@@ -4,7 +4,7 @@
 //! ```text
 //! offset  size  field, little-endian
 //!      0     8  magic      "coredp2p"
-//!      8     2  newest     sender's release; it understands all earlier releases
+//!      8     2  latest     sender's release; it understands all earlier releases
 //!     10     2  oldest     sender's cluster version; older releases cannot read its messages
 //!     12     2  lanes      number of lanes
 //!     14     2  core       the dialing core, which is the only sender on this connection;
@@ -35,7 +35,6 @@ use cored_store::redo::Configuration;
 
 pub(super) const HELLO_BYTES: usize = 72;
 
-/// Timeout for exchanging hellos.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LIST_MAX: u64 = (1 << 24) - 1;
@@ -114,7 +113,6 @@ const REJECTIONS: [Rejection; 8] = [
     Rejection::Unlisted,
 ];
 
-/// Why connecting to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]

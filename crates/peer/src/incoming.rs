@@ -15,7 +15,6 @@ use super::socket::Connection;
 
 pub(super) struct Incoming {
     pub(super) member: u64,
-    /// The peer's core.
     pub(super) core: u16,
     counts: Arc<cored_metrics::Peer>,
     reader: Reader,

@@ -25,7 +25,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Everything a core needs to create its [`Links`] on its own thread.
 pub struct LinksSetup {
     pub(super) core: u16,
-    /// This member's hello.
     pub(super) own: Hello,
     pub(super) tls: Arc<Tls>,
     pub(super) events: Arc<EventQueues>,
@@ -42,10 +41,8 @@ pub struct Links {
     from: Vec<Incoming>,
     /// Requests that could not be sent, with their destination.
     unsent: Vec<(u64, UnsentRequest)>,
-    /// See [`Links::set_version`].
     version: Release,
     pinged: Option<Instant>,
-    /// See [`Links::rejected_by`].
     rejected_by: Option<u64>,
 }
 
@@ -69,7 +66,6 @@ impl Links {
         self.to.is_empty()
     }
 
-    /// This core's connection metrics, per peer.
     pub fn counts(&self) -> Vec<Arc<cored_metrics::Peer>> {
         self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
     }
@@ -256,7 +252,6 @@ impl Links {
     }
 }
 
-/// The error response for an unsent request.
 fn rejected((member, (requester, error)): (u64, UnsentRequest)) -> Input {
     Input::Peer(member, PeerMessage::Reply { requester, reply: Err(error) })
 }
@@ -275,7 +270,6 @@ impl LinksSetup {
         peer.map_or_else(|| format!("{member:016x}"), Peer::name)
     }
 
-    /// Handles the loss of an outgoing connection.
     fn end(&self, to: &mut Outgoing, error: &io::Error) {
         if self.core == 0 {
             let member = self.named(to.member);

@@ -33,16 +33,13 @@ use super::join;
 use super::member_list::MemberList;
 use super::socket::{Connection, HANDSHAKE_TIMEOUT};
 
-/// Maximum number of concurrent hello exchanges.
 const GREETING_MAX: usize = 64;
 
 /// Maximum number of concurrent checkpoint transfers. A peer needs only one.
 const COPIES_MAX: usize = 16;
 
-/// Maximum number of cores a peer may have.
 const CORES_MAX: u16 = 1024;
 
-/// Maximum number of concurrent TLS handshakes.
 const HANDSHAKES_MAX: usize = 512;
 
 /// Delay before accepting again after running out of file descriptors, memory or threads.
@@ -73,7 +70,6 @@ pub struct Listener {
     pub tls: Option<tls::Server>,
 }
 
-/// State shared by the accept threads.
 #[derive(Debug)]
 pub(super) struct Acceptor {
     own: Hello,
@@ -92,7 +88,6 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
-    /// Spawns the accept threads.
     pub(super) fn start(
         own: Hello,
         list: &Arc<MemberList>,

@@ -40,7 +40,6 @@ pub(super) struct MemberList {
     received: Mutex<Option<(u64, Arc<Configuration>)>>,
 }
 
-/// Maximum number of addresses remembered per member.
 const ADDRESSES_MAX: usize = 16;
 
 impl MemberList {

@@ -72,10 +72,8 @@ const SPARE_BYTES_MAX: usize = 2 * FRAME_BYTES;
 
 pub(super) struct Outgoing {
     pub(super) member: u64,
-    /// See [`Links::set_version`](super::Links::set_version).
     pub(super) version: Release,
     pub(super) counts: Arc<cored_metrics::Peer>,
-    /// Channel to the connector thread.
     noticed: Sender<ConnectorEvent>,
     socket: Option<Socket>,
     /// Requests and responses queued until there is a connection.
@@ -95,7 +93,6 @@ pub(super) struct Outgoing {
     ping: (u64, Option<Instant>),
 }
 
-/// An encoded request or response.
 struct QueuedMessage {
     /// Set for requests.
     requester: Option<RemoteOrigin>,
@@ -282,7 +279,6 @@ impl Outgoing {
         }
     }
 
-    /// Handles a pong.
     pub(super) fn on_pong(&mut self, number: u64) {
         if number == self.ping.0
             && let Some(sent) = self.ping.1.take()

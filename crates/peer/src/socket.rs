@@ -11,7 +11,6 @@ use cored_net::tls::{self, Session};
 
 use super::hello::{Error, HELLO_BYTES, HELLO_TIMEOUT, Hello};
 
-/// Timeout for a TLS handshake.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kernel closes a connection if data or keepalive probes go unacknowledged for this long.

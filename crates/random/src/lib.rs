@@ -57,7 +57,6 @@ impl Random {
         self.below(n) == 0
     }
 
-    /// True with a probability of one half.
     pub fn coin(&mut self) -> bool {
         self.number() & (1 << 40) != 0
     }

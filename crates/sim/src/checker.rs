@@ -59,7 +59,6 @@ pub(super) struct HistoryEntry {
     pub(super) writes: Vec<Write>,
 }
 
-/// The keys at one revision, with their values.
 pub(super) type Rows = BTreeMap<Bytes, OwnedRow>;
 
 /// The state at every revision, from 1 on.
@@ -158,7 +157,6 @@ fn apply(rows: &mut Rows, at: Revision, write: &Write) {
     }
 }
 
-/// A row as clients see it.
 pub(super) fn to_kv(key: &Bytes, row: &OwnedRow) -> KeyValue {
     KeyValue {
         key: key.clone(),
@@ -170,7 +168,6 @@ pub(super) fn to_kv(key: &Bytes, row: &OwnedRow) -> KeyValue {
     }
 }
 
-/// The leases that a request refers to.
 fn leases_of(request: &Request) -> Vec<LeaseId> {
     match request {
         Request::LeaseGrant { id, .. }
@@ -421,7 +418,6 @@ pub(super) fn as_txn(request: &Request) -> Option<pb::TxnRequest> {
     Some(pb::TxnRequest { success, ..Default::default() })
 }
 
-/// The reply as a transaction response.
 fn as_response(body: &ReplyBody) -> Option<pb::TxnResponse> {
     let response = match body {
         ReplyBody::Txn(txn) => return Some(txn.clone()),

@@ -15,14 +15,12 @@ use cored_store::types::Revision;
 
 use super::Random;
 
-/// A member's checkpoint directory.
 #[derive(Default, Clone)]
 pub(super) struct Checkpoints {
     building: Option<Box<CheckpointBuild>>,
     manifest: Option<Vec<u8>>,
     files: BTreeMap<u64, Arc<Vec<u8>>>,
     next: u64,
-    /// Whether a block has been corrupted.
     is_corrupt: bool,
 }
 
@@ -36,7 +34,6 @@ impl Checkpoints {
         self.building.is_some()
     }
 
-    /// The revision of the checkpoint that is being built.
     pub(super) fn building_at(&self) -> Option<Revision> {
         self.building.as_ref().map(|build| build.at)
     }
@@ -89,12 +86,10 @@ impl Checkpoints {
         CheckpointState::of(&manifest).ok()
     }
 
-    /// Whether `release` can read the latest checkpoint.
     pub(super) fn is_readable_by(&self, release: Release) -> bool {
         self.manifest().is_none_or(|manifest| manifest.release() <= release)
     }
 
-    /// The latest checkpoint's revision.
     pub(super) fn at(&self) -> Revision {
         self.manifest().map_or(Revision::FIRST, |manifest| manifest.at)
     }

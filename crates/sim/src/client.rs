@@ -158,10 +158,8 @@ fn txn(random: &mut Random, value: u64, latest: i64) -> pb::TxnRequest {
     }
 }
 
-/// The kind of requests that a run favors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Workload {
-    /// All kinds of requests.
     All,
     /// Grant and revoke leases, and attach keys to them. These operations take several steps across
     /// shards, so it takes many to hit a conflict at every step.

@@ -15,12 +15,10 @@ pub(super) struct Moment {
     pub(super) order: u64,
 }
 
-/// What is expected of one lease.
 #[derive(Default)]
 struct LeaseGuarantee {
     /// The lease must live at least until then.
     until_ms: Option<u64>,
-    /// Number of revocations in flight.
     revoking: usize,
     /// When a revocation last started or finished, as a [`Moment::order`].
     last_revocation: u64,

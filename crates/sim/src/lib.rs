@@ -42,7 +42,6 @@ pub use world::World;
 pub struct Outcome {
     /// A hash of all steps, which is the same for the same seed.
     pub fingerprint: u64,
-    /// Number of responses.
     pub replied: usize,
     pub crashes: usize,
 }

@@ -17,7 +17,6 @@ const VERSION_BYTES: u64 = 110;
 /// `wal/` may grow to twice the checkpoint threshold, plus this.
 const LOG_HEADROOM_BYTES: u64 = 128 << 20;
 
-/// A member's checkpoint thresholds and log sizes.
 #[derive(Clone, Copy)]
 pub(super) struct Sizes {
     /// Log bytes that trigger a checkpoint.
@@ -53,7 +52,6 @@ impl Sizes {
     }
 }
 
-/// The memory needed by the clients' writes.
 #[derive(Default)]
 pub(super) struct WriteVolume {
     /// The memory that each in-flight request's versions need.

@@ -35,7 +35,6 @@ pub(super) enum Phase {
     Resting,
     Begun,
     Stepped,
-    /// Effects are being carried out.
     Acting,
 }
 
@@ -54,7 +53,6 @@ pub(super) struct Core {
     pub(super) mesh: VecDeque<(CoreId, CoreMessage)>,
     /// Turns whose records are not yet durable, as (last record's sequence number, turn number).
     unpersisted: VecDeque<(u64, u64)>,
-    /// How many bytes the log had written at the last tick.
     logged_bytes: u64,
 }
 
@@ -70,7 +68,6 @@ impl Core {
             && self.unpersisted.is_empty()
     }
 
-    /// How many bytes the log has written since the last call.
     pub(super) fn take_logged_bytes(&mut self) -> u64 {
         let bytes = self.log.stats().bytes;
         bytes - std::mem::replace(&mut self.logged_bytes, bytes)
@@ -127,7 +124,6 @@ impl Core {
 pub(super) struct Member {
     /// The member ID, which is also its Raft ID.
     pub(super) id: u64,
-    /// The initial membership.
     configuration: Configuration,
     /// The directory ID.
     mark: u64,
@@ -146,7 +142,6 @@ pub(super) struct Member {
     pub(super) is_replaced: bool,
     /// During shutdown, the cores that have drained.
     pub(super) stopping: Option<BTreeSet<usize>>,
-    /// The deadline for shutdown.
     pub(super) stop_by_ms: u64,
     lanes: u16,
     pub(super) order: Arc<Order>,
@@ -332,7 +327,6 @@ impl Member {
         checked
     }
 
-    /// Traces this member's startup.
     pub(super) fn trace_startup(&self, trace: Trace) {
         let (cores, lanes) = (self.cores.len(), self.lanes);
         let at = self.order.watermark();
@@ -372,12 +366,10 @@ impl Member {
         self.cores[0].inputs.push_back(Input::Full(true));
     }
 
-    /// Total size of all logs.
     pub(super) fn log_bytes(&self) -> u64 {
         self.disks.iter().map(used_bytes).sum::<usize>() as u64
     }
 
-    /// Undoes [`Member::fill_disks`].
     pub(super) fn free_disks(&mut self, trace: Trace) {
         if !std::mem::take(&mut self.is_full) {
             return;
@@ -501,10 +493,8 @@ fn write_records(core: &mut Core, trace: Trace) {
     let _ = core.log.submit();
 }
 
-/// The records of each lane.
 type Records = Vec<Vec<(u8, Bytes)>>;
 
-/// A log and its segment retention state.
 type OpenLog = (Log<MemoryDisk>, SegmentRetention);
 
 /// Opens the logs on `disks`, and groups their records by lane.

@@ -10,7 +10,6 @@ use super::trace::{Actor, Brief, Trace};
 /// A message between two members, identified by index.
 pub(super) struct Packet {
     pub(super) from: usize,
-    /// The sending core.
     pub(super) core: usize,
     pub(super) to: usize,
     pub(super) message: PeerMessage,
@@ -18,7 +17,6 @@ pub(super) struct Packet {
 
 #[derive(Default)]
 pub(super) struct Network {
-    /// Messages in flight.
     packets: Vec<Packet>,
     /// (from, to) pairs of members whose messages are dropped.
     interrupted: BTreeSet<(usize, usize)>,
@@ -83,7 +81,6 @@ impl Network {
         self.interrupted_cores.insert((from, core, to));
     }
 
-    /// Heals all partitions.
     pub(super) fn repair(&mut self) {
         self.interrupted.clear();
         self.interrupted_cores.clear();

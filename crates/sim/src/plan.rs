@@ -8,7 +8,6 @@ pub struct Plan {
     pub steps: u64,
     /// The run stops at this simulated time, skipping the checks that need an idle cluster.
     pub until_ms: u64,
-    /// Initial number of members.
     pub members: usize,
     /// Whether members are added and removed.
     pub changes: bool,
@@ -18,9 +17,7 @@ pub struct Plan {
     /// removed.
     pub releases: bool,
     pub clients: usize,
-    /// Whether processes are sometimes killed, or lose power.
     pub crashes: bool,
-    /// Whether writes sometimes fail.
     pub disk_faults: bool,
     /// Whether the first member sends corrupted messages. Responses may then be wrong, so only
     /// assertions are checked.

@@ -11,7 +11,6 @@ use super::{Outcome, Plan, run};
 pub struct FailedSeed {
     /// Rerunning this seed reproduces the failure.
     pub seed: u64,
-    /// A description of the violation.
     pub promise: String,
 }
 

@@ -23,21 +23,17 @@ use cored_store::types::{LeaseId, Revision};
 
 use super::checker::{States, Violation, as_txn, keys_of_lease};
 
-/// Maximum number of revisions per import.
 const IMPORT_REVISIONS: usize = 5;
 
 /// The cluster that the standby replicates from.
 #[derive(Default)]
 pub(super) struct Source {
     states: States,
-    /// Each lease's TTL in seconds.
     leases: BTreeMap<LeaseId, i64>,
     compacted: Revision,
     /// The IDs of the alarms that replicators have raised to block writes.
     fences: BTreeSet<u64>,
-    /// Number of takeover attempts.
     attempts: u64,
-    /// Whether an operator has requested a takeover.
     pub(super) is_takeover_requested: bool,
     /// The standby's leases at takeover, once a replicator knows that it succeeded.
     taken_over: Option<BTreeSet<LeaseId>>,
@@ -78,12 +74,10 @@ impl Source {
         }
     }
 
-    /// Whether it accepts writes.
     pub(super) fn is_serving(&self) -> bool {
         self.fences.is_empty()
     }
 
-    /// Raises or clears an alarm.
     pub(super) fn set_fence(&mut self, id: u64, on: bool) {
         if on {
             self.fences.insert(id);

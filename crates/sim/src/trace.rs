@@ -10,11 +10,9 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::types::{DisplayKey, KeyRange, LaneId};
 use cored_wal::disk::memory::{InFlight, MemoryDisk};
 
-/// The actor in a trace line.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Actor {
     Network,
-    /// A member, by ID.
     Member(u64),
     /// Member ID and core index.
     Core(u64, usize),
@@ -37,7 +35,6 @@ impl fmt::Display for Actor {
     }
 }
 
-/// The trace sink and the simulated time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trace {
     pub(super) now_ms: u64,
@@ -51,7 +48,6 @@ impl Trace {
         }
     }
 
-    /// Traces a record that a core appends to its log.
     pub(super) fn stored(self, who: Actor, lane: LaneId, stored: &LogRecord) {
         if self.to.is_some() {
             let record = [&stored.head[..], &stored.body[..]].concat();
@@ -82,7 +78,6 @@ impl Trace {
     }
 }
 
-/// Formats a message, request or response briefly.
 pub(super) struct Brief<'a, T>(pub(super) &'a T);
 
 /// Prints only the message's topic and name, since its content is private to the engine.

@@ -72,7 +72,6 @@ impl Users {
         }
     }
 
-    /// Checks the response to a request.
     pub(super) fn on_reply(
         &mut self,
         id: u64,

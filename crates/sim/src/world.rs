@@ -171,7 +171,6 @@ impl World {
         Trace { now_ms: self.now_ms, to: self.plan.trace }
     }
 
-    /// Adds a line to the trace.
     fn log(&self, who: Actor, what: fmt::Arguments<'_>) {
         self.trace().line(who, what);
     }
@@ -211,7 +210,6 @@ impl World {
         (member, self.random.index(self.members[member].cores.len()))
     }
 
-    /// Takes one random step.
     fn step(&mut self) -> Result<(), Violation> {
         if self.following.is_some() {
             self.replicator_acts();
@@ -328,7 +326,6 @@ impl World {
         }
     }
 
-    /// Lets a slow client receive one watch response.
     fn receive_a_watch_response(&mut self) {
         if !self.unreceived.is_empty() {
             let at = self.random.index(self.unreceived.len());

@@ -34,7 +34,6 @@ pub const MESSAGES: Formats = &[
     (V0_4, 13),
 ];
 
-/// Request tags in peer messages.
 pub const REQUESTS: Formats = &[(V0_2, 24)];
 
 /// Reply tags in peer messages.
@@ -43,7 +42,6 @@ pub const REPLIES: Formats = &[(V0_2, 13)];
 /// Error codes in those replies.
 pub const ERRORS: Formats = &[(V0_3, 37)];
 
-/// Checkpoint manifest versions.
 pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_4, 2)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
@@ -51,7 +49,6 @@ pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_4, 2)];
 pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 4)];
 
 impl Release {
-    /// This binary's release.
     pub const OWN: Release = if cfg!(feature = "next-release") { V0_4 } else { V0_3 };
 
     /// The oldest release that can share a cluster with this one. For the 0.1 and 0.2 previews,
@@ -144,7 +141,6 @@ pub struct ClusterVersion {
 /// The progress of a downgrade. While one is active, the cluster version does not advance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Downgrade {
-    /// No downgrade.
     #[default]
     No,
     /// Cores that have seen this state write only the older formats.

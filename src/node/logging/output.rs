@@ -1,5 +1,5 @@
-//! An output of the log. Its lines are written by a thread of its own, so that no other thread waits while nobody reads
-//! them: a paused terminal, or a log driver that hangs.
+//! A log output. A dedicated thread writes its lines, so that no other thread blocks on a stalled
+//! reader, such as a paused terminal or a stuck log driver.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -9,13 +9,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
-/// Most bytes that wait to be written. Further lines are left out and counted.
+/// Limit on buffered output. Further lines are dropped and counted.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
-/// Errors may take this much more, because one of them says why the process ends.
+/// Extra room for errors, because one of them explains why the process exits.
 const ERRORS_BYTES_MAX: usize = 64 << 10;
 
-/// The text that tells how many lines were left out.
+/// Formats the notice of how many lines were dropped.
 pub type DropNotice = Box<dyn Fn(u64) -> String + Send>;
 
 /// Writes lines to their destination. It may block.
@@ -28,7 +28,7 @@ pub struct Output(Arc<Queue>);
 #[derive(Default)]
 struct Queue {
     lines: Mutex<Lines>,
-    /// Lines were added, or all were written.
+    /// Notified when lines are added or the queue is drained.
     changed: Condvar,
 }
 
@@ -47,9 +47,6 @@ impl Lines {
 
 impl Output {
     /// Starts the thread that passes whole lines to `write`.
-    ///
-    /// # Errors
-    /// The operating system refuses another thread.
     pub fn start(write: Writer, left_out: DropNotice) -> io::Result<Output> {
         let output = Output(Arc::default());
         let queue = Arc::clone(&output.0);
@@ -59,7 +56,7 @@ impl Output {
         Ok(output)
     }
 
-    /// Adds lines without waiting, or counts them as left out.
+    /// Queues lines without blocking, or counts them as dropped.
     pub fn add(&self, text: &str, is_error: bool) {
         let mut lines = self.0.lock();
         let bytes_max = WAITING_BYTES_MAX + if is_error { ERRORS_BYTES_MAX } else { 0 };
@@ -75,7 +72,7 @@ impl Output {
         }
     }
 
-    /// Waits until all lines are written, but not longer than `until`.
+    /// Waits until all lines are written or the deadline `until` passes.
     pub fn finish(&self, until: Instant) {
         let mut lines = self.0.lock();
         while !lines.is_empty() || lines.is_writing {
@@ -122,7 +119,7 @@ pub fn write(mut file: &File, mut text: &[u8]) {
             Ok(0) => return,
             Ok(written) => text = &text[written..],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            // Another process that has this pipe or terminal, too, can make it non-blocking.
+            // Another process that shares this pipe or terminal can make it non-blocking.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let mut look =
                     libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
@@ -150,7 +147,7 @@ mod tests {
         let output =
             Output::start(Box::new(move |text| write(&file, text)), left_out).expect("a thread");
         let line = "x".repeat(1023) + "\n";
-        // The thread takes at most as much as may wait, before the pipe is full.
+        // The thread takes at most one full queue before the pipe fills up.
         let lines = 3 * WAITING_BYTES_MAX / line.len();
         for _ in 0..lines {
             output.add(&line, false);

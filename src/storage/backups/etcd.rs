@@ -33,7 +33,6 @@ use crate::storage::background::yield_to_cores;
 /// Largest chunk that the thread passes to the core.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Maximum chunks queued for the client.
 const CHUNKS_MAX: usize = 2;
 
 /// The core's end of a conversion. Dropping it cancels the thread.

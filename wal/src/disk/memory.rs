@@ -83,7 +83,6 @@ struct State {
     done: VecDeque<Completion>,
     /// Set after a `prepare` or `retire` fails; later ones are skipped.
     jobs_stopped: bool,
-    /// Number of operations started so far.
     operations: u64,
     planned: BTreeMap<u64, Fault>,
     odds: FaultRates,
@@ -126,12 +125,10 @@ impl MemoryDisk {
         MemoryDisk { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Sets the pace for subsequent operations.
     pub fn set_pace(&self, pace: Pace) {
         self.lock().pace = pace;
     }
 
-    /// Sets the fault probabilities for subsequent operations.
     pub fn set_odds(&self, odds: FaultRates) {
         self.lock().odds = odds;
     }

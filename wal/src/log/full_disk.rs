@@ -10,7 +10,6 @@ use crate::error::Error;
 /// has been written.
 const RETRY_FRACTION: u64 = 8;
 
-/// The next segment could not be created because the disk is full, or too many files are open.
 #[derive(Clone, Debug)]
 pub(super) struct PrepareFailure {
     error: Error,

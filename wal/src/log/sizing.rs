@@ -19,7 +19,6 @@ const CYCLE_SEGMENTS_MIN: u64 = 2;
 pub(super) struct Cycle {
     /// [`Stats::bytes`](super::Stats::bytes) when the current cycle began.
     began_bytes: u64,
-    /// Bytes that the previous cycle wrote.
     previous_bytes: u64,
 }
 

@@ -51,13 +51,10 @@ const STEP_BACK_MS: i64 = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// All changes in one revision.
     Changes = 1,
-    /// The source's latest revision.
     Latest = 2,
     /// A lease's TTL.
     Lease = 3,
-    /// The end of the file.
     End = 4,
 }
 
@@ -111,7 +108,6 @@ impl Extent {
 pub struct ChangeFile {
     path: PathBuf,
     map: Mmap,
-    /// The first revision.
     pub first: i64,
     /// The source's cluster ID.
     pub cluster: u64,
@@ -186,7 +182,6 @@ impl ChangeFile {
         &self.path
     }
 
-    /// The changes in the file's last revision.
     pub fn last_changes(&self) -> Option<Changes> {
         let record = self.records().filter(|record| record.kind == Kind::Changes).last()?;
         let (mut content, mut events) = (record.content, Vec::new());
@@ -241,17 +236,14 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
 pub struct Writer {
     path: PathBuf,
     file: BufWriter<File>,
-    /// The first revision.
     pub first: i64,
     pub extent: Extent,
-    /// The file's length.
     pub bytes: u64,
     is_synced: bool,
     record: Vec<u8>,
 }
 
 impl Writer {
-    /// Creates a file whose first revision is `first`.
     pub fn create(
         path: PathBuf,
         cluster: u64,
@@ -302,7 +294,6 @@ impl Writer {
         Writer { path, file, first, extent, bytes, is_synced: true, record }
     }
 
-    /// Appends a revision.
     pub fn changes(&mut self, changes: &Changes, time_ms: i64) -> Result<(), Failure> {
         self.append(Kind::Changes, changes.revision, time_ms, |out| {
             for event in &changes.events {
@@ -317,7 +308,6 @@ impl Writer {
         self.append(Kind::Latest, revision, time_ms, |_| ())
     }
 
-    /// Records a lease's TTL.
     pub fn lease(&mut self, id: i64, ttl_s: i64, time_ms: i64) -> Result<(), Failure> {
         self.append(Kind::Lease, self.extent.last, time_ms, |out| {
             out.extend([id, ttl_s].iter().flat_map(|number| number.to_le_bytes()));

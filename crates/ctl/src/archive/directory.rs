@@ -133,7 +133,6 @@ impl Directory {
         sync_parent(&path)
     }
 
-    /// Creates a change file.
     pub fn begin(&self, cluster: u64, first: i64, time_ms: i64) -> Result<Writer, Failure> {
         let path = self.path.join(format!("{first:019}{OPEN}"));
         let writer = Writer::create(path, cluster, first, time_ms)?;

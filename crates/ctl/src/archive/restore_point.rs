@@ -19,7 +19,6 @@ const FALLBACK_TTL_S: i64 = 60;
 /// A restore target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreTarget {
-    /// The end of the archive.
     End,
     /// Milliseconds since the Unix epoch.
     Time(i64),
@@ -78,7 +77,6 @@ impl RestorePoint {
         Ok(RestorePoint { snapshot, revision, snapshot_revision, changes })
     }
 
-    /// Total size of the change files after the snapshot.
     pub fn changes_bytes(&self) -> u64 {
         self.changes.iter().map(|file| file.valid_bytes).sum()
     }
@@ -207,12 +205,10 @@ pub struct LaterChanges<'a> {
     next: usize,
 }
 
-/// One change.
 #[derive(Clone, Copy, Debug)]
 struct Row<'a> {
     /// An encoded `mvccpb.KeyValue`.
     message: &'a [u8],
-    /// The sub-revision.
     sub: u32,
 }
 
@@ -249,7 +245,6 @@ impl<'a> LaterChanges<'a> {
         self.rows.is_empty()
     }
 
-    /// Peeks at the next key.
     pub fn key(&self) -> Option<&'a [u8]> {
         self.rows.get(self.next).map(Row::key)
     }

@@ -43,7 +43,6 @@ use crate::watch::is_delete;
 
 /// Interval for syncing leases and compactions.
 const TICK: Duration = Duration::from_secs(10);
-/// Delay before retrying an unreachable cluster.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time the source stays fenced during a takeover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,11 +63,9 @@ pub struct ExactMirror {
     pub out: Printer,
 }
 
-/// A running mirror.
 struct Mirror {
     options: ExactMirror,
     leases: Rc<Leases>,
-    /// The copy's revision.
     revision: i64,
     /// The revision at which the mirror last compacted the copy.
     compacted: i64,
@@ -191,7 +188,6 @@ impl Mirror {
         ))
     }
 
-    /// Replays one revision.
     async fn apply(&mut self, changes: &Changes) -> Outcome {
         for event in &changes.events {
             let lease = event.kv.as_ref().map_or(0, |kv| kv.lease);
@@ -447,10 +443,8 @@ async fn call_unless_done<C: Call>(client: &Client, request: &C, text: &str) -> 
     }
 }
 
-/// A write to the copy.
 enum Write {
     Txn(Vec<RequestOp>),
-    /// Revokes a lease.
     Revoke(i64),
 }
 

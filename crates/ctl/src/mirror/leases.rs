@@ -88,7 +88,6 @@ impl Leases {
         self.due.borrow().keys().copied().collect()
     }
 
-    /// Starts renewing a newly granted lease.
     pub fn add(&self, id: i64) {
         self.due.borrow_mut().insert(id, Instant::now());
     }

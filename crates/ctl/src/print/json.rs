@@ -12,12 +12,10 @@ use serde_json::{Map, Value};
 
 use crate::client::Response;
 
-/// Converts a response to JSON.
 pub fn value<A: Response>(response: &A) -> Value {
     message(&response.encode_to_vec(), A::shape())
 }
 
-/// Converts an event to JSON.
 pub fn event(event: &Event) -> Value {
     let shape = shape::find("mvccpb.Event").expect("each message of the API has a shape");
     message(&event.encode_to_vec(), shape)

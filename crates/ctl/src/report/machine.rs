@@ -14,7 +14,6 @@ use crate::failure::Failure;
 /// Size of the log tail to include.
 const LOG_BYTES: u64 = 1 << 20;
 
-/// Number of lines to read from the systemd journal.
 const LOG_LINES: &str = "5000";
 
 /// Maximum bytes read from each system file.
@@ -23,7 +22,6 @@ const STATE_BYTES: u64 = 64 << 10;
 /// The log field that contains a request's keys.
 const KEYS: &str = "request content";
 
-/// Seconds since the Unix epoch.
 pub fn seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }

@@ -30,7 +30,6 @@ pub struct Facts {
     pub endpoint: String,
     /// Server name and version.
     pub release: String,
-    /// Why the member is unreachable.
     pub error: Option<String>,
     /// Two consecutive metric samples.
     pub samples: Option<(Sample, Sample)>,

@@ -21,7 +21,6 @@ pub struct Calls {
 #[derive(Clone, Debug)]
 pub struct Sample {
     pub at: Instant,
-    /// Keyed by method name.
     pub methods: BTreeMap<String, Calls>,
     /// WAL sync durations.
     pub disk: Buckets,
@@ -98,7 +97,6 @@ fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
     rest.split_once('"').map(|(value, _)| value)
 }
 
-/// Subtracts `before` from `now`.
 pub fn since(now: &Buckets, before: &Buckets) -> Buckets {
     let earlier = |at: usize| before.get(at).map_or(0.0, |(_, count)| *count);
     now.iter().enumerate().map(|(at, (le, count))| (*le, (count - earlier(at)).max(0.0))).collect()

@@ -150,7 +150,6 @@ impl<'a> Database<'a> {
         })
     }
 
-    /// The whole file.
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
@@ -160,7 +159,6 @@ impl<'a> Database<'a> {
         self.pages * self.page_bytes
     }
 
-    /// The top-level bucket, which contains all others.
     pub fn root(&self) -> Bucket<'a> {
         Bucket { database: *self, root: Root::Page(self.root) }
     }
@@ -259,7 +257,6 @@ pub struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Opens the value as a nested bucket.
     pub fn bucket(&self, database: &Database<'a>) -> Result<Bucket<'a>, Error> {
         let at = self.at + self.key.len() as u64;
         let root = match u64_at(self.value, 0) {
@@ -303,7 +300,6 @@ impl<'a> Iterator for Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
-    /// Stops the iteration.
     pub fn end(&mut self) {
         self.begin = None;
         self.path.clear();
@@ -398,7 +394,6 @@ impl<'a> Page<'a> {
         Ok(Page { at, bytes, kind, count })
     }
 
-    /// Key and child page of an element.
     fn branch(&self, index: u16) -> Result<(&'a [u8], u64), Error> {
         let at = PAGE_HEADER_BYTES + usize::from(index) * ELEMENT_BYTES;
         let element = &self.bytes[at..at + ELEMENT_BYTES];
@@ -444,7 +439,6 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Possible offsets of the second meta page.
 fn second_meta_offsets() -> impl Iterator<Item = u64> {
     (0..15).map(|step| PAGE_BYTES_MIN << step)
 }

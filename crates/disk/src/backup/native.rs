@@ -57,7 +57,6 @@ impl Snapshot {
         Ok(Snapshot { backup, base, bytes })
     }
 
-    /// The keys.
     pub fn base(&self) -> &Base {
         &self.base
     }
@@ -67,7 +66,6 @@ impl Snapshot {
         self.bytes
     }
 
-    /// Validates every block.
     pub fn check(&self) -> Result<(), CorruptBlock> {
         (0..self.base.blocks().len()).try_for_each(|number| self.base.check_block(number))
     }

@@ -30,7 +30,6 @@ pub(super) struct BlockFile {
     memory_bytes: u64,
 }
 
-/// Throttles background work.
 pub(super) struct Throttle {
     pub(super) began: Instant,
     pub(super) hurry: ThrottleOverride,
@@ -57,7 +56,6 @@ struct Reasons {
     stops: AtomicBool,
     /// The build's target progress.
     percent: AtomicU8,
-    /// Number of waiting peers.
     waiting: AtomicUsize,
 }
 
@@ -65,7 +63,6 @@ struct Reasons {
 pub struct WaiterGuard(ThrottleOverride);
 
 impl ThrottleOverride {
-    /// Disables throttling permanently.
     pub fn disable_permanently(&self) {
         self.0.stops.store(true, Relaxed);
     }

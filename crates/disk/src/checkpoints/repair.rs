@@ -26,7 +26,6 @@ impl Checkpoints {
         }
     }
 
-    /// Returns whether the repair marker exists.
     pub fn is_repaired(&self) -> bool {
         self.path.join(REPAIRED).exists()
     }

@@ -73,7 +73,6 @@ impl Source {
         Err(rejected(config, why))
     }
 
-    /// The bbolt file.
     pub(super) fn db(&self) -> &[u8] {
         &self.db
     }

@@ -20,14 +20,12 @@ use prost::Message;
 
 use crate::backup::etcd::parse_member;
 
-/// A WAL segment file.
 pub(super) struct Segment {
     path: PathBuf,
     sequence: u64,
     first_index: u64,
 }
 
-/// A summary of the WAL.
 #[derive(Default)]
 pub(super) struct Log {
     pub member: u64,

@@ -1,6 +1,6 @@
-//! How a member continues with its own checkpoint and that of another one (R16).
+//! Joins a member's own checkpoint with one received from a peer (R14).
 //!
-//! Each of the two can be ahead of the other one, and in several ways. The member gets the newer of each part:
+//! Either can be ahead of the other, in several respects. The member keeps the newer of each part:
 //!
 //! ```text
 //!            revision   cut of lane 0   cut of lane 1   users
@@ -14,20 +14,21 @@ use cored_store::types::{LaneId, Revision};
 
 use super::Manifest;
 
-/// What a member needs of the checkpoint of another one (R16). The default is for a member without a checkpoint.
+/// What a member needs from a peer's checkpoint (R14). The default is for a member without one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Needs {
-    /// The revision of its own checkpoint.
+    /// The revision of the requester's own checkpoint.
     pub at: Revision,
-    /// Per lane an entry up to which the checkpoint must contain everything. For lane 0 it is at least the last one in its
-    /// own checkpoint. For the other lanes it is 0, except for one whose entries the member lacks.
+    /// For each lane, the index that the checkpoint must cover. For lane 0 it is at least the
+    /// requester's own cut. For other lanes it is 0, unless the requester is missing entries there.
     pub cuts: Vec<u64>,
-    /// Whether it asks because it lacks entries. Otherwise it needs keys: it has none, or its own are damaged.
+    /// Whether the requester is missing entries. Otherwise it needs keys, because it has none or
+    /// its own are corrupt.
     pub lacks_entries: bool,
 }
 
 impl Needs {
-    /// Adds that the member lacks entries of `lane` up to `index`.
+    /// Records that the requester is missing entries of `lane` up to `index`.
     pub fn with(mut self, lane: LaneId, index: u64) -> Needs {
         let lane = usize::from(lane.0);
         self.cuts.resize(self.cuts.len().max(lane + 1), 0);
@@ -38,14 +39,14 @@ impl Needs {
 }
 
 impl Manifest {
-    /// What a member with this checkpoint needs of that of another one.
+    /// What a member with this checkpoint needs from a peer's.
     pub fn needs(&self) -> Needs {
         let cuts = self.cuts.iter().take(1).map(|cut| cut.index).collect();
         Needs { at: self.at, cuts, lacks_entries: false }
     }
 
-    /// Whether to send this checkpoint to a member with these needs, rather than to make a newer one first. No newer one
-    /// can have a revision above `watermark`.
+    /// Whether to send this checkpoint to a member with these needs, rather than create a newer one
+    /// first. A newer one cannot have a revision above `watermark`.
     pub fn has(&self, needs: &Needs, watermark: Revision) -> bool {
         let mut cuts = self.cuts.iter().map(|cut| cut.index).zip(needs.cuts.iter().copied());
         let has_control = cuts.next().is_none_or(|(has, needed)| has >= needed);
@@ -59,11 +60,11 @@ impl Manifest {
             && (has_control && (self.at >= needs.at || needs_only_control) || needs_only_cuts)
     }
 
-    /// Returns the checkpoint with which a member continues that has `own` and has received `theirs`, and whether its keys
-    /// are those of `theirs`.
+    /// Joins `own` with the received `theirs`. Also returns whether the keys come from `theirs`.
     ///
-    /// The one with the higher revision has all writes of the other one, so it contains the writes up to the cuts of both.
-    /// Lane 0 also has records without a revision: the control state comes from the one with the later cut there.
+    /// The checkpoint with the higher revision contains all writes of the other, so it covers the
+    /// cuts of both. Lane 0 also has records without a revision, so the control state comes from
+    /// the one with the later lane 0 cut.
     pub fn join(own: Option<&Manifest>, theirs: Manifest) -> (Manifest, bool) {
         let Some(own) = own else { return (theirs, true) };
         let is_theirs = (theirs.at, theirs.cuts[0].index) >= (own.at, own.cuts[0].index);
@@ -80,13 +81,14 @@ impl Manifest {
         (joined, is_theirs)
     }
 
-    /// The cuts of a checkpoint are marked before its control state is copied, so that can contain records after the cut, and
-    /// the one of `other` can be newer although its cut is not. The leader sends these records again, but a start needs each
-    /// [`Part`] at once. The rest, such as leases and alarms, has no version to compare, and is older until then.
+    /// Cuts are collected before the control state is copied, so that state can include records
+    /// after the cut, and `other`'s can be newer even though its cut is not. The leader resends
+    /// those records, but recovery needs each [`Part`] immediately. The rest, such as leases and
+    /// alarms, has no version to compare and stays stale until then.
     fn control_with_newer_parts_of(&self, other: &Manifest) -> Vec<u8> {
         let mut newer = vec![Part::Epochs, Part::Members, Part::Users, Part::Compaction];
         newer.retain(|part| other.version_of(*part) > self.version_of(*part));
-        // The auth revision of another cluster can fall, if that is restored.
+        // A standby's auth revision can decrease if its source is restored from a backup.
         newer.retain(|part| *part != Part::Users || !other.follows());
         let is_newer =
             |record: &RecordRef| Part::of(record).is_some_and(|(it, _)| newer.contains(&it));
@@ -95,7 +97,7 @@ impl Manifest {
         kept.chain(taken).flat_map(|(_, bytes)| bytes).copied().collect()
     }
 
-    /// Whether the cluster followed another one.
+    /// Whether the cluster was a standby at this checkpoint.
     fn follows(&self) -> bool {
         self.records().any(|(record, _)| match record {
             RecordRef::Other(Record::Control { control, .. }) => {
@@ -112,12 +114,12 @@ impl Manifest {
     }
 }
 
-/// The parts of a control state in which a member must never go back.
+/// The parts of the control state that must never regress on a member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
-    /// Without the epoch in which the keys were written, a start could install entries that are void.
+    /// Without the epoch in which the keys were written, recovery could apply void entries.
     Epochs,
-    /// With an older list, the member could count a quorum that is none any more.
+    /// With an older membership, the member could rely on a quorum that is no longer one.
     Members,
     /// A member without a leader checks serializable reads with these users (R15).
     Users,
@@ -126,7 +128,8 @@ enum Part {
 }
 
 impl Part {
-    /// The part that a record belongs to, and a number that is higher in each newer record of this part.
+    /// The part that a record belongs to, and a version that increases with each record of that
+    /// part.
     fn of(record: &RecordRef) -> Option<(Part, i128)> {
         let RecordRef::Other(record) = record else { return None };
         match record {

@@ -43,7 +43,6 @@ const BLOCK_BYTES: usize = 76;
 pub struct Manifest {
     /// Increases by one with each checkpoint of this member.
     pub number: u64,
-    /// The cluster ID.
     pub cluster: u64,
     /// The ID of the member that took the checkpoint.
     pub member: u64,
@@ -65,7 +64,6 @@ pub enum ManifestError {
     /// The magic number does not match.
     #[error("it is not the manifest of a checkpoint")]
     Foreign,
-    /// Written by a later release.
     #[error("format {found} is newer than this release supports (up to {newest})", newest = Manifest::VERSION)]
     Newer { found: u32 },
     /// The checksum or the length is wrong.

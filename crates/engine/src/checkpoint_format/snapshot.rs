@@ -37,7 +37,6 @@ pub const HEAD: usize = HEAD_BYTES;
 pub struct Snapshot {
     /// The manifest, with block offsets relative to the stream.
     pub manifest: Manifest,
-    /// Length of the stream.
     pub bytes: u64,
 }
 
@@ -72,7 +71,6 @@ impl Snapshot {
         out
     }
 
-    /// Whether `head` starts with the backup magic number.
     pub fn has_magic(head: &[u8]) -> bool {
         head.starts_with(MAGIC)
     }

@@ -39,12 +39,10 @@ impl Alarms {
         self.0.iter().copied()
     }
 
-    /// Whether any member has this alarm.
     pub fn is_raised(&self, alarm: AlarmType) -> bool {
         self.of(alarm as i32).next().is_some()
     }
 
-    /// Whether this cluster is a standby.
     pub fn is_standby(&self) -> bool {
         self.0.contains(&(FOLLOWS, 0))
     }

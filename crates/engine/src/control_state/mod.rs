@@ -26,7 +26,6 @@ pub struct ControlState {
     pub map: RangeMap,
     pub leases: lease::Table,
     pub alarms: Alarms,
-    /// Users and roles.
     pub auth: Arc<auth::Store>,
     /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,

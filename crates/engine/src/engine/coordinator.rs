@@ -131,7 +131,6 @@ impl Coordinator {
             && self.checkpoint.is_quiet(core.core_count)
     }
 
-    /// Executes a request that only the coordinator can handle.
     pub(super) fn command(
         &mut self,
         core: &mut Core,
@@ -200,7 +199,6 @@ impl Coordinator {
         }
     }
 
-    /// Handles a core's acknowledgement of a control record.
     pub(super) fn control_done(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
         if !core.is_leading() {
             // The record belongs to the epoch that just ended, so no client is waiting for it.
@@ -329,7 +327,6 @@ impl Coordinator {
             || self.imports.is_operation(op)
     }
 
-    /// Handles a claim granted to one of the coordinator's operations.
     pub(super) fn claimed(
         &mut self,
         core: &mut Core,
@@ -353,7 +350,6 @@ impl Coordinator {
         self.check_ended(core, progress, fx);
     }
 
-    /// Handles a core's reply to a query.
     pub(super) fn on_query_reply(
         &mut self,
         core: &mut Core,
@@ -412,7 +408,6 @@ impl Coordinator {
         self.begin_waiting_operations(core, fx);
     }
 
-    /// Called when a core has switched to the new checkpoint.
     pub(super) fn swapped(
         &mut self,
         core: &mut Core,
@@ -478,7 +473,6 @@ impl Coordinator {
         }
     }
 
-    /// Starts shutdown.
     pub(super) fn stop(&mut self, core: &mut Core) {
         if core.is_leading() {
             self.leases.log_all_remaining(core, &mut self.leading.records);

@@ -45,7 +45,6 @@ enum Readiness {
     Open,
 }
 
-/// Messages queued on this core.
 #[derive(Default)]
 struct Mailbox {
     /// Messages from this core to itself.
@@ -62,7 +61,6 @@ struct Mailbox {
 pub(super) struct Core {
     pub(super) id: CoreId,
     pub(super) core_count: u16,
-    /// The number of lanes across all cores.
     pub(super) lane_count: u16,
     pub(super) limits: Limits,
     pub(super) order: Arc<Order>,
@@ -134,7 +132,6 @@ impl Core {
         }
     }
 
-    /// The monotonic time in milliseconds.
     pub(super) fn now_ms(&self) -> u64 {
         self.now_ms
     }
@@ -149,7 +146,6 @@ impl Core {
         self.id == CoreId(0)
     }
 
-    /// A member's ID and name, for logging.
     pub(super) fn named(&self, member: u64) -> MemberLabel {
         let known = self.control.known_members(&self.members.configuration);
         let known = known.members.iter().find(|known| known.id == member);
@@ -227,7 +223,6 @@ impl Core {
         self.want_turn();
     }
 
-    /// Records, for logging, why this member just stepped down or stopped following its leader.
     pub(super) fn set_step_down_reason(&mut self, reason: &'static str) {
         self.step_down_reason = Some(reason);
     }
@@ -253,7 +248,6 @@ impl Core {
         self.role
     }
 
-    /// Starts serving as leader of `epoch`.
     pub(super) fn lead(&mut self, epoch: u64) {
         self.role = EpochRole::Leading(epoch);
         self.want_turn();
@@ -324,7 +318,6 @@ impl Core {
         CoreId(lane.0 % self.core_count)
     }
 
-    /// The position of one of this core's lanes in [`Core::lanes`].
     pub(super) fn lane_index(&self, lane: LaneId) -> usize {
         assert_eq!(self.core_of(lane), self.id, "{lane:?} is on another core");
         usize::from(lane.0 / self.core_count)
@@ -381,7 +374,6 @@ impl Core {
         }
     }
 
-    /// Sends a message to another core.
     pub(super) fn post(&self, to: CoreId, message: impl Into<Message>, fx: &mut Effects) {
         fx.mesh.push((to, CoreMessage { epoch: self.epoch(), message: message.into() }));
     }
@@ -438,14 +430,12 @@ impl Core {
         }
     }
 
-    /// Requeues the messages that were waiting for the current range map.
     pub(super) fn release_awaiting_map(&mut self) {
         for (version, message) in std::mem::take(&mut self.mailbox.awaiting_map) {
             self.defer_until_map(version, message);
         }
     }
 
-    /// Replies to a request from one of this core's clients; see [`Replies::reply`].
     pub(super) fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
         self.replies.reply(id, reply, fx);
     }

@@ -17,7 +17,6 @@ use crate::request::RequestId;
 /// Where to send a request's reply.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Origin {
-    /// The core that owns the client's connection.
     pub core: CoreId,
     pub id: RequestId,
 }
@@ -59,7 +58,6 @@ pub(super) enum Message {
     Checkpoint(checkpoint::Message),
     /// A peer message that another core received.
     Peer {
-        /// The sending member.
         from: u64,
         message: Box<PeerMessage>,
     },
@@ -119,7 +117,6 @@ impl Engine {
         }
     }
 
-    /// Processes this core's messages to itself.
     pub(super) fn run_local(&mut self, fx: &mut Effects) {
         for count in 0_u64.. {
             let Some(message) = self.core.next_local() else { return };

@@ -117,7 +117,6 @@ pub struct Engine {
     chunk_bytes: usize,
     raft_tick_ms: u64,
     raft_tick_due_ms: u64,
-    /// See [`CoreStats::late_heartbeats`].
     late_heartbeats: u64,
     /// Per-lane limit on the entries retained in memory for unresponsive members.
     kept_bytes_max: u64,
@@ -314,12 +313,10 @@ impl Engine {
         self.core.term()
     }
 
-    /// The users and roles in effect on this core.
     pub fn auth(&self) -> &Arc<auth::Store> {
         &self.core.control.auth
     }
 
-    /// The cluster version in effect on this core.
     pub fn version(&self) -> ClusterVersion {
         self.core.control.version
     }

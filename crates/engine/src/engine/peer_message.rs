@@ -27,21 +27,16 @@ pub enum PeerMessage {
     FetchEntries {
         lane: LaneId,
         term: u64,
-        /// The sender's commit index.
         commit: u64,
-        /// The sender's last entry.
         last: Cut,
     },
-    /// The response to [`PeerMessage::FetchEntries`].
     SendEntries {
         lane: LaneId,
-        /// The term from the request.
         term: u64,
         /// The entry that precedes `entries`.
         previous: Cut,
         /// The sender's entries after it; empty if the receiver is missing none.
         entries: Vec<CommittedEntry>,
-        /// The sender's last entry.
         last: Cut,
     },
     /// The cluster membership. If the receiver is not in it, it was removed.
@@ -59,7 +54,6 @@ pub enum PeerMessage {
         requester: RemoteOrigin,
         request: Request,
     },
-    /// The response to [`PeerMessage::Forward`].
     Reply {
         requester: RemoteOrigin,
         reply: Result<Reply, Error>,
@@ -77,7 +71,6 @@ pub enum PeerMessage {
 }
 
 impl PeerMessage {
-    /// The total size of the log entries in the message.
     pub(super) fn entry_bytes(&self) -> usize {
         self.sum_of_entries(<[u8]>::len)
     }
@@ -108,7 +101,6 @@ impl PeerMessage {
 /// other has only there (R16).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeedsCheckpoint {
-    /// The member to copy from.
     pub member: u64,
     pub lane: LaneId,
     /// The latest entry that the other member has only in its checkpoint.
@@ -128,7 +120,6 @@ pub struct RemoteOrigin {
 /// the entries up to `commits`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frontier {
-    /// The sender's epoch.
     pub epoch: u64,
     pub at: Revision,
     /// A committed index for each lane.
@@ -208,7 +199,6 @@ impl Engine {
         }
     }
 
-    /// Handles a member that has exited or is unreachable.
     pub(super) fn peer_gone(&mut self, member: u64, fx: &mut Effects) {
         self.forwarding.member_gone(&mut self.core, member, fx);
         if let Some(coordinator) = &mut self.coordinator {

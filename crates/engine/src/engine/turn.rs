@@ -69,9 +69,7 @@ pub enum Input {
     Request(RequestId, Request),
     /// The request's client is no longer waiting.
     Abandoned(RequestId),
-    /// An input from a client's watch stream.
     Watch(StreamId, WatchInput),
-    /// A message from another core.
     Mesh(CoreId, CoreMessage),
     /// A message from the member with this Raft ID. It has passed [`PeerMessage::check`].
     Peer(u64, PeerMessage),
@@ -142,7 +140,6 @@ pub struct Effects {
     pub contradiction: Option<Contradiction>,
     /// Cores to wake because the watermark has reached the revision that they wait for.
     pub wake: Vec<CoreId>,
-    /// Replies to this core's clients.
     pub replies: Vec<(RequestId, Result<Reply, Error>)>,
     /// After `replies`, the drive loop must fail all remaining requests up to this one with this
     /// error.
@@ -151,7 +148,6 @@ pub struct Effects {
     pub watch: Vec<(StreamId, Bytes)>,
     /// Set once, when this core can serve clients.
     pub serves: bool,
-    /// Events for the server log.
     pub log_events: Vec<LogEvent>,
     /// A checkpoint to build in the background. The drive loop must then send [`Input::Built`].
     pub build: Option<Box<CheckpointBuild>>,

@@ -34,11 +34,9 @@ pub(super) enum WaitAction {
     Proceed,
 }
 
-/// Pending actions, ordered by revision and then by arrival.
 #[derive(Default)]
 pub(super) struct WaitQueue {
     list: VecDeque<(Revision, WaitAction)>,
-    /// The number of [`WaitAction::Reply`] entries.
     replies: usize,
 }
 
@@ -102,7 +100,6 @@ impl WaitQueue {
         self.replies = 0;
     }
 
-    /// Asserts the invariants that hold between turns.
     pub(super) fn check(&self) {
         assert!(self.list.iter().is_sorted_by_key(|(at, _)| *at));
     }

@@ -38,7 +38,6 @@ const CORRUPT: &str = "etcdserver: corrupt cluster";
 /// The cancel reason if a client loses read permission: etcd's text for rejecting a new watcher.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// The watch streams of this core's clients.
 pub(super) struct Watches {
     hub: Hub,
     /// Stream inputs that arrived before this core could serve clients.
@@ -54,7 +53,6 @@ impl Watches {
         Watches { hub, early: Vec::new() }
     }
 
-    /// Passes events from the shards to the hub.
     fn matched(&mut self, core: &Core, events: Vec<MatchedEvent>) {
         let large = events.iter().filter(|matched| matched.event.is_placeholder());
         let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
@@ -67,7 +65,6 @@ impl Watches {
         self.hub.awaits()
     }
 
-    /// See [`Hub::counts`].
     pub(super) fn counts(&self) -> Counts {
         self.hub.counts()
     }
@@ -76,7 +73,6 @@ impl Watches {
         self.hub.sent_events()
     }
 
-    /// Handles an input from a client's watch stream.
     pub(super) fn input(
         &mut self,
         core: &mut Core,
@@ -153,7 +149,6 @@ impl Watches {
         self.run_actions(core, reads, actions, fx);
     }
 
-    /// Passes the result of a read to the hub.
     pub(super) fn read_done(
         &mut self,
         core: &mut Core,

@@ -11,7 +11,6 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum LogRecordKind {
-    /// One Raft entry.
     Entry = 1,
     /// Term, vote and commit index.
     HardState = 2,
@@ -120,22 +119,11 @@ pub enum CorruptLane {
     Kind(u8),
     #[error("record of {0} bytes is too short")]
     Short(usize),
-    /// Entries are missing.
     #[error("entry {index} follows entry {last}")]
-    Gap {
-        index: u64,
-        /// Index of the preceding entry.
-        last: u64,
-    },
+    Gap { index: u64, last: u64 },
     /// The log and the checkpoint disagree about the entry at the cut.
     #[error("entry {index} has term {term}, the checkpoint was made in term {expected}")]
-    Term {
-        index: u64,
-        /// The term in the log.
-        term: u64,
-        /// The term in the checkpoint.
-        expected: u64,
-    },
+    Term { index: u64, term: u64, expected: u64 },
 }
 
 /// A position in a lane, usually the last entry that a checkpoint contains. The default is the
@@ -158,7 +146,6 @@ impl Cut {
 /// The state of a lane, rebuilt from its records in all logs.
 #[derive(Default, Debug)]
 pub struct RecoveredLane {
-    /// Sequence number of the latest record.
     pub sequence: u64,
     state: HardState,
     /// The highest commit index in any record.
@@ -282,7 +269,6 @@ impl RecoveredLane {
         self.commit_index().clamp(self.cut.index, self.last_index())
     }
 
-    /// The highest term in any record.
     pub fn term(&self) -> u64 {
         self.state.term.max(self.entries.back().map_or(self.cut.term, |last| last.term))
     }
@@ -335,7 +321,6 @@ pub(super) struct Storage {
     forgotten: u64,
     evicted_term: u64,
     entries: VecDeque<Entry>,
-    /// Total size of `entries`.
     bytes: usize,
     /// Members that need evicted entries.
     behind: RefCell<BTreeSet<u64>>,

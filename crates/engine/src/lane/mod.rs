@@ -112,7 +112,6 @@ pub struct Group {
     has_stored: bool,
     /// The latest commit index written to the log.
     logged_commit: u64,
-    /// See [`Group::set_campaigns_late`].
     campaigns_late: bool,
 }
 
@@ -410,7 +409,6 @@ impl Group {
         self.node.store().first().map_or(self.last_index(), |first| first.index - 1)
     }
 
-    /// Total size of the entries in memory.
     pub fn bytes(&self) -> usize {
         self.node.store().bytes()
     }

@@ -15,7 +15,6 @@ pub struct SegmentRetention {
     /// For each segment and lane, the highest index of a valid entry that starts in the segment, or
     /// 0.
     segments: BTreeMap<u64, Vec<u64>>,
-    /// The last index of each lane.
     latest: Vec<u64>,
     /// The log sequence number of the latest record that overwrote entries, and the oldest segment
     /// holding entries overwritten since the last checkpoint.
@@ -68,7 +67,6 @@ impl SegmentRetention {
         Some(self.overwritten.map_or(first, |(_, oldest)| oldest.min(first)))
     }
 
-    /// Stops tracking the segments below `segment`.
     pub fn recycled_below(&mut self, segment: u64) {
         self.segments = self.segments.split_off(&segment);
     }

@@ -38,7 +38,6 @@ pub enum Contradiction {
     Differs {
         lane: u16,
         index: u64,
-        /// The entry's term here.
         term: u64,
         /// The term of this or a later entry at the leader.
         theirs: u64,
@@ -57,7 +56,6 @@ pub enum Contradiction {
     },
 }
 
-/// The result of validating a message.
 pub(super) enum Validation {
     /// Safe to pass to raft-rs.
     Valid,

@@ -27,7 +27,6 @@ pub struct EpochRecord {
 #[error("epoch {epoch} cannot follow epoch {last}")]
 pub struct OutOfOrder {
     pub epoch: Epoch,
-    /// The predecessor's epoch.
     pub last: Epoch,
 }
 

@@ -15,7 +15,6 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// The leader, if this member knows one.
     pub fn id(&self) -> Option<u64> {
         Some(self.id.load(Relaxed)).filter(|id| *id != 0)
     }

@@ -149,7 +149,6 @@ impl Order {
         self.committed[usize::from(lane.0)].0.store(index, SeqCst);
     }
 
-    /// Sets the index of `lane` that every member has replicated.
     pub fn set_replicated(&self, lane: LaneId, index: u64) {
         self.replicated[usize::from(lane.0)].0.store(index, SeqCst);
     }
@@ -189,7 +188,6 @@ impl Order {
         self.epoch.0.store(epoch, SeqCst);
     }
 
-    /// Sets the index up to which the entries of `lane` were evicted from memory.
     pub fn set_evicted(&self, lane: LaneId, index: u64) {
         let forgotten = &self.forgotten[usize::from(lane.0)].0;
         // Called for every lane in every turn but rarely changes, so avoid the store.
@@ -207,7 +205,6 @@ impl Order {
             .all(|(forgotten, resume_revision)| forgotten.0.load(SeqCst) <= resume_revision)
     }
 
-    /// Asks the coordinator for a new checkpoint.
     pub fn request_checkpoint(&self) {
         self.wants_checkpoint.store(true, SeqCst);
     }
@@ -233,7 +230,6 @@ impl Order {
         self.stalled_until_ms.fetch_max(now_ms + STALL_REPORT_MS, SeqCst);
     }
 
-    /// Whether any core's log write has stalled.
     pub fn is_stalled(&self, now_ms: u64) -> bool {
         now_ms < self.stalled_until_ms.load(Relaxed)
     }

@@ -26,7 +26,6 @@ use crate::shard::Shard;
 /// leaf.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Collects a lane's writes into batches.
 #[derive(Debug, Default)]
 pub(super) struct Collector {
     /// The revision and the first sub-revision of the last record.
@@ -66,14 +65,12 @@ impl Collector {
 /// Holds one lane's writes, and after `Draft::settle` the keys that its shard owns.
 pub struct Draft {
     store: Store,
-    /// Whether any version has a lease.
     has_leases: bool,
     /// The range map version used by [`Draft::settle`].
     map_version: u64,
 }
 
 impl Draft {
-    /// Creates a draft on top of the checkpoint `base`.
     pub fn new(base: Option<&Arc<Base>>) -> Draft {
         // The store owns all keys for now, because applying a tombstone must find the key in the
         // checkpoint.
@@ -84,7 +81,6 @@ impl Draft {
         Draft { store, has_leases: false, map_version: 0 }
     }
 
-    /// Applies the lane's next writes.
     pub fn apply(&mut self, writes: Batch) {
         self.has_leases |= writes.has_leases();
         self.store.apply_batch(writes);

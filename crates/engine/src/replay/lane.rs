@@ -39,7 +39,6 @@ pub struct LaneRead {
     pub(super) epochs: Vec<EpochRecord>,
     /// Lane 0 only: memberships, with their entry index.
     pub(super) members: Vec<(u64, Configuration)>,
-    /// Total size of the entries.
     pub(super) bytes: u64,
     /// Collects writes for a draft. `None` if drafting is impossible.
     collector: Option<Collector>,
@@ -49,7 +48,6 @@ pub struct LaneRead {
 #[derive(Debug, Default)]
 struct Section {
     term: u64,
-    /// Index of its first entry.
     from: u64,
     /// The complete revisions.
     runs: Runs,
@@ -57,7 +55,6 @@ struct Section {
     latest: Revision,
 }
 
-/// How a record relates to the preceding ones.
 enum RecordOrder {
     /// It needs no decoding: a hard state, or an entry up to the cut.
     NotNeeded,

@@ -59,7 +59,6 @@ pub struct Merge {
     at: Revision,
     /// The last fully visited revision. It is above `at` while a step is unfinished.
     visited: Revision,
-    /// See [`Merge::missing`].
     missing: Option<Revision>,
     epochs: Epochs,
     lanes: Vec<Lane>,
@@ -82,7 +81,6 @@ struct Lane {
 struct RecordPosition {
     chunk: usize,
     entry: usize,
-    /// Offset in the entry's data.
     at: usize,
 }
 
@@ -254,7 +252,6 @@ impl Merge {
     }
 }
 
-/// The next record of a lane.
 enum Next<'a> {
     Writes(Revision, Option<LeaseId>, Writes<'a>),
     Control(Revision, Record),
@@ -270,7 +267,6 @@ impl Next<'_> {
     }
 }
 
-/// Reads the records of one lane.
 struct LaneCursor<'a> {
     number: LaneId,
     chunks: &'a VecDeque<CommittedEntries>,
@@ -301,7 +297,6 @@ impl<'a> LaneCursor<'a> {
         }
     }
 
-    /// The term of the last record returned.
     fn term(&self) -> u64 {
         self.chunks[self.position.chunk][self.position.entry].term
     }

@@ -79,7 +79,6 @@ pub struct CheckpointState {
     /// same state, because control records only set values (R13) and stale auth records are
     /// skipped.
     pub control: ControlState,
-    /// The membership, if the checkpoint contains one.
     pub members: Option<Configuration>,
 }
 
@@ -135,7 +134,6 @@ pub struct InitialState {
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub start: InitialState,
-    /// The state of each lane, for the core that owns it.
     pub lanes: Vec<LaneRecovery>,
     /// Total size of the entries after the checkpoint.
     pub bytes: u64,
@@ -332,7 +330,6 @@ fn is_map(record: &Record) -> bool {
     matches!(record, Record::Control { control: Control::Map { .. }, .. })
 }
 
-/// The epochs recorded in the checkpoint and the logs.
 fn epochs(lanes: &[LaneRead], checkpoint: &CheckpointState) -> Result<Epochs, RecoverError> {
     // Sort, because the log can contain epochs older than the checkpoint's latest.
     let found = lanes.iter().flat_map(|lane| &lane.epochs).chain(checkpoint.epochs.iter());

@@ -28,7 +28,6 @@ pub struct RequestId {
 }
 
 impl RequestId {
-    /// An ID for a request that the member issues itself.
     pub fn of_member(number: u64) -> RequestId {
         RequestId { number, permit: Permit::MEMBER }
     }
@@ -42,10 +41,8 @@ pub enum Request {
     /// Read the next part of a range that is too large for one step.
     Slice(Box<Slice>),
     Put(pb::PutRequest),
-    /// Delete a range of keys in one revision.
     DeleteRange(pb::DeleteRangeRequest),
     Txn(pb::TxnRequest),
-    /// Compact the history below `revision`.
     Compact {
         /// The oldest revision that stays readable.
         revision: i64,
@@ -72,10 +69,8 @@ pub enum Request {
     /// Return a lease's remaining TTL.
     LeaseTimeToLive {
         id: LeaseId,
-        /// Whether to also return its keys.
         keys: bool,
     },
-    /// List all leases.
     LeaseLeases,
     /// Check that none of the leases has a forbidden key.
     CheckLeaseKeys {
@@ -96,11 +91,9 @@ pub enum Request {
         /// The timeout.
         within_ms: u64,
     },
-    /// Compute the digest of the whole store.
     Hash,
     /// List, raise or clear alarms. The action has been validated.
     Alarm(pb::AlarmRequest),
-    /// Change users or roles.
     Auth {
         /// The caller, who must have the root role.
         by: Option<Principal>,
@@ -110,14 +103,12 @@ pub enum Request {
     Checkpoint,
     /// Publish a member's name and client URLs. The other fields have their defaults.
     Publish(pb::Member),
-    /// Downgrade the cluster to an older release.
     Downgrade {
         /// `None` cancels the downgrade.
         to: Option<Release>,
     },
     /// Return the engine's part of `Maintenance.Status`.
     Status,
-    /// Add, remove or change a member.
     Members(MemberChange),
     /// Return the current revision, once the leader has confirmed its leadership (R4).
     ReadIndex,
@@ -163,7 +154,6 @@ pub enum MemberChange {
     /// Add a member with a new ID.
     Add(pb::Member),
     Remove(u64),
-    /// Make a learner a voter.
     Promote(u64),
     /// Change a member's peer URLs. The other fields are ignored.
     Update(pb::Member),
@@ -215,7 +205,6 @@ pub enum ReplyBody {
     Ttl(i64),
     /// For [`Request::LeaseKeepAlive`]: each lease's TTL in seconds, or 0 if it does not exist.
     Ttls(Vec<i64>),
-    /// For [`Request::LeaseTimeToLive`].
     TimeToLive {
         /// The remaining TTL, or -1 if the lease does not exist.
         ttl_s: i64,
@@ -231,7 +220,6 @@ pub enum ReplyBody {
         hash: u32,
         /// The revision of the last compaction; -1 if there was none.
         compact_revision: i64,
-        /// The revision at which the digest was computed.
         hash_revision: i64,
     },
     /// For [`Request::Alarm`]: the listed alarms, or the one that was raised or cleared.
@@ -285,7 +273,6 @@ pub struct RangeReply {
     pub kvs: BytesMut,
     /// Whether there are more keys than the limit allows.
     pub more: bool,
-    /// The number of keys in the range.
     pub count: i64,
 }
 
@@ -304,7 +291,6 @@ pub struct StatusReply {
     pub raft_applied_index: u64,
     /// The leader's ID, or 0 if unknown.
     pub leader: u64,
-    /// Whether this member's disk is full.
     pub is_disk_full: bool,
     /// During a downgrade, whether this member has data that the older release cannot read.
     pub has_newer_formats: bool,
@@ -318,10 +304,8 @@ pub struct StatusReply {
 /// [`Error::LeaderChanged`] and [`Error::Timeout`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
-    /// The state of the store does not allow the request.
     #[error(transparent)]
     Rejected(#[from] TxnError),
-    /// The membership change is invalid.
     #[error(transparent)]
     Member(#[from] MemberError),
     /// The caller lacks permission, or the change to users and roles is invalid.
@@ -335,7 +319,6 @@ pub enum Error {
     /// The store is corrupt: the `CORRUPT` alarm is raised.
     #[error("corrupt cluster")]
     Corrupt,
-    /// Too many requests are already pending.
     #[error("too many requests")]
     TooManyRequests,
     /// The member is not serving, or knows no leader.

@@ -14,7 +14,6 @@ use crate::order::Pin;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadLimits {
     pub keys: usize,
-    /// The maximum size of the reply.
     pub bytes: usize,
 }
 

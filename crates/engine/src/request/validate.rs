@@ -25,7 +25,6 @@ pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 /// requests.
 pub const TXN_LEVELS_MAX: usize = 49;
 
-/// Checks a range.
 pub fn range(request: &pb::RangeRequest) -> Result<(), InvalidRequest> {
     reject_if(request.key.is_empty(), InvalidRequest::EmptyKey)?;
     let known = SortOrder::try_from(request.sort_order).is_ok()
@@ -33,14 +32,12 @@ pub fn range(request: &pb::RangeRequest) -> Result<(), InvalidRequest> {
     reject_if(!known, InvalidRequest::InvalidSortOption)
 }
 
-/// Checks a put.
 pub fn put(request: &pb::PutRequest) -> Result<(), InvalidRequest> {
     reject_if(request.key.is_empty(), InvalidRequest::EmptyKey)?;
     reject_if(request.ignore_value && !request.value.is_empty(), InvalidRequest::ValueProvided)?;
     reject_if(request.ignore_lease && request.lease != 0, InvalidRequest::LeaseProvided)
 }
 
-/// Checks a deletion.
 pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), InvalidRequest> {
     reject_if(request.key.is_empty(), InvalidRequest::EmptyKey)
 }

@@ -11,7 +11,6 @@ use cored_store::types::{CoreId, KeyRange, LaneId};
 
 use super::RangeMap;
 
-/// Maximum number of sampled keys per report.
 const SAMPLES_MAX: usize = 128;
 
 /// Sampled keys are truncated to this length, which is enough to find their range.
@@ -171,7 +170,6 @@ impl Balancer {
         pending.push_front(requests);
     }
 
-    /// Records a lane's load in the last second.
     pub fn report(&mut self, load: LaneLoad) {
         let Some(reports) = self.reports.get_mut(usize::from(load.lane.0)) else { return };
         reports.truncate(REPORTS - 1);
@@ -288,15 +286,12 @@ struct Sample<'a> {
     weight: f64,
 }
 
-/// Searches for the best range to move from one lane to another.
 struct MoveSearch<'a> {
     from: LaneId,
     to: LaneId,
     /// The loads of both lanes.
     pair: (&'a Seconds, &'a Seconds),
-    /// How many seconds were reported.
     seconds: usize,
-    /// The average load of all lanes.
     average: f64,
     /// Whether the move may add a range to the map.
     may_split: bool,

@@ -21,7 +21,6 @@ use cored_store::types::{CoreId, KeyRange, LeaseId};
 /// Identifies the operation that makes a claim.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClaimId {
-    /// The core that runs the operation.
     pub core: CoreId,
     /// Unique on that core.
     pub number: u64,
@@ -53,9 +52,7 @@ pub enum Grant {
 pub struct Latches<W> {
     /// All claims, held and waiting, in order of arrival.
     claims: BTreeMap<u64, ClaimEntry<W>>,
-    /// The last claim number assigned.
     last: u64,
-    /// The claims of each operation.
     operations: BTreeMap<ClaimId, Vec<u64>>,
     index: ClaimIndex,
     /// Waiting claims to recheck because their blocker was released.
@@ -74,7 +71,6 @@ struct ClaimEntry<W> {
     blocks: Vec<u64>,
 }
 
-/// Finds claims by their keys and leases.
 #[derive(Debug, Default)]
 struct ClaimIndex {
     ranges: Intervals<Claims>,
@@ -82,7 +78,6 @@ struct ClaimIndex {
     binds: BTreeMap<LeaseId, Claims>,
 }
 
-/// The claims for one range or lease.
 #[derive(Debug, Default)]
 struct Claims {
     held: BTreeMap<u64, ClaimId>,

@@ -19,7 +19,6 @@ use crate::request::{ReplyBody, Request};
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
     pub leases: &'a lease::Table,
-    /// The revision of the last compaction.
     pub compacted: Revision,
     /// The latest revision a client can know of: the watermark, or the highest revision applied
     /// here.
@@ -145,7 +144,6 @@ fn any_delete(txn: &pb::TxnRequest, test: &mut dyn FnMut(&pb::DeleteRangeRequest
     })
 }
 
-/// A key that a transaction changed.
 struct ChangedKey {
     key: Bytes,
     put: Option<NewVersion>,

@@ -50,7 +50,6 @@ pub struct MoveChunk {
 }
 
 impl Shard {
-    /// Creates an empty shard that owns no keys.
     pub fn new(limits: Limits) -> Shard {
         Shard { limits, ..Shard::default() }
     }

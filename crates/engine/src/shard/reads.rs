@@ -33,11 +33,9 @@ const KVS_TAG: u8 = 2 << 3 | 2;
 pub struct Rows {
     /// Encoded `kvs` fields, in key order or the requested order.
     pub kvs: BytesMut,
-    /// The number of rows in `kvs`.
     pub rows: usize,
     /// The number of keys in the range, ignoring limit and filters.
     pub count: i64,
-    /// Whether there are more rows than the limit allows.
     pub more: bool,
 }
 
@@ -284,7 +282,6 @@ fn field_bytes(len: usize) -> u64 {
     (1 + encoded_len_varint(len as u64) + len) as u64
 }
 
-/// Appends `kvs` as `RangeResponse.kvs` fields.
 pub fn encode_kvs(kvs: &[cored_proto::mvccpb::KeyValue], out: &mut BytesMut) {
     for kv in kvs {
         out.put_u8(KVS_TAG);

@@ -132,7 +132,6 @@ impl Exchange {
     }
 }
 
-/// Appends `headers` to `head`.
 pub(crate) fn fields(mut head: Head, headers: &HeaderMap) -> Head {
     headers.iter().for_each(|(name, value)| head.add(name.as_str().as_bytes(), value.as_bytes()));
     head

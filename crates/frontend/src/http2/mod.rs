@@ -26,10 +26,8 @@ use super::{ConnectionInfo, Front, Limits, Service, route};
 pub(super) use exchange::{Exchange, fields};
 pub(super) use streams::Streams;
 
-/// The flow-control window of a stream.
 const STREAM_BYTES_MAX: u32 = 256 << 10;
 
-/// The flow-control window of a connection.
 const CONNECTION_BYTES_MAX: u32 = 4 << 20;
 
 /// Stop reading from a client while this much output is pending for it.
@@ -84,7 +82,6 @@ impl Wire {
     }
 }
 
-/// Serves a connection until it is closed.
 pub(super) async fn serve<C: Service>(
     front: &Rc<Front<C>>,
     origin: &Rc<ConnectionInfo>,
@@ -108,7 +105,6 @@ pub(super) async fn serve<C: Service>(
     poll_fn(|cx| driver.poll(cx, ticket)).await
 }
 
-/// The state of a connection's task.
 struct Driver<'a, C> {
     front: &'a Rc<Front<C>>,
     origin: &'a Rc<ConnectionInfo>,
@@ -137,7 +133,6 @@ impl<C> Drop for Driver<'_, C> {
     }
 }
 
-/// The result of one socket read.
 #[derive(PartialEq)]
 enum ReadOutcome {
     Nothing,
@@ -278,7 +273,6 @@ impl<C: Service> Driver<'_, C> {
     }
 }
 
-/// Pings an idle client.
 struct Keepalive {
     /// When to send a ping or, if one is outstanding, when it times out.
     due: Instant,

@@ -24,7 +24,6 @@ const ALIVE: [u8; 8] = *b"alive?\0\0";
 const LEAVE: [u8; 8] = *b"leaving\0";
 
 impl<D: Buf> Connection<D> {
-    /// Writes the connection preface and the initial settings.
     pub(super) fn send_preface(&mut self) {
         let mut settings = vec![
             (STREAM_WINDOW, self.limits.stream_bytes_max),
@@ -207,7 +206,6 @@ impl<D: Buf> Connection<D> {
         self.goaway(self.last, Reason::NO_ERROR, "");
     }
 
-    /// Whether a graceful shutdown has completed.
     pub fn is_shut_down(&self) -> bool {
         self.goaway_acked == Some(true) && self.streams.is_empty()
     }

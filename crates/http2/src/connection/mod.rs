@@ -46,7 +46,6 @@ pub struct ConnectionError {
 /// The results of [`Connection::receive`]. All connections on a thread share one inbox.
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// New requests.
     pub opened: Vec<NewRequest>,
     /// Scratch buffer for decoding headers.
     head: Head,
@@ -66,7 +65,6 @@ enum Side {
     Client,
 }
 
-/// What the peer must send next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expecting {
     Preface,
@@ -88,7 +86,6 @@ pub struct Connection<D> {
     side: Side,
     limits: Limits,
     expecting: Expecting,
-    /// An incomplete frame.
     partial: Vec<u8>,
     block: Option<Block>,
     decoder: Decoder,
@@ -129,7 +126,6 @@ pub struct Connection<D> {
 /// No more DATA frames are written while this much output is pending.
 const OUT_BYTES_MAX: usize = 128 << 10;
 
-/// Capacity of [`Connection`]'s `ended` queue.
 const ENDED_MAX: usize = 128;
 
 impl<D: Buf> Connection<D> {

@@ -208,7 +208,6 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
-    /// Handles END_STREAM.
     fn receive_end(&mut self, id: u32) -> Result<(), Fault> {
         let Some(stream) = self.streams.get_mut(&id) else { return Ok(()) };
         if stream.missing.is_some_and(|missing| missing > 0) {
@@ -235,7 +234,6 @@ impl<D: Buf> Connection<D> {
         self.spend(cost)
     }
 
-    /// Closes a stream and sends RST_STREAM.
     pub fn reset(&mut self, id: u32, reason: Reason) {
         frame::put_number(&mut self.out, frame::RST_STREAM, id, reason.0);
         self.close(id, reason);

@@ -116,7 +116,6 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Marks a stream as fully sent.
     pub(super) fn finish(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.is_sent = true;

@@ -52,7 +52,6 @@ const fn codes() -> Codes {
     codes
 }
 
-/// Appends the decoded text to `out`.
 pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let mut coded = coded.iter();
     // A left-aligned bit buffer and the number of valid bits in it.

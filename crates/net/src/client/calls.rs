@@ -11,7 +11,6 @@ use prost::Message;
 
 /// A request message.
 pub trait Call: Message {
-    /// The response message.
     type Response: Response;
     const PATH: &'static str;
     /// Whether the call is read-only, and so safe to retry when its outcome is unknown.

@@ -36,7 +36,6 @@ pub enum Error {
     /// The server returned an error status.
     #[error("{}", status_text(*.code, .message))]
     Status { code: u32, message: String },
-    /// Authentication failed.
     #[error(transparent)]
     Authentication(Box<Error>),
     #[error("not a gRPC response: {0}")]
@@ -127,12 +126,10 @@ impl Connection {
         Ok(Connection { client, address: endpoint.address })
     }
 
-    /// Whether `stream` runs on this connection.
     pub(super) fn has(&self, stream: &Stream) -> bool {
         stream.0.belongs_to(&self.client)
     }
 
-    /// Starts a call to the method `path`.
     pub async fn start(&self, path: &str, token: Option<&str>) -> Result<Stream, Error> {
         // With `hasleader`, a member that loses its leader cancels the watch, so the client can
         // resume it on another member.
@@ -141,7 +138,6 @@ impl Connection {
         self.start_with(path, token.into_iter().chain(leader)).await
     }
 
-    /// Starts a call to the method `path` with the given metadata.
     pub async fn start_with<'a>(
         &self,
         path: &str,
@@ -163,7 +159,6 @@ impl Stream {
         self.0.send(frame(message), is_last);
     }
 
-    /// Sends an encoded message.
     pub fn send_encoded(&mut self, message: &[u8], is_last: bool) {
         let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
         put_prefix(&mut framed, message.len());
@@ -171,7 +166,6 @@ impl Stream {
         self.0.send(framed.freeze(), is_last);
     }
 
-    /// Sets the maximum size of incoming messages.
     pub fn accept(&mut self, bytes_max: usize) {
         self.0.accept(bytes_max);
     }
@@ -205,7 +199,6 @@ impl Stream {
     }
 }
 
-/// Converts a timeout into a connection error.
 pub fn timed_out<E>(_: E) -> Error {
     Error::Connect(io::ErrorKind::TimedOut.into())
 }

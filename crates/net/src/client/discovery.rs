@@ -28,10 +28,8 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 8;
 /// Why a member cannot join the cluster. The texts match etcd's.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operator has not set the cluster size.
     #[error("discovery: size key not found")]
     NoSize,
-    /// The size key is not a positive number.
     #[error("discovery: size key is bad")]
     BadSize,
     /// Enough other members have already registered.
@@ -42,7 +40,6 @@ pub enum Error {
     Io(#[from] io::Error),
 }
 
-/// A registered member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Member {
     key: String,
@@ -71,9 +68,7 @@ pub fn join(settings: Settings, token: &str, id: u64, own: &str) -> Result<Strin
 
 struct Discovery {
     client: Client,
-    /// The key prefix for this cluster.
     prefix: String,
-    /// This member's key.
     key: String,
     /// Consecutive failed attempts.
     failures: u32,
@@ -164,7 +159,6 @@ impl Discovery {
         Ok((members, response.header.unwrap_or_default().revision))
     }
 
-    /// The key range of all members.
     fn range(&self) -> (Bytes, Bytes) {
         let key = |end: char| format!("{}/members{end}", self.prefix).into();
         // `0` is the character after `/`.

@@ -32,7 +32,6 @@ pub use endpoint::{Endpoint, Socket};
 
 use crate::tls;
 
-/// Delay before retrying a call, or after every endpoint has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// User credentials.
@@ -54,7 +53,6 @@ impl fmt::Debug for Credentials {
 pub struct Settings {
     /// `host:port`, with or without `http://` or `https://`. At least one.
     pub endpoints: Vec<String>,
-    /// Certificates and keys for TLS endpoints.
     pub tls: Option<tls::Files>,
     /// Overrides the host name that server certificates are verified against.
     pub server_name: Option<String>,
@@ -91,7 +89,6 @@ impl Client {
         Client { settings, open, next, connecting }
     }
 
-    /// Returns a client restricted to `endpoint`.
     pub fn only(&self, endpoint: &str) -> Client {
         Client::new(Settings { endpoints: vec![endpoint.to_owned()], ..self.settings.clone() })
     }
@@ -320,7 +317,6 @@ impl Client {
     }
 }
 
-/// Sends a call's single request and receives its single response.
 async fn unary<C: Call>(
     stream: &mut Stream,
     request: &C,

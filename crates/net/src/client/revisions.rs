@@ -32,7 +32,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Call as _, Client, Error as CallError, Stream};
 
-/// Delay before reopening a broken watch.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long to wait for a watch from revision 1 to be cancelled.
@@ -51,7 +50,6 @@ pub enum Error {
     /// The source is unreachable or denied access. [`Revisions::next`] can be called again.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The source has compacted the next revision.
     #[error(
         "the source has compacted its history up to revision {compacted}; revision {next} is needed"
     )]
@@ -66,7 +64,6 @@ pub enum Error {
         "revision {revision} of the source differs from what was read before; was it restored?"
     )]
     Differs { revision: i64 },
-    /// The source's cluster ID has changed.
     #[error("the source is cluster {found:x}, expected {expected:x}")]
     OtherCluster { expected: u64, found: u64 },
     /// A revision was skipped, which is a bug in the source.
@@ -119,8 +116,8 @@ pub struct Changes {
 /// What [`Revisions::next`] returns.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// The watch was opened or reopened. Changes up to `newest`, the source's latest revision at
-    /// that time, may be historical rather than live.
+    /// The watch was opened or reopened. Changes up to `latest`, the source's revision at that
+    /// time, may be historical rather than live.
     Opened {
         latest: i64,
     },
@@ -131,7 +128,6 @@ pub enum Step {
 pub struct Revisions {
     client: Rc<Client>,
     cluster: Option<u64>,
-    /// The last revision returned.
     last: KnownRevision,
     stream: Option<Stream>,
     /// Events received but not yet returned.

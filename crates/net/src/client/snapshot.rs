@@ -28,7 +28,6 @@ const SYNC_BYTES: u64 = 1 << 20;
 pub enum Error {
     /// The transfer failed.
     Server(super::Error),
-    /// The file could not be written.
     File(io::Error),
     /// The checksum is missing or wrong.
     Corrupt(String),

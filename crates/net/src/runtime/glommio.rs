@@ -32,7 +32,6 @@ const IO_MEMORY_BYTES: usize = 1 << 20;
 /// Sleeping for this long allows that, whereas a plain yield does not.
 const PAUSE: Duration = Duration::from_micros(1);
 
-/// Size of an eventfd's counter.
 const COUNTER_BYTES: usize = 8;
 
 /// Registers for the expedited memory barriers that executors use before sleeping. Call this before

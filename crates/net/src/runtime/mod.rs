@@ -34,7 +34,6 @@ pub enum Driver {
 }
 
 thread_local! {
-    /// The driver of this thread's executor.
     static DRIVER: Cell<Option<Driver>> = const { Cell::new(None) };
 }
 
@@ -94,7 +93,6 @@ enum TimerOf {
 }
 
 impl Timer {
-    /// Returns a timer that is not set.
     #[expect(clippy::new_without_default, reason = "it needs an executor")]
     pub fn new() -> Timer {
         Timer(match current() {
@@ -209,7 +207,6 @@ enum FileOf {
 }
 
 impl File {
-    /// Opens a file for reading.
     pub async fn open(path: &Path) -> io::Result<File> {
         Ok(File(match current() {
             Driver::Uring => FileOf::Uring(glommio::File::open(path).await?),

@@ -210,7 +210,6 @@ impl<'a> Certificate<'a> {
         )
     }
 
-    /// Checks the signature of a TLS 1.2 handshake.
     pub(super) fn verify_tls12(
         &self,
         message: &[u8],
@@ -222,7 +221,6 @@ impl<'a> Certificate<'a> {
         Ok(HandshakeSignatureValid::assertion())
     }
 
-    /// Checks the signature of a TLS 1.3 handshake.
     pub(super) fn verify_tls13(
         &self,
         message: &[u8],

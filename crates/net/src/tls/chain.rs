@@ -18,14 +18,12 @@ use super::policies;
 /// Maximum number of candidate issuers tried per leaf, as in Go. Each costs a signature check.
 const CANDIDATES_MAX: usize = 100;
 
-/// Which side of a connection a certificate is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Server,
     Client,
 }
 
-/// The trusted certificates.
 #[derive(Debug, Default)]
 pub(super) struct Roots {
     /// Each certificate's subject, so that only candidates need parsing.
@@ -75,7 +73,6 @@ struct Search<'a> {
     purpose: Purpose,
     now: UnixTime,
     algorithms: &'a WebPkiSupportedAlgorithms,
-    /// Number of issuers tried so far.
     candidates: usize,
     error: Option<CertificateError>,
 }

@@ -25,7 +25,6 @@ pub enum Trust<'a> {
     File(&'a Path),
     /// Those signed by a CA in the system trust store.
     System,
-    /// Any certificate.
     All,
 }
 
@@ -42,9 +41,7 @@ pub fn client(trust: Trust<'_>, pair: Option<&Pair>) -> Result<ClientConfig, Err
 pub struct Files {
     /// The CAs for server certificates, or `None` for the system trust store.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Skip verification of server certificates.
     pub skips_verification: bool,
-    /// The client certificate.
     pub pair: Option<Pair>,
 }
 

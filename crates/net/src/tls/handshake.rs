@@ -31,7 +31,6 @@ use rustls::ServerConnection;
 use super::{Server, Session};
 use crate::fair_queue::{FairQueue, Source};
 
-/// Number of threads for normal-priority handshakes.
 const THREADS: usize = 2;
 
 /// The threads' nice values, for normal and low priority. Connected clients come first, but
@@ -56,7 +55,6 @@ pub type HandshakeCallback = Box<dyn FnOnce(TcpStream, io::Result<Option<Box<Ses
 pub enum Priority {
     /// For members, and for clients that connect at a normal rate.
     Normal,
-    /// For all others.
     Low,
 }
 
@@ -218,7 +216,6 @@ fn work(mut poll: Poll, inbox: &Receiver<AcceptedConnection>, mut waiting: Hands
 }
 
 impl HandshakeQueues<'_> {
-    /// The timeout for the next poll.
     fn poll_timeout(&self) -> Option<Duration> {
         if !self.ready.is_empty() {
             return Some(Duration::ZERO);
@@ -272,7 +269,6 @@ impl HandshakeQueues<'_> {
         }
     }
 
-    /// Advances the next ready handshake.
     fn advance(&mut self, registry: &Registry) {
         let Some((key, mut handshake)) = self.ready.take_next() else { return };
         if handshake.deadline <= Instant::now() {

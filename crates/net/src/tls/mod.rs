@@ -53,7 +53,6 @@ pub use session::Session;
 pub enum Error {
     #[error("open {path}: {source}")]
     Open { path: PathBuf, source: io::Error },
-    /// A file's content is invalid.
     #[error("{path}: {why}")]
     File { path: PathBuf, why: String },
     /// A self-signed certificate cannot be generated or written.
@@ -80,7 +79,6 @@ fn provider(tls: &Tls) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The TLS versions that `tls` allows.
 fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
     let all =
         [(Version::Tls12, &rustls::version::TLS12), (Version::Tls13, &rustls::version::TLS13)];

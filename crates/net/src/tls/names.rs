@@ -74,7 +74,6 @@ impl fmt::Display for Name<'_> {
     }
 }
 
-/// Whether a certificate is valid for a host name or an IP address.
 pub(super) fn is_for_host(certificate: &Certificate<'_>, host: &str) -> bool {
     let mut names = certificate.names.iter();
     if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {

@@ -35,7 +35,6 @@ impl World {
         self.send_request_to(place, client, request);
     }
 
-    /// Sends a request to a core, and returns its ID.
     pub(super) fn send_request_to(
         &mut self,
         place: CoreIndex,

@@ -14,7 +14,6 @@ use crate::trace::Actor;
 const SHUTDOWN_TIMEOUT_MS: u64 = 15_000;
 
 impl World {
-    /// Makes a random member step down in a random lane.
     pub(super) fn lose_a_lane(&mut self) {
         let lane = LaneId(self.random.below(u64::from(self.lanes)) as u16);
         let member = self.any_member();
@@ -79,7 +78,6 @@ impl World {
         }
     }
 
-    /// Partitions a member from all others.
     pub(super) fn isolate(&mut self, member: usize) {
         self.log(Actor::Network, format_args!("isolates member {}", member + 1));
         for other in 0..self.members.len() {

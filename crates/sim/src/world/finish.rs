@@ -13,7 +13,6 @@ use super::World;
 use crate::checker::{States, Violation};
 use crate::client;
 
-/// Why a run stops early.
 pub(super) enum EarlyStop {
     Broken(Violation),
     /// The plan's time is up.

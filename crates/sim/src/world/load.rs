@@ -9,7 +9,6 @@ use pb::request_op::Request as Op;
 use super::World;
 use super::finish::EarlyStop;
 
-/// How long clients write.
 const LOAD_MS: u64 = 10_000;
 
 /// The unthrottled write rate, measured as the memory that the versions need.
@@ -62,7 +61,6 @@ impl World {
         Ok(())
     }
 
-    /// Runs all cores, disks and connections for one millisecond.
     fn work_a_millisecond(&mut self) -> Result<(), EarlyStop> {
         if self.now_ms.is_multiple_of(TICK_MS) {
             self.tick_all(0);

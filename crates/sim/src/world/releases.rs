@@ -14,10 +14,8 @@ use crate::trace::Actor;
 /// The upgrade and downgrade must finish within this many operator steps.
 const STEPS_MAX: usize = 1000;
 
-/// What the operator is doing.
 #[derive(Default)]
 pub(super) struct Operator {
-    /// Whether members are being downgraded.
     is_downgrading: bool,
     /// Whether the cluster reached the newer version, and the downgrade was enabled.
     has_enabled: bool,

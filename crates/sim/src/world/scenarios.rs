@@ -141,7 +141,6 @@ impl World {
         Ok(())
     }
 
-    /// Runs for `ms` of simulated time.
     fn work_for(&mut self, ms: u64) -> Result<(), EarlyStop> {
         for _ in 0..ms {
             self.work()?;

@@ -27,7 +27,6 @@ struct RunningReplicator {
     reply: Option<Result<Reply, Error>>,
 }
 
-/// The source and the standby's replicators.
 #[derive(Default)]
 pub(super) struct Standby {
     source: Rc<RefCell<Source>>,
@@ -75,7 +74,6 @@ impl Standby {
 }
 
 impl World {
-    /// Turns the new cluster into a standby.
     pub(super) fn become_standby(&mut self) -> Result<(), EarlyStop> {
         let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
         while !self.members.iter().flat_map(|it| &it.cores).all(|core| core.engine.follows()) {

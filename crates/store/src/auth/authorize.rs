@@ -39,7 +39,6 @@ impl Permit {
         self.0.wrapping_add(1)
     }
 
-    /// The inverse of [`Permit::number`].
     pub fn from_number(number: u64) -> Permit {
         Permit(number.wrapping_sub(1))
     }
@@ -147,7 +146,6 @@ impl Store {
         if self.enabled && who.is_none() { Err(AuthError::UserEmpty) } else { Ok(()) }
     }
 
-    /// The permit for a request authorized against this store.
     pub fn permit(&self) -> Permit {
         Permit(2 * self.revision + u64::from(self.enabled))
     }

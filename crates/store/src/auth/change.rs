@@ -197,7 +197,6 @@ impl Store {
         Auth { roles: vec![(role.name.clone(), Some(role))], ..self.next() }
     }
 
-    /// A no-op record.
     pub fn noop_record(&self) -> Auth {
         Auth { enabled: self.enabled, revision: self.revision, ..Auth::default() }
     }

@@ -129,12 +129,10 @@ impl Store {
         self.enabled
     }
 
-    /// The auth revision, which increases with every change to users or roles.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether the store is still in its initial state.
     pub fn is_empty(&self) -> bool {
         *self == Store::default()
     }

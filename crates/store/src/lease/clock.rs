@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::types::LeaseId;
 
 /// A lease's remaining TTL is logged again once it has dropped below the logged value by
-/// `max(LOST_MIN_S, ttl / LOST_PART)` seconds.
+/// `max(RELOG_MIN_S, ttl / RELOG_TTL_DIVISOR)` seconds.
 const RELOG_MIN_S: i64 = 5;
 const RELOG_TTL_DIVISOR: i64 = 10;
 

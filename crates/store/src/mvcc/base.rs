@@ -221,7 +221,6 @@ impl Base {
         self.live_before.last().copied().unwrap_or(0)
     }
 
-    /// The number of versions, including tombstones.
     pub fn versions(&self) -> u64 {
         self.versions
     }
@@ -419,7 +418,6 @@ impl Base {
         self.files[self.file_of[number] as usize].evict(start..start + view.heap_bytes());
     }
 
-    /// A block's raw bytes.
     pub fn bytes_of(&self, number: usize) -> &[u8] {
         let row = &self.blocks[number];
         let file = self.files[self.file_of[number] as usize].bytes();

@@ -76,11 +76,9 @@ struct OpenBlock {
 }
 
 struct OpenKey {
-    /// Index of its first version.
     first: usize,
     /// Encoded size of the key and its versions, in bytes.
     size: usize,
-    /// Whether the latest version is not a tombstone.
     live: bool,
     tally: BlockStats,
 }

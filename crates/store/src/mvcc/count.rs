@@ -37,7 +37,6 @@ impl Store {
         std::iter::from_fn(|| keys.next(at)).count()
     }
 
-    /// The number of live keys.
     pub fn keys(&self) -> usize {
         self.count(&KeyRange::all(), None)
     }

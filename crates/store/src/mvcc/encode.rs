@@ -28,7 +28,6 @@ impl VersionRef<'_> {
         }
     }
 
-    /// The length of the encoded message.
     #[inline]
     pub fn kv_len(&self) -> usize {
         let number = |n: i64| if n == 0 { 0 } else { 1 + encoded_len_varint(n as u64) };
@@ -44,7 +43,6 @@ impl VersionRef<'_> {
             + number(self.lease.0)
     }
 
-    /// Writes the encoded message.
     #[inline]
     pub fn put_kv(&self, out: &mut impl BufMut) {
         self.put_after(FieldBuffer::default(), out);
@@ -75,7 +73,6 @@ impl VersionRef<'_> {
         self.as_stored().put_kv(out);
     }
 
-    /// The number of bytes that [`VersionRef::put_value`] writes.
     pub fn value_len(&self) -> usize {
         self.as_stored().kv_len()
     }

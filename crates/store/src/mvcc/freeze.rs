@@ -18,7 +18,6 @@ use crate::types::{KeyRange, LeaseId, Revision};
 #[derive(Debug)]
 pub struct ReplacedLayers {
     pub layer: Arc<Layer>,
-    /// The previous checkpoint.
     pub base: Option<Arc<Base>>,
 }
 
@@ -53,7 +52,6 @@ impl Store {
         }
     }
 
-    /// The layer from which a checkpoint is being built, if there is one.
     pub fn frozen(&self) -> Option<&Arc<Layer>> {
         self.frozen.as_ref().map(|frozen| &frozen.layer)
     }

@@ -48,7 +48,6 @@ impl Digest {
 /// The parameters and progress of an incremental pass over one store.
 #[derive(Debug)]
 pub struct HashWalk {
-    /// The next position.
     from: Position,
     through: Revision,
     kept_at: Revision,

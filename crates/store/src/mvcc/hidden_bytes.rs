@@ -64,7 +64,6 @@ impl HiddenBytes {
         }
     }
 
-    /// This table's memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.chunks.len() * block_bytes(size_of::<[HiddenValue; CHUNK_SLOTS]>())
     }

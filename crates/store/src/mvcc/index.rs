@@ -31,7 +31,6 @@ pub(super) struct Index {
     nodes: usize,
 }
 
-/// Key counts for part of the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Sum {
     pub(super) keys: u32,
@@ -99,11 +98,9 @@ impl Default for Finger {
 /// Context for inserts and removals.
 struct TreeUpdate<'a> {
     slots: &'a Slots,
-    /// The tree's node count.
     nodes: &'a mut usize,
 }
 
-/// Which keys [`Index::visit`] visits.
 #[derive(Clone, Copy)]
 pub(super) struct Visit<'a> {
     pub(super) slots: &'a Slots,
@@ -248,7 +245,6 @@ impl Index {
         }
     }
 
-    /// Flips an existing key's live flag to `live`.
     pub(super) fn set_live(&mut self, key: &[u8], live: bool, slots: &Slots) {
         self.root.set_live(key, live, slots);
         self.sum.live = if live { self.sum.live + 1 } else { self.sum.live - 1 };

@@ -33,12 +33,10 @@ impl fmt::Debug for KeyChunk {
 }
 
 impl KeyChunk {
-    /// True if the range had no keys left.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// Memory used by its versions.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

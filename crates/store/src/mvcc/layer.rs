@@ -38,7 +38,6 @@ pub struct Layer {
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct LowerVersion {
     pub(super) live: bool,
-    /// Key and value bytes.
     pub(super) bytes: usize,
 }
 
@@ -388,7 +387,6 @@ impl Layer {
 /// A key that moves to another store.
 pub(super) struct MovingKey {
     pub(super) slot: SlotId,
-    /// The destination store's index.
     pub(super) to: u16,
     bits: Bits,
 }

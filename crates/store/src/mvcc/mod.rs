@@ -140,7 +140,6 @@ impl Store {
         self.push(at, key, found, Version::tombstone(at), lower);
     }
 
-    /// Applies a change from a redo record.
     pub fn apply(&mut self, at: Position, key: &[u8], change: ChangeRef<'_>) {
         match change {
             ChangeRef::Put { value, create, version, lease } => {

@@ -259,7 +259,6 @@ impl<'a> OwnedKeys<'a> {
         self.query(|cursor, _| cursor.peek())
     }
 
-    /// See [`base::Cursor::compare`].
     #[inline]
     pub(super) fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
         // If a corrupt block was skipped, `key` may have been in it.

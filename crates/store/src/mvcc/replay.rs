@@ -73,7 +73,6 @@ impl Batch {
         self.changes.push(BatchVersion { at, key_at, key_len, version_at, stats, is_first });
     }
 
-    /// Key and value bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -83,7 +82,6 @@ impl Batch {
         (self.bytes + self.changes.len() * VERSION_BYTES) as u64
     }
 
-    /// Whether any version has a lease.
     pub fn has_leases(&self) -> bool {
         self.has_leases
     }

@@ -159,7 +159,6 @@ impl KeyEntry {
         self.versions.latest().is_some_and(Version::is_live)
     }
 
-    /// The version at exactly `position`.
     pub(super) fn version_at(&self, position: Position) -> Option<&Version> {
         let version = self.versions.get(self.versions.before(position))?;
         (version.position() == position).then_some(version)
@@ -237,7 +236,6 @@ impl Versions {
         self.older.as_ref().map_or(0, |older| older.partition_point(|v| v.position() < position))
     }
 
-    /// Appends a new latest version.
     pub(super) fn push(&mut self, version: Version) {
         let before = std::mem::replace(&mut self.latest, version);
         if !matches!(before, Version::Absent) {
@@ -247,7 +245,6 @@ impl Versions {
         }
     }
 
-    /// Moves all versions of `other` here.
     pub(super) fn merge(&mut self, other: &mut Versions) {
         let mut all = Vec::with_capacity(self.len() + other.len());
         for versions in [&mut *self, other] {

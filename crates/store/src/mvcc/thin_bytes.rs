@@ -5,7 +5,6 @@ use std::ops::Deref;
 use std::ptr::NonNull;
 use std::slice;
 
-/// Size of the length prefix.
 pub(super) const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// An immutable byte slice in 8 bytes, where a `Box<[u8]>` would take 16.

@@ -18,7 +18,6 @@ const SUB_AT: usize = 8;
 const FLAGS_AT: usize = 12;
 const FIXED_BYTES: usize = 13;
 
-/// Maximum header length.
 const HEADER_BYTES_MAX: usize = FIXED_BYTES + 24;
 
 /// A 16-byte handle to a version's packed bytes.
@@ -36,7 +35,6 @@ const _: () = assert!(size_of::<Version>() == 16, "part of the cost of a key");
 /// The properties of a version that a layer's accounting needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VersionStats {
-    /// False for a tombstone.
     pub(super) live: bool,
     pub(super) value_bytes: u32,
     /// Size of its allocation, or of its share of a pack.
@@ -98,7 +96,6 @@ impl Pack {
     }
 }
 
-/// The fields before the value.
 struct Header {
     bytes: [u8; HEADER_BYTES_MAX],
     len: usize,
@@ -266,9 +263,7 @@ pub struct VersionRef<'a> {
     pub value: &'a [u8],
     /// Revision at which the key was created; zero for a tombstone.
     pub create: Revision,
-    /// The mod revision.
     pub modified: Revision,
-    /// The sub-revision.
     pub sub: u32,
     /// Number of puts since the key was created, including this one; zero for a tombstone.
     pub version: i64,

@@ -12,7 +12,6 @@ pub const CHUNK_BYTES: usize = 1 << 20;
 /// A record's place in a large revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part {
-    /// The sub-revision of its first write.
     pub first_sub: u32,
     /// Whether it completes the revision. A revision without its last part is void.
     pub is_last: bool,
@@ -64,7 +63,6 @@ pub struct Chunks {
 }
 
 impl Chunks {
-    /// Encodes the writes of a revision.
     pub fn of(writes: impl IntoIterator<Item = Write>, limits: &Limits) -> Chunks {
         let mut chunks = Chunks::default();
         writes.into_iter().for_each(|write| chunks.push(&write, limits));

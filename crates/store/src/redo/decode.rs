@@ -18,26 +18,14 @@ pub enum DecodeError {
     Newer { tag: u8 },
     /// No release produces these bytes.
     #[error("malformed at byte {offset_bytes}")]
-    At {
-        /// Where decoding stopped.
-        offset_bytes: usize,
-    },
+    At { offset_bytes: usize },
 }
 
 /// A decoded record. The common kinds borrow from the input.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RecordRef<'a> {
-    /// A [`Record::Write`], or one [part](Writes::part) of a large revision.
-    Write {
-        revision: Revision,
-        writes: Writes<'a>,
-    },
-    /// A [`Record::Revoke`].
-    Revoke {
-        at: Revision,
-        lease: LeaseId,
-        writes: Writes<'a>,
-    },
+    Write { revision: Revision, writes: Writes<'a> },
+    Revoke { at: Revision, lease: LeaseId, writes: Writes<'a> },
     Other(Record),
 }
 
@@ -82,7 +70,6 @@ impl<'a> ChangeRef<'a> {
         }
     }
 
-    /// The key's lease after the change.
     pub fn lease(&self) -> LeaseId {
         match self {
             ChangeRef::Put { lease, .. } => *lease,
@@ -97,7 +84,6 @@ impl<'a> Writes<'a> {
         Writes { first: None, left: count, bytes, part: None }
     }
 
-    /// Whether these are the last writes of their revision.
     pub fn is_last_part(&self) -> bool {
         self.part.is_none_or(|part| part.is_last)
     }
@@ -117,7 +103,6 @@ impl<'a> Writes<'a> {
         first + self.bytes.len()
     }
 
-    /// Copies the remaining writes.
     pub fn to_vec(self) -> Vec<Write> {
         let owned = self.map(|(key, change)| {
             let change = match change {

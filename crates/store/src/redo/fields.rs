@@ -20,10 +20,8 @@ use crate::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
 
 /// A value that can be encoded in a record or message.
 pub trait Field: Sized {
-    /// Appends the encoded value.
     fn put(&self, out: &mut Vec<u8>);
 
-    /// Decodes a value.
     fn get(from: &mut Reader<'_>) -> Result<Self, DecodeError>;
 }
 
@@ -199,7 +197,6 @@ impl<'a> Reader<'a> {
         self.at == self.bytes.len()
     }
 
-    /// An error at the current offset.
     pub fn malformed(&self) -> DecodeError {
         DecodeError::At { offset_bytes: self.at }
     }
@@ -245,7 +242,6 @@ impl<'a> Reader<'a> {
         Ok(count as usize)
     }
 
-    /// Reads a protobuf message.
     pub(super) fn message<M: Message + Default>(&mut self) -> Result<M, DecodeError> {
         M::decode(self.string()?).map_err(|_| self.malformed())
     }

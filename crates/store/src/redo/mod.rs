@@ -147,7 +147,6 @@ pub fn is_internal_alarm(kind: i32) -> bool {
 /// Control state changes that touch no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Control {
-    /// Grants a lease.
     Grant {
         lease: LeaseId,
         ttl_s: i64,
@@ -156,16 +155,13 @@ pub enum Control {
     Remaining(Vec<(LeaseId, i64)>),
     /// Compacts the history below this revision.
     Compact(Revision),
-    /// Raises or clears a member's alarm.
     Alarm {
         /// The member ID, as given by the caller.
         member: u64,
         /// etcd's alarm type, or [`FULL_DISK`].
         alarm: i32,
-        /// True to raise, false to clear.
         on: bool,
     },
-    /// The range map.
     Map {
         /// Incremented by each change.
         version: u64,

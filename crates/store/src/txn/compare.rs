@@ -15,9 +15,7 @@ use crate::mvcc::VersionRef;
 pub enum Verdict {
     #[default]
     NoRows,
-    /// All rows satisfy the compare.
     Holds,
-    /// At least one row does not.
     Fails,
 }
 

@@ -7,10 +7,8 @@ use pb::request_op::Request;
 /// Quota overhead per key, excluding key and value bytes.
 const KEY_BYTES: u64 = 256;
 
-/// Quota cost of a lease.
 pub const LEASE_BYTES: u64 = 64;
 
-/// Quota cost of a put, in bytes.
 pub fn put(put: &pb::PutRequest) -> u64 {
     KEY_BYTES + put.key.len() as u64 + put.value.len() as u64
 }

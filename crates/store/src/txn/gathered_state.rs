@@ -19,9 +19,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 pub struct OwnedRow {
     /// Empty if the transaction does not need the value.
     pub value: Bytes,
-    /// Revision at which the key was created.
     pub create: Revision,
-    /// The mod revision.
     pub modified: Revision,
     /// Number of puts since the key was created, including this one.
     pub version: i64,
@@ -43,9 +41,7 @@ pub struct GatheredState {
     pub listed: BTreeMap<Vec<u8>, Chunk>,
     /// Ranges that are deleted without reading their rows.
     pub listed_ranges: KeySet,
-    /// The leases that exist.
     pub leases: BTreeSet<LeaseId>,
-    /// The revision of the last compaction.
     pub compacted: Revision,
     /// The latest revision that a client can have seen.
     pub current: Revision,
@@ -53,7 +49,6 @@ pub struct GatheredState {
     pub highest: Revision,
     /// The transaction's writes, in sub-revision order.
     pub writes: Chunks,
-    /// The keys that it has put.
     pub put_keys: BTreeSet<Bytes>,
     pub limits: Limits,
 }

@@ -61,7 +61,6 @@ pub trait State {
     /// The number of live keys in `range`. Called once per range operation, in execution order.
     fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64;
     fn has_lease(&self, lease: LeaseId) -> bool;
-    /// The revision of the last compaction.
     fn compacted(&self) -> Revision;
     /// The latest revision that a client can have seen.
     fn current(&self) -> Revision;
@@ -78,13 +77,10 @@ pub enum TxnError {
     /// `ignore_value` or `ignore_lease` on an absent key.
     #[error("key not found")]
     KeyNotFound,
-    /// A put names a lease that does not exist.
     #[error("requested lease not found")]
     LeaseNotFound,
-    /// A read at a revision that was compacted.
     #[error("required revision has been compacted")]
     Compacted,
-    /// A read at a revision that does not exist yet.
     #[error("required revision is a future revision")]
     FutureRevision,
     /// The response would exceed [`RESPONSE_BYTES_MAX`].
@@ -473,7 +469,6 @@ pub fn is_sorted(request: &pb::RangeRequest) -> bool {
     request.sort_order() == SortOrder::Descend || request.sort_target() != SortTarget::Key
 }
 
-/// Whether the request filters rows by revision.
 pub fn is_filtered(request: &pb::RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0

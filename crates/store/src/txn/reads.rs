@@ -35,7 +35,6 @@ pub struct TxnReads {
     plan: Option<Plan>,
     /// One per operation on those branches, in execution order.
     reads: Vec<OperationRead>,
-    /// Total size of their rows.
     bytes: usize,
     pub footprint: Footprint,
     /// Redundant reads in the shards visited so far.

@@ -48,7 +48,6 @@ pub struct LeaseId(pub i64);
 impl LeaseId {
     pub const NONE: LeaseId = LeaseId(0);
 
-    /// Whether this is not [`LeaseId::NONE`].
     pub fn is_some(self) -> bool {
         self.0 != 0
     }

@@ -30,7 +30,6 @@ impl KeySet {
         self.0.insert(start, end);
     }
 
-    /// Adds all keys of `other`.
     pub fn join(&mut self, mut other: KeySet) {
         if other.0.len() > self.0.len() {
             std::mem::swap(self, &mut other);

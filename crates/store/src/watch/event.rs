@@ -18,7 +18,6 @@ const PREV_KV_TAG: u8 = 3 << 3 | 2;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
     pub revision: Revision,
-    /// The sub-revision.
     pub sub: u32,
     pub delete: bool,
     /// Whether a requested `prev_kv` may be missing because a checkpoint block is corrupt.
@@ -100,7 +99,6 @@ impl Event {
         self.body.len() + size_of::<Event>()
     }
 
-    /// Whether the event has a `prev_kv`.
     pub fn has_previous(&self) -> bool {
         self.body.len() > self.plain_bytes as usize
     }

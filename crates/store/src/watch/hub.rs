@@ -85,9 +85,7 @@ pub struct Now {
     /// For [`Hub::advance`], the watermark as loaded before this core's queues were drained. For
     /// [`Hub::input`], the latest watermark.
     pub watermark: Revision,
-    /// The revision of the last compaction.
     pub compacted: Revision,
-    /// Monotonic time.
     pub now_ms: u64,
 }
 
@@ -163,9 +161,7 @@ pub struct Hub {
     awaiting_compaction: Vec<u64>,
     /// Watchers in phase `Ahead`, each with the watermark that it awaits.
     awaiting_watermark: Vec<(Revision, u64)>,
-    /// Streams with an outstanding progress request.
     progress_requests: BTreeSet<StreamId>,
-    /// When to check those requests next.
     progress_check_due_ms: u64,
     /// The lowest watermark at which one of them can be served.
     progress_at: Option<Revision>,
@@ -202,7 +198,6 @@ impl Hub {
         }
     }
 
-    /// Sets the Raft term for response headers.
     pub fn set_term(&mut self, term: u64) {
         self.term = term;
     }

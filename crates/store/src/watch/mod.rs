@@ -50,9 +50,7 @@ pub struct MatchedEvent {
 /// An input from a client's watch stream.
 #[derive(Clone, PartialEq, Debug)]
 pub enum WatchInput {
-    /// The stream was opened.
     Open {
-        /// The connection ID.
         client: u64,
     },
     /// The client authenticated as this user.

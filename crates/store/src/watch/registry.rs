@@ -100,7 +100,6 @@ impl Registry {
         exported
     }
 
-    /// Adds the watchers that another shard has exported.
     pub fn import(&mut self, by_watcher: Vec<WatcherRange>) {
         for WatcherRange { watcher, range, prev_kv } in by_watcher {
             self.add(watcher, range, prev_kv);

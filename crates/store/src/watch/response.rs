@@ -174,7 +174,6 @@ pub(super) struct LargeResponse {
     fragments: Vec<BytesMut>,
     /// The message being built; empty until it has an event.
     last: BytesMut,
-    /// The number of events in all messages.
     pub(super) events: u64,
 }
 

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use super::response::ResponseMemory;
 use crate::types::KeyRange;
 
-/// A client may always use this fraction of the memory (16 KiB), so small events never wait for
+/// A client may always use `1 / SMALL_PARTS` of the memory (16 KiB), so small events never wait for
 /// other clients.
 const SMALL_PARTS: usize = 1 << 13;
 
@@ -114,7 +114,6 @@ impl Shares {
         Rc::clone(account)
     }
 
-    /// Releases a closed stream's reference to the account.
     pub(super) fn close(&mut self, account: Rc<ClientAccount>) {
         let client = account.client;
         drop(account);

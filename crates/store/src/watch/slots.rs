@@ -23,7 +23,6 @@ impl<T> Default for NumberedSlots<T> {
 }
 
 impl<T> NumberedSlots<T> {
-    /// Adds an entry and returns its index.
     pub(super) fn insert(&mut self, entry: T) -> usize {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(NumberedSlot { generation: 0, entry: None });

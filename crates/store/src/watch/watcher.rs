@@ -8,7 +8,6 @@ use super::{Event, StreamId, WatchInput};
 use crate::auth::Principal;
 use crate::types::{KeyRange, Revision};
 
-/// The options of a watch request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WatchOptions {
     pub(super) puts: bool,
@@ -78,7 +77,6 @@ impl Watcher {
         matches!(self.phase, Phase::Live).then_some(self.next)
     }
 
-    /// Whether it is still catching up.
     pub(super) fn is_slow(&self) -> bool {
         !matches!(self.phase, Phase::Live | Phase::Canceled)
     }
@@ -112,13 +110,11 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Accounts for responses queued for sending.
     pub(super) fn add(&mut self, bytes: usize) {
         self.waiting_bytes += bytes;
         self.unread.add(bytes);
     }
 
-    /// Accounts for responses that the client has received.
     pub(super) fn received(&mut self, bytes: usize) {
         let bytes = bytes.min(self.waiting_bytes);
         self.waiting_bytes -= bytes;

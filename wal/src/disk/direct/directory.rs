@@ -122,7 +122,6 @@ impl Directory {
             .open(self.path.join(name))
     }
 
-    /// Whether the directory is on tmpfs.
     pub(super) fn is_in_memory(&self) -> bool {
         let mut found = MaybeUninit::<libc::statfs>::uninit();
         // SAFETY: the call fills the memory that it is given, unless it fails.

@@ -33,7 +33,6 @@ pub(super) enum Operation {
     Sync {
         file: RawFd,
     },
-    /// Creates a new file and opens it for reading and writing.
     Create {
         directory: RawFd,
         name: *const c_char,
@@ -73,7 +72,6 @@ pub(super) trait Backend: Send {
     /// without a system call, or with `wait` blocks while any is in flight.
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>>;
 
-    /// Waits up to `at_most` for an operation to complete.
     fn wait(&mut self, at_most: Duration) -> io::Result<()>;
 
     /// The number of operations whose result has not been returned yet.

@@ -171,7 +171,6 @@ fn result(value: i32) -> io::Result<usize> {
     usize::try_from(value).map_err(|_| io::Error::from_raw_os_error(-value))
 }
 
-/// Why the ring could not be created.
 fn reason(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::ENOSYS) => "io_uring (this kernel has none)",

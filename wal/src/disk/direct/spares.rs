@@ -17,7 +17,6 @@ impl Default for Spares {
 }
 
 impl Spares {
-    /// Whether another file of this size may be kept.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
         self.files.len() < SPARES_MAX && self.bytes() + bytes <= self.bytes_max
     }

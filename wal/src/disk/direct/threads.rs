@@ -91,7 +91,6 @@ impl Backend for Threads {
     }
 }
 
-/// A worker thread's main loop.
 fn work(
     worker: usize,
     operations: &Receiver<(u64, Operation)>,

@@ -24,7 +24,6 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Every kind, for tests that try each.
     pub const ALL: [Fault; 7] = [
         Fault::Rejected,
         Fault::Failed,

@@ -147,7 +147,6 @@ impl Tree<'_, '_> {
         self.writer.out.is_none()
     }
 
-    /// Writes the bucket's remaining pages.
     pub fn finish(self) -> io::Result<()> {
         let root = self.levels.finish(self.writer)?;
         self.writer.buckets.push((self.name, root));

@@ -11,7 +11,6 @@ use crate::backup::key_value;
 /// A cursor over a snapshot's versions, grouped by key. See [`Snapshot::by_key`].
 #[derive(Debug)]
 pub struct ByKey<'a> {
-    /// The whole file.
     bytes: &'a [u8],
     keys: Vec<u8>,
     /// Sorted by key, then by position.
@@ -21,7 +20,6 @@ pub struct ByKey<'a> {
 
 #[derive(Clone, Copy, Debug)]
 struct Row {
-    /// Offset of the key in `keys`.
     key_at: u64,
     /// File offset of the entry: the revision key, followed by the value.
     entry_at: u64,

@@ -19,7 +19,6 @@ use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs, Pin};
 use crate::request::{Reply, ReplyBody};
 
-/// Delay before a failed build is retried.
 const RETRY_MS: u64 = 5_000;
 
 /// Minimum log size for a final checkpoint at shutdown, which saves the next startup from replaying
@@ -326,7 +325,6 @@ impl CheckpointDirector {
         self.stop_ms.take_if(|at| *at <= core.now_ms());
     }
 
-    /// Logs `reason` and starts a checkpoint.
     fn decide(&mut self, reason: &'static str, core: &mut Core, fx: &mut Effects) {
         let Growth { log_bytes, memory_bytes } = self.grown;
         let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
@@ -348,7 +346,6 @@ impl CheckpointDirector {
         core.send_to_all(|| Message::CollectCuts, fx);
     }
 
-    /// Records the cuts reported by one core.
     pub fn receive_cuts(
         &mut self,
         core: &mut Core,

@@ -68,10 +68,7 @@ pub enum Message {
     /// Freezes all versions up to the checkpoint's revision in the receiver's shards.
     Freeze { at: Revision },
     /// The reply to [`Message::Freeze`].
-    Frozen {
-        /// The frozen layer of each shard.
-        layers: Vec<Arc<Layer>>,
-    },
+    Frozen { layers: Vec<Arc<Layer>> },
     /// Switches the receiver's shards to a new checkpoint.
     Swap {
         base: Arc<Base>,
@@ -81,10 +78,7 @@ pub enum Message {
         is_early: bool,
     },
     /// The reply to [`Message::Swap`].
-    Swapped {
-        /// The data that the checkpoint replaced.
-        dropped: Vec<ReplacedLayers>,
-    },
+    Swapped { dropped: Vec<ReplacedLayers> },
     /// The sender's log and memory usage since its last report.
     Grown {
         growth: Growth,

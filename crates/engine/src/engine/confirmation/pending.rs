@@ -44,7 +44,6 @@ impl PendingConfirmations {
         self.arrived
     }
 
-    /// Whether the request was added and has no reply yet.
     pub fn is_open(&self, id: RequestId) -> bool {
         self.open.contains_key(&id)
     }

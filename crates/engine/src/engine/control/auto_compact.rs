@@ -23,7 +23,6 @@ pub struct AutoCompact {
     retention: Retention,
     /// Time of the next check; `None` before the first one.
     due_ms: Option<u64>,
-    /// Whether a compaction is in progress.
     running: bool,
     /// The revision of the last successful compaction.
     last: Revision,
@@ -68,7 +67,6 @@ impl AutoCompact {
         }
     }
 
-    /// Abandons the compaction in progress.
     pub fn stop(&mut self) {
         self.running = false;
     }

@@ -75,7 +75,6 @@ impl VersionChanges {
         records.log(core, Control::Version(version), OnEffect::Version(version, origin));
     }
 
-    /// Called when `version` is in effect on all cores.
     pub fn done(&mut self, version: ClusterVersion) {
         self.logged.take_if(|latest| *latest == version);
     }

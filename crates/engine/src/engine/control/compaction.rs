@@ -11,7 +11,6 @@ use crate::engine::{Core, Effects, LogEvent, Origin, Step};
 use crate::request::{Error, Reply, ReplyBody, Request};
 
 pub struct Compaction {
-    /// The revision of the latest logged compaction.
     latest: Revision,
     /// Physical compactions, whose clients are waiting for garbage collection, with their
     /// revisions.

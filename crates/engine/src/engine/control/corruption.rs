@@ -84,7 +84,6 @@ impl Coordinator {
 }
 
 impl CorruptionHandler {
-    /// Requests a peer's checkpoint, if there is a peer.
     fn request_repair(&mut self, core: &Core, fx: &mut Effects) {
         let others: Vec<u64> = core.members.others().collect();
         if others.is_empty() || core.now_ms() < self.request_due_ms {

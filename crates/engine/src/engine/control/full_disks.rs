@@ -41,7 +41,6 @@ pub struct OwnDisk {
 pub struct FullDisks {
     /// For each member, whether its disk is full and when it reported that.
     reported: BTreeMap<u64, (bool, u64)>,
-    /// When this epoch started.
     since_ms: u64,
 }
 
@@ -61,7 +60,6 @@ impl FullDisks {
         self.since_ms = now_ms;
     }
 
-    /// Whether `member` has reported a full disk.
     pub fn is_full(&self, member: u64) -> bool {
         self.reported.get(&member).is_some_and(|(is_full, _)| *is_full)
     }
@@ -78,7 +76,6 @@ impl FullDisks {
 }
 
 impl OwnDisk {
-    /// Reports to the leader whether the disk is full.
     fn tell(&mut self, core: &Core, fx: &mut Effects) {
         let leader = core.lanes[0].group.leader().filter(|leader| *leader != core.members.id);
         if leader == self.reported && core.now_ms() < self.report_at_ms {
@@ -90,7 +87,6 @@ impl OwnDisk {
 }
 
 impl Coordinator {
-    /// Called when this member's disk becomes full or has space again.
     pub fn disk_changed(&mut self, core: &mut Core, is_full: bool, fx: &mut Effects) {
         let is_new = is_full && !self.disk.is_full;
         self.disk = OwnDisk { is_full, transfer_at_ms: self.disk.transfer_at_ms, ..<_>::default() };
@@ -102,7 +98,6 @@ impl Coordinator {
         }
     }
 
-    /// Handles another member's disk report.
     pub fn on_disk_report(
         &mut self,
         core: &mut Core,

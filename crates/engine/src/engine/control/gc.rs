@@ -16,7 +16,6 @@ pub struct GarbageCollection {
     pub is_due: bool,
     /// Whether some garbage was kept because pinned reads still need it.
     is_read: bool,
-    /// The number of versions removed so far.
     pub collected: u64,
 }
 

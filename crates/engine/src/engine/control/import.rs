@@ -25,13 +25,11 @@ impl Imports {
         self.0.as_ref().is_some_and(|claims| claims.op == op)
     }
 
-    /// Continues applying a large revision.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
         let applied = self.0.take_if(|claims| claims.proceed(core, fx));
         if applied.is_some() { OperationProgress::Ended } else { OperationProgress::Waits }
     }
 
-    /// Called when a shard has applied its part.
     pub fn on_applied(&mut self, core: &mut Core) -> OperationProgress {
         if !self.0.as_mut().is_some_and(|claims| claims.applied(core)) {
             return OperationProgress::Waits;
@@ -42,7 +40,6 @@ impl Imports {
 }
 
 impl Coordinator {
-    /// Starts or rejects an import.
     pub fn import(
         &mut self,
         core: &mut Core,

@@ -58,7 +58,6 @@ impl Leases {
         records.log(core, Control::Grant { lease, ttl_s }, then);
     }
 
-    /// Called when a grant has taken effect.
     pub fn granted(&mut self, lease: LeaseId) {
         self.granting.remove(&lease);
     }

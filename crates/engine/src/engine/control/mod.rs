@@ -42,7 +42,6 @@ use crate::engine::{Effects, Engine};
 
 #[derive(Debug)]
 pub enum Message {
-    /// Applies a control record on the receiver.
     TakeEffect {
         /// The record's sequence number on the coordinator.
         number: u64,

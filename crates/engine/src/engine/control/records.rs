@@ -35,7 +35,6 @@ pub enum OnEffect {
     FollowingEnded(Origin),
     /// Resume the revocation operation, whose leases without keys are now revoked.
     LeasesEnded,
-    /// No client is waiting.
     Nothing,
 }
 
@@ -43,7 +42,6 @@ pub enum OnEffect {
 #[derive(Default)]
 pub struct ControlRecords {
     pending: BTreeMap<u64, PendingRecord>,
-    /// The sequence number of the latest record.
     latest: u64,
 }
 
@@ -66,7 +64,6 @@ impl ControlRecords {
         self.log_change(core, control, None, then);
     }
 
-    /// Logs the new range map of a move.
     pub fn log_map(&mut self, core: &mut Core, control: Control, range_move: RangeMove) {
         self.log_change(core, control, Some(range_move), OnEffect::Nothing);
     }
@@ -84,7 +81,6 @@ impl ControlRecords {
         core.log(LaneId(0), TrackedRecord::Control(number), &record);
     }
 
-    /// Logs the revocation of leases without keys.
     pub fn log_revocations(&mut self, core: &mut Core, leases: &[LeaseId]) {
         let at = core.order.counter();
         let number = self.add(at, ControlChange::Ended(leases.into()), OnEffect::LeasesEnded);

@@ -38,7 +38,6 @@ use crate::engine::{Core, Effects, Origin};
 use crate::request::{Error, Reply, ReplyBody};
 use crate::route::{Claim, ClaimId};
 
-/// Maximum number of leases revoked in one operation.
 const LEASES_MAX: usize = 256;
 
 /// A client that is revoking a lease.
@@ -68,11 +67,9 @@ pub struct LeaseRevocations {
     /// Whether an operation exists, even if it is still waiting for a range move.
     is_under_way: bool,
     operation: Option<RevokeOperation>,
-    /// The number of leases that have expired.
     pub expired: u64,
 }
 
-/// A batch of leases being revoked.
 struct RevokeOperation {
     claims: Claims,
     leases: Vec<PendingRevocation>,
@@ -151,12 +148,10 @@ impl LeaseRevocations {
         self.ending.contains_key(&lease)
     }
 
-    /// Whether any lease has expired or is being revoked.
     pub fn is_any_ending(&self) -> bool {
         !self.ending.is_empty()
     }
 
-    /// Whether no revocation operation has started.
     pub fn is_idle(&self) -> bool {
         self.operation.is_none()
     }
@@ -228,7 +223,6 @@ impl LeaseRevocations {
         self.operation.as_ref().is_some_and(|ending| ending.claims.op == op)
     }
 
-    /// Handles a claim granted by a shard.
     pub fn claimed(
         &mut self,
         core: &mut Core,
@@ -332,7 +326,6 @@ impl LeaseRevocations {
         OperationProgress::Waits
     }
 
-    /// Called when the revocation of the leases without keys is in effect on all cores.
     pub fn keyless_revoked(
         &mut self,
         core: &mut Core,

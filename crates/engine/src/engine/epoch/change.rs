@@ -29,7 +29,6 @@ pub struct EpochStart {
     /// For each lane, the index of the term's first entry, once committed.
     opened: Vec<Option<u64>>,
     record: Option<EpochRecord>,
-    /// Whether the epoch record is committed.
     is_recorded: bool,
 }
 
@@ -82,7 +81,6 @@ impl EpochStart {
         self.log_record(core, merge);
     }
 
-    /// Records that a lane has committed its barrier for `term` at `index`.
     pub fn opened(&mut self, lane: LaneId, term: u64, index: u64) {
         if self.term == term {
             self.opened[usize::from(lane.0)] = Some(index);

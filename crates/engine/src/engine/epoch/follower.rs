@@ -50,7 +50,6 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Starts from the recovered state.
     pub fn new(merge: Merge, proven: CommittedState) -> Follower {
         Follower {
             merge,
@@ -94,7 +93,6 @@ impl Follower {
         self.applied = self.merge.at();
     }
 
-    /// Receives committed entries from one of this member's lanes.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -283,12 +281,10 @@ impl Follower {
         self.merge = Merge::new(resume_revision, &cuts, epochs);
     }
 
-    /// Defers a shard read until this core is following again.
     pub fn read_later(&mut self, from: CoreId, part: PartRead) {
         self.reads.push((from, part));
     }
 
-    /// Defers reporting this core's cuts until it is following again.
     pub fn defer_cuts(&mut self, from: CoreId) {
         self.cut_requests.push(from);
     }
@@ -314,7 +310,6 @@ impl Follower {
         }
     }
 
-    /// Takes the deferred reads and cut requests.
     pub fn take_waiting(&mut self) -> (Vec<(CoreId, PartRead)>, Vec<CoreId>) {
         (std::mem::take(&mut self.reads), std::mem::take(&mut self.cut_requests))
     }

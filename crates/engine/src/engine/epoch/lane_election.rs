@@ -22,7 +22,6 @@ pub struct LaneElection {
     pub won: u64,
 }
 
-/// An attempt to win a lane.
 struct ElectionAttempt {
     term: u64,
     retry_at_ms: u64,
@@ -33,7 +32,6 @@ struct ElectionAttempt {
 }
 
 impl LaneElection {
-    /// Starts taking this lane in `term`, in which this member has won lane 0.
     pub fn begin(&mut self, group: &mut Group, term: u64) {
         // A lane that was won in an earlier term must be won again.
         if group.is_leader() && group.term() < term {

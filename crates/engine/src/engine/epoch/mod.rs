@@ -54,12 +54,7 @@ pub enum Message {
     /// (R5).
     Take { term: u64 },
     /// A lane led by this member has committed the first entry of its term.
-    Opened {
-        lane: LaneId,
-        term: u64,
-        /// The index of that entry.
-        index: u64,
-    },
+    Opened { lane: LaneId, term: u64, index: u64 },
     /// The latest of these epochs starts, and the receiver starts serving clients.
     Serve {
         /// All recorded epochs.
@@ -74,7 +69,6 @@ pub enum Message {
         /// W.
         at: Revision,
     },
-    /// The reply to [`Message::DropAbove`].
     Dropped {
         /// For each lane, the latest entry up to which W covers everything.
         cuts: Vec<(LaneId, Cut)>,

@@ -33,7 +33,6 @@ pub struct LeaderReplacement {
 
 /// Campaigns planned for the next Raft ticks, valid while there is no leader and no new term.
 struct PlannedCampaigns {
-    /// The lane 0 term in which they were planned.
     term: u64,
     wait_ticks: usize,
     left: usize,

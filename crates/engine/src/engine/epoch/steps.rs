@@ -8,7 +8,6 @@ use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs};
 
 impl Engine {
-    /// Advances W to what all cores have applied.
     pub(in crate::engine) fn publish_applied(&mut self, fx: &mut Effects) -> Revision {
         let watermark = self.follower.publish(&self.core);
         self.take_effect(fx);
@@ -28,7 +27,6 @@ impl Engine {
         watermark
     }
 
-    /// Starts taking this core's lanes in `term`, in which this member has won lane 0.
     pub(in crate::engine) fn begin_to_take(&mut self, term: u64) {
         let core = &mut self.core;
         if core.has_ended(term) {
@@ -50,7 +48,6 @@ impl Engine {
         core.want_turn_if(has_more);
     }
 
-    /// Starts serving the latest of `epochs`.
     pub(in crate::engine) fn serve(&mut self, epochs: &Epochs, fx: &mut Effects) {
         let EpochRecord { epoch, resume_revision, .. } =
             *epochs.last().expect("the starting epoch is recorded");

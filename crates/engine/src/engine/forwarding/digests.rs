@@ -15,12 +15,10 @@ pub struct PeerDigests(BTreeMap<RequestId, PendingDigest>);
 
 struct PendingDigest {
     member: u64,
-    /// The request's deadline.
     due_ms: u64,
 }
 
 impl PeerDigests {
-    /// Waits for a response from `member` until `due_ms`.
     pub fn expect(&mut self, id: RequestId, member: u64, due_ms: u64) {
         self.0.insert(id, PendingDigest { member, due_ms });
     }
@@ -46,7 +44,6 @@ impl PeerDigests {
         self.fail(|pending| pending.member == member, fx);
     }
 
-    /// Fails the requests that have timed out.
     pub fn tick(&mut self, now_ms: u64, fx: &mut Effects) {
         self.fail(|pending| pending.due_ms <= now_ms, fx);
     }

@@ -81,7 +81,6 @@ pub struct Forwarding {
     read_index: Option<ReadIndex>,
     /// Reads that need the next confirmed revision.
     unconfirmed: Vec<RequestId>,
-    /// Digests requested from other members.
     digests: PeerDigests,
     numbers: u64,
     /// Until this member serves clients: since when it has known no leader, and whether it is
@@ -95,11 +94,9 @@ pub struct Forwarding {
     session: u64,
 }
 
-/// A request for a revision confirmed by the leader.
 struct ReadIndex {
     id: RequestId,
     sent_ms: u64,
-    /// The reads that need the revision.
     reads: Vec<RequestId>,
 }
 
@@ -113,7 +110,6 @@ enum Responder {
     Leader,
 }
 
-/// Whether any member can serve the request from local data.
 pub fn needs_no_leader(request: &Request) -> bool {
     matches!(responder(request), Responder::This)
 }
@@ -225,7 +221,6 @@ impl Forwarding {
         fx.peers.push((leader, PeerMessage::Forward { requester, request: Request::ReadIndex }));
     }
 
-    /// Requests another member's digest at `revision`.
     pub fn request_digest(
         &mut self,
         core: &Core,

@@ -24,7 +24,6 @@ pub fn is_stop_notice(id: RequestId) -> bool {
 
 /// The stop notices sent by this core.
 pub struct StopNotices {
-    /// The notices that are not fully acknowledged yet.
     open: BTreeMap<RequestId, StopNotice>,
     sent_ms: u64,
 }
@@ -55,7 +54,6 @@ impl StopNotices {
         Reply { revision: Revision(core.core_count.into()), body: ReplyBody::Done }
     }
 
-    /// Counts an acknowledgement from one of a peer's cores.
     pub fn on_reply(&mut self, id: RequestId, reply: &Result<Reply, Error>) {
         let (Some(notice), Ok(reply)) = (self.open.get_mut(&id), reply) else { return };
         let Revision(cores) = reply.revision;
@@ -66,7 +64,6 @@ impl StopNotices {
         }
     }
 
-    /// Stops waiting for a member that has exited or is unreachable.
     pub fn member_gone(&mut self, member: u64) {
         self.open.retain(|_, notice| notice.to != member);
     }

@@ -13,18 +13,15 @@ pub struct LogWriter {
     unpersisted: VecDeque<UnpersistedTurn>,
     /// The total size of the entries in `unpersisted`.
     waiting_bytes: usize,
-    /// When records last became durable.
     persisted_ms: u64,
     /// The latest membership version that this log records as committed.
     members_version: u64,
     comparison: DiskComparison,
-    /// The value of `turn` at the last tick.
     turn_at_tick: u64,
     /// Whether the final commit indexes have been logged at shutdown.
     has_ended: bool,
 }
 
-/// A turn whose records are not durable yet.
 struct UnpersistedTurn {
     turn: u64,
     since_ms: u64,
@@ -223,7 +220,6 @@ impl LogWriter {
         self.unpersisted.front().is_some_and(|oldest| now_ms >= since_ms(oldest) + timeout_ms)
     }
 
-    /// Called when the epoch ends.
     pub fn leave(&mut self) {
         self.comparison.leave();
     }

@@ -17,7 +17,6 @@ use log_writer::LaneProgress;
 use proposals::TrackedRecord;
 
 impl Engine {
-    /// Handles a lane's newly committed entries and leadership confirmations.
     pub(in crate::engine) fn lane_progressed(
         &mut self,
         lane_index: usize,

@@ -21,7 +21,6 @@ pub enum TrackedRecord {
     Control(u64),
     /// The epoch record (R6).
     Epoch,
-    /// A membership change.
     Members,
     /// The first entry under the latest membership (R14).
     Configured,
@@ -62,7 +61,6 @@ pub struct Proposals {
     entries: VecDeque<(u64, usize)>,
     bytes_in_flight: usize,
     queue: VecDeque<QueuedEntry>,
-    /// The total size of all [`QueuedEntry::data`].
     queued_bytes: usize,
     /// The index of the latest part of a large revision.
     last_part: u64,
@@ -111,7 +109,6 @@ impl Proposals {
         self.covered
     }
 
-    /// The latest committed index.
     pub fn committed(&self) -> u64 {
         self.committed
     }
@@ -289,7 +286,6 @@ impl Proposals {
         );
     }
 
-    /// Whether nothing is in flight.
     pub fn is_quiet(&self) -> bool {
         self.flights.is_empty() && self.batch.is_empty() && self.entries.is_empty()
     }

@@ -101,17 +101,14 @@ impl LaneState {
         self.silent_ticks.clear();
     }
 
-    /// See [`Proposals::add_revision`].
     pub fn add_revision(&mut self, revision: Revision, is_applied: bool) {
         self.proposals.add_revision(&mut self.group, revision, is_applied);
     }
 
-    /// See [`Proposals::add_item`].
     pub fn add_item(&mut self, item: TrackedRecord, stamp: Option<Revision>) {
         self.proposals.add_item(&mut self.group, item, stamp);
     }
 
-    /// See [`Proposals::propose`].
     pub fn propose(&mut self) {
         self.proposals.propose(&mut self.group);
     }
@@ -149,7 +146,6 @@ impl LaneState {
         if self.lane() == LaneId(0) { covered.min(effective) } else { covered }
     }
 
-    /// Whether nothing is in flight.
     pub fn is_quiet(&self) -> bool {
         self.proposals.is_quiet()
     }

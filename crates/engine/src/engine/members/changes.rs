@@ -30,7 +30,6 @@ pub struct MemberChanges {
     caught_up: BTreeSet<(u64, CoreId)>,
 }
 
-/// The change in progress.
 struct MemberChangeProgress {
     /// The client waiting for the configuration to commit, with the member that it promotes, if
     /// any.

@@ -11,9 +11,7 @@ pub struct Membership {
     /// This member's Raft ID.
     pub id: u64,
     pub configuration: Arc<Configuration>,
-    /// The voters and learners.
     pub voters: Voters,
-    /// Whether this is a single-member cluster.
     pub is_alone: bool,
 }
 

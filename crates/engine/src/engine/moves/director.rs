@@ -28,13 +28,11 @@ pub struct RangeMoves {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Balance {
     Nothing,
-    /// A move was planned.
     Move,
     /// A checkpoint is needed first, so that the next move has little to send.
     Checkpoint,
 }
 
-/// A planned or running move.
 struct MoveProgress {
     range_move: RangeMove,
     /// When it started. `None` while it waits for operations over all shards.
@@ -85,7 +83,6 @@ impl RangeMoves {
         self.current.as_ref().is_some_and(|current| current.range_move.op == op)
     }
 
-    /// Records a core's load report.
     pub fn load(&mut self, from: CoreId, requested: u64, loads: Vec<LaneLoad>) {
         self.balancer.record_requests(from, requested);
         loads.into_iter().for_each(|load| self.balancer.report(load));
@@ -164,7 +161,6 @@ impl RangeMoves {
         records.log_map(core, control, range_move);
     }
 
-    /// Called when the new range map takes effect on this core.
     pub fn mapped(&mut self) {
         if let Some(current) = &mut self.current {
             current.is_mapped = true;

@@ -34,11 +34,7 @@ pub enum Message {
     /// The new owner has received the whole range.
     Arrived { op: ClaimId },
     /// The sender's load since its last report.
-    Load {
-        /// The number of requests.
-        requested: u64,
-        loads: Vec<LaneLoad>,
-    },
+    Load { requested: u64, loads: Vec<LaneLoad> },
 }
 
 /// A range move from one lane to another.

@@ -32,7 +32,6 @@ pub struct ClaimStep {
 }
 
 impl ClaimStep {
-    /// The same step for every shard.
     pub fn for_all(core: &Core, claim: &Claim, want: &Want) -> Vec<ClaimStep> {
         let step = |lane| ClaimStep { lane, claim: claim.clone(), want: want.clone() };
         (0..core.lane_count).map(LaneId).map(step).collect()
@@ -42,7 +41,6 @@ impl ClaimStep {
 /// The progress of one cross-shard operation.
 pub struct Claims {
     pub op: ClaimId,
-    /// The remaining claims, in order.
     steps: std::vec::IntoIter<ClaimStep>,
     /// Lanes in whose shards the operation holds or has requested latches.
     lanes: BTreeSet<LaneId>,
@@ -56,7 +54,6 @@ struct LoggedRecords {
     /// The revisions of the first and last record. The lane took none in between for another
     /// operation.
     revisions: (Revision, Revision),
-    /// The number of shards that have not applied the records yet.
     applies: usize,
     /// For a large revision, the records not yet sent to the shards.
     unapplied: Option<VecDeque<LoggedChunk>>,
@@ -160,7 +157,6 @@ impl Claims {
         false
     }
 
-    /// Sends newly logged records to the shards.
     pub fn apply(
         &mut self,
         core: &mut Core,

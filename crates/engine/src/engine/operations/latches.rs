@@ -107,7 +107,6 @@ impl Core {
         }
     }
 
-    /// Applies an operation's record to a local shard.
     pub fn apply(&mut self, lane: LaneId, record: &RecordToApply) {
         let index = self.lane_index(lane);
         self.lanes[index].shard.apply(record.at, record.part, &record.writes, &mut self.outgoing);
@@ -116,7 +115,6 @@ impl Core {
         }
     }
 
-    /// Reports that a local shard has applied an operation's records.
     pub fn report_applied(&mut self, op: ClaimId) {
         self.send_after_events(op.core, Message::Applied { op });
     }

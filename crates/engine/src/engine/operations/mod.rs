@@ -50,7 +50,6 @@ pub enum Message {
     Claimed { op: ClaimId, result: ClaimResult },
     /// Applies logged records to the shard of `lane`.
     Apply {
-        /// The operation that logged the records.
         op: ClaimId,
         lane: LaneId,
         /// This shard's share of each record.
@@ -76,9 +75,7 @@ pub enum Want {
 /// The reply to a claim.
 #[derive(Debug)]
 pub enum ClaimResult {
-    /// For [`Want::Latches`].
     Latches,
-    /// For [`Want::Reads`].
     Reads(Arc<TxnReads>),
     /// For [`Want::KeysOf`]: each lease's keys. Covers only the first leases if there are many
     /// keys.
@@ -96,7 +93,6 @@ pub struct RecordToApply {
     pub at: Revision,
     /// The changes with their sub-revisions.
     pub writes: Vec<(u32, Write)>,
-    /// The lease that the record revokes.
     pub ends: Option<LeaseId>,
     /// The record's position within a large revision.
     pub part: Option<Part>,

@@ -33,7 +33,6 @@ struct CrossShardTransaction {
     /// The parts still to be queried. A first pass evaluates the compares, and a second one reads
     /// the rows.
     left: std::vec::IntoIter<(LaneId, Claim)>,
-    /// The most recently queried lane.
     queried_lane: LaneId,
     origin: Origin,
     /// The original request, for restarting the transaction if keys have moved.
@@ -56,7 +55,6 @@ impl CrossShardTransactions {
         self.running.is_empty()
     }
 
-    /// Drops all transactions when the epoch ends.
     pub fn leave(&mut self) {
         *self = CrossShardTransactions::default();
     }
@@ -95,7 +93,6 @@ impl CrossShardTransactions {
         self.query_next(core, op, fx);
     }
 
-    /// Handles a shard's reply to a claim.
     pub fn claimed(&mut self, core: &mut Core, op: ClaimId, result: ClaimResult, fx: &mut Effects) {
         let running = self.running.get_mut(&op).expect("a running operation");
         match result {
@@ -169,7 +166,6 @@ impl CrossShardTransactions {
         (ended.origin, ended.request)
     }
 
-    /// Fails a transaction before it is evaluated.
     fn reject(&mut self, core: &mut Core, op: ClaimId, error: Error, fx: &mut Effects) {
         let (origin, _) = self.end(core, op, fx);
         core.respond(origin, Err(error), fx);

@@ -42,7 +42,6 @@ pub struct ShardsOperations {
     reads: BTreeMap<u64, ShardsRead>,
 }
 
-/// A read of all shards in progress.
 struct ShardsRead {
     operation: ShardsOperation,
     /// The revision at which the result is exact.
@@ -57,7 +56,6 @@ struct ShardsRead {
     digest: Digest,
     /// Whether any key is live at the digest's revision.
     live: bool,
-    /// Whether the read hit a corrupt block.
     corrupt: bool,
     /// Whether another core has applied a newer compaction. On a follower, it can do so before this
     /// core does.
@@ -174,7 +172,6 @@ impl ShardsOperations {
         core.send_to_all(|| Message::QueryAll { op, query: query.clone() }, fx);
     }
 
-    /// Handles one core's reply.
     pub fn receive(
         &mut self,
         core: &mut Core,

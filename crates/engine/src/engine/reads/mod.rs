@@ -34,9 +34,7 @@ use queries::{ShardsQuery, ShardsReply};
 /// Read messages between cores. Valid in every epoch.
 #[derive(Debug)]
 pub enum Message {
-    /// Reads one shard's part of an operation.
     Read(PartRead),
-    /// The reply to [`Message::Read`].
     ReadReply {
         /// The operation's ID on the receiver.
         op: u64,
@@ -49,7 +47,6 @@ pub enum Message {
         op: u64,
         query: ShardsQuery,
     },
-    /// The reply to [`Message::QueryAll`].
     All {
         /// The operation's ID on the receiver.
         op: u64,
@@ -62,7 +59,6 @@ pub enum Message {
 pub struct PartRead {
     /// The operation's ID on the sender.
     pub op: u64,
-    /// The index of this part within the operation.
     pub part: usize,
     pub lane: LaneId,
     pub range: KeyRange,
@@ -72,7 +68,6 @@ pub struct PartRead {
 /// What to read from one shard.
 #[derive(Clone, Debug)]
 pub enum ShardRead {
-    /// A range's rows at a revision.
     Range {
         /// The client's request, shared by all parts.
         request: Arc<pb::RangeRequest>,
@@ -80,12 +75,10 @@ pub enum ShardRead {
         /// Limits for this part of the response.
         limits: ReadLimits,
     },
-    /// A range's events.
     History {
         from: Position,
         /// The last revision, inclusive.
         through: Revision,
-        /// Whether events include the key's previous version.
         previous: bool,
         /// Soft limit on the size of the reply.
         max_bytes: usize,
@@ -97,7 +90,6 @@ pub enum ShardRead {
     Register {
         watcher: WatcherId,
         from: Revision,
-        /// Whether events include the key's previous version.
         previous: bool,
         /// As for [`ShardRead::History`].
         pin: Option<Pin>,
@@ -107,7 +99,6 @@ pub enum ShardRead {
 /// The reply to a [`ShardRead`].
 #[derive(Debug)]
 pub enum ShardReadReply {
-    /// For [`ShardRead::Range`].
     Rows(Result<Rows, RangeTooLarge>),
     /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
@@ -116,7 +107,6 @@ pub enum ShardReadReply {
     TooFar,
     /// The requested revision is compacted. Contains the compaction revision.
     Compacted(Revision),
-    /// The read hit a corrupt checkpoint block.
     Corrupt,
     /// Another shard owns the keys as of this range map version.
     WrongOwner(u64),

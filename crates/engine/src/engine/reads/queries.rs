@@ -17,14 +17,12 @@ use crate::engine::{Core, Effects};
 pub enum ShardsQuery {
     /// List the keys that a lease had at a revision.
     KeysOf(LeaseId, Revision),
-    /// Check whether any of the leases has a forbidden key.
     Search(Arc<LeasedSearch>),
     /// Return the next records of the digest at revision `at`.
     Records {
         at: Revision,
         /// Selects which versions up to `compacted` are included; see `HashWalk::new`.
         kept_at: Revision,
-        /// The revision of the last compaction.
         compacted: Revision,
     },
     /// Cancel the digest and discard its progress. Has no reply.
@@ -45,9 +43,7 @@ pub struct LeasedSearch {
 #[derive(Debug)]
 pub enum ShardsReply {
     Keys(Vec<Bytes>),
-    /// Whether the search found a key.
     Found(bool),
-    /// The next records of a digest.
     Records {
         /// Each record's position and bytes.
         records: Vec<((Revision, u32), Bytes)>,
@@ -56,7 +52,6 @@ pub enum ShardsReply {
         /// Whether any key is live at the digest's revision.
         live: bool,
     },
-    /// The read hit a corrupt checkpoint block.
     Corrupt,
     /// The core has applied a newer compaction than the one in the query.
     Compacted,
@@ -99,7 +94,6 @@ impl ShardsQueries {
         }
     }
 
-    /// Called when the shards have switched to a new checkpoint.
     pub fn base_changed(&mut self) {
         self.digests.values_mut().flatten().for_each(HashWalk::base_changed);
     }

@@ -26,7 +26,6 @@ pub struct ShardedReads {
     statuses: BTreeMap<u64, StatusRequest>,
 }
 
-/// A cross-shard read and the parts received so far.
 struct ShardedRead {
     purpose: ReadPurpose,
     read: ShardRead,
@@ -51,7 +50,6 @@ enum ReadPurpose {
 pub type WatcherResult = Option<(WatcherId, WatcherRead)>;
 
 impl ShardedReads {
-    /// Starts a client's cross-shard range read.
     pub fn begin_range(
         &mut self,
         core: &mut Core,
@@ -76,7 +74,6 @@ impl ShardedReads {
         debug_assert!(none.is_none(), "a range read has no watcher");
     }
 
-    /// Starts reading a range's history for a watcher.
     pub fn begin_history(
         &mut self,
         core: &mut Core,
@@ -91,7 +88,6 @@ impl ShardedReads {
         self.begin(core, ReadPurpose::History { watcher }, range, read, fx)
     }
 
-    /// Registers a watcher with every shard in its range.
     pub fn begin_register(
         &mut self,
         core: &mut Core,
@@ -182,7 +178,6 @@ impl ShardedReads {
         self.end_if_complete(core, op, fx)
     }
 
-    /// Finishes a read if all its parts have arrived.
     fn end_if_complete(&mut self, core: &mut Core, op: u64, fx: &mut Effects) -> WatcherResult {
         if self.reads.get(&op).is_none_or(|running| running.missing > 0) {
             return None;

@@ -6,11 +6,9 @@ use crate::engine::{Core, Effects, LogEvent};
 #[derive(Default)]
 pub struct LeaderEvents {
     leader: Option<u64>,
-    /// The term of `leader`.
     term: u64,
     /// Whether this member has campaigned since there was last a leader.
     stands: bool,
-    /// Why the last leader was lost.
     why_lost: Option<&'static str>,
 }
 

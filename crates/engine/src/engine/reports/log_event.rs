@@ -13,22 +13,13 @@ use crate::request::Error;
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEvent {
     /// An alarm was raised or cleared.
-    Alarm {
-        alarm: pb::AlarmMember,
-        /// True if raised, false if cleared.
-        on: bool,
-    },
+    Alarm { alarm: pb::AlarmMember, on: bool },
     /// Another member's disk is full or has space again. Logged only on the leader.
     Disk { member: MemberLabel, is_full: bool },
     /// A checkpoint block is corrupt.
     Corrupt { fault: CorruptBlock },
     /// This member is transferring leadership because its disk is much slower than its peers'.
-    SlowDisk {
-        /// The new leader.
-        to: MemberLabel,
-        /// Whether a disk write has stalled.
-        is_stalled: bool,
-    },
+    SlowDisk { to: MemberLabel, is_stalled: bool },
     /// This member is campaigning because there is no leader.
     Election {
         term: u64,
@@ -67,7 +58,6 @@ pub enum MembershipChange {
     Promoted,
     /// It has caught up and is now a voter.
     Votes,
-    /// Its peer URLs changed.
     Updated {
         urls: Vec<String>,
     },
@@ -100,10 +90,8 @@ pub enum Step {
     Completed {
         took_ms: u64,
     },
-    /// The compaction was rejected.
     Failed {
         error: Error,
-        /// Delay until the next attempt.
         retry_ms: u64,
     },
 }

@@ -21,7 +21,6 @@ pub struct CoreStats {
     pub bytes_in_use: usize,
     /// Live keys.
     pub keys: usize,
-    /// The revision of the last compaction.
     pub compacted: Revision,
     /// Versions removed by compaction.
     pub collected: u64,

@@ -34,7 +34,6 @@ const SMALL_WRITE_BYTES: usize = 4096;
 pub struct Backpressure {
     /// `None` if there is no limit.
     bytes_per_s: Option<u64>,
-    /// The buckets for small and for large writes.
     shares: [TokenBucket; 2],
 }
 

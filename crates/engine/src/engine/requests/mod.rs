@@ -13,7 +13,7 @@
 //!
 //! ```text
 //! shard     requests and reads for one shard       writes         evaluates writes
-//! answers   pending replies                        backpressure   throttles writes during a checkpoint build
+//! replies   pending replies                        backpressure   throttles writes during a checkpoint build
 //! ```
 
 pub mod backpressure;
@@ -114,7 +114,6 @@ impl Engine {
         self.dispatch(id, request, fx);
     }
 
-    /// Starts a request that is waiting for a leader, if possible.
     fn start_if_possible(&mut self, id: RequestId, fx: &mut Effects) {
         if let Some(request) = self.forwarding.start(&mut self.core, id, fx) {
             self.dispatch(id, request, fx);
@@ -131,7 +130,6 @@ impl Engine {
         }
     }
 
-    /// Starts all requests that are waiting for a leader, if possible.
     pub(in crate::engine) fn start_waiting(&mut self, fx: &mut Effects) {
         let waiting: Vec<_> = self.core.replies.as_follower.keys().copied().collect();
         waiting.into_iter().for_each(|id| self.start_if_possible(id, fx));
@@ -251,7 +249,6 @@ impl Engine {
         }
     }
 
-    /// Starts as many throttled requests as the write limit allows.
     pub(in crate::engine) fn start_throttled(&mut self, fx: &mut Effects) {
         for _ in 0..STARTED_MAX {
             let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };

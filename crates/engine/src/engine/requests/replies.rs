@@ -35,7 +35,6 @@ pub fn is_forwarded(id: RequestId) -> bool {
 /// How the leader's core treats new requests.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Intake {
-    /// New requests are executed.
     #[default]
     Open,
     /// New requests are held back while earlier ones are still pending.
@@ -65,7 +64,6 @@ pub enum RequestStage {
     Runs,
 }
 
-/// A request forwarded by another member.
 struct ForwardedRequest {
     from: u64,
     requester: RemoteOrigin,
@@ -78,11 +76,9 @@ pub struct Replies {
     pub confirming: PendingConfirmations,
     /// Requests forwarded by other members. On a follower, these are only digest requests.
     forwarded: BTreeMap<RequestId, ForwardedRequest>,
-    /// The sum of [`ForwardedRequest::bytes`].
     forwarded_bytes: usize,
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
     pub intake: Intake,
-    /// The latest request from this core's clients.
     latest_request: RequestId,
 }
 
@@ -237,7 +233,6 @@ impl Replies {
         self.confirming = PendingConfirmations::default();
     }
 
-    /// Resets the state of the epoch that has ended.
     pub fn leave(&mut self) {
         self.intake = Intake::Open;
     }

@@ -36,9 +36,7 @@ pub struct ShardRequests {
     spent: usize,
 }
 
-/// A queued read of one shard.
 enum WaitingRead {
-    /// A client request.
     Request(Origin, LaneId, Request),
     /// A part of the given core's operation.
     Part(CoreId, PartRead),
@@ -58,7 +56,6 @@ impl ShardRequests {
         self.waiting.is_empty()
     }
 
-    /// Executes or queues a request for a local shard.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -73,7 +70,6 @@ impl ShardRequests {
         self.process(core, origin, lane, request, fx);
     }
 
-    /// Executes or queues a shard read for an operation on core `from`.
     pub fn receive_read(
         &mut self,
         core: &mut Core,

@@ -14,11 +14,9 @@ use crate::shard::{Outcome, Shard};
 /// Where some keys are, relative to a local shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyLocation {
-    /// The shard has all of them.
     Here,
     /// Some are still moving to the shard.
     Arriving,
-    /// Another shard owns some of them.
     Elsewhere,
 }
 
@@ -37,7 +35,6 @@ impl Core {
         }
     }
 
-    /// Locates the keys of `ranges` relative to the shard at `index`.
     pub fn locate(&self, index: usize, ranges: &[KeyRange]) -> KeyLocation {
         let state = &self.lanes[index];
         if state.is_receiving(ranges) {
@@ -153,7 +150,6 @@ fn is_readable(shard: &Shard, request: &Request) -> bool {
     }
 }
 
-/// All key ranges that a request touches.
 pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
     match request {
         Request::Put(put) => vec![KeyRange::single(&put.key)],
@@ -171,7 +167,6 @@ pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
     }
 }
 
-/// All leases to which a request attaches keys.
 pub fn leases_of(request: &Request) -> Vec<LeaseId> {
     match request {
         Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
@@ -180,7 +175,6 @@ pub fn leases_of(request: &Request) -> Vec<LeaseId> {
     }
 }
 
-/// Wraps a delete in a single-operation transaction.
 pub fn as_txn(delete: pb::DeleteRangeRequest) -> pb::TxnRequest {
     let op = pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
     pb::TxnRequest { success: vec![op], ..Default::default() }

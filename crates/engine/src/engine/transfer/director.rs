@@ -15,7 +15,6 @@ const MIN_TENURE_MS: u64 = 10_000;
 #[derive(Default)]
 pub struct LeaderTransfer {
     progress: Option<TransferProgress>,
-    /// When this member started serving as leader.
     leads_since_ms: u64,
 }
 
@@ -23,7 +22,6 @@ struct TransferProgress {
     /// The target, or `None` for the voter with the most entries.
     to: Option<u64>,
     deadline_ms: u64,
-    /// The number of cores that have drained.
     drained: u16,
 }
 
@@ -68,7 +66,6 @@ impl LeaderTransfer {
         core.want_turn();
     }
 
-    /// Counts a core that has drained.
     pub fn core_drained(&mut self, core: &mut Core) {
         if let Some(progress) = &mut self.progress {
             progress.drained += 1;

@@ -24,7 +24,6 @@ use crate::lane::Group;
 const SLOWER_TIMES: u64 = 4;
 const SLOWER_MS: u64 = 50;
 
-/// Minimum interval between two comparisons.
 const COMPARE_MS: u64 = 100;
 
 /// The disk counts as slow once recent slow entries outnumber the others by this many. A few slow
@@ -43,10 +42,8 @@ pub struct DiskComparison {
 
 /// A sampled entry that is logged but not yet durable locally.
 struct ComparedEntry {
-    /// Its lane's position in [`Core::lanes`].
     lane_index: usize,
     index: u64,
-    /// The turn in which it was logged.
     turn: u64,
     logged_ms: u64,
     /// How long a quorum of the other voters took.
@@ -110,7 +107,6 @@ impl DiskComparison {
         }
     }
 
-    /// Called when the epoch ends.
     pub fn leave(&mut self) {
         *self = DiskComparison::default();
     }

@@ -41,7 +41,6 @@ pub enum Message {
         term: u64,
         /// Whether no write has completed within an election timeout.
         is_stalled: bool,
-        /// The voters with faster disks.
         faster: Vec<u64>,
     },
     /// To the coordinator: these members lag far behind in the lanes of `core`, so they could not

@@ -25,12 +25,10 @@ impl StallDetector {
         StallDetector(vec![0; usize::from(core_count)])
     }
 
-    /// Records a core's load report.
     pub fn heard(&mut self, from: CoreId) {
         self.0[usize::from(from.0)] = 0;
     }
 
-    /// Whether any core has stalled.
     pub fn has_stalled_core(&self) -> bool {
         self.0.iter().any(|ticks| *ticks >= STALL_TICKS)
     }

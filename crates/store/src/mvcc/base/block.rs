@@ -287,7 +287,6 @@ impl<'a> BlockView<'a> {
         Some(VersionRef { key, value, create, modified, sub, version, lease })
     }
 
-    /// The latest version of key `k`.
     #[inline]
     pub(super) fn latest(&self, k: usize) -> Option<VersionRef<'a>> {
         self.version(k, self.first(k + 1).checked_sub(1)?)
@@ -306,7 +305,6 @@ impl<'a> BlockView<'a> {
         self.version(k, versions.start + above.checked_sub(1)?)
     }
 
-    /// The version of key `k` at exactly `position`.
     pub(super) fn version_at(&self, k: usize, position: Position) -> Option<VersionRef<'a>> {
         let mut versions = self.versions_of(k);
         while versions.start < versions.end {

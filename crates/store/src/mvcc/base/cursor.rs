@@ -15,7 +15,6 @@ pub struct Cursor<'a> {
     /// The block of the next key.
     block: usize,
     open: Option<CurrentBlock<'a>>,
-    /// Whether any block has been opened yet.
     started: bool,
     /// The first block after the range.
     end: usize,
@@ -24,7 +23,6 @@ pub struct Cursor<'a> {
 
 struct CurrentBlock<'a> {
     view: BlockView<'a>,
-    /// Index of the next key.
     next: usize,
     /// Index of the first key after the range.
     end: usize,
@@ -139,7 +137,6 @@ impl<'a> KeyRef<'a> {
         self.view.key(self.number)
     }
 
-    /// The number of versions.
     pub fn len(&self) -> usize {
         let own = self.view.versions_of(self.number).len();
         own + self.earlier().map(|block| self.base.blocks[block].versions as usize).sum::<usize>()

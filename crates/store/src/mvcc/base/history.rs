@@ -249,7 +249,6 @@ impl<'a> Iterator for ReadAhead<'a> {
 }
 
 impl Walk {
-    /// The index of the next version.
     fn current(&self, view: BlockView<'_>) -> Option<usize> {
         match self {
             Walk::Picked(picked) => picked.last().copied(),

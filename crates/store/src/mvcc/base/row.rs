@@ -9,11 +9,8 @@ use super::super::version::VersionRef;
 /// row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRef {
-    /// The file ID.
     pub file: u64,
-    /// Byte offset in the file.
     pub offset: u64,
-    /// Length in bytes.
     pub len: u32,
     /// CRC-32C of the block.
     pub crc: u32,
@@ -30,9 +27,7 @@ pub struct BlockRef {
     pub leased: u32,
     /// Key and value bytes of all versions. A key is counted once for each version.
     pub bytes: u64,
-    /// The lowest revision in the block.
     pub oldest: Revision,
-    /// The highest revision in the block.
     pub latest: Revision,
     /// The lowest compaction revision that would remove a version from the block; [`Revision::MAX`]
     /// if there is none.
@@ -51,11 +46,9 @@ impl BlockRef {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} at byte {offset} of file {file}: {why}")]
 pub struct CorruptBlock {
-    /// The file ID.
     pub file: u64,
     /// The block's index in key order.
     pub block: usize,
-    /// Byte offset of the block in the file.
     pub offset: u64,
     pub why: CorruptionKind,
 }
@@ -68,7 +61,6 @@ pub enum CorruptionKind {
     /// The file is shorter than the descriptor requires.
     #[error("it extends past the end of the file")]
     Truncated,
-    /// The descriptors are not in key order.
     #[error("its first key is out of order")]
     OutOfOrder,
     #[error("wrong checksum")]
@@ -82,7 +74,6 @@ pub enum CorruptionKind {
     /// The block is valid, but does not match its descriptor.
     #[error("its contents do not match the manifest")]
     Row,
-    /// An I/O error.
     #[error("the disk cannot read it")]
     Unreadable,
 }

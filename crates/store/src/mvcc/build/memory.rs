@@ -7,7 +7,6 @@ use super::Sink;
 /// A single in-memory file.
 #[derive(Debug)]
 pub struct MemorySink {
-    /// The file ID.
     pub file: u64,
     pub bytes: Vec<u8>,
 }

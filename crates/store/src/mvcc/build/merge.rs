@@ -10,7 +10,6 @@ use super::super::version::VersionRef;
 use super::{Builder, Sink};
 use crate::types::{KeyRange, Revision};
 
-/// Keys read from a layer per batch.
 const BATCH_KEYS: usize = 256;
 
 /// A sorted list of keys with their versions.
@@ -160,7 +159,6 @@ struct SortedMerge<'a, L: ?Sized> {
 struct SortedSource<'a, L: ?Sized> {
     layer: &'a L,
     batch: Vec<VersionRef<'a>>,
-    /// Index of the next version in the batch.
     at: usize,
 }
 

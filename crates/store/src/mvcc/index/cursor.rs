@@ -9,7 +9,6 @@ pub(in crate::mvcc) struct IndexCursor<'a> {
     above: Vec<(&'a Inner, usize)>,
     leaf: &'a Leaf,
     at: usize,
-    /// The end of the range in the leaf.
     to: usize,
     /// Entries before this one have been prefetched.
     prefetched_to: usize,

@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use super::super::slots::{SlotId, Slots};
 
-/// Maximum number of keys in a node.
 pub(super) const FANOUT: usize = 128;
 
 /// How many keys a scan prefetches: as many as a CPU can load in parallel, and few enough that a
@@ -90,7 +89,6 @@ impl NodeKeys {
         Err(low)
     }
 
-    /// The number of keys before `key`.
     pub(super) fn lower_bound(&self, key: &[u8], slots: &Slots) -> usize {
         self.find(key, slots).unwrap_or_else(|at| at)
     }
@@ -122,7 +120,6 @@ impl NodeKeys {
         }
     }
 
-    /// Replaces the key of entry `at`.
     pub(super) fn replace(&mut self, at: usize, slot: SlotId, slots: &Slots) {
         let key = slots.key(slot);
         self.shorten_prefix(key, slots);
@@ -178,7 +175,6 @@ impl NodeKeys {
     }
 }
 
-/// The length of the common prefix of two keys.
 pub(in crate::mvcc) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

@@ -13,7 +13,6 @@ use crate::sizes;
 /// A partially encoded revision. Its watcher always has a read in flight.
 #[derive(Debug)]
 pub(super) struct Assembly {
-    /// The watcher number.
     number: u64,
     response: LargeResponse,
 }

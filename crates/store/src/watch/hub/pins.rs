@@ -15,7 +15,6 @@ pub(super) type Pin = Arc<Revision>;
 /// cancel it.
 const PINNED_MS: u64 = 60_000;
 
-/// How often to check for expired pins.
 const CHECK_INTERVAL_MS: u64 = 1000;
 
 #[derive(Debug, Default)]
