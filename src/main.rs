@@ -47,14 +47,14 @@ fn run() -> ExitCode {
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
     match cored_config::read(arguments, environment, cored_os::cpus().len()) {
-        Ok((config, notes)) => {
+        Ok((config, notices)) => {
             node::prepare();
             start_housekeeping();
             if let Err(error) = logging::start(&config.log) {
                 print_stderr(&format!("cored: cannot open the log: {error}\n"));
                 return ExitCode::FAILURE;
             }
-            notes.iter().for_each(log_notice);
+            notices.iter().for_each(log_notice);
             let is_human_readable = logging::is_human_readable(&config.log);
             let silent = !config.log.outputs.iter().any(|output| output == "stderr");
             match node::run(config) {

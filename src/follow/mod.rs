@@ -2,10 +2,10 @@
 //! over from it.
 //!
 //! ```text
-//! copy       on first startup, seed the data directory from a snapshot of the source
+//! seed       on first startup, seed the data directory from a snapshot of the source
 //! follow     the leader watches all source keys and imports each revision under the same number;
 //!            users and roles are copied again when they change
-//! pass       every member proxies client calls to the source
+//! proxy      every member proxies client calls to the source
 //! take over  fence the source ─▶ import its last revision ─▶ compare hashes ─▶ serve
 //! ```
 //!

@@ -155,13 +155,13 @@ impl Replicator {
         let last = KnownRevision::number(self.revision.0);
         let mut feed = Revisions::after(Rc::clone(&self.source), last);
         self.poll_source().await?;
-        let mut look = Instant::now() + POLL_INTERVAL;
+        let mut next_poll = Instant::now() + POLL_INTERVAL;
         tracing::info!(revision = self.revision.0, "following the source");
         while self.follows {
             let revision = async { LoopEvent::Revision(feed.next().await) };
             let command = async { LoopEvent::Command(commands.recv().await) };
             let later = async {
-                sleep_until(look).await;
+                sleep_until(next_poll).await;
                 LoopEvent::Poll
             };
             match or(or(later, command), revision).await {
@@ -171,7 +171,7 @@ impl Replicator {
                     self.copy_users(false).await?;
                     // A former leader's fence may have reached the source late.
                     self.unfence().await?;
-                    look = Instant::now() + POLL_INTERVAL;
+                    next_poll = Instant::now() + POLL_INTERVAL;
                 }
                 // The operator has disconnected.
                 LoopEvent::Command(Some((_, response))) if response.is_closed() => {}

@@ -33,5 +33,5 @@ pub(super) async fn clear_after_repair(queue: Rc<RequestQueue>, background: Back
         }
         runtime::sleep(RETRY_INTERVAL).await;
     }
-    background.push(Job::ForgetRepair);
+    background.push(Job::ClearRepairMarker);
 }

@@ -90,6 +90,6 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
 /// published client URLs or its recorded directory ID.
 fn reject_known(list: &Configuration, own_id: u64) -> Result<(), Error> {
     let has_urls = |member: &pb::Member| member.id == own_id && !member.client_ur_ls.is_empty();
-    let took_part = list.marks.contains_key(&own_id) || list.members.iter().any(has_urls);
+    let took_part = list.directory_ids.contains_key(&own_id) || list.members.iter().any(has_urls);
     if took_part { Err(Error::AlreadyBootstrapped(own_id)) } else { Ok(()) }
 }

@@ -121,9 +121,9 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
                 waited_for.remove(&at);
                 if waited_for.is_empty() && !has_greeted {
                     has_greeted = true;
-                    say(&greeting(&members, path, options.data_dir.is_some()));
+                    print(&greeting(&members, path, options.data_dir.is_some()));
                 } else if has_greeted {
-                    say(&format!(
+                    print(&format!(
                         "{} serves again, process {}\n",
                         members[at].name,
                         members[at].process.id()
@@ -141,7 +141,7 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
                         let what = format!("{name} cannot start ({status}); see {}", log.display());
                         return Err(io::Error::other(what));
                     }
-                    say(&format!(
+                    print(&format!(
                         "{name} exited ({status}); restarting it in {} s\n",
                         RESTART_DELAY.as_secs()
                     ));
@@ -267,7 +267,7 @@ fn greeting(members: &[Member], path: &Path, is_persistent: bool) -> String {
     text + "ready to serve client requests; killed members are restarted, Ctrl-C stops all\n"
 }
 
-fn say(text: &str) {
+fn print(text: &str) {
     // Standard output may be closed.
     let _ = io::stdout().write_all(text.as_bytes());
 }

@@ -181,8 +181,8 @@ impl<M> Inbox<M> {
 
     fn wake(&self) {
         self.waker.wake();
-        // Pairs with the fence in `SocketWaiter::wait_for`: either the receiver sees the message, or the
-        // sender sees `listens`.
+        // Pairs with the fence in `SocketWaiter::wait_for`: either the receiver sees the message,
+        // or the sender sees `listens`.
         fence(Ordering::SeqCst);
         if self.listens.load(Ordering::SeqCst) {
             self.wakeup.wake();

@@ -3,19 +3,19 @@
 //! all parts of the server together.
 //!
 //! ```text
-//! run            the main thread: starts everything, then waits for signals and for cores to exit
-//! executor       a core's thread                   core        a core's drive loop
-//! mesh           messages between cores            shutdown    the stages of a graceful shutdown
-//! linger         blocks on a lone client's socket  wakeup      interrupts that wait
-//! watchdog       wakes executors that sleep while tasks are runnable
-//! stored         loads the checkpoint and logs     joining     copies the leader's checkpoint first
-//! bootstrap      the initial membership            discovery   finds it in DNS or another cluster
-//! listen         listening sockets, certificates   limits      resource limits
-//! io_methods     io_uring, or epoll and threads    failure     errors and exit codes
-//! comparison     corruption checks across members  alarms      raises and clears this member's alarms
-//! dev            a local development cluster       greeting    the startup banner on a terminal
-//! load           counts requests by key            profile     CPU profiles
-//! disk_watch     logs disk stalls                  following   starts a standby
+//! run               the main thread: starts everything, then waits for signals and for cores to exit
+//! executor          a core's thread                   core       a core's drive loop
+//! mesh              messages between cores            shutdown   the stages of a graceful shutdown
+//! linger            blocks on a lone client's socket  wakeup     interrupts that wait
+//! watchdog          wakes executors that sleep while tasks are runnable
+//! stored_state      loads the checkpoint and logs     join       copies the leader's checkpoint first
+//! bootstrap         the initial membership            discovery  finds it in DNS or another cluster
+//! listen            listening sockets, certificates   limits     resource limits
+//! io_methods        io_uring, or epoll and threads    failure    errors and exit codes
+//! corruption_check  corruption checks across members  alarms     raises and clears this member's alarms
+//! dev               a local development cluster       banner     the startup banner on a terminal
+//! load              counts requests by key            profile    CPU profiles
+//! disk_watch        logs disk stalls                  standby    starts a standby
 //! ```
 //!
 //! The data directory and its contents are handled by [`storage`](cored_disk).

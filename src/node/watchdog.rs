@@ -203,12 +203,12 @@ mod tests {
     #[test]
     fn cores_are_woken_for_several_checks_after_a_pause() {
         let mut pause_detector = PauseDetector::default();
-        let looks = |pause_detector: &mut PauseDetector, first_ms: u64| {
+        let checks = |pause_detector: &mut PauseDetector, first_ms: u64| {
             (0..20).filter(|n| pause_detector.check(first_ms + n * CHECK_INTERVAL_MS)).count()
         };
-        assert_eq!(looks(&mut pause_detector, 0), 0);
-        assert_eq!(looks(&mut pause_detector, 700), CHECKS_AFTER_PAUSE as usize);
-        assert_eq!(looks(&mut pause_detector, 700 + 20 * CHECK_INTERVAL_MS), 0);
+        assert_eq!(checks(&mut pause_detector, 0), 0);
+        assert_eq!(checks(&mut pause_detector, 700), CHECKS_AFTER_PAUSE as usize);
+        assert_eq!(checks(&mut pause_detector, 700 + 20 * CHECK_INTERVAL_MS), 0);
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub(crate) enum Job {
     /// Replace the corrupt checkpoint with the latest one from the given peer, at these URLs.
     Repair(u64, Vec<String>),
     /// Remove the repair marker, now that the `CORRUPT` alarm has been cleared.
-    ForgetRepair,
+    ClearRepairMarker,
 }
 
 /// Why the checkpoint was replaced with a peer's.
@@ -126,7 +126,7 @@ impl Background {
                         }
                         is_copying.store(false, Relaxed);
                     }
-                    Job::ForgetRepair => checkpoints.clear_repair_marker(),
+                    Job::ClearRepairMarker => checkpoints.clear_repair_marker(),
                     Job::Drop(layers) => {
                         drop(layers);
                         // All cores use the new image now, so files that only the old one needs can

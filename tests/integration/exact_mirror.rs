@@ -109,7 +109,7 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     assert!(text.contains("The other cluster has everything"), "{text}");
     assert_eq!(hash(&copy), hash(&source));
     assert_eq!(leases(&copy), leases(&source));
-    let rejected = source.http().put("a", "1").expect("a response").expect_err("refused");
+    let rejected = source.http().put("a", "1").expect("a response").expect_err("rejected");
     assert_eq!(rejected["message"], "etcdserver: corrupt cluster");
     let (revision, _) = hash(&copy);
     assert_eq!(copy.put("a", "1"), revision + 1);

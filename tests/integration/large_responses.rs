@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Answer;
+use pb::response_op::Response as OpResponse;
 use prost::Message;
 use serde_json::json;
 
@@ -153,7 +153,7 @@ fn a_transaction_of_large_ranges_uses_bounded_memory() {
     let reply = reply.expect("a response");
     assert_eq!(reply.responses.len(), 3);
     for response in reply.responses {
-        let Some(Answer::ResponseRange(range)) = response.response else { panic!("a range") };
+        let Some(OpResponse::ResponseRange(range)) = response.response else { panic!("a range") };
         assert_eq!((range.kvs.len(), range.count), (33_000, 33_000));
         assert_eq!(range.kvs[32_999].key, "txn/0032999");
     }

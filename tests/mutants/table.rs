@@ -24,8 +24,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the response to a failed compare is not gated",
         rule: "R1",
         file: "crates/engine/src/engine/requests/writes.rs",
-        replace: "(seen, Ok(Reply { revision: seen, body }))\n",
-        with: "(Revision::ZERO, Ok(Reply { revision: seen, body }))\n",
+        replace: "(seen, Ok(Reply { revision: seen, body }))",
+        with: "(Revision::ZERO, Ok(Reply { revision: seen, body }))",
     },
     Mutant {
         name: "the response to a failed cross-shard compare is not gated",
@@ -265,9 +265,9 @@ pub const MUTANTS: &[Mutant] = &[
         name: "acknowledgements are sent before events",
         rule: "R11",
         file: "crates/engine/src/engine/mod.rs",
-        replace: "self.continue_long_work(fx);",
+        replace: "self.continue_incremental_work(fx);",
         with: "self.core.events_sent(fx);
-        self.continue_long_work(fx);",
+        self.continue_incremental_work(fx);",
     },
     Mutant {
         name: "the watermark is loaded after the inbox is drained",

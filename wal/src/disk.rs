@@ -74,9 +74,9 @@ pub trait Disk {
     fn read(&mut self, segment: u64, offset_bytes: u64, buffer: &mut Buffer) -> io::Result<usize>;
 
     /// Reads a segment into `area`, calling `on_data` each time more data has arrived while further
-    /// reads are in flight. Stops when the area is full, the file ends, or `on_data` returns `false`.
-    /// Returns the number of bytes that the last call saw, and the area. `on_data` may have been
-    /// called even if this fails.
+    /// reads are in flight. Stops when the area is full, the file ends, or `on_data` returns
+    /// `false`. Returns the number of bytes that the last call saw, and the area. `on_data` may
+    /// have been called even if this fails.
     fn read_through(
         &mut self,
         segment: u64,

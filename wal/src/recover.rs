@@ -22,8 +22,8 @@
 //!   sampled. To hide a record, corruption would have to be that large and be followed by fewer
 //!   than 16 groups.
 //!
-//! **Why a discarded tail never reappears.** `RecoveredState::voids` lists all blocks after the end that
-//! contain their segment's tag. The log durably zeroes them before it accepts a record, and
+//! **Why a discarded tail never reappears.** `RecoveredState::voids` lists all blocks after the end
+//! that contain their segment's tag. The log durably zeroes them before it accepts a record, and
 //! continues at the next block. A power loss during zeroing leaves some of the same blocks behind.
 //! None of them continues the chain, so the next recovery reaches the same result.
 //!
@@ -166,11 +166,11 @@ pub(crate) fn recover<D: Disk>(
         let bytes = usize::try_from(header.segment_bytes).expect("at most 1 GiB");
         let next = area.take().map_or_else(|| Area::new(bytes), |area: Area| area.reuse(bytes));
         let mut ended = None;
-        let mut look = |arrived: &mut ReceivedPart<'_>| {
+        let mut on_data = |arrived: &mut ReceivedPart<'_>| {
             ended = reading.on_data(arrived, &mut chain, &mut tail, &mut found, visit);
             ended.is_none()
         };
-        let read = disk.read_through(header.segment, next, &mut look);
+        let read = disk.read_through(header.segment, next, &mut on_data);
         let (read, used) = read.map_err(|source| {
             Error::io("read", segment::file_name(options.log, header.segment), 0, source)
         })?;

@@ -209,7 +209,8 @@ impl ResponseBuilder<'_> {
         Ok(parts)
     }
 
-    /// Like [`ResponseBuilder::txn`], for one operation. Also returns its field key in `ResponseOp`.
+    /// Like [`ResponseBuilder::txn`], for one operation. Also returns its field key in
+    /// `ResponseOp`.
     async fn operation(
         &mut self,
         original: &Op,

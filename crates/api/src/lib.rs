@@ -10,7 +10,7 @@
 //! kv lease watch auth cluster maintenance lock election health   the services
 //! request_queue  passes requests to the engine     stream     messages of a streaming call
 //! guard          authenticates and authorizes      tokens     maps tokens to users
-//! check          stateless request validation      sessions   random tokens
+//! precheck       stateless request validation      sessions   random tokens
 //! quota          the storage quota                 jwt        signed tokens
 //! status         errors returned to clients        passwords  password hashing
 //! read_txn       read-only transactions            backup     Maintenance.Snapshot

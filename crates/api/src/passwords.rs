@@ -291,12 +291,12 @@ mod tests {
         assert!(passwords.waiting.lock().expect("unlocked").jobs.is_empty());
     }
 
-    /// Returns the addresses and users of `logins` in completion order.
-    fn order(logins: &[(&str, &str)]) -> Vec<String> {
+    /// Returns the addresses and users of `attempts` in completion order.
+    fn order(attempts: &[(&str, &str)]) -> Vec<String> {
         let passwords = Passwords::new(4);
         let cx = &mut Context::from_waker(Waker::noop());
         let mut waiting = Vec::new();
-        for (number, (from, user)) in logins.iter().enumerate() {
+        for (number, (from, user)) in attempts.iter().enumerate() {
             let (password, hash) = (vec![number as u8], passwords.dummy_hash(user));
             let authenticate = passwords.matches(user, client(from), password, hash);
             waiting.push((format!("{from} {user}"), Box::pin(authenticate)));
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn the_queue_is_fair_by_address_then_user_then_connection() {
-        let logins = [
+        let attempts = [
             ("[2001:db8::1]:1", "a"),
             ("[2001:db8::1]:1", "b"),
             ("[2001:db8::2]:1", "a"),
@@ -326,10 +326,10 @@ mod tests {
             ("10.0.0.1:2", "a"),
         ];
         let expected = [4, 0, 6, 1, 5, 3, 2].map(|at: usize| {
-            let (from, user) = logins[at];
+            let (from, user) = attempts[at];
             format!("{from} {user}")
         });
-        assert_eq!(order(&logins), expected);
+        assert_eq!(order(&attempts), expected);
     }
 
     #[test]

@@ -224,8 +224,9 @@ impl Api {
         }
     }
 
-    /// [`Api::or_permitted_at_source`] for the root role, the only one allowed to list users. If auth
-    /// is disabled here, the source decides: it may have enabled auth since its users were copied.
+    /// [`Api::or_permitted_at_source`] for the root role, the only one allowed to list users. If
+    /// auth is disabled here, the source decides: it may have enabled auth since its users were
+    /// copied.
     pub(super) async fn check_root_at_source(
         &self,
         caller: &Caller,

@@ -89,7 +89,7 @@ fn engine_errors_have_etcds_codes_and_messages() {
     }
 }
 
-/// Pins the messages of the errors from `check`, whose own tests only compare constants.
+/// Pins the messages of the errors from `precheck`, whose own tests only compare constants.
 #[test]
 fn validation_errors_have_etcds_codes_and_messages() {
     let invalid = [

@@ -25,9 +25,9 @@ pub enum Issuer {
 }
 
 impl Issuer {
-    /// Issues a token for a user who authenticated at `auth_revision`. Also returns a [`IssuedToken`] if
-    /// the token must be broadcast to the other members. Fails if tokens are disabled or there is
-    /// no private key.
+    /// Issues a token for a user who authenticated at `auth_revision`. Also returns a
+    /// [`IssuedToken`] if the token must be broadcast to the other members. Fails if tokens are
+    /// disabled or there is no private key.
     pub fn issue(
         &self,
         user: &str,
@@ -55,8 +55,8 @@ impl Issuer {
         }
     }
 
-    /// Waits for another member to send this token; see [`TokenArrival`]. Returns `None` if it is not
-    /// the kind of token that members broadcast.
+    /// Waits for another member to send this token; see [`TokenArrival`]. Returns `None` if it is
+    /// not the kind of token that members broadcast.
     pub(super) fn arrival<'a>(&'a self, token: &'a str) -> Option<TokenArrival<'a>> {
         match self {
             Issuer::Simple(sessions) => sessions.arrival(token),

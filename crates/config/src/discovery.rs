@@ -89,7 +89,7 @@ pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
     })))
 }
 
-pub(super) fn read(values: &Values, notes: &mut Vec<Notice>) -> Result<Option<Discovery>, Error> {
+pub(super) fn read(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<Discovery>, Error> {
     let text = |flag: &str| values.text(flag).to_owned();
     let (domain, endpoints, token) =
         (text("discovery-srv"), text("discovery-endpoints"), text("discovery-token"));
@@ -124,7 +124,7 @@ pub(super) fn read(values: &Values, notes: &mut Vec<Notice>) -> Result<Option<Di
     if skips_verification {
         let (text, key) = ("the certificate of the discovery service is not verified", "flag");
         let value = "--discovery-insecure-skip-tls-verify".to_owned();
-        notes.push(Notice { level: Level::Warn, text, key, value });
+        notices.push(Notice { level: Level::Warn, text, key, value });
     }
     let insecure = flag(values, "discovery-insecure-transport");
     Ok(Some(Discovery::Service(Box::new(Service {

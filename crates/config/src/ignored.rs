@@ -65,7 +65,7 @@ const UNRESTRICTING: &[&str] = &["certfile", "keyfile", "autotls", "sanverificat
 pub(super) fn check(
     settings: Vec<IgnoredSetting>,
     config: &Config,
-    notes: &mut Vec<Notice>,
+    notices: &mut Vec<Notice>,
 ) -> Result<(), Error> {
     for setting in settings {
         let (text, key) = setting.cause.message();
@@ -74,8 +74,8 @@ pub(super) fn check(
         }
         // Warn only once for all items of a list.
         let event = Notice { level: Level::Warn, text, key, value: setting.name };
-        if notes.last() != Some(&event) {
-            notes.push(event);
+        if notices.last() != Some(&event) {
+            notices.push(event);
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
 //! Reads flag values from the command line, environment or configuration file, and validates their
-//! syntax. `check` validates their meaning.
+//! syntax. `validate` validates their meaning.
 
 use std::collections::BTreeMap;
 
@@ -108,8 +108,8 @@ pub fn read(
     cpus: usize,
 ) -> Result<(Config, Vec<Notice>), EarlyExit> {
     let mut values = defaults();
-    let mut notes = Vec::new();
-    command_line(arguments, &mut values, &mut notes)?;
+    let mut notices = Vec::new();
+    command_line(arguments, &mut values, &mut notices)?;
     let environment: BTreeMap<String, String> = environment.into_iter().collect();
     let variable = || {
         let names = ["CORED_CONFIG_FILE", "ETCD_CONFIG_FILE"];
@@ -123,15 +123,15 @@ pub fn read(
         Some(path) => {
             let mut ignored = overridden_by_file(&values, environment);
             values = defaults();
-            ignored.extend(configuration_file(path, &mut values, &mut notes)?);
+            ignored.extend(configuration_file(path, &mut values, &mut notices)?);
             ignored
         }
-        None => variables(environment, &mut values, &mut notes)?,
+        None => variables(environment, &mut values, &mut notices)?,
     };
-    note_without_effect(&values, &mut notes);
-    let config = validate::config(&values, cpus, &mut notes)?;
-    ignored::check(ignored, &config, &mut notes)?;
-    Ok((config, notes))
+    note_without_effect(&values, &mut notices);
+    let config = validate::config(&values, cpus, &mut notices)?;
+    ignored::check(ignored, &config, &mut notices)?;
+    Ok((config, notices))
 }
 
 fn defaults() -> Values {
@@ -140,13 +140,13 @@ fn defaults() -> Values {
 }
 
 /// Adds a note for each no-effect flag that differs from its default.
-fn note_without_effect(values: &Values, notes: &mut Vec<Notice>) {
+fn note_without_effect(values: &Values, notices: &mut Vec<Notice>) {
     for flag in FLAGS.iter().filter(|flag| flag.support == Support::NoEffect) {
         let text = values.text(flag.name);
         if text.is_empty() || value::is_same(flag.form, text, flag.default) {
             continue;
         }
-        notes.push(Notice {
+        notices.push(Notice {
             // Most of these tune something cored lacks, but a user who enables tracing expects
             // traces.
             level: if flag.help == table::NO_TRACES { Level::Warn } else { Level::Info },
@@ -177,11 +177,11 @@ fn overridden_by_file(
 fn configuration_file(
     path: String,
     values: &mut Values,
-    notes: &mut Vec<Notice>,
+    notices: &mut Vec<Notice>,
 ) -> Result<Vec<IgnoredSetting>, Error> {
     let file::Content { settings, ignored } = file::read(&path)?;
     values.0.extend(settings.into_iter().map(|(flag, it)| (flag, (it.text, Source::File))));
-    notes.push(Notice {
+    notices.push(Notice {
         level: Level::Info,
         text: "loaded server configuration, other configuration command line flags and environment \
                variables will be ignored if provided",
@@ -194,9 +194,9 @@ fn configuration_file(
 fn command_line(
     arguments: impl IntoIterator<Item = String>,
     values: &mut Values,
-    notes: &mut Vec<Notice>,
+    notices: &mut Vec<Notice>,
 ) -> Result<(), EarlyExit> {
-    let matches = command().try_get_matches_from(to_clap_arguments(arguments, notes));
+    let matches = command().try_get_matches_from(to_clap_arguments(arguments, notices));
     let matches = matches.map_err(|error| to_go_error(&error))?;
     if matches.get_flag("help") {
         return Err(EarlyExit::Print(help()));
@@ -252,7 +252,7 @@ fn command() -> Command {
 /// first non-flag argument.
 fn to_clap_arguments(
     arguments: impl IntoIterator<Item = String>,
-    notes: &mut Vec<Notice>,
+    notices: &mut Vec<Notice>,
 ) -> Vec<String> {
     let mut read = Vec::new();
     let mut arguments = arguments.into_iter();
@@ -270,7 +270,7 @@ fn to_clap_arguments(
         };
         if OBSOLETE.contains(&name) {
             let (text, value) = ("flag is no longer supported and is ignored", format!("--{name}"));
-            notes.push(Notice { level: Level::Warn, text, key: "flag", value });
+            notices.push(Notice { level: Level::Warn, text, key: "flag", value });
             continue;
         }
         let flag = table::find(name);
@@ -332,7 +332,7 @@ fn usage(line: &str) -> EarlyExit {
 fn variables(
     environment: BTreeMap<String, String>,
     values: &mut Values,
-    notes: &mut Vec<Notice>,
+    notices: &mut Vec<Notice>,
 ) -> Result<Vec<IgnoredSetting>, Error> {
     let mut ignored = Vec::new();
     let is_old = |variable: &str| variable.starts_with("ETCD_EXPERIMENTAL_");
@@ -364,7 +364,7 @@ fn variables(
                 if let Err(reason) = value::check(flag.form, &value) {
                     return Err(Error::Variable { variable, value, reason });
                 }
-                notes.push(Notice {
+                notices.push(Notice {
                     level: Level::Info,
                     text: "recognized and used environment variable",
                     key: "variable",

@@ -1,5 +1,5 @@
 //! The table of all etcd and cored flags. It drives the command line, environment, configuration
-//! file and `--help`; `check` interprets the values.
+//! file and `--help`; `validate` interprets the values.
 
 use super::flag::{FOLLOW_READS, etcd, follow, no_effect, own};
 pub use super::flag::{Flag, Form, Support, find};

@@ -197,12 +197,12 @@ fn unknown_variables_only_warn() {
         ("ETCD_VERSION", "3.7"),
         ("HOME", "/"),
     ];
-    let (config, notes) = with(&["--name", "n"], &environment).expect("valid");
+    let (config, notices) = with(&["--name", "n"], &environment).expect("valid");
     assert_eq!(config.cores, 1);
-    let warned: Vec<_> = notes
+    let warned: Vec<_> = notices
         .iter()
-        .filter(|event| event.level == Level::Warn)
-        .map(|event| (event.text, event.value.as_str()))
+        .filter(|notice| notice.level == Level::Warn)
+        .map(|notice| (notice.text, notice.value.as_str()))
         .collect();
     let text = "unrecognized environment variable";
     assert_eq!(warned, [(text, "ETCD_CORES"), (text, "ETCD_FOO")]);
@@ -221,8 +221,8 @@ fn secrets_never_appear_in_messages() {
         for (flags, environment) in
             [(&flags[..], &environment[1..]), (&endpoint[..], &environment[..])]
         {
-            let (config, notes) = with(flags, environment).expect("valid");
-            assert!(!format!("{config:?} {notes:?}").contains(SECRET), "{config:?} {notes:?}");
+            let (config, notices) = with(flags, environment).expect("valid");
+            assert!(!format!("{config:?} {notices:?}").contains(SECRET), "{config:?} {notices:?}");
         }
         let wrong = [&flags[..], &["--election-timeout=x"]].concat();
         assert!(!format!("{:?}", with(&wrong, &environment)).contains(SECRET));
@@ -394,19 +394,20 @@ fn retention_accepts_hours_durations_or_revisions() {
 #[test]
 fn the_effective_quota_is_logged() {
     let noted = |bytes: &str| {
-        let (config, notes) = with(&["--name=n", "--quota-backend-bytes", bytes], &[]).expect("ok");
-        let notes = notes.into_iter().filter(|event| event.key == "quota-size-bytes");
-        (config.quota_bytes, notes.map(|event| (event.level, event.text)).collect::<Vec<_>>())
+        let (config, notices) =
+            with(&["--name=n", "--quota-backend-bytes", bytes], &[]).expect("ok");
+        let notices = notices.into_iter().filter(|notice| notice.key == "quota-size-bytes");
+        (config.quota_bytes, notices.map(|notice| (notice.level, notice.text)).collect::<Vec<_>>())
     };
     let info = |text| (Level::Info, text);
     let default = info("enabled backend quota with default value");
     assert_eq!(noted("0"), (2 << 30, vec![default]));
     assert_eq!(noted("-1"), (-1, vec![info("disabled backend quota")]));
     assert_eq!(noted("8589934592"), (8 << 30, vec![info("enabled backend quota")]));
-    let (bytes, notes) = noted("8589934593");
+    let (bytes, notices) = noted("8589934593");
     assert_eq!(bytes, (8 << 30) + 1);
     let warning = (Level::Warn, "quota exceeds the maximum value");
-    assert_eq!(notes, [warning, info("enabled backend quota")]);
+    assert_eq!(notices, [warning, info("enabled backend quota")]);
 }
 
 #[test]

@@ -51,7 +51,7 @@ const BCRYPT_COST: u32 = 10;
 pub(super) fn config(
     values: &Values,
     cpus: usize,
-    notes: &mut Vec<Notice>,
+    notices: &mut Vec<Notice>,
 ) -> Result<Config, Error> {
     let name = values.text("name").to_owned();
     let data_dir = PathBuf::from(text_or_default(values, "data-dir").replace("${name}", &name));
@@ -92,11 +92,13 @@ pub(super) fn config(
     {
         return Err(Error::PeerCertificate(url.to_string().replace("https://", "")));
     }
-    listen_peer_urls.iter().for_each(|url| warn_of_unused(&peer_tls, url, &UNUSED_BY_PEERS, notes));
-    client_urls().for_each(|url| warn_of_unused(&client_tls, url, &UNUSED_BY_CLIENTS, notes));
-    warn(values, initial_cluster.len(), notes);
-    let quota_bytes = quota(values, notes);
-    let max_request_bytes = max_request_bytes(values, notes);
+    listen_peer_urls
+        .iter()
+        .for_each(|url| warn_of_unused(&peer_tls, url, &UNUSED_BY_PEERS, notices));
+    client_urls().for_each(|url| warn_of_unused(&client_tls, url, &UNUSED_BY_CLIENTS, notices));
+    warn(values, initial_cluster.len(), notices);
+    let quota_bytes = quota(values, notices);
+    let max_request_bytes = max_request_bytes(values, notices);
     let max_txn_ops = count(values, "max-txn-ops");
     let streams = match count(values, "max-concurrent-streams") {
         0 => u32::MAX.into(),
@@ -131,7 +133,7 @@ pub(super) fn config(
         cors: parse_allowlist(values.text("cors")),
         host_whitelist: parse_allowlist(values.text("host-whitelist")),
         initial_cluster,
-        discovery: discovery::read(values, notes)?,
+        discovery: discovery::read(values, notices)?,
         follow: discovery::source(values)?,
         follow_reads_locally: values.text("follow-reads") == "local",
         joins: values.text("initial-cluster-state") == "existing",
@@ -141,7 +143,7 @@ pub(super) fn config(
         max_txn_ops: usize::try_from(max_txn_ops).unwrap_or(usize::MAX),
         max_concurrent_streams: u32::try_from(streams).expect("just limited"),
         quota_bytes,
-        auto_compaction: auto_compaction(values, notes)?,
+        auto_compaction: auto_compaction(values, notices)?,
         heartbeat,
         election,
         // grpc-go's default, which etcd inherits.
@@ -173,7 +175,7 @@ pub(super) fn config(
             0 => AUTH_TOKEN_TTL,
             seconds => Duration::from_secs(seconds),
         },
-        bcrypt_cost: bcrypt_cost(values, notes),
+        bcrypt_cost: bcrypt_cost(values, notices),
         metrics_extensive: values.text("metrics") == "extensive",
         log,
         cores: u16::try_from(cores).expect("at most the CPUs"),
@@ -191,20 +193,20 @@ pub(super) fn config(
 }
 
 /// Returns the quota, and adds the notes that etcd logs about it at startup.
-fn quota(values: &Values, notes: &mut Vec<Notice>) -> i64 {
+fn quota(values: &Values, notices: &mut Vec<Notice>) -> i64 {
     let configured = value::number(values.text("quota-backend-bytes")).unwrap_or(0);
     let bytes = if configured == 0 { QUOTA_DEFAULT_BYTES } else { configured };
-    let mut note = |level, text| {
-        notes.push(Notice { level, text, key: "quota-size-bytes", value: bytes.to_string() });
+    let mut notify = |level, text| {
+        notices.push(Notice { level, text, key: "quota-size-bytes", value: bytes.to_string() });
     };
     match configured {
-        ..0 => note(Level::Info, "disabled backend quota"),
-        0 => note(Level::Info, "enabled backend quota with default value"),
+        ..0 => notify(Level::Info, "disabled backend quota"),
+        0 => notify(Level::Info, "enabled backend quota with default value"),
         _ => {
             if bytes > QUOTA_RECOMMENDED_MAX_BYTES {
-                note(Level::Warn, "quota exceeds the maximum value");
+                notify(Level::Warn, "quota exceeds the maximum value");
             }
-            note(Level::Info, "enabled backend quota");
+            notify(Level::Info, "enabled backend quota");
         }
     }
     bytes
@@ -266,21 +268,21 @@ fn auth_token(text: &str) -> Result<AuthToken, Error> {
 }
 
 /// As in etcd, an invalid cost is replaced by the default, with a warning.
-fn bcrypt_cost(values: &Values, notes: &mut Vec<Notice>) -> u32 {
+fn bcrypt_cost(values: &Values, notices: &mut Vec<Notice>) -> u32 {
     let cost = count(values, "bcrypt-cost");
     if let Some(cost) = u32::try_from(cost).ok().filter(|cost| BCRYPT_COSTS.contains(cost)) {
         return cost;
     }
     let text = "use default bcrypt cost instead of the invalid given cost";
     let (key, value) = ("given-cost", cost.to_string());
-    notes.push(Notice { level: Level::Warn, text, key, value });
+    notices.push(Notice { level: Level::Warn, text, key, value });
     BCRYPT_COST
 }
 
 /// A plain number means hours or revisions; anything else is a duration. In `revision` mode, etcd
 /// treats a duration's nanoseconds as a revision count. Nobody intends that, but it loses no data,
 /// so it only gets a warning.
-fn auto_compaction(values: &Values, notes: &mut Vec<Notice>) -> Result<Option<Retention>, Error> {
+fn auto_compaction(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<Retention>, Error> {
     let text = text_or_default(values, "auto-compaction-retention");
     let invalid = || Error::CompactionRetention(text.to_owned());
     let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
@@ -300,7 +302,7 @@ fn auto_compaction(values: &Values, notes: &mut Vec<Notice>) -> Result<Option<Re
             if number.is_none() && revisions > 0 {
                 let text = "the retention is a duration, but the mode is revision: its nanoseconds count as revisions";
                 let (key, value) = ("revisions", revisions.to_string());
-                notes.push(Notice { level: Level::Warn, text, key, value });
+                notices.push(Notice { level: Level::Warn, text, key, value });
             }
             Ok((revisions > 0).then_some(Retention::Revisions(revisions)))
         }
@@ -353,10 +355,10 @@ const UNUSED_BY_PEERS: UnusedTlsWarnings = UnusedTlsWarnings {
     auth: "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL",
 };
 
-fn warn_of_unused(tls: &Tls, url: &Url, unused: &UnusedTlsWarnings, notes: &mut Vec<Notice>) {
+fn warn_of_unused(tls: &Tls, url: &Url, unused: &UnusedTlsWarnings, notices: &mut Vec<Notice>) {
     let flags = [(tls.pair.is_some(), unused.files), (tls.client_cert_auth, unused.auth)];
     for (_, text) in flags.into_iter().filter(|(is_given, _)| *is_given && !url.is_secure()) {
-        notes.push(Notice { level: Level::Warn, text, key: unused.key, value: url.to_string() });
+        notices.push(Notice { level: Level::Warn, text, key: unused.key, value: url.to_string() });
     }
 }
 
@@ -394,9 +396,9 @@ pub(super) fn members(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
     Ok(members.into_iter().collect())
 }
 
-fn warn(values: &Values, members: usize, notes: &mut Vec<Notice>) {
+fn warn(values: &Values, members: usize, notices: &mut Vec<Notice>) {
     if values.text("name") == "default" {
-        notes.push(Notice {
+        notices.push(Notice {
             // This matters only in a cluster, where two members could share the name.
             level: if members > 1 { Level::Warn } else { Level::Info },
             text: "it isn't recommended to use default name, please set a value for --name",
@@ -405,7 +407,7 @@ fn warn(values: &Values, members: usize, notes: &mut Vec<Notice>) {
         });
     }
     let mut warn = |text, key, value: &str| {
-        notes.push(Notice { level: Level::Warn, text, key, value: value.to_owned() });
+        notices.push(Notice { level: Level::Warn, text, key, value: value.to_owned() });
     };
     if !matches!(values.text("metrics"), "basic" | "extensive") {
         warn("unknown value, showing basic metrics", "metrics", values.text("metrics"));
@@ -468,10 +470,10 @@ fn within(values: &Values, flag: &'static str, min: u64, max: u64) -> Result<u64
 }
 
 /// Clamps `--max-request-bytes` instead of rejecting it, because etcd accepts any value.
-fn max_request_bytes(values: &Values, notes: &mut Vec<Notice>) -> usize {
+fn max_request_bytes(values: &Values, notices: &mut Vec<Notice>) -> usize {
     let key = "max-request-bytes";
     let mut warn = |text| {
-        notes.push(Notice { level: Level::Warn, text, key, value: values.text(key).to_owned() });
+        notices.push(Notice { level: Level::Warn, text, key, value: values.text(key).to_owned() });
     };
     let bytes = count(values, key);
     if bytes > REQUEST_BYTES_RECOMMENDED_MAX {

@@ -56,7 +56,8 @@ const FILE_BYTES: u64 = 64 << 20;
 const CHANGES_BYTES: u64 = 1 << 30;
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in [`restore_point`].
+/// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in
+/// [`restore_point`].
 const LEASE_LOOKUPS_MAX: usize = 1000;
 /// Maximum size of the set that prevents repeated lease lookups.
 const LEASES_KNOWN_MAX: usize = 100_000;

@@ -52,8 +52,8 @@ impl Image for Map {
 }
 
 impl BackupFile {
-    /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotABackup`] if
-    /// it is not a backup.
+    /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotABackup`]
+    /// if it is not a backup.
     pub fn open(path: &Path) -> Result<BackupFile, Failure> {
         let map = || -> io::Result<Map> {
             let file = File::open(path)?;

@@ -5,17 +5,17 @@
 //! server's API layer, transport or drive loop.
 //!
 //! ```text
-//! args, flags          the command line
-//! print, human         output in etcdctl's formats, and human-readable output
-//! kv, txn, watch       key commands; pages and history read large ranges and old versions
-//! lease, lock          commands that hold a lease
+//! args, flags        the command line
+//! print, readable    output in etcdctl's formats, and human-readable output
+//! kv, txn, watch     key commands; paging and history read large ranges and old versions
+//! lease, lock        commands that hold a lease
 //! member, endpoint, cluster, users, mirror, check
-//! load, top, report    diagnostics
-//! follow               standby status and takeover
-//! archive              continuous backup
-//! snapshot             backup commands; only save needs a running member
-//!   save, status, restore, verify
-//!   file               shared handling of backup files
+//! load, top, report  diagnostics
+//! follow             standby status and takeover
+//! archive            continuous backup
+//! snapshot           backup commands; only save needs a running member
+//!                    save, status, restore, verify
+//!                    file  shared handling of backup files
 //! ```
 
 mod failure;

@@ -240,16 +240,16 @@ impl DataDirectory {
     /// membership version.
     pub fn force_new_cluster(&mut self, own: &pb::Member, version: u64) -> Result<(), Error> {
         let own = pb::Member { is_learner: false, client_ur_ls: Vec::new(), ..own.clone() };
-        let marks = [(own.id, self.identity.directory_id)].into();
+        let directory_ids = [(own.id, self.identity.directory_id)].into();
         let (members, joining) = (vec![own], Vec::new());
         // The old members ignore their removal, because this membership has a new incarnation ID.
         self.identity.configuration =
-            Configuration { version, members, joining, marks, incarnation: random() };
+            Configuration { version, members, joining, directory_ids, incarnation: random() };
         self.write()
     }
 
-    /// Returns the membership from [`DataDirectory::force_new_cluster`] if it is not in the logs yet.
-    /// `logged` is the latest membership in the logs.
+    /// Returns the membership from [`DataDirectory::force_new_cluster`] if it is not in the logs
+    /// yet. `logged` is the latest membership in the logs.
     pub fn unlogged_forced_membership(
         &self,
         logged: Option<&Configuration>,
@@ -431,7 +431,8 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
     let version = line("configuration").map_or(Some(0), |version| version.parse().ok())?;
     let (member, directory_id) = (hex("member").filter(|member| *member != 0)?, hex("mark")?);
     let incarnation = if line("birth").is_some() { hex("birth")? } else { 0 };
-    let marks = if incarnation == 0 { BTreeMap::new() } else { [(member, directory_id)].into() };
+    let directory_ids =
+        if incarnation == 0 { BTreeMap::new() } else { [(member, directory_id)].into() };
     Some(Identity {
         cluster: hex("cluster")?,
         member,
@@ -440,7 +441,7 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
         logs: line("logs")?.parse().ok()?,
         checkpoint: line("checkpoint").is_some(),
         name: line("name")?,
-        configuration: Configuration { version, members, joining, marks, incarnation },
+        configuration: Configuration { version, members, joining, directory_ids, incarnation },
     })
 }
 
@@ -450,7 +451,7 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
     let Members { cluster_id, own_id, mut configuration, .. } = members;
     // This member has no cluster data yet. The directory IDs arrive with the next membership in its
     // log.
-    (configuration.marks, configuration.incarnation) = (BTreeMap::new(), 0);
+    (configuration.directory_ids, configuration.incarnation) = (BTreeMap::new(), 0);
     if let Some((requested, found)) =
         config.lanes.zip(joined).filter(|(requested, found)| requested != found)
     {

@@ -257,8 +257,8 @@ impl State {
         released
     }
 
-    /// Runs every [`POLL_INTERVAL`] while a reserve is missing: tries to recreate it, and checks whether the
-    /// disk is still full.
+    /// Runs every [`POLL_INTERVAL`] while a reserve is missing: tries to recreate it, and checks
+    /// whether the disk is still full.
     fn poll(&self) {
         // Allocation can fail although space is reported as free, for example because of user
         // quotas.

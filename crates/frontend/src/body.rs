@@ -1,6 +1,6 @@
 //! Response bodies: empty, a single buffer, one framed message with trailers, a large response
-//! ([`Long`]), or a stream ([`Relay`]). This module knows gRPC's framing, but not the messages
-//! inside.
+//! ([`ChunkedBody`]), or a stream ([`Relay`]). This module knows gRPC's framing, but not the
+//! messages inside.
 
 use std::cell::RefCell;
 use std::pin::Pin;

@@ -51,8 +51,8 @@ impl ChunkedBody {
         ChunkedBody::new(response, Format::Json(json), call)
     }
 
-    /// Sends a bare value. `response` has no more rows, but keeps its memory reserved until `value` is
-    /// sent.
+    /// Sends a bare value. `response` has no more rows, but keeps its memory reserved until `value`
+    /// is sent.
     pub(super) fn value(response: LargeResponse, value: Bytes, call: Call) -> ChunkedBody {
         ChunkedBody::new(response, Format::Value(Some(value)), call)
     }

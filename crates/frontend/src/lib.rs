@@ -9,19 +9,19 @@
 //! **It must not know** about the engine or the data directory.
 //!
 //! ```text
-//! listener    a listening socket
-//! listen      accepts connections and assigns them to cores
-//! open        limits the number of connections
-//! connection  protocol detection, HTTP/1.1     http2      HTTP/2
-//! socket      a buffered socket                clock      timers
-//! route       picks gRPC, gateway or endpoint  access     allowed hosts and origins
-//! grpc        frames, metadata and status      deadline   call timeouts
-//! gzip        compression                      site       detects cross-site requests
-//! raw         single keys over plain HTTP      websocket  JSON streams for browsers
-//! json        the JSON gateway                 endpoints  /health /version /metrics …
-//! body        response bodies                  relay      the body of a streaming call
-//! chunked     the body of a large response     budget     bounds partially received requests
-//! stop        closes connections on shutdown
+//! listener          a listening socket
+//! listen            accepts connections and assigns them to cores
+//! connection_limit  limits the number of connections
+//! connection        protocol detection, HTTP/1.1     http2       HTTP/2
+//! socket            a buffered socket                clock       timers
+//! route             picks gRPC, gateway or endpoint  access      allowed hosts and origins
+//! grpc              frames, metadata and status      deadline    call timeouts
+//! gzip              compression                      cross_site  detects cross-site requests
+//! raw               single keys over plain HTTP      websocket   JSON streams for browsers
+//! json              the JSON gateway                 endpoints   /health /version /metrics …
+//! body              response bodies                  relay       the body of a streaming call
+//! chunked           the body of a large response     budget      bounds partially received requests
+//! shutdown          closes connections on shutdown
 //! ```
 
 mod access;

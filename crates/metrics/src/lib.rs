@@ -5,7 +5,7 @@
 //! **Invariant.** Metrics never influence what a member stores or returns. **It must not know**
 //! about the engine or the network: they report to it.
 //!
-//! [`hot`] and [`slow`] track the busiest keys and the slowest requests.
+//! [`hot_keys`] and [`slow_requests`] track the busiest keys and the slowest requests.
 
 mod clients;
 mod histogram;

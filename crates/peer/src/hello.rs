@@ -17,8 +17,8 @@
 //!                          the connecting member sends 0
 //!     49     3  list       sender's membership version, at most 2^24 - 1
 //!     52     4  crc32c     over bytes 0..52 and 56..72
-//!     56     8  mark       sender's directory ID
-//!     64     8  birth      incarnation ID of the sender's cluster, or 0 if the sender has no data yet
+//!     56     8  directory  sender's directory ID
+//!     64     8  incarnation of the sender's cluster, or 0 if the sender has no data yet
 //! ```
 //!
 //! The connecting member sends its hello first, and the accepting member replies with its own. The
@@ -81,7 +81,7 @@ pub enum Rejection {
     #[error(
         "the two members have data of different clusters with the same name: a majority of one lost their disks and started over, or a member was started with --force-new-cluster. Decide which data is right, and replace the members of the other cluster"
     )]
-    OtherBirth = 6,
+    OtherIncarnation = 6,
     #[error(
         "the connecting member previously used a different data directory, and its vote could lose data that was acknowledged there. If that directory is lost, remove the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`, then start it with an empty data directory and --initial-cluster-state existing"
     )]
@@ -95,7 +95,7 @@ pub enum Rejection {
 impl From<IdentityError> for Rejection {
     fn from(unfit: IdentityError) -> Rejection {
         match unfit {
-            IdentityError::OtherIncarnation => Rejection::OtherBirth,
+            IdentityError::OtherIncarnation => Rejection::OtherIncarnation,
             IdentityError::Replaced => Rejection::Replaced,
             IdentityError::Unlisted => Rejection::Unlisted,
         }
@@ -108,7 +108,7 @@ const REJECTIONS: [Rejection; 8] = [
     Rejection::WrongMember,
     Rejection::UnknownMember,
     Rejection::Lanes,
-    Rejection::OtherBirth,
+    Rejection::OtherIncarnation,
     Rejection::Replaced,
     Rejection::Unlisted,
 ];
@@ -296,10 +296,14 @@ mod tests {
         let other = Hello { from: 8, to: 7, ..OWN };
         let members = [7, 8].map(|id| pb::Member { id, ..Default::default() });
         let (members, data_identity) = (members.into(), [(8, 70)].into());
-        let list =
-            Configuration { members, marks: data_identity, incarnation: 60, ..Default::default() };
+        let list = Configuration {
+            members,
+            directory_ids: data_identity,
+            incarnation: 60,
+            ..Default::default()
+        };
         let checked = |theirs: Hello| OWN.check(&theirs, &list);
-        let marked =
+        let with_ids =
             |own, incarnation| Hello { data_identity: DataIdentity { own, incarnation }, ..other };
         assert_eq!(checked(other), Ok(()));
         for (theirs, rejection) in [
@@ -310,8 +314,8 @@ mod tests {
             (Hello { from: 7, ..other }, Rejection::UnknownMember),
             (Hello { from: 9, ..other }, Rejection::UnknownMember),
             (Hello { lanes: 3, ..other }, Rejection::Lanes),
-            (marked(70, 61), Rejection::OtherBirth),
-            (marked(71, 0), Rejection::Replaced),
+            (with_ids(70, 61), Rejection::OtherIncarnation),
+            (with_ids(71, 0), Rejection::Replaced),
         ] {
             assert_eq!(checked(theirs), Err(rejection));
             let response = Hello { verdict: rejection as u8, ..OWN };

@@ -14,7 +14,7 @@
 //! hello                the handshake: identities and cluster checks
 //! socket               socket options, TLS, and the hello exchange
 //! connect, listen      threads that dial and accept connections
-//! served               limits the connections that occupy a thread
+//! connection_limit     limits the connections that occupy a thread
 //! join                 fetches the membership when joining a cluster
 //! checkpoint           copies another member's checkpoint
 //! member_list          the membership, shared with these threads

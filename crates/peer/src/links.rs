@@ -233,7 +233,9 @@ impl Links {
                 Event::Members(member, configuration) => {
                     visit(Input::Peer(member, PeerMessage::Members(configuration)));
                 }
-                Event::DirectoryId(member, mark) => visit(Input::DirectoryId { member, mark }),
+                Event::DirectoryId(member, directory_id) => {
+                    visit(Input::DirectoryId { member, directory_id })
+                }
                 Event::Release(member, release) => visit(Input::Release { member, release }),
                 Event::Replaced(by) => self.rejected_by = Some(by),
                 Event::Disconnected(member) => {

@@ -141,7 +141,7 @@ impl MemberList {
         if checked.is_ok() {
             events.push(0, Event::Release(theirs.from, Release::from_number(theirs.latest)));
         }
-        let is_new = !self.get().marks.contains_key(&theirs.from);
+        let is_new = !self.get().directory_ids.contains_key(&theirs.from);
         if is_new && matches!(checked, Ok(()) | Err(Rejection::Unlisted)) {
             events.push(0, Event::DirectoryId(theirs.from, theirs.data_identity.own));
         }

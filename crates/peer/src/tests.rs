@@ -136,7 +136,7 @@ fn run(test: impl Future<Output = ()>) {
     runtime::run(driver(), None, Duration::ZERO, test).expect("an executor");
 }
 
-fn ask_entries(term: u64) -> PeerMessage {
+fn fetch_entries(term: u64) -> PeerMessage {
     let last = Cut { index: 3, term: 1 };
     PeerMessage::FetchEntries { lane: LaneId(1), term, commit: 2, last }
 }
@@ -175,14 +175,17 @@ async fn pair(cores: u16) -> (TestMember, TestMember) {
 /// Sends many messages one way and one back, and checks that each arrives once and in order.
 async fn talk(one: &mut TestMember, two: &mut TestMember) {
     for term in 0..300 {
-        one.send(0, 2, [ask_entries(term), forward(term)]);
+        one.send(0, 2, [fetch_entries(term), forward(term)]);
     }
     two.send(0, 1, [forward(9)]);
     until([&mut *one, &mut *two], |[one, two]| {
         two.messages(0).len() == 600 && one.messages(0).len() == 1
     })
     .await;
-    assert_eq!(two.messages(0), formatted(1, (0..300).flat_map(|n| [ask_entries(n), forward(n)])));
+    assert_eq!(
+        two.messages(0),
+        formatted(1, (0..300).flat_map(|n| [fetch_entries(n), forward(n)]))
+    );
     assert_eq!(one.messages(0), formatted(2, [forward(9)]));
 }
 
@@ -192,7 +195,7 @@ fn messages_arrive_once_whole_and_in_order() {
         let (mut one, mut two) = pair(2).await;
         talk(&mut one, &mut two).await;
         assert_eq!(one.messages(1), formatted(2, []), "core 0 sends to core 0");
-        one.send(1, 2, [ask_entries(1)]);
+        one.send(1, 2, [fetch_entries(1)]);
         until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 601).await;
         one.links[0].tick();
         one.send(0, 2, []);
@@ -256,7 +259,7 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
         drop(two);
         until([&mut one], |[one]| one.has_lost(2) && !one.is_connected()).await;
         // Without a connection, the request fails and the other message is dropped.
-        one.send(0, 2, [ask_entries(1), forward(1)]);
+        one.send(0, 2, [fetch_entries(1), forward(1)]);
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
         let PeerMessage::Forward { requester, .. } = forward(1) else { unreachable!() };
         let reply = Err(Error::NoLeader);
@@ -288,7 +291,7 @@ fn an_added_member_is_accepted_and_a_removed_one_is_not_redialed() {
         .await;
         all.members.truncate(1);
         one.links[0].configure(&all);
-        one.send(1, 2, [ask_entries(1)]);
+        one.send(1, 2, [fetch_entries(1)]);
         until([&mut one, &mut two], |[_, two]| !two.messages(0).is_empty()).await;
         drop(two);
         until([&mut one], |[one]| one.has_lost(2) && !one.is_connected()).await;
@@ -380,7 +383,7 @@ fn members_of_different_clusters_do_not_connect() {
 fn framed() -> Vec<u8> {
     let mut out = Vec::new();
     let at = frame::begin(&mut out);
-    codec::encode(&mut out, &ask_entries(1), Release::OWN);
+    codec::encode(&mut out, &fetch_entries(1), Release::OWN);
     frame::end(&mut out, at);
     out
 }
@@ -431,16 +434,16 @@ fn an_invalid_message_closes_only_the_connection() {
             [PeerMessage::Frontier(short), PeerMessage::Forward { requester, request: put }]
         {
             connected(&mut one, &mut two).await;
-            one.send(0, 2, [ask_entries(1), wrong, ask_entries(2)]);
+            one.send(0, 2, [fetch_entries(1), wrong, fetch_entries(2)]);
             until([&mut one, &mut two], |[_, two]| two.has_lost(1)).await;
-            assert_eq!(two.messages(0), formatted(1, [ask_entries(1)]));
+            assert_eq!(two.messages(0), formatted(1, [fetch_entries(1)]));
             two.heard[0].clear();
             // It reconnects.
             until([&mut one, &mut two], |[one, _]| one.has_lost(2)).await;
             one.heard[0].clear();
         }
         connected(&mut one, &mut two).await;
-        one.send(0, 2, [ask_entries(3)]);
+        one.send(0, 2, [fetch_entries(3)]);
         until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 1).await;
     });
 }
@@ -500,9 +503,9 @@ fn memory_is_bounded_for_an_unreachable_peer() {
             let put = pb::PutRequest { value: vec![7; 1 << 20].into(), ..Default::default() };
             PeerMessage::Forward { requester, request: Request::Put(put) }
         };
-        one.send(0, 2, (0..20).map(large).chain([responded(1, 10), ask_entries(1)]));
+        one.send(0, 2, (0..20).map(large).chain([responded(1, 10), fetch_entries(1)]));
         let rejected = |one: &TestMember, error| {
-            let text = format!("answer: Err({error:?})");
+            let text = format!("reply: Err({error:?})");
             one.messages(0).iter().filter(|message| message.contains(&text)).count()
         };
         // The rest are returned when the connection attempt fails.
@@ -516,13 +519,13 @@ fn memory_is_bounded_for_an_unreachable_peer() {
 fn an_oversized_response_becomes_an_error() {
     run(async {
         let (mut one, mut two) = pair(1).await;
-        one.send(0, 2, [responded(1, RESPONSE_BYTES_MAX), ask_entries(1)]);
+        one.send(0, 2, [responded(1, RESPONSE_BYTES_MAX), fetch_entries(1)]);
         until([&mut one, &mut two], |[_, two]| two.messages(0).len() == 2).await;
         let PeerMessage::Reply { requester, .. } = responded(1, 0) else { unreachable!() };
         let reply = Err(txn::TxnError::ResponseTooLarge.into());
         assert_eq!(
             two.messages(0),
-            formatted(1, [PeerMessage::Reply { requester, reply }, ask_entries(1)])
+            formatted(1, [PeerMessage::Reply { requester, reply }, fetch_entries(1)])
         );
     });
 }

@@ -5,9 +5,9 @@
 //! executors, sockets or real files; it runs the server's engine with `Limits::SMALL`.
 //!
 //! A seed determines every choice (which core runs next, which write completes, when the power
-//! fails), so any failure can be reproduced from its seed. Afterwards, `checker` compares everything
-//! that clients observed with a model. The simulation treats the engine as a black box. Some runs
-//! upgrade and downgrade members between this release and the next (`Release::own`).
+//! fails), so any failure can be reproduced from its seed. Afterwards, `checker` compares
+//! everything that clients observed with a model. The simulation treats the engine as a black box.
+//! Some runs upgrade and downgrade members between this release and the next (`Release::own`).
 //!
 //! A core's turn is split into steps, between which other cores can run, as in production: begin,
 //! process inputs, write records, deliver each cross-core message, and carry out the remaining

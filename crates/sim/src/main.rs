@@ -51,14 +51,14 @@ fn main() -> ExitCode {
 fn read(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
     let (mut seed, mut seeds, mut members, mut steps) = (None, None, None, None);
     let (mut until_ms, mut trace) = (None, None);
-    let (mut nonsense, mut load, mut follows) = (false, false, false);
+    let (mut malformed, mut load, mut follows) = (false, false, false);
     while let Some(flag) = arguments.next() {
         if flag == "--trace" {
             trace = Some(print as fn(&str));
             continue;
         }
         if flag == "--nonsense" {
-            nonsense = true;
+            malformed = true;
             continue;
         }
         if flag == "--follow" {
@@ -84,7 +84,7 @@ fn read(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
         return None;
     }
     let plan = match members {
-        _ if nonsense => Plan::nonsense(),
+        _ if malformed => Plan::malformed(),
         _ if load => Plan::load(members.unwrap_or(1) as usize),
         Some(members) => Plan::cluster(members as usize),
         None => Plan::default(),

@@ -126,7 +126,7 @@ pub(super) struct Member {
     pub(super) id: u64,
     configuration: Configuration,
     /// The directory ID.
-    mark: u64,
+    directory_id: u64,
     /// The latest membership known to the driver.
     pub(super) list: Configuration,
     /// The running release, and the one that the next restart will use.
@@ -169,11 +169,14 @@ impl Member {
         random: &mut Random,
     ) -> Member {
         // Like the `identity` file, which lacks the other members' directory IDs.
-        let configuration =
-            Configuration { marks: BTreeMap::new(), incarnation: 0, ..configuration.clone() };
+        let configuration = Configuration {
+            directory_ids: BTreeMap::new(),
+            incarnation: 0,
+            ..configuration.clone()
+        };
         Member {
             id,
-            mark: random.number() | 1,
+            directory_id: random.number() | 1,
             list: configuration.clone(),
             configuration,
             release: Release::default(),
@@ -295,8 +298,8 @@ impl Member {
                 logged_bytes: 0,
             })
             .collect();
-        let Member { id: member, mark, release, .. } = *self;
-        self.cores[0].inputs.push_back(Input::DirectoryId { member, mark });
+        let Member { id: member, directory_id, release, .. } = *self;
+        self.cores[0].inputs.push_back(Input::DirectoryId { member, directory_id });
         self.releases = [(member, release)].into();
         if plan.releases {
             self.cores[0].inputs.push_back(Input::Release { member, release });
@@ -312,17 +315,19 @@ impl Member {
     }
 
     /// The directory ID and incarnation ID that the member sends when connecting.
-    pub(super) fn marks(&self) -> DataIdentity {
-        DataIdentity { own: self.mark, incarnation: self.list.incarnation }
+    pub(super) fn data_identity(&self) -> DataIdentity {
+        DataIdentity { own: self.directory_id, incarnation: self.list.incarnation }
     }
 
     /// Decides, like the driver, whether to accept a peer. Reports the peer's directory ID to the
     /// engine if the membership lacks it.
     pub(super) fn accepts(&mut self, from: u64, theirs: DataIdentity) -> Result<(), IdentityError> {
         let checked = check_data_identity(&self.list, from, theirs);
-        let is_new = !self.list.marks.contains_key(&from);
+        let is_new = !self.list.directory_ids.contains_key(&from);
         if is_new && matches!(checked, Ok(()) | Err(IdentityError::Unlisted)) {
-            self.cores[0].inputs.push_back(Input::DirectoryId { member: from, mark: theirs.own });
+            self.cores[0]
+                .inputs
+                .push_back(Input::DirectoryId { member: from, directory_id: theirs.own });
         }
         checked
     }

@@ -21,7 +21,7 @@ pub struct Plan {
     pub disk_faults: bool,
     /// Whether the first member sends corrupted messages. Responses may then be wrong, so only
     /// assertions are checked.
-    pub nonsense: bool,
+    pub malformed: bool,
     /// Whether clients write at full speed. Only the memory and log limits are then checked.
     pub load: bool,
     /// Receives each line of the human-readable trace.
@@ -32,7 +32,7 @@ impl Plan {
     /// Chooses the faults for a seed: half of the seeds have disk faults, two thirds have crashes,
     /// and a fifth of the clusters change release.
     pub fn of(self, seed: u64) -> Plan {
-        let releases = self.changes && !self.nonsense && !self.follows && seed % 5 == 1;
+        let releases = self.changes && !self.malformed && !self.follows && seed % 5 == 1;
         let (disk_faults, crashes) = (seed.is_multiple_of(2), !seed.is_multiple_of(3));
         Plan { disk_faults, crashes, releases, ..self }
     }
@@ -43,8 +43,8 @@ impl Plan {
     }
 
     /// Three members, the first of which sends corrupted messages.
-    pub fn nonsense() -> Plan {
-        Plan { nonsense: true, steps: u64::MAX, until_ms: 30_000, ..Plan::cluster(3) }
+    pub fn malformed() -> Plan {
+        Plan { malformed: true, steps: u64::MAX, until_ms: 30_000, ..Plan::cluster(3) }
     }
 
     /// Clients write at full speed.
@@ -65,7 +65,7 @@ impl Default for Plan {
             clients: 6,
             crashes: true,
             disk_faults: true,
-            nonsense: false,
+            malformed: false,
             load: false,
             trace: None,
         }

@@ -18,8 +18,8 @@ pub struct FailedSeed {
 /// the fingerprints independently of order.
 ///
 /// # Errors
-/// [`FailedSeed`] for the lowest seed that violated a guarantee or failed an assertion. An assertion's
-/// message has already been printed by its panic.
+/// [`FailedSeed`] for the lowest seed that violated a guarantee or failed an assertion. An
+/// assertion's message has already been printed by its panic.
 pub fn run_all(seeds: Range<u64>, plan: Plan) -> Result<Outcome, FailedSeed> {
     struct State {
         next: Range<u64>,

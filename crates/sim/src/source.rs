@@ -1,8 +1,8 @@
 //! The source cluster of a simulated standby, and the replicator that runs on each member.
 //!
-//! The source is only a model: it executes each request immediately and loses nothing. [`Replicator`]
-//! mirrors the steps and engine requests of `src/follow`, which cannot run here because it needs
-//! sockets and clocks.
+//! The source is only a model: it executes each request immediately and loses nothing.
+//! [`Replicator`] mirrors the steps and engine requests of `src/follow`, which cannot run here
+//! because it needs sockets and clocks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -65,7 +65,7 @@ fn no_violation_while_a_standby_takes_over() {
 
 #[test]
 fn malformed_messages_do_not_crash_other_members() {
-    no_violation(Plan::nonsense(), 60);
+    no_violation(Plan::malformed(), 60);
 }
 
 #[test]

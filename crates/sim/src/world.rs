@@ -436,7 +436,7 @@ impl World {
             trace.line(Actor::Watch(stream.0), format_args!("gets {}", Brief(&response)));
             let shown = response.header.as_ref().map_or(0, |header| header.revision);
             self.restarts.saw(member, Revision(shown));
-            if !self.plan.nonsense {
+            if !self.plan.malformed {
                 self.checker.watched(stream.0, response)?;
             }
             if stream.0 % 3 == 0 {
@@ -449,8 +449,8 @@ impl World {
         let fx = &mut member.cores[at].fx;
         match fx.contradiction.take() {
             // A member with both epochs in its log could not restart.
-            Some(Contradiction::Epoch { .. }) if self.plan.nonsense => self.plan.until_ms = 0,
-            Some(contradiction) if !self.plan.nonsense => {
+            Some(Contradiction::Epoch { .. }) if self.plan.malformed => self.plan.until_ms = 0,
+            Some(contradiction) if !self.plan.malformed => {
                 return Err(Violation::new(format!("member {}: {contradiction}", member.id)));
             }
             _ => {}
@@ -545,7 +545,7 @@ impl World {
         let Some((client, _)) = self.pending.remove(&id.number) else {
             // A read is retried if its member becomes the leader. The first response counts.
             let read = |request| matches!(request, &Request::Range(_) | &Request::HashKv { .. });
-            if self.plan.nonsense
+            if self.plan.malformed
                 || self.failed_requests.contains(&id.number)
                 || self.checker.request(id.number).is_some_and(read)
             {
@@ -575,7 +575,7 @@ impl World {
             self.digests.push(*hash);
         }
         self.written.on_reply(id.number, reply.as_ref().ok().map(|reply| reply.revision));
-        if self.plan.nonsense || self.plan.load {
+        if self.plan.malformed || self.plan.load {
             return Ok(());
         }
         let request = self.checker.request(id.number);

@@ -121,10 +121,10 @@ pub fn write(mut file: &File, mut text: &[u8]) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             // Another process that shares this pipe or terminal can make it non-blocking.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let mut look =
+                let mut poll_fd =
                     libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
                 // SAFETY: the structure is valid during the call.
-                unsafe { libc::poll(&raw mut look, 1, -1) };
+                unsafe { libc::poll(&raw mut poll_fd, 1, -1) };
             }
             Err(_) => return,
         }

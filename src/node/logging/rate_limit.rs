@@ -41,8 +41,8 @@ impl Kind {
 }
 
 impl RateLimiter {
-    /// Returns `line` if it may be logged now. Otherwise holds it until [`RateLimiter::due`] returns it
-    /// or a later line of its kind replaces it.
+    /// Returns `line` if it may be logged now. Otherwise holds it until [`RateLimiter::due`]
+    /// returns it or a later line of its kind replaces it.
     pub fn pass(&mut self, line: Line, now_ms: u64) -> Option<Line> {
         let mut kind = line.kind();
         if self.0.len() >= KINDS_MAX && !self.0.contains_key(&kind) {

@@ -491,15 +491,17 @@ impl Disk for DirectDisk {
         &mut self,
         segment: u64,
         area: Area,
-        look: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
+        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
     ) -> io::Result<(usize, Area)> {
-        // If `look` panics, the kernel may still write to this memory, so it must not be freed.
+        // If `on_data` panics, the kernel may still write to this memory, so it must not be freed.
         let mut area = ManuallyDrop::new(area);
         let (start, capacity) = (area.target(0), area.capacity());
         // SAFETY: the range lies within the area, nothing of which has been handed out, and the
         // area outlives all reads. Bytes that have arrived are not written again.
         let read = unsafe {
-            self.read_into(segment, 0, start, capacity, &mut |upto| look(&mut area.arrived(upto)))
+            self.read_into(segment, 0, start, capacity, &mut |upto| {
+                on_data(&mut area.arrived(upto))
+            })
         };
         let area = ManuallyDrop::into_inner(area);
         Ok((read?, area))

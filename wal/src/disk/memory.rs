@@ -444,7 +444,7 @@ impl Disk for MemoryDisk {
         &mut self,
         segment: u64,
         mut area: Area,
-        look: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
+        on_data: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
     ) -> io::Result<(usize, Area)> {
         let mut buffer = Buffer::zeroed(area.capacity());
         let read = self.read(segment, 0, &mut buffer)?;
@@ -455,7 +455,7 @@ impl Disk for MemoryDisk {
             upto = (from + part).min(read);
             area.fill(from, &buffer[from..upto]);
             // SAFETY: no other code uses this memory.
-            if !look(&mut unsafe { area.arrived(upto) }) {
+            if !on_data(&mut unsafe { area.arrived(upto) }) {
                 return Ok((upto, area));
             }
         }

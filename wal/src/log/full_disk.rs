@@ -48,9 +48,9 @@ impl<D: Disk> Log<D> {
         if self.is_prepare_blocked() { self.prepare_next() } else { Ok(()) }
     }
 
-    /// Stops waiting for space. If [the next segment could not be created](Log::is_prepare_blocked), fails
-    /// the log with that error and returns it. Pending records are dropped without ever being
-    /// reported durable.
+    /// Stops waiting for space. If [the next segment could not be
+    /// created](Log::is_prepare_blocked), fails the log with that error and returns it. Pending
+    /// records are dropped without ever being reported durable.
     pub fn give_up(&mut self) -> Result<(), Error> {
         self.check()?;
         let rejected = self.rejected.clone();

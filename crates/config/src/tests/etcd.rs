@@ -41,16 +41,16 @@ fn every_etcd_flag_is_accepted_with_the_same_default() {
 #[test]
 fn tracing_flags_only_warn() {
     let flags = ["--enable-distributed-tracing", "--experimental-distributed-tracing-address=a:1"];
-    let (_, notes) = with(&flags, &[]).expect("accepted");
-    assert_eq!(notes.iter().filter(|event| event.level == Level::Warn).count(), 2);
+    let (_, notices) = with(&flags, &[]).expect("accepted");
+    assert_eq!(notices.iter().filter(|notice| notice.level == Level::Warn).count(), 2);
 }
 
 #[test]
 fn no_effect_flags_are_accepted_and_logged() {
     let noted = |arguments: &[&str]| {
-        let (_, notes) = with(arguments, &[]).expect("accepted");
-        let notes = notes.into_iter().filter(|event| event.key == "flag");
-        notes.map(|event| event.value).collect::<Vec<_>>()
+        let (_, notices) = with(arguments, &[]).expect("accepted");
+        let notices = notices.into_iter().filter(|notice| notice.key == "flag");
+        notices.map(|notice| notice.value).collect::<Vec<_>>()
     };
     let text = "--unsafe-no-fsync: Every write is on the disk before it is acknowledged.";
     assert_eq!(noted(&["--unsafe-no-fsync"]), [text]);

@@ -93,10 +93,10 @@ peer-transport-security:
 
 #[test]
 fn unknown_keys_only_warn() {
-    let (_, notes) = file("name: a\nproxy: 'off'\n", &[]).expect("valid");
-    let warned = notes.iter().filter(|event| event.level == Level::Warn);
+    let (_, notices) = file("name: a\nproxy: 'off'\n", &[]).expect("valid");
+    let warned = notices.iter().filter(|notice| notice.level == Level::Warn);
     assert_eq!(
-        warned.map(|event| event.value.as_str()).collect::<Vec<_>>(),
+        warned.map(|notice| notice.value.as_str()).collect::<Vec<_>>(),
         ["ETCD_NAME", "proxy"]
     );
 }

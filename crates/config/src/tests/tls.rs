@@ -86,8 +86,8 @@ fn tls_flags_with_a_plaintext_url_cause_warnings() {
     ] {
         let flags = ["cert-file=c", "key-file=k", "client-cert-auth"];
         let flags = flags.map(|flag| format!("{prefix}{flag}"));
-        let (_, notes) = with(&flags.each_ref().map(String::as_str), &[]).expect("valid");
-        let about = |event: &&Notice| event.key == key && event.value == url;
-        assert_eq!(notes.iter().filter(about).count(), 2);
+        let (_, notices) = with(&flags.each_ref().map(String::as_str), &[]).expect("valid");
+        let about = |notice: &&Notice| notice.key == key && notice.value == url;
+        assert_eq!(notices.iter().filter(about).count(), 2);
     }
 }

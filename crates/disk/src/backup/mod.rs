@@ -2,8 +2,8 @@
 //! its membership.
 //!
 //! A [`Backup`] holds everything except the keys, which may not fit in memory and are streamed in
-//! revision or key order. [`native`] reads cored backups. [`etcd`] reads and writes etcd snapshots on
-//! top of [`bbolt`]. [`key_value`] decodes a single key version.
+//! revision or key order. [`native`] reads cored backups. [`etcd`] reads and writes etcd snapshots
+//! on top of [`bbolt`]. [`key_value`] decodes a single key version.
 
 pub mod bbolt;
 pub mod etcd;

@@ -80,7 +80,7 @@ impl OutgoingCheckpoint {
 
 impl fmt::Debug for OutgoingCheckpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Outgoing").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("OutgoingCheckpoint").field("path", &self.path).finish_non_exhaustive()
     }
 }
 

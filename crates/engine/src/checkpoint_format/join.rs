@@ -23,7 +23,8 @@ pub struct Needs {
     /// requester's own cut. For other lanes it is 0, unless the requester is missing entries there.
     pub cuts: Vec<u64>,
     /// Whether the requester is missing entries. Otherwise it needs keys, because it has none or
-    /// its own are corrupt.
+    /// its own
+    /// are corrupt.
     pub lacks_entries: bool,
 }
 

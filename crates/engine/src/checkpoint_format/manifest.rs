@@ -64,7 +64,7 @@ pub enum ManifestError {
     /// The magic number does not match.
     #[error("it is not the manifest of a checkpoint")]
     Foreign,
-    #[error("format {found} is newer than this release supports (up to {newest})", newest = Manifest::VERSION)]
+    #[error("format {found} is newer than this release supports (up to {latest})", latest = Manifest::VERSION)]
     Newer { found: u32 },
     /// The checksum or the length is wrong.
     #[error("it is corrupt: {0}")]

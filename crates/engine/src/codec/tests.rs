@@ -273,7 +273,7 @@ impl Generator {
                 version: self.number(),
                 members: vec![pb::Member { is_learner: false, ..self.member() }],
                 joining: self.many(|any| any.number() & !1),
-                marks: self.many(|any| (any.number(), any.number())).into_iter().collect(),
+                directory_ids: self.many(|any| (any.number(), any.number())).into_iter().collect(),
                 incarnation: 7,
             })),
             5 => PeerMessage::Forward { requester, request: self.request() },

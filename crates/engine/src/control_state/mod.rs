@@ -123,20 +123,20 @@ impl ControlState {
     }
 
     /// The highest revision passed to [`ControlState::revoke_lease_at`], or zero if
-    /// [`ControlState::forget_ended`] has discarded them all.
+    /// [`ControlState::prune_revoked`] has discarded them all.
     pub fn latest_revocation(&self) -> Revision {
         self.ended.last_key_value().map_or(Revision::ZERO, |(at, _)| *at)
     }
 
     /// Discards the leases revoked at or below `watermark`, since no earlier state is needed.
-    pub fn forget_ended(&mut self, watermark: Revision) {
+    pub fn prune_revoked(&mut self, watermark: Revision) {
         if self.ended.first_key_value().is_some_and(|(at, _)| *at <= watermark) {
             self.ended = self.ended.split_off(&watermark.next());
         }
     }
 
     /// Returns the control records that rebuild the state as of revision `at`, which must not be
-    /// below the watermark last passed to [`ControlState::forget_ended`].
+    /// below the watermark last passed to [`ControlState::prune_revoked`].
     pub fn controls(&self, at: Revision) -> Vec<Control> {
         let (version, ranges) = (self.map.version(), self.map.starts().to_vec());
         let later = self.ended.range(at.next()..).map(|(_, lease)| *lease);
@@ -230,9 +230,9 @@ mod tests {
         assert!(
             !state.controls(Revision(5)).contains(&Control::Grant { lease: LeaseId(1), ttl_s: 60 })
         );
-        state.forget_ended(Revision(4));
+        state.prune_revoked(Revision(4));
         assert_eq!(state.controls(Revision(4)), before);
-        state.forget_ended(Revision(5));
+        state.prune_revoked(Revision(5));
         assert_eq!(state.latest_revocation(), Revision::ZERO);
     }
 }

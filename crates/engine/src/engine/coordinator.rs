@@ -241,7 +241,7 @@ impl Coordinator {
                 self.leading.version.done(version);
                 origin.into_iter().for_each(|it| core.respond(it, done(ReplyBody::Done), fx));
             }
-            OnEffect::LeasesEnded => {
+            OnEffect::LeasesRevoked => {
                 let progress =
                     self.leases.ends.keyless_revoked(core, &mut self.leading.records, fx);
                 self.check_ended(core, progress, fx);

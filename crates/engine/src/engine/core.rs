@@ -41,7 +41,7 @@ enum Readiness {
     Starting,
     /// The member has applied everything that its logs prove to be committed.
     Restored,
-    /// The drive loop has been told that this core can serve clients.
+    /// The drive loop has been notified that this core can serve clients.
     Open,
 }
 

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! request ─▶ requests ─▶ (this or another core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
-//!               │            the reply is in `waiting` ◀── watermark ◀── committed
+//!               │            the reply is in WaitQueue ◀── watermark ◀── committed
 //!               ├─▶ operations::transactions: latch, read, log one record, apply, release
 //!               ├─▶ reads::sharded: read several shards at one revision, merge
 //!               └─▶ coordinator (lane 0's core): leases, compaction, members, alarms
@@ -21,7 +21,7 @@
 //! ```text
 //! turn         the engine's interface                  core          state shared by all protocols
 //! message      messages between cores                  peer_message  messages between members
-//! waiting      actions gated on the watermark
+//! wait_queue   actions gated on the watermark
 //!
 //! requests      client requests on the leader           lanes         shards, records, the log
 //! operations    cross-shard writes                      moves         range moves between shards
@@ -213,8 +213,8 @@ impl Engine {
             Input::Mesh(from, message) => self.core_message(from, message, fx),
             Input::Peer(from, message) => self.peer_message(from, message, fx),
             Input::PeerGone(member) => self.peer_gone(member, fx),
-            Input::DirectoryId { member, mark } => {
-                core.directory_ids.insert(member, mark);
+            Input::DirectoryId { member, directory_id } => {
+                core.directory_ids.insert(member, directory_id);
                 self.coordinate(|it, core| it.leading.members.log_directory_ids(core));
             }
             Input::Release { member, release } => {
@@ -253,7 +253,7 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.epoch_start.proceed(&mut self.core, self.follower.merge(), fx);
         }
-        self.continue_long_work(fx);
+        self.continue_incremental_work(fx);
         self.run_local(fx);
         loop {
             self.drain_lanes(fx);
@@ -461,7 +461,7 @@ impl Engine {
     }
 
     /// Advances long-running work by one bounded step, so that turns stay short.
-    fn continue_long_work(&mut self, fx: &mut Effects) {
+    fn continue_incremental_work(&mut self, fx: &mut Effects) {
         self.core.send_chunks(self.chunk_bytes, fx);
         self.requests.process_waiting(&mut self.core, fx);
         let effective = self.effective_index();
@@ -481,7 +481,7 @@ impl Engine {
 
     fn tick(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        core.control.forget_ended(core.order.watermark());
+        core.control.prune_revoked(core.order.watermark());
         if core.now_ms() >= self.raft_tick_due_ms {
             // As in etcd, a heartbeat is late after twice its interval.
             let is_late = core.now_ms() > self.raft_tick_due_ms + self.raft_tick_ms;

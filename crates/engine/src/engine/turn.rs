@@ -76,7 +76,7 @@ pub enum Input {
     /// To the coordinator: a member's directory ID. This member's own comes first.
     DirectoryId {
         member: u64,
-        mark: u64,
+        directory_id: u64,
     },
     /// To the coordinator: the release of this member or a connected peer.
     Release {

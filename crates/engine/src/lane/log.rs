@@ -166,7 +166,8 @@ impl RecoveredLane {
     /// (R16).
     ///
     /// # Errors
-    /// [`CorruptLane`] if a record is unknown or too short, or if entries after the cut are missing.
+    /// [`CorruptLane`] if a record is unknown or too short, or if entries after the cut are
+    /// missing.
     pub fn assemble(mut records: Vec<(u8, Bytes)>, cut: Cut) -> Result<RecoveredLane, CorruptLane> {
         if let Some((_, short)) = records.iter().find(|(_, bytes)| bytes.len() < HEAD_BYTES) {
             return Err(CorruptLane::Short(short.len()));
@@ -387,7 +388,7 @@ impl Storage {
         }
     }
 
-    pub(super) fn forget(&mut self, index: u64) {
+    pub(super) fn evict(&mut self, index: u64) {
         while let Some(entry) = self.entries.front()
             && entry.index <= index
         {
@@ -450,7 +451,7 @@ impl raft::Storage for Storage {
         Ok(self.last())
     }
 
-    /// Checkpoints are not sent as Raft snapshots. Instead, member `to` is told to copy one.
+    /// Checkpoints are not sent as Raft snapshots. Instead, member `to` is instructed to copy one.
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
         self.behind.borrow_mut().insert(to);
         Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))

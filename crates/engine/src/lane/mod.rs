@@ -401,7 +401,7 @@ impl Group {
     /// Evicts entries up to `index` from memory, as far as they were [applied](Group::applied).
     pub fn evict(&mut self, index: u64) {
         let applied = self.node.raft.raft_log.applied;
-        self.node.mut_store().forget(index.min(applied));
+        self.node.mut_store().evict(index.min(applied));
     }
 
     /// The index before the oldest entry in memory.

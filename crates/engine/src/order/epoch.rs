@@ -1,8 +1,8 @@
 //! Computes the revision from which a new epoch resumes (R6), and which records of earlier epochs
 //! it voids. This is only arithmetic; the protocol is in `engine::epoch`.
 //!
-//! That resume revision, P, is called the epoch's `resume_revision` in the code. It is unrelated to a
-//! checkpoint's [`Cut`], which is an entry in a lane.
+//! That resume revision, P, is called the epoch's `resume_revision` in the code. It is unrelated to
+//! a checkpoint's [`Cut`], which is an entry in a lane.
 
 use cored_store::types::{LaneId, Revision};
 

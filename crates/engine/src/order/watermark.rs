@@ -178,7 +178,8 @@ impl Order {
         Revision(self.watermark.0.fetch_max(all, SeqCst).max(all))
     }
 
-    /// Starts serving `epoch` at revision `resume_revision`, with nothing in flight (R6, last step).
+    /// Starts serving `epoch` at revision `resume_revision`, with nothing in flight (R6, last
+    /// step).
     pub fn serve(&self, epoch: u64, resume_revision: Revision) {
         for bound in &self.oldest_inflight {
             bound.0.store(i64::MAX, SeqCst);

@@ -86,7 +86,8 @@ impl Draft {
         self.store.apply_batch(writes);
     }
 
-    /// Removes versions above `resume_revision`, and moves each key to the draft of its owner in `map`.
+    /// Removes versions above `resume_revision`, and moves each key to the draft of its owner in
+    /// `map`.
     pub(super) fn settle(drafts: &mut [Draft], resume_revision: Revision, map: &RangeMap) {
         for draft in &mut *drafts {
             draft.map_version = map.version();

@@ -62,7 +62,8 @@ pub struct Slice {
     pub keys: KeyRange,
     pub rows_max: usize,
     pub output: SliceOutput,
-    /// Whether the caller has reserved memory for rows above 4 MiB; see [`SliceReply::has_large_row`].
+    /// Whether the caller has reserved memory for rows above 4 MiB; see
+    /// [`SliceReply::has_large_row`].
     pub allows_large_rows: bool,
 }
 

@@ -27,7 +27,7 @@ pub struct Context<'a> {
 
 #[derive(Debug)]
 pub struct Outcome {
-    pub reply: ReplyBody,
+    pub body: ReplyBody,
     /// The request's revision, if it wrote anything.
     pub revision: Option<Revision>,
 }
@@ -64,7 +64,7 @@ impl Shard {
         redo::begin_write(batch, at, 1);
         redo::put(batch, &put.key, value, create, version, lease);
         self.changed((at, 0), &put.key, lease, outgoing);
-        Ok(Outcome { reply: ReplyBody::Put(reply), revision: Some(at) })
+        Ok(Outcome { body: ReplyBody::Put(reply), revision: Some(at) })
     }
 
     /// Whether a request's deletions, across all branches, can exceed one chunk. Reads at most one
@@ -106,7 +106,7 @@ impl Shard {
         let Some(at) = executed.revision else {
             let gate = context.current.max(self.highest());
             txn::fill_headers(&mut executed.response, gate);
-            return Ok(Outcome { reply: ReplyBody::Txn(executed.response), revision: None });
+            return Ok(Outcome { body: ReplyBody::Txn(executed.response), revision: None });
         };
         txn::fill_headers(&mut executed.response, at.prev());
         redo::begin_write(batch, at, changed.len());
@@ -121,7 +121,7 @@ impl Shard {
             let lease = change.put.as_ref().map_or(LeaseId::NONE, |put| put.lease);
             self.changed((at, sub), &change.key, lease, outgoing);
         }
-        Ok(Outcome { reply: ReplyBody::Txn(executed.response), revision: Some(at) })
+        Ok(Outcome { body: ReplyBody::Txn(executed.response), revision: Some(at) })
     }
 
     /// Samples an executed transaction's reads, so that ranges read mostly in transactions are

@@ -139,8 +139,8 @@ impl Shard {
     /// Initializes an empty shard from a checkpoint, and loads the leases of the keys in `owned`.
     ///
     /// # Errors
-    /// [`CorruptBlock`] for the first corrupt block with leased keys, in which case some leased keys are
-    /// unknown.
+    /// [`CorruptBlock`] for the first corrupt block with leased keys, in which case some leased
+    /// keys are unknown.
     ///
     /// # Panics
     /// If anything was applied before.

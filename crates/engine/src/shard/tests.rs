@@ -139,7 +139,7 @@ fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step
 
         let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
         let outcome = shard.txn(&request, context, &mut || at, &mut batch, &mut outgoing);
-        let ReplyBody::Txn(response) = outcome.expect("valid").reply else {
+        let ReplyBody::Txn(response) = outcome.expect("valid").body else {
             panic!("a transaction")
         };
         assert_eq!(chunked.response, response, "seed {seed}");

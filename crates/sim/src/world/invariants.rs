@@ -17,7 +17,7 @@ impl World {
 
     /// Called after each turn of a core, before its effects are carried out.
     pub(super) fn check_knowledge(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
-        if self.plan.nonsense {
+        if self.plan.malformed {
             return Ok(());
         }
         let core = &self.members[member].cores[core];

@@ -36,10 +36,10 @@ impl World {
         }
         let core = self.random.index(self.members[to].cores.len());
         // Both members check each other, in either direction.
-        let (id, marks) = (self.members[from].id, self.members[from].marks());
-        let accepted = self.members[to].accepts(id, marks);
-        let (own, marks) = (self.members[to].id, self.members[to].marks());
-        if let Err(unfit) = accepted.and(self.members[from].accepts(own, marks)) {
+        let (id, identity) = (self.members[from].id, self.members[from].data_identity());
+        let accepted = self.members[to].accepts(id, identity);
+        let (own, identity) = (self.members[to].id, self.members[to].data_identity());
+        if let Err(unfit) = accepted.and(self.members[from].accepts(own, identity)) {
             return self.rejected(from, to, unfit);
         }
         if self.plan.releases && !self.exchange_versions(from, to) {
@@ -48,12 +48,12 @@ impl World {
         if self.is_unknown(from, to) {
             return;
         }
-        if self.plan.nonsense && from == 0 && self.random.one_in(8) {
+        if self.plan.malformed && from == 0 && self.random.one_in(8) {
             corrupt_message(&mut message, &mut self.random);
         }
         let Member { release, is_too_early, .. } = self.members[to];
         if let Err(impossible) = release.run(|| message.check(self.lanes)) {
-            let can_be = self.plan.nonsense || is_too_early;
+            let can_be = self.plan.malformed || is_too_early;
             assert!(can_be, "invalid message from a correct member: {impossible}");
             return self.reject(from, to, &impossible);
         }
@@ -71,7 +71,7 @@ impl World {
         if is_listed || sender.list.version <= receiver.list.version {
             return false;
         }
-        if may_share(&sender.list, receiver.id, receiver.marks()) {
+        if may_share(&sender.list, receiver.id, receiver.data_identity()) {
             let list = PeerMessage::Members(sender.list.clone().into());
             self.input((to, 0), Input::Peer(sender.id, list));
         }

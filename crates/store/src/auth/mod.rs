@@ -45,7 +45,7 @@ pub struct IssuedToken {
 impl fmt::Debug for IssuedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit the token, which is a secret.
-        f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("IssuedToken").field("user", &self.user).finish_non_exhaustive()
     }
 }
 

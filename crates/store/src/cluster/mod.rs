@@ -82,8 +82,8 @@ impl fmt::Display for MemberLabel {
 pub struct DataIdentity {
     /// The directory ID.
     pub own: u64,
-    /// The incarnation ID ([`Configuration::incarnation`]) in the latest membership that the member knows
-    /// to be committed, or 0 if there is none.
+    /// The incarnation ID ([`Configuration::incarnation`]) in the latest membership that the member
+    /// knows to be committed, or 0 if there is none.
     pub incarnation: u64,
 }
 
@@ -116,7 +116,7 @@ pub fn check_data_identity(
     }
     let is_voter = |it: &pb::Member| it.id == member && !it.is_learner;
     let votes = list.members.iter().any(is_voter) && !list.joining.contains(&member);
-    match list.marks.get(&member) {
+    match list.directory_ids.get(&member) {
         Some(directory_id) if *directory_id != theirs.own => Err(IdentityError::Replaced),
         None if votes && !is_of_cluster => Err(IdentityError::Unlisted),
         _ => Ok(()),
@@ -173,10 +173,11 @@ mod tests {
     #[test]
     fn members_with_data_reject_an_empty_member() {
         let members = [1, 2, 3, 4].map(|id| pb::Member { id, ..Default::default() });
-        let marks = [(1, 10), (2, 20)].into();
+        let directory_ids = [(1, 10), (2, 20)].into();
         let (members, joining) = (members.into(), vec![4]);
-        let list = Configuration { version: 5, members, joining, marks, incarnation: 10 };
-        let new = Configuration { marks: Default::default(), incarnation: 0, ..list.clone() };
+        let list = Configuration { version: 5, members, joining, directory_ids, incarnation: 10 };
+        let new =
+            Configuration { directory_ids: Default::default(), incarnation: 0, ..list.clone() };
         for (member, own, incarnation, expected) in [
             (2, 20, 10, Ok(())),
             (2, 20, 0, Ok(())),

@@ -4,8 +4,8 @@
 //! - [`Table`], one per core, holds all leases.
 //! - [`Clock`], on the coordinator, tracks their deadlines.
 //!
-//! Callers supply the current time and log the changes. `engine::control::revocation` revokes leases
-//! and deletes their keys.
+//! Callers supply the current time and log the changes. `engine::control::revocation` revokes
+//! leases and deletes their keys.
 
 mod clock;
 mod index;

@@ -68,8 +68,8 @@ impl Layer {
         })
     }
 
-    /// Like [`Layer::live_delta`], at revision `at`, which must not be below this layer's revisions.
-    /// Returns `None` if that takes more than `steps_max` steps.
+    /// Like [`Layer::live_delta`], at revision `at`, which must not be below this layer's
+    /// revisions. Returns `None` if that takes more than `steps_max` steps.
     fn live_delta_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
         let latest = self.live_delta(range);
         if self.revisions.last().is_none_or(|(position, _)| position.0 <= at) {

@@ -25,7 +25,7 @@ struct ChunkPart {
 
 impl fmt::Debug for KeyChunk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Piece")
+        f.debug_struct("KeyChunk")
             .field("keys", &self.parts.len())
             .field("bytes", &self.bytes)
             .finish_non_exhaustive()

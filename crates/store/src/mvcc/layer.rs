@@ -259,8 +259,8 @@ impl Layer {
     }
 
     /// Removes from the key index every range in `owners` whose store index satisfies the
-    /// predicate. The caller must then remove each key with [`Layer::extract`], and its versions from
-    /// the revision index.
+    /// predicate. The caller must then remove each key with [`Layer::extract`], and its versions
+    /// from the revision index.
     pub(super) fn unindex_ranges(
         &mut self,
         is_moving_to: impl Fn(u16) -> bool,

@@ -1,8 +1,8 @@
 //! Bulk redistribution of keys at startup: moves the versions that each lane logged to the stores
 //! that own the keys.
 //!
-//! A [`Piece`](super::Piece) moves a few keys at a time out of a store that is in use. Here the
-//! stores are not in use yet, so whole ranges can be removed from the indexes and keys can move
+//! A [`KeyChunk`](super::KeyChunk) moves a few keys at a time out of a store that is in use. Here
+//! the stores are not in use yet, so whole ranges can be removed from the indexes and keys can move
 //! with all their versions, which is much faster.
 
 use super::Store;

@@ -169,7 +169,7 @@ impl<'a> Reader<'a> {
                     Configuration { version, members, joining, ..Configuration::default() };
                 if tag == MEMBERS_WITH_IDS {
                     configuration.incarnation = Field::get(self)?;
-                    configuration.marks = Vec::get(self)?.into_iter().collect();
+                    configuration.directory_ids = Vec::get(self)?.into_iter().collect();
                 }
                 if !configuration.is_valid() {
                     return Err(self.malformed());

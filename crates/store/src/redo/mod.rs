@@ -72,8 +72,8 @@ pub enum Record {
     /// A leader logs this in every lane after a membership change, because committing it proves
     /// that the lane has a quorum under the new membership (R14).
     NoOp { epoch: u64 },
-    /// Starts an epoch. Records of earlier epochs with a revision above `resume_revision` are void (lane 0,
-    /// R6).
+    /// Starts an epoch. Records of earlier epochs with a revision above `resume_revision` are void
+    /// (lane 0, R6).
     Epoch {
         epoch: u64,
         /// The resume revision (P in R6).
@@ -97,10 +97,10 @@ pub struct Configuration {
     /// learners.
     pub joining: Vec<u64>,
     /// The known directory IDs, by member ID. Each data directory has its own random ID.
-    pub marks: BTreeMap<u64, u64>,
+    pub directory_ids: BTreeMap<u64, u64>,
     /// The incarnation ID: the ID of the directory in which the first membership with directory IDs
-    /// was created. It distinguishes clusters created with the same flags. 0 if `marks` is not in
-    /// use yet.
+    /// was created. It distinguishes clusters created with the same flags. 0 if `directory_ids` is
+    /// not in use yet.
     pub incarnation: u64,
 }
 
@@ -325,14 +325,24 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
             resume_revision.put(out);
             barriers.put(out);
         }
-        Record::Members(Configuration { version, members, joining, marks, incarnation }) => {
+        Record::Members(Configuration {
+            version,
+            members,
+            joining,
+            directory_ids,
+            incarnation,
+        }) => {
             out.push(if *incarnation == 0 { MEMBERS } else { MEMBERS_WITH_IDS });
             version.put(out);
             members.put(out);
             joining.put(out);
             if *incarnation != 0 {
                 incarnation.put(out);
-                marks.iter().map(|(member, mark)| (*member, *mark)).collect::<Vec<_>>().put(out);
+                directory_ids
+                    .iter()
+                    .map(|(member, directory_id)| (*member, *directory_id))
+                    .collect::<Vec<_>>()
+                    .put(out);
             }
         }
     }

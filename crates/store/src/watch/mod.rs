@@ -2,7 +2,7 @@
 //! its clients' watch streams and delivers events in revision order.
 //!
 //! ```text
-//! shard: change ─▶ Registry::matching ─▶ Matched ──(the core's queue)──▶ Hub::matched
+//! shard: change ─▶ Registry::matching ─▶ MatchedEvent ──(the core's queue)──▶ Hub::matched
 //! client: request ─▶ Hub::input ─▶ Action::{History, Register} ─▶ shards ─▶ Hub::{history, registered}
 //! each turn: Hub::advance(W) ─▶ Action::Send, every event ≤ W once, whole revisions, in order
 //! ```

@@ -6,17 +6,17 @@
 //! downgraded, or the member is shutting down.
 //!
 //! ```text
-//! core 0   Mark ─▶ all cores        each reports the cuts of its lanes, and `reach` ≥ all revisions up to them
+//! core 0   CollectCuts ─▶ all cores  each reports the cuts of its lanes, and `reach` ≥ all revisions up to them
 //! core 0   waits until W ≥ reach    this W is R, the revision of the checkpoint
 //! core 0   Freeze(R) ─▶ all cores   each shard freezes its versions up to R in a layer
 //! thread   `storage::background` builds the checkpoint from these layers and the previous checkpoint
 //! core 0   Swap ─▶ all cores        each shard replaces both with the new checkpoint, and each core recycles its log
 //! ```
 //!
-//! If the epoch ends before `Freeze`, `CollectCuts` is resent. A range move in progress delays `Freeze`. A
-//! failed build is retried after a few seconds. At shutdown, a member waits up to five seconds for
-//! the checkpoint, and only if it is still the leader and the store is small. Once another member's
-//! checkpoint has been copied, all builds fail until the restart.
+//! If the epoch ends before `Freeze`, `CollectCuts` is resent. A range move in progress delays
+//! `Freeze`. A failed build is retried after a few seconds. At shutdown, a member waits up to five
+//! seconds for the checkpoint, and only if it is still the leader and the store is small. Once
+//! another member's checkpoint has been copied, all builds fail until the restart.
 //!
 //! **Why the cuts are correct.** When a lane reports its cut, all records up to it are committed
 //! and applied in all shards. Their revisions are therefore at most `reach`, and since R ≥ `reach`,

@@ -76,7 +76,7 @@ impl FullDisks {
 }
 
 impl OwnDisk {
-    fn tell(&mut self, core: &Core, fx: &mut Effects) {
+    fn report(&mut self, core: &Core, fx: &mut Effects) {
         let leader = core.lanes[0].group.leader().filter(|leader| *leader != core.members.id);
         if leader == self.reported && core.now_ms() < self.report_at_ms {
             return;
@@ -122,7 +122,7 @@ impl Coordinator {
             self.checkpoint.disk_full(core, false, fx);
         }
         if !core.is_leading() {
-            return self.disk.tell(core, fx);
+            return self.disk.report(core, fx);
         }
         let now_ms = core.now_ms();
         self.leading.disks.reported.insert(core.members.id, (self.disk.is_full, now_ms));

@@ -9,14 +9,14 @@
 //! ```
 //!
 //! ```text
-//! records      on core 0: the records that are not in effect yet
-//! effect       on every core: applies them
-//! proposed     alarms, users and published members
-//! leases       grants and renews leases               lease_end      revokes them and deletes their keys (R9)
-//! compaction   client compactions                     auto_compact   the automatic compaction schedule
-//! garbage      on every core: removes old versions
-//! import       revisions of the source cluster        cluster_version  which formats may be written
-//! damage       corrupt checkpoint blocks              full_disks     members whose disk is full
+//! records         on core 0: the records that are not in effect yet
+//! apply           on every core: applies them
+//! proposed_state  alarms, users and published members
+//! leases          grants and renews leases         revocation       revokes them and deletes their keys (R9)
+//! compaction      client compactions               auto_compact     the automatic compaction schedule
+//! gc              on every core: removes old versions
+//! import          revisions of the source cluster  cluster_version  which formats may be written
+//! corruption      corrupt checkpoint blocks        full_disks       members whose disk is full
 //! ```
 
 pub mod apply;

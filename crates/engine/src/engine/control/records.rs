@@ -34,7 +34,7 @@ pub enum OnEffect {
     /// Acknowledge the standby's promotion.
     FollowingEnded(Origin),
     /// Resume the revocation operation, whose leases without keys are now revoked.
-    LeasesEnded,
+    LeasesRevoked,
     Nothing,
 }
 
@@ -83,7 +83,7 @@ impl ControlRecords {
 
     pub fn log_revocations(&mut self, core: &mut Core, leases: &[LeaseId]) {
         let at = core.order.counter();
-        let number = self.add(at, ControlChange::Ended(leases.into()), OnEffect::LeasesEnded);
+        let number = self.add(at, ControlChange::Ended(leases.into()), OnEffect::LeasesRevoked);
         let release = core.release();
         let state = core.lane(LaneId(0));
         for &lease in leases {

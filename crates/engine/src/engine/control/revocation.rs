@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! Leases   latch the leases in all shards, so that no more keys can be attached to them
-//! Ask      ask all shards for their keys, and log the revocation of the leases without keys
+//! Query    query all shards for their keys, and log the revocation of the leases without keys
 //!          (if there are too many keys, the last leases wait for the next operation)
 //! Keys     latch the keys of the others, ask for them again, and log their deletion in one entry
 //! ```

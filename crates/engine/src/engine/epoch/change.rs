@@ -24,7 +24,7 @@ pub struct EpochStart {
     /// The term in which this member leads lane 0, and since when.
     term: u64,
     since_ms: u64,
-    /// Whether all cores have been told to take their lanes.
+    /// Whether all cores have been instructed to take their lanes.
     takes: bool,
     /// For each lane, the index of the term's first entry, once committed.
     opened: Vec<Option<u64>>,

@@ -166,7 +166,7 @@ impl Follower {
                 break;
             }
             self.upto = self.upto.max(*at);
-            if self.has_all_shown(frontier) {
+            if self.has_all_exposed(frontier) {
                 self.opens_at.get_or_insert(*at);
             }
             self.frontiers.pop_front();
@@ -190,7 +190,7 @@ impl Follower {
     /// restart. Even a fresh frontier may not: it includes only entries on the leader's own disk,
     /// whereas this member applies control records as soon as they are committed. A later epoch
     /// includes everything committed in earlier ones.
-    fn has_all_shown(&self, Frontier { epoch, at, commits, .. }: &Frontier) -> bool {
+    fn has_all_exposed(&self, Frontier { epoch, at, commits, .. }: &Frontier) -> bool {
         let logged = &self.proven;
         let has_logged = *at >= logged.revision && commits[0] >= logged.control_index;
         self.proven_at.is_some_and(|proven| proven <= *at) && (*epoch > logged.epoch || has_logged)
@@ -272,7 +272,8 @@ impl Follower {
         self.opens_at.is_some_and(|at| at <= watermark)
     }
 
-    /// Stops following because this member now leads. Everything up to `resume_revision` must be applied.
+    /// Stops following because this member now leads. Everything up to `resume_revision` must be
+    /// applied.
     pub fn end(&mut self, core: &Core, resume_revision: Revision, epochs: Epochs) {
         let cuts = vec![Cut::default(); usize::from(core.lane_count)];
         self.proven_at.get_or_insert(resume_revision);

@@ -163,11 +163,11 @@ impl Engine {
     pub(in crate::engine) fn follow(&mut self, at: Revision, cuts: &[Cut], fx: &mut Effects) {
         self.follower.begin(&mut self.core, at, cuts, fx);
         self.start_waiting(fx);
-        let (reads, marks) = self.follower.take_waiting();
+        let (reads, cut_requests) = self.follower.take_waiting();
         for (from, part) in reads {
             self.requests.receive_read(&mut self.core, from, part, fx);
         }
-        marks.into_iter().for_each(|from| self.collect_cuts(from, fx));
+        cut_requests.into_iter().for_each(|from| self.collect_cuts(from, fx));
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.checkpoint.collect_cuts_again(&mut self.core, fx);
         }

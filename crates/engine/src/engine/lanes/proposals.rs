@@ -139,8 +139,8 @@ impl Proposals {
         self.propose_if_large(group);
     }
 
-    /// If this member has just lost the lane, the batch is kept: `Engine::check_leadership` ends the
-    /// epoch at the end of this turn.
+    /// If this member has just lost the lane, the batch is kept: `Engine::check_leadership` ends
+    /// the epoch at the end of this turn.
     fn propose_if_large(&mut self, group: &mut Group) {
         if self.batch.len() > BATCH_BYTES_MAX && group.is_leader() {
             self.propose(group);

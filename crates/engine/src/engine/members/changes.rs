@@ -141,7 +141,7 @@ impl MemberChanges {
         add_directory_ids(core, &mut changed);
         // Without its directory ID in the membership, the others could reject it after a restart
         // even though they need its vote (R14). The cores will report again.
-        let is_listed = changed.incarnation == 0 || changed.marks.contains_key(&member);
+        let is_listed = changed.incarnation == 0 || changed.directory_ids.contains_key(&member);
         if let Some(at) = changed.joining.iter().position(|joining| *joining == member)
             && is_listed
         {
@@ -188,19 +188,20 @@ pub fn add_directory_ids(core: &Core, list: &mut Configuration) -> bool {
     if list.incarnation == 0 {
         list.incarnation = *own;
     }
-    let before = list.marks.len();
+    let before = list.directory_ids.len();
     for member in &list.members {
-        if let Some(mark) = core.directory_ids.get(&member.id) {
-            list.marks.entry(member.id).or_insert(*mark);
+        if let Some(directory_id) = core.directory_ids.get(&member.id) {
+            list.directory_ids.entry(member.id).or_insert(*directory_id);
         }
     }
-    list.marks.len() > before
+    list.directory_ids.len() > before
 }
 
 /// The configuration after `change`, with the version not yet incremented.
 fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberError> {
     let configuration = (*core.members.configuration).clone();
-    let Configuration { version, mut members, mut joining, mut marks, incarnation } = configuration;
+    let Configuration { version, mut members, mut joining, mut directory_ids, incarnation } =
+        configuration;
     let find = |id: u64| members.iter().position(|member| member.id == id);
     let has_url = |url: &String| members.iter().any(|member| member.peer_ur_ls.contains(url));
     match change {
@@ -222,7 +223,7 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
         MemberChange::Remove(id) => {
             members.remove(find(*id).ok_or(MemberError::NotFound)?);
             joining.retain(|member| member != id);
-            marks.remove(id);
+            directory_ids.remove(id);
         }
         MemberChange::Promote(id) => {
             let at = find(*id).ok_or(MemberError::NotFound)?;
@@ -244,7 +245,7 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
             members[at].peer_ur_ls.clone_from(peer_urls);
         }
     }
-    Ok(Configuration { version, members, joining, marks, incarnation })
+    Ok(Configuration { version, members, joining, directory_ids, incarnation })
 }
 
 /// Whether this member and those for which `runs` is true form a quorum after the change, both with

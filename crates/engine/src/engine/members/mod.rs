@@ -12,8 +12,8 @@
 //! a quorum.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
-//! the place of a lost one (`cluster::check_data_identity`). The first membership with directory IDs is
-//! committed before the cluster serves clients.
+//! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
+//! IDs is committed before the cluster serves clients.
 //!
 //! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
 //! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.

@@ -4,7 +4,7 @@
 //! core 0      Claim ─▶ old owner      latches the range; new requests for it wait
 //! core 0      Settle ─▶ old owner     replies when everything in the range is committed
 //! core 0      logs the new range map  it takes effect on all cores like any control record
-//! old owner   Piece … ─▶ new owner    keys, history and watchers, in bounded chunks
+//! old owner   Chunk … ─▶ new owner    keys, history and watchers, in bounded chunks
 //! new owner   Arrived ─▶ core 0       has all of them, and the range map
 //! core 0      Release ─▶ old owner    the waiting requests go to the new owner
 //! ```

@@ -4,7 +4,7 @@
 //! client's core     CrossShard ─▶ core of the lowest lane whose shard has keys: it directs the operation
 //! directing core    Claim ─▶ each shard, in ascending key order; it replies with what the operation reads there
 //! directing core    evaluates the transaction, takes a revision, logs one record in one lane (R3)
-//! directing core    Install ─▶ each shard that the record changes; it replies when it has queued the events
+//! directing core    Apply ─▶ each shard that the record changes; it replies when it has queued the events
 //! directing core    Release ─▶ each shard: requests waiting for the latches resume
 //! ```
 //!

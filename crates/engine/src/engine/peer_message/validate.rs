@@ -1,6 +1,6 @@
 //! Validates peer messages before the engine sees them, so that a buggy member cannot crash the
-//! others. Checks that need a lane's state are in `lane::validate`. A plausible but wrong value cannot
-//! be detected.
+//! others. Checks that need a lane's state are in `lane::validate`. A plausible but wrong value
+//! cannot be detected.
 
 use cored_store::redo::{Control, DecodeError, Reader, Record, RecordRef};
 use cored_store::types::LaneId;

@@ -4,7 +4,7 @@
 //! client's core    Read ─▶ the shards that own keys of the range      ranges, histories, new watchers
 //! client's core    merges the parts. Retries for keys that have moved meanwhile
 //!
-//! core 0           AskAll ─▶ all cores                                digests, keys of leases
+//! core 0           QueryAll ─▶ all cores                              digests, keys of leases
 //! each core        All ─▶ core 0                                      for a digest: the next records, repeatedly
 //! ```
 //!

@@ -214,8 +214,8 @@ impl ShardedReads {
         fx: &mut Effects,
     ) {
         let mut rows = Vec::new();
-        // `count` is `None` if a part is too large to count its keys. `too_large` is set if any part
-        // is too large to read in one step.
+        // `count` is `None` if a part is too large to count its keys. `too_large` is set if any
+        // part is too large to read in one step.
         let (mut count, mut too_large) = (Some(0), false);
         for part in parts {
             match part {

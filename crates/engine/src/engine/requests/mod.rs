@@ -1,12 +1,12 @@
 //! The path of a client request on the leader.
 //!
 //! ```text
-//! client's core    which shard owns the keys?     one: Ask ─▶ its core
+//! client's core    which shard owns the keys?     one: Request ─▶ its core
 //!                                                 several: `reads` or `operations`
 //!                                                 none, it changes control state: Command ─▶ core 0
 //! owner's core     evaluates it, takes a revision, appends the record to its lane
 //! owner's core     waits until W ≥ gate (R1)
-//! owner's core     Answer ─▶ client's core        waits for leadership confirmation (R4), then responds
+//! owner's core     Reply ─▶ client's core         waits for leadership confirmation (R4), then responds
 //! ```
 //!
 //! If the keys have moved to another shard, the owner's core sends the request back (`WrongOwner`).

@@ -127,13 +127,11 @@ impl Core {
         seen: Revision,
     ) {
         let (gate, response) = match outcome {
-            Ok(Outcome { reply: body, revision: Some(revision) }) => {
+            Ok(Outcome { body, revision: Some(revision) }) => {
                 self.lanes[index].add_revision(revision, true);
                 (revision, Ok(Reply { revision, body }))
             }
-            Ok(Outcome { reply: body, revision: None }) => {
-                (seen, Ok(Reply { revision: seen, body }))
-            }
+            Ok(Outcome { body, revision: None }) => (seen, Ok(Reply { revision: seen, body })),
             Err(error) => (seen, Err(error)),
         };
         self.respond_at(gate, origin, response);
@@ -182,7 +180,7 @@ pub fn as_txn(delete: pb::DeleteRangeRequest) -> pb::TxnRequest {
 
 /// Converts the result of [`as_txn`] back into the delete's result.
 fn unwrap_delete(outcome: Outcome) -> Outcome {
-    Outcome { reply: delete_reply(outcome.reply), revision: outcome.revision }
+    Outcome { body: delete_reply(outcome.body), revision: outcome.revision }
 }
 
 pub fn delete_reply(body: ReplyBody) -> ReplyBody {

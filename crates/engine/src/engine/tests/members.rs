@@ -9,7 +9,7 @@ use crate::request::MemberChange;
 #[test]
 fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
     let mut node = Node::new(1, 1);
-    node.turn(0, vec![Input::DirectoryId { member: 1, mark: 71 }]);
+    node.turn(0, vec![Input::DirectoryId { member: 1, directory_id: 71 }]);
     node.settle();
     let new = pb::Member { id: 2, ..Default::default() };
     node.call(0, Request::Members(MemberChange::Add(new))).expect("a new member");
@@ -20,8 +20,8 @@ fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
         node.engines[0].core.members.is_voter(2)
     };
     assert!(!votes_after_copy(&mut node));
-    node.turn(0, vec![Input::DirectoryId { member: 2, mark: 72 }]);
+    node.turn(0, vec![Input::DirectoryId { member: 2, directory_id: 72 }]);
     node.settle();
     assert!(votes_after_copy(&mut node));
-    assert_eq!(node.engines[0].core.members.configuration.marks, [(1, 71), (2, 72)].into());
+    assert_eq!(node.engines[0].core.members.configuration.directory_ids, [(1, 71), (2, 72)].into());
 }

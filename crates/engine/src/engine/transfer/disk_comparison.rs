@@ -85,8 +85,8 @@ impl DiskComparison {
         };
     }
 
-    /// Notifies the coordinator if another member should lead. Called on every Raft tick. `is_stalled`
-    /// is set if no write has completed within an election timeout.
+    /// Notifies the coordinator if another member should lead. Called on every Raft tick.
+    /// `is_stalled` is set if no write has completed within an election timeout.
     pub fn tick(&self, core: &mut Core, is_stalled: bool, fx: &mut Effects) {
         let leading = |state: &&LaneState| state.group.is_leader();
         let mut lanes = core.lanes.iter().filter(leading);
