@@ -34,6 +34,13 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crate::",
         "lane order request route checkpoint_format control_state shard replay engine codec",
     ),
+    (
+        "crates/engine/src/engine/",
+        "crate::engine::",
+        "peer_message stats message turn core requests reads watches operations forwarding \
+         confirmation members control reports moves transfer log_writer epoch checkpoint \
+         coordinator Engine dispatch",
+    ),
 ];
 
 /// The crates without I/O, threads, clocks or randomness.

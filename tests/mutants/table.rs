@@ -15,7 +15,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a write is acknowledged before its gate",
         rule: "R1",
-        file: "crates/engine/src/engine/core.rs",
+        file: "crates/engine/src/engine/core/mod.rs",
         replace: "self.waiting.push(gate, WaitAction::Reply(origin, reply));",
         with: "let _ = gate;
         self.waiting.push(Revision::ZERO, WaitAction::Reply(origin, reply));",
@@ -37,7 +37,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "the header revision is the watermark at the time of the response",
         rule: "R1",
-        file: "crates/engine/src/engine/wait_queue.rs",
+        file: "crates/engine/src/engine/dispatch/commits.rs",
         replace: "WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),",
         with: "WaitAction::Reply(origin, reply) => {
                     let reply = reply.map(|a| Reply { revision: watermark, ..a });
@@ -70,7 +70,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a revision is finished before every shard has applied it",
         rule: "R2",
-        file: "crates/engine/src/engine/lanes/proposals.rs",
+        file: "crates/engine/src/engine/core/proposals.rs",
         replace: "            && flight.is_applied
         {",
         with: "        {",
@@ -78,7 +78,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a revision is finished before its record is committed",
         rule: "R2",
-        file: "crates/engine/src/engine/lanes/proposals.rs",
+        file: "crates/engine/src/engine/core/proposals.rs",
         replace: "&& flight.index <= self.committed",
         with: "&& flight.index < u64::MAX",
     },
@@ -188,7 +188,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a shard serves keys that are still being moved to it",
         rule: "R10",
-        file: "crates/engine/src/engine/lanes/state.rs",
+        file: "crates/engine/src/engine/core/lane.rs",
         replace: "ranges.into_iter().any(|range| range.overlaps(&moved.range))",
         with: "ranges.into_iter().any(|range| range.overlaps(&moved.range) && false)",
     },
@@ -272,7 +272,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "the watermark is loaded after the inbox is drained",
         rule: "R11",
-        file: "crates/engine/src/engine/core.rs",
+        file: "crates/engine/src/engine/core/mod.rs",
         replace: "        self.turn_watermark\n",
         with: "        self.order.watermark()\n",
     },
@@ -288,14 +288,14 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a write is acknowledged before it is durable",
         rule: "R15",
-        file: "crates/engine/src/engine/lanes/log_writer.rs",
+        file: "crates/engine/src/engine/log_writer.rs",
         replace: "let is_durable = out.stored.is_empty() && self.unpersisted.is_empty();",
         with: "let is_durable = true;",
     },
     Mutant {
         name: "a Raft ready without records acknowledges earlier ones that are not durable",
         rule: "R15",
-        file: "crates/engine/src/engine/lanes/log_writer.rs",
+        file: "crates/engine/src/engine/log_writer.rs",
         replace: "let is_durable = out.stored.is_empty() && self.unpersisted.is_empty();",
         with: "let is_durable = out.stored.is_empty();",
     },

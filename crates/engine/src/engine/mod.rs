@@ -7,30 +7,28 @@
 //! responses. The simulation runs the same code from a seed.
 //!
 //! ```text
-//! request ─▶ requests ─▶ (this or another core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
+//! request ─▶ dispatch ─▶ (any core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
 //!               │            the reply is in WaitQueue ◀── watermark ◀── committed
 //!               ├─▶ operations::transactions: latch, read, log one record, apply, release
 //!               ├─▶ reads::sharded: read several shards at one revision, merge
 //!               └─▶ coordinator (lane 0's core): leases, compaction, members, alarms
 //! ```
 //!
-//! Each protocol has its own state and its own module, whose documentation describes it. A module
-//! holds both the coordinator's side and the per-core side. State shared between protocols is in
-//! `Core`, which their methods take as an argument.
+//! The modules, from bottom to top. Each uses only those before it; `tests/tidy.rs` checks that.
+//! A protocol's module describes it, and holds both the coordinator's side and the per-core side.
 //!
 //! ```text
-//! turn         the engine's interface                  core          state shared by all protocols
-//! message      messages between cores                  peer_message  messages between members
-//! wait_queue   actions gated on the watermark
-//!
-//! requests      client requests on the leader           lanes         shards, records, the log
-//! operations    cross-shard writes                      moves         range moves between shards
-//! reads         cross-shard reads                       control       leases, alarms, users, compaction
-//! watches       watch streams                           checkpoint    checkpoint creation
-//! forwarding    requests while another member leads     members       membership changes
-//! epoch         elections and epoch changes             confirmation  leadership checks for reads
-//! transfer      leadership transfer                     coordinator   extra state on lane 0's core
-//! reports       statistics and log events
+//! base        peer_message  messages between members   stats         sizes and counters
+//!             message       messages between cores     turn          inputs and effects
+//!             core          state shared by all protocols, whose methods take it as an argument
+//! protocols   requests      single-shard requests      reads         cross-shard reads
+//!             watches       watch streams              operations    cross-shard writes
+//!             forwarding    requests on a follower     confirmation  leadership checks for reads
+//!             members       membership changes         control       leases, users, compaction
+//!             reports       load, usage, leader        moves         range moves between shards
+//!             transfer      leadership transfer        log_writer    logs the lanes' records
+//!             epoch         elections, epoch changes   checkpoint    checkpoint creation
+//! top         coordinator   extra state on core 0      dispatch      connects the protocols
 //! ```
 
 mod checkpoint;
@@ -38,9 +36,10 @@ mod confirmation;
 mod control;
 mod coordinator;
 mod core;
+mod dispatch;
 mod epoch;
 mod forwarding;
-mod lanes;
+mod log_writer;
 mod members;
 mod message;
 mod moves;
@@ -49,53 +48,53 @@ mod peer_message;
 mod reads;
 mod reports;
 mod requests;
+mod stats;
 mod transfer;
 mod turn;
-mod wait_queue;
 mod watches;
 
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
-
-pub use checkpoint::build::CheckpointBuild;
-pub use checkpoint::director::STOP_MS;
-pub use message::CoreMessage;
-pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
-pub use reports::log_event::{Decision, LogEvent, MembershipChange, Step};
-pub use reports::stats::CoreStats;
-pub use turn::{Effects, Input, Setup};
-
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::types::{CoreId, LaneId, Revision};
 use cored_store::watch::{Counts, Hub};
 
-use self::core::{Core, EpochRole};
+use self::core::{Core, EpochRole, LaneState, Membership};
 use crate::lane::Group;
 use crate::order::Order;
 use crate::replay::{InitialState, LaneRecovery, Merge};
 use crate::shard::Shard;
 use checkpoint::director::CheckpointDirector;
-use checkpoint::growth::{Growth, GrowthMeter};
+use checkpoint::growth::GrowthMeter;
 use control::compaction::Compaction;
 use control::gc::GarbageCollection;
 use control::leases::Leases;
 use coordinator::Coordinator;
 use epoch::follower::Follower;
 use forwarding::Forwarding;
-use lanes::log_writer::LogWriter;
-use lanes::state::LaneState;
-use members::membership::Membership;
-use message::Origin;
+use log_writer::LogWriter;
+use message::checkpoint::Growth;
 use operations::transactions::CrossShardTransactions;
 use reads::queries::ShardsQueries;
 use reads::sharded::ShardedReads;
 use reports::Reports;
 use requests::backpressure::Backpressure;
 use requests::shard::ShardRequests;
-use wait_queue::WaitAction;
 use watches::Watches;
+
+pub use checkpoint::director::STOP_MS;
+pub use message::CoreMessage;
+pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
+pub use stats::CoreStats;
+pub use turn::{
+    CheckpointBuild, Decision, Effects, Input, LogEvent, MembershipChange, Setup, Step,
+};
+
+/// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
+/// JSON omits zeros.
+const EMPTY_BYTES: usize = 4096;
 
 /// The state of one core.
 pub struct Engine {
@@ -452,7 +451,7 @@ impl Engine {
         self.forwarding.request_read_index(core, fx);
         self.forwarding.send_stop_notices(core, fx);
         if let Some(upto) = core.replies.confirming.request(core.is_leading()) {
-            core.send(CoreId(0), confirmation::Message::Confirm { upto }, fx);
+            core.send(CoreId(0), message::confirmation::Message::Confirm { upto }, fx);
         }
         self.run_local(fx);
         if let Some(coordinator) = &mut self.coordinator {
@@ -466,7 +465,7 @@ impl Engine {
         self.requests.process_waiting(&mut self.core, fx);
         let effective = self.effective_index();
         checkpoint::steps::evict_entries(&mut self.core, &self.follower, effective);
-        members::changes::report_caught_up(&mut self.core, fx);
+        members::report_caught_up(&mut self.core, fx);
         self.start_throttled(fx);
         self.transactions.proceed(&mut self.core, fx);
         if let Some(coordinator) = &mut self.coordinator {
@@ -493,7 +492,7 @@ impl Engine {
                 |state: &&mut LaneState| state.lane() == LaneId(0) || state.group.is_leader();
             core.lanes.iter_mut().filter(ticks).for_each(|state| state.group.tick());
             self.log.raft_tick(core, self.raft_tick_ms, fx);
-            members::changes::check_if_removed(core, fx);
+            members::check_if_removed(core, fx);
             if let Some(coordinator) = &mut self.coordinator {
                 coordinator.replacement.tick(core);
                 coordinator.leading.members.log_directory_ids(core);
@@ -538,6 +537,41 @@ impl Engine {
             coordinator.stop(&mut self.core);
         }
         self.growth.report(&mut self.core, true, fx);
+    }
+
+    pub fn stats(&self) -> CoreStats {
+        let coordinator = self.coordinator.as_deref();
+        let empty_bytes = coordinator.map_or(0, |_| EMPTY_BYTES);
+        let mut stats = CoreStats {
+            bytes: empty_bytes,
+            bytes_in_use: empty_bytes,
+            compacted: self.core.control.compacted,
+            collected: self.garbage.collected,
+            leases_expired: coordinator.map_or(0, |it| it.leases.ends.expired),
+            is_disk_full: coordinator.is_some_and(|it| it.disk.is_full),
+            events: self.watches.sent_events(),
+            has_newer_formats: coordinator
+                .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core)),
+            late_heartbeats: self.late_heartbeats,
+            read_indexes_failed: self.forwarding.failed_read_indexes,
+            read_indexes_slow: self.forwarding.slow_read_indexes,
+            ..CoreStats::default()
+        };
+        for state in &self.core.lanes {
+            stats.keys += state.shard.store().keys();
+            stats.put_bytes += state.shard.store().put_bytes();
+            stats.allocated_bytes += state.shard.store().bytes();
+            stats.bytes += state.shard.store().logical_bytes();
+            stats.bytes_in_use += state.shard.store().bytes_in_use();
+            stats.raft_index += state.group.last_index();
+            stats.raft_applied += state.group.commit_index();
+        }
+        stats
+    }
+
+    /// Whether this cluster is a standby, according to this core's control state.
+    pub fn follows(&self) -> bool {
+        self.core.control.alarms.is_standby()
     }
 }
 

@@ -4,33 +4,13 @@
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
 use cored_store::types::{CoreId, KeyRange, Revision};
-use cored_store::watch::{Action, Counts, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId};
+use cored_store::watch::{Action, Counts, Hub, MatchedEvent, Now, StreamId, WatchInput};
 use pb::watch_request::RequestUnion;
 
-use super::Engine;
-use crate::engine::core::Core;
+use crate::engine::message::watches::Message;
 use crate::engine::reads::merging::WatcherRead;
 use crate::engine::reads::sharded::{ShardedReads, WatcherResult};
-use crate::engine::turn::Effects;
-
-/// Messages between shards and watch hubs. Valid in every epoch.
-#[derive(Debug)]
-pub enum Message {
-    /// Events for the receiver's watchers.
-    Events(Vec<MatchedEvent>),
-    /// Removes a watcher from all of the receiver's shards.
-    Unregister { watcher: WatcherId },
-}
-
-pub(super) fn receive(engine: &mut Engine, message: Message) {
-    match message {
-        Message::Events(events) => engine.watches.matched(&engine.core, events),
-        Message::Unregister { watcher } => {
-            let lanes = engine.core.lanes.iter_mut();
-            lanes.for_each(|state| state.shard.registry().remove(watcher));
-        }
-    }
-}
+use crate::engine::{core::Core, turn::Effects};
 
 /// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
 const CORRUPT: &str = "etcdserver: corrupt cluster";
@@ -53,7 +33,7 @@ impl Watches {
         Watches { hub, early: Vec::new() }
     }
 
-    fn matched(&mut self, core: &Core, events: Vec<MatchedEvent>) {
+    pub(super) fn matched(&mut self, core: &Core, events: Vec<MatchedEvent>) {
         let large = events.iter().filter(|matched| matched.event.is_placeholder());
         let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
         pins.for_each(|pin| self.hub.pin(pin));

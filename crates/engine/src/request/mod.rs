@@ -333,3 +333,48 @@ pub enum Error {
     #[error("request timed out")]
     Timeout,
 }
+
+/// Which member can serve a request.
+pub(crate) enum Responder {
+    /// This member, from local data.
+    This,
+    /// This member, once it has applied a revision confirmed by the leader.
+    ThisConfirmed,
+    /// Only the leader.
+    Leader,
+}
+
+pub(crate) fn needs_no_leader(request: &Request) -> bool {
+    matches!(responder(request), Responder::This)
+}
+
+pub(crate) fn responder(request: &Request) -> Responder {
+    match request {
+        Request::Range(range) if range.serializable => Responder::This,
+        // The pinned range's revision is already confirmed.
+        Request::Slice(_)
+        | Request::HashKv { .. }
+        | Request::Hash
+        | Request::Checkpoint
+        | Request::Status
+        | Request::Watermark => Responder::This,
+        Request::Range(_) | Request::ReadIndex => Responder::ThisConfirmed,
+        Request::Put(_)
+        | Request::DeleteRange(_)
+        | Request::Txn(_)
+        | Request::Compact { .. }
+        | Request::LeaseGrant { .. }
+        | Request::LeaseRevoke { .. }
+        | Request::LeaseKeepAlive { .. }
+        | Request::LeaseTimeToLive { .. }
+        | Request::LeaseLeases
+        | Request::CheckLeaseKeys { .. }
+        | Request::PeerHash { .. }
+        | Request::Members(_)
+        | Request::Alarm(_)
+        | Request::Publish(_)
+        | Request::Downgrade { .. }
+        | Request::Auth { .. }
+        | Request::Import(_) => Responder::Leader,
+    }
+}

@@ -10,11 +10,11 @@ use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::redo::{self, Record};
 use cored_store::types::{LaneId, Revision};
 
-use super::Message;
-use super::build::CheckpointBuild;
-use super::growth::Growth;
 use super::write_limit;
-use crate::engine::{Core, Decision, Effects, LogEvent, Origin, WaitAction};
+use crate::engine::core::{Core, WaitAction};
+use crate::engine::message::Origin;
+use crate::engine::message::checkpoint::{Growth, Message};
+use crate::engine::turn::{CheckpointBuild, Decision, Effects, LogEvent};
 use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs, Pin};
 use crate::request::{Reply, ReplyBody};

@@ -4,28 +4,11 @@
 
 use cored_store::types::CoreId;
 
-use super::Message;
-use crate::engine::{Core, Effects};
+use crate::engine::message::checkpoint::{Growth, Message};
+use crate::engine::{core::Core, turn::Effects};
 
 /// A core reports immediately after this much growth, and otherwise once a second.
 const REPORT_BYTES: u64 = 1 << 20;
-
-/// Log and memory usage over some interval.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Growth {
-    /// Bytes written to the log, padding included.
-    pub log_bytes: u64,
-    /// Memory of the added versions, including those since removed, because recovery needs memory
-    /// for them too.
-    pub memory_bytes: u64,
-}
-
-impl Growth {
-    pub fn add(&mut self, later: Growth) {
-        self.log_bytes += later.log_bytes;
-        self.memory_bytes += later.memory_bytes;
-    }
-}
 
 /// Measures one core's growth and reports it to the coordinator.
 #[derive(Default)]

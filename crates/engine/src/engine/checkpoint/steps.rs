@@ -5,9 +5,11 @@ use std::sync::Arc;
 use cored_store::mvcc::base::Base;
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use super::Message;
+use crate::engine::core::{Core, EpochRole};
 use crate::engine::epoch::follower::Follower;
-use crate::engine::{Core, Effects, EpochRole, NeedsCheckpoint, PeerMessage};
+use crate::engine::message::checkpoint::Message;
+use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
+use crate::engine::turn::Effects;
 use crate::lane::Cut;
 
 /// Reports the cuts of this core's lanes. `effective` is the index in lane 0 up to which all

@@ -2,7 +2,8 @@
 //! hold both the versions being checkpointed and those written since. Both are bounded, so that
 //! crash recovery never needs more memory than it has.
 
-use super::growth::Growth;
+use crate::engine::message::checkpoint::Growth;
+use crate::engine::requests::backpressure::WRITE_BYTES_MIN;
 
 /// Minimum headroom for the logs beyond the size that makes a checkpoint due.
 const LOG_HEADROOM_BYTES: u64 = 64 << 20;
@@ -11,10 +12,6 @@ const LOG_HEADROOM_BYTES: u64 = 64 << 20;
 /// throttles earlier but more gently. With small values the space lasts about twice as long,
 /// because requests are charged by the quota's estimate.
 const HEADROOM_MS: u64 = 2_000;
-
-/// Minimum per-core write rate in bytes per second: about a thousand small values. A minute at this
-/// rate adds little memory.
-pub const WRITE_BYTES_MIN: u64 = 256 << 10;
 
 /// Returns the per-core write limit during a build: the rate that would use up the remaining memory
 /// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. `None` if there is

@@ -6,8 +6,7 @@
 
 use std::collections::VecDeque;
 
-use cored_store::types::Retention;
-use cored_store::types::Revision;
+use cored_store::types::{Retention, Revision};
 
 /// Interval between checks in revision mode.
 const REVISIONS_INTERVAL_MS: u64 = 5 * 60 * 1000;

@@ -14,7 +14,7 @@ use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::redo::Control;
 
 use super::records::{ControlRecords, OnEffect};
-use crate::engine::{Core, Origin};
+use crate::engine::{core::Core, message::Origin};
 
 #[derive(Default)]
 pub struct VersionChanges {

@@ -2,12 +2,12 @@
 
 use cored_store::redo::Control;
 use cored_store::txn::TxnError;
-use cored_store::types::Retention;
-use cored_store::types::{CoreId, Revision};
+use cored_store::types::{CoreId, Retention, Revision};
 
 use super::auto_compact::AutoCompact;
 use super::records::{ControlRecords, OnEffect};
-use crate::engine::{Core, Effects, LogEvent, Origin, Step};
+use crate::engine::turn::{Effects, LogEvent, Step};
+use crate::engine::{core::Core, message::Origin};
 use crate::request::{Error, Reply, ReplyBody, Request};
 
 pub struct Compaction {

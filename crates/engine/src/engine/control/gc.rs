@@ -3,8 +3,8 @@
 
 use cored_store::types::CoreId;
 
-use super::Message;
-use crate::engine::{Core, Effects};
+use crate::engine::message::control::Message;
+use crate::engine::{core::Core, turn::Effects};
 
 /// Approximate number of versions checked per shard and turn; see
 /// [`Shard::collect`](crate::shard::Shard::collect).

@@ -10,7 +10,7 @@ use cored_store::types::LeaseId;
 use super::records::{ControlRecords, OnEffect};
 use super::revocation::LeaseRevocations;
 use crate::engine::reads::all_shards::ShardsOperation;
-use crate::engine::{Core, Origin};
+use crate::engine::{core::Core, message::Origin};
 use crate::request::{Error, ReplyBody};
 
 /// Maximum number of leases in one remaining-TTL record.

@@ -11,7 +11,7 @@ use pb::alarm_request::AlarmAction;
 
 use super::records::{ControlRecords, OnEffect};
 use crate::control_state::Alarms;
-use crate::engine::{Core, Origin};
+use crate::engine::{core::Core, message::Origin};
 use crate::request::ReplyBody;
 
 /// The state as it will be once all logged records are in effect.

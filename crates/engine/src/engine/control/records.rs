@@ -8,10 +8,10 @@ use cored_store::format_version::ClusterVersion;
 use cored_store::redo::{self, Control, Record};
 use cored_store::types::{LaneId, LeaseId, Revision};
 
-use super::{ControlChange, Message};
-use crate::engine::lanes::proposals::TrackedRecord;
-use crate::engine::moves::RangeMove;
-use crate::engine::{Core, Effects, Origin, WaitAction};
+use crate::engine::core::{Core, TrackedRecord, WaitAction};
+use crate::engine::message::control::{ControlChange, Message};
+use crate::engine::message::moves::RangeMove;
+use crate::engine::{message::Origin, turn::Effects};
 
 /// What to do once a control record is in effect on all cores.
 pub enum OnEffect {

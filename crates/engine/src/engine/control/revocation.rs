@@ -31,10 +31,11 @@ use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, LaneId, LeaseId};
 
 use super::records::{ControlRecords, OnEffect};
+use crate::engine::message::operations::{ClaimResult, RecordToApply, Want};
 use crate::engine::operations::claims::{ClaimStep, Claims};
-use crate::engine::operations::{ClaimResult, RecordToApply, Want};
+use crate::engine::operations::latches::first_keys;
 use crate::engine::reads::all_shards::OperationProgress;
-use crate::engine::{Core, Effects, Origin};
+use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody};
 use crate::route::{Claim, ClaimId};
 
@@ -462,16 +463,6 @@ fn delete_keys(
     records
 }
 
-/// Returns how many of `keys` one operation deletes, or `None` if they are within the limits.
-pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Option<usize> {
-    let mut bytes = 0;
-    let exceeds = |(before, key): (usize, &[u8])| {
-        bytes += key.len();
-        before == limits.lease_keys || bytes > limits.lease_key_bytes
-    };
-    keys.enumerate().position(exceeds).map(|last| last + 1)
-}
-
 /// Logs the deletion of `keys` in a revision of its own, which also revokes the lease `ends`, if
 /// given.
 fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> RecordToApply {
@@ -490,26 +481,4 @@ fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> Rec
         unreachable!("constructed above")
     };
     RecordToApply { at, writes: (0..).zip(writes).collect(), ends, part: None }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const KEYS_MAX: usize = Limits::SMALL.lease_keys;
-    const KEY_BYTES_MAX: usize = Limits::SMALL.lease_key_bytes;
-
-    #[test]
-    fn an_operation_deletes_a_limited_number_of_keys_and_bytes() {
-        let count = |lens: &[usize]| {
-            let keys: Vec<Vec<u8>> = lens.iter().map(|len| vec![7; *len]).collect();
-            first_keys(keys.iter().map(AsRef::as_ref), &Limits::SMALL)
-        };
-        assert_eq!(count(&[]), None);
-        assert_eq!(count(&[1; KEYS_MAX]), None);
-        assert_eq!(count(&[1; KEYS_MAX + 2]), Some(KEYS_MAX + 1));
-        assert_eq!(count(&[KEY_BYTES_MAX - 1, 1]), None);
-        assert_eq!(count(&[KEY_BYTES_MAX, 1, 1]), Some(2));
-        assert_eq!(count(&[KEY_BYTES_MAX + 1]), Some(1));
-    }
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use cored_store::redo::Record;
 use cored_store::types::{LaneId, Revision};
 
-use super::Message;
-use crate::engine::lanes::proposals::TrackedRecord;
-use crate::engine::members::changes::add_directory_ids;
+use crate::engine::core::{Core, EpochRole, TrackedRecord, WaitAction};
+use crate::engine::members::add_directory_ids;
+use crate::engine::message::epoch::Message;
 use crate::engine::transfer::tie_breaker;
-use crate::engine::{Core, Effects, EpochRole, Frontier, WaitAction};
+use crate::engine::{peer_message::Frontier, turn::Effects};
 use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs};
 use crate::replay::Merge;

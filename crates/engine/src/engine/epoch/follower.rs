@@ -7,9 +7,10 @@ use std::sync::Arc;
 use cored_store::redo::{Record, part_in};
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use super::Message;
-use crate::engine::reads::PartRead;
-use crate::engine::{Core, Effects, EpochRole, Frontier, LaneState};
+use crate::engine::core::{Core, EpochRole, LaneState};
+use crate::engine::message::epoch::Message;
+use crate::engine::message::reads::PartRead;
+use crate::engine::{peer_message::Frontier, turn::Effects};
 use crate::lane::{CommittedEntry, Contradiction, Cut};
 use crate::order::{Epochs, OutOfOrder};
 use crate::replay::{CommittedEntries, CommittedState, Item, Merge, epochs_in};

@@ -2,7 +2,8 @@
 
 use cored_store::types::Revision;
 
-use crate::engine::{Core, Effects, Frontier, PeerMessage};
+use crate::engine::peer_message::{Frontier, PeerMessage};
+use crate::engine::{core::Core, turn::Effects};
 
 /// Tracks the last frontier sent.
 #[derive(Default)]

@@ -13,7 +13,7 @@
 //! Several voters can have the same reason at the same time. If they campaigned simultaneously,
 //! each would vote for itself, so they are staggered by member ID.
 
-use crate::engine::Core;
+use crate::engine::core::Core;
 use crate::lane::{ELECTION_TICKS, RaftMessage};
 
 /// The stagger after the leader exits: the first voter campaigns immediately, the second after this

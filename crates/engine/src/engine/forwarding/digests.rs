@@ -1,12 +1,12 @@
 //! Requests other members' digests, to compare their data with this member's
-//! ([`Request::PeerHash`]).
+//! (`Request::PeerHash`).
 //!
 //! The query is sent like a forwarded request. Any member responds, not only the leader, once it
 //! has applied the requested revision.
 
 use std::collections::BTreeMap;
 
-use crate::engine::Effects;
+use crate::engine::turn::Effects;
 use crate::request::{Error, Reply, ReplyBody, RequestId};
 
 /// The pending requests. There are few, because clients cannot issue them.

@@ -9,37 +9,23 @@
 //! merely replaced still responds: it has either executed the request or rejects it, and a rejected
 //! request goes to the new leader.
 //!
-//! A member notifies the others before it shuts down; see
-//! [`stop_notices`](crate::engine::forwarding::stop_notices).
+//! A member notifies the others before it shuts down; see [`stop_notices`].
 
 pub mod digests;
 pub mod stop_notices;
 
 use std::collections::BTreeSet;
 
-use crate::engine::requests::replies::{
+use crate::engine::core::replies::{
     FollowerRequest, Intake, READ_INDEX, RequestStage, is_forwarded,
 };
-use crate::engine::{Core, Effects, Engine, EpochRole, PeerMessage, RemoteOrigin, WaitAction};
-use crate::request::{Error, Reply, Request, RequestId};
+use crate::engine::core::{Core, EpochRole, WaitAction};
+use crate::engine::message::forwarding::Message;
+use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
+use crate::engine::turn::Effects;
+use crate::request::{Error, Reply, Request, RequestId, Responder, responder};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
-
-/// Messages between a follower's cores. Valid in every epoch.
-#[derive(Debug)]
-pub enum Message {
-    /// Another member is shutting down and accepts no more requests.
-    StopNotice {
-        from: u64,
-        /// Identifies the notice on that member.
-        requester: RemoteOrigin,
-    },
-}
-
-pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
-    let Message::StopNotice { from, requester } = message;
-    engine.forwarding.receive_stop_notice(&engine.core, from, requester, fx);
-}
 
 /// A request times out after this long plus two election timeouts, as in etcd.
 const REQUEST_TIMEOUT_MS: u64 = 5000;
@@ -63,7 +49,7 @@ const RETRY_MS: u64 = 500;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
 /// revision. The requests themselves are in
-/// [`Replies::as_follower`](crate::engine::requests::replies::Replies::as_follower).
+/// [`Replies::as_follower`](crate::engine::core::replies::Replies::as_follower).
 #[derive(Default)]
 pub struct Forwarding {
     /// The leader and its epoch.
@@ -98,51 +84,6 @@ struct ReadIndex {
     id: RequestId,
     sent_ms: u64,
     reads: Vec<RequestId>,
-}
-
-/// Which member can serve a request.
-enum Responder {
-    /// This member, from local data.
-    This,
-    /// This member, once it has applied a revision confirmed by the leader.
-    ThisConfirmed,
-    /// Only the leader.
-    Leader,
-}
-
-pub fn needs_no_leader(request: &Request) -> bool {
-    matches!(responder(request), Responder::This)
-}
-
-fn responder(request: &Request) -> Responder {
-    match request {
-        Request::Range(range) if range.serializable => Responder::This,
-        // The pinned range's revision is already confirmed.
-        Request::Slice(_)
-        | Request::HashKv { .. }
-        | Request::Hash
-        | Request::Checkpoint
-        | Request::Status
-        | Request::Watermark => Responder::This,
-        Request::Range(_) | Request::ReadIndex => Responder::ThisConfirmed,
-        Request::Put(_)
-        | Request::DeleteRange(_)
-        | Request::Txn(_)
-        | Request::Compact { .. }
-        | Request::LeaseGrant { .. }
-        | Request::LeaseRevoke { .. }
-        | Request::LeaseKeepAlive { .. }
-        | Request::LeaseTimeToLive { .. }
-        | Request::LeaseLeases
-        | Request::CheckLeaseKeys { .. }
-        | Request::PeerHash { .. }
-        | Request::Members(_)
-        | Request::Alarm(_)
-        | Request::Publish(_)
-        | Request::Downgrade { .. }
-        | Request::Auth { .. }
-        | Request::Import(_) => Responder::Leader,
-    }
 }
 
 impl Forwarding {

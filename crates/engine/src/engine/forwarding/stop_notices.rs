@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 
 use cored_store::types::Revision;
 
-use crate::engine::requests::replies::STOP_NOTICE;
-use crate::engine::{Core, Effects, PeerMessage, RemoteOrigin};
+use crate::engine::core::replies::STOP_NOTICE;
+use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
+use crate::engine::{core::Core, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 
 /// How long to wait for the acknowledgements.

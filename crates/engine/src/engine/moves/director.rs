@@ -3,11 +3,12 @@
 use cored_store::redo::Control;
 use cored_store::types::{CoreId, KeyRange, LaneId};
 
-use super::{Message, RangeMove};
 use crate::engine::control::records::ControlRecords;
-use crate::engine::operations::{self, ClaimResult, Want};
+use crate::engine::core::Core;
+use crate::engine::message::moves::{Message, RangeMove};
+use crate::engine::message::operations::{self, ClaimResult, Want};
 use crate::engine::reports::REPORT_MS;
-use crate::engine::{Core, Decision, Effects, LogEvent};
+use crate::engine::turn::{Decision, Effects, LogEvent};
 use crate::route::balance::{Balancer, LaneLoad, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};

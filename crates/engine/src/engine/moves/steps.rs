@@ -2,9 +2,10 @@
 
 use cored_store::types::CoreId;
 
-use super::{Message, RangeMove};
-use crate::engine::lanes::state::MoveRole;
-use crate::engine::{Core, Effects, WaitAction, message};
+use crate::engine::core::lane::MoveRole;
+use crate::engine::core::{Core, WaitAction};
+use crate::engine::message::moves::{Message, RangeMove};
+use crate::engine::{message, turn::Effects};
 use crate::shard::MoveChunk;
 
 impl Core {

@@ -19,8 +19,9 @@ use std::sync::Arc;
 use cored_store::redo::{Chunk, Chunks, Part, Write};
 use cored_store::types::{LaneId, Revision};
 
-use super::{Message, RecordToApply, Want};
-use crate::engine::{Core, Effects, WaitAction};
+use crate::engine::core::{Core, WaitAction};
+use crate::engine::message::operations::{Message, RecordToApply, Want};
+use crate::engine::turn::Effects;
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 

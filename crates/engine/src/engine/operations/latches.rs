@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cored_store::limits::Limits;
 use cored_store::types::{LaneId, LeaseId};
 
-use super::{ClaimResult, Message, RecordToApply, Want};
-use crate::engine::control::revocation;
-use crate::engine::lanes::state::LatchWaiter;
+use crate::engine::core::lane::LatchWaiter;
+use crate::engine::message::operations::{ClaimResult, Message, RecordToApply, Want};
 use crate::engine::requests::writes::{KeyLocation, ranges_of};
-use crate::engine::{Core, Effects};
+use crate::engine::{core::Core, turn::Effects};
 use crate::route::latch::{ClaimKind, Grant};
 use crate::route::{Claim, ClaimId};
 
@@ -78,7 +78,7 @@ impl Core {
             // Other keys belong to claims that are not granted yet, so they can still be deleted or
             // attached to another lease.
             let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
-            let keys_max = revocation::first_keys(keys(), &self.limits).unwrap_or(usize::MAX);
+            let keys_max = first_keys(keys(), &self.limits).unwrap_or(usize::MAX);
             let keys: Vec<Bytes> = keys().take(keys_max).map(Bytes::copy_from_slice).collect();
             count += keys.len();
             found.push(keys);
@@ -117,5 +117,37 @@ impl Core {
 
     pub fn report_applied(&mut self, op: ClaimId) {
         self.send_after_events(op.core, Message::Applied { op });
+    }
+}
+
+/// Returns how many of `keys` one operation deletes, or `None` if they are within the limits.
+pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Option<usize> {
+    let mut bytes = 0;
+    let exceeds = |(before, key): (usize, &[u8])| {
+        bytes += key.len();
+        before == limits.lease_keys || bytes > limits.lease_key_bytes
+    };
+    keys.enumerate().position(exceeds).map(|last| last + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEYS_MAX: usize = Limits::SMALL.lease_keys;
+    const KEY_BYTES_MAX: usize = Limits::SMALL.lease_key_bytes;
+
+    #[test]
+    fn an_operation_deletes_a_limited_number_of_keys_and_bytes() {
+        let count = |lens: &[usize]| {
+            let keys: Vec<Vec<u8>> = lens.iter().map(|len| vec![7; *len]).collect();
+            first_keys(keys.iter().map(AsRef::as_ref), &Limits::SMALL)
+        };
+        assert_eq!(count(&[]), None);
+        assert_eq!(count(&[1; KEYS_MAX]), None);
+        assert_eq!(count(&[1; KEYS_MAX + 2]), Some(KEYS_MAX + 1));
+        assert_eq!(count(&[KEY_BYTES_MAX - 1, 1]), None);
+        assert_eq!(count(&[KEY_BYTES_MAX, 1, 1]), Some(2));
+        assert_eq!(count(&[KEY_BYTES_MAX + 1]), Some(1));
     }
 }

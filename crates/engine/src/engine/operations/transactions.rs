@@ -10,9 +10,9 @@ use cored_store::types::LaneId;
 use cored_store::types::set::KeySet;
 
 use super::claims::{ClaimStep, Claims};
-use super::{ClaimResult, Message, Want};
+use crate::engine::message::operations::{ClaimResult, Message, Want};
 use crate::engine::requests::writes::{as_txn, delete_reply};
-use crate::engine::{Core, Effects, Origin};
+use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::{Claim, ClaimId};
 

@@ -11,9 +11,8 @@ use cored_store::mvcc::{Digest, Position};
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, LeaseId, Revision};
 
-use super::Message;
-use super::queries::{LeasedSearch, ShardsQuery, ShardsReply};
-use crate::engine::{Core, Effects, Origin};
+use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
+use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Import, Reply, ReplyBody};
 
 /// An operation over all shards. It may have to wait for a move to finish.

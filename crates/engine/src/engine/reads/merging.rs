@@ -8,7 +8,7 @@ use cored_store::types::Revision;
 use cored_store::watch::Event;
 use prost::Message as _;
 
-use super::ShardReadReply;
+use crate::engine::message::reads::ShardReadReply;
 use crate::request::RangeReply;
 use crate::shard::{HistoryReply, Rows, encode_kvs};
 

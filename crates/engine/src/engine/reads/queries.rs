@@ -1,62 +1,13 @@
 //! Serves the queries from [`all_shards`](super::all_shards) on each core's shards.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_store::auth::ForbiddenKeys;
-use cored_store::mvcc::{HashWalk, Position};
-use cored_store::types::{CoreId, LeaseId, Revision};
+use cored_store::mvcc::HashWalk;
+use cored_store::types::{CoreId, Revision};
 
-use super::Message;
-use crate::engine::reports::stats::CoreStats;
-use crate::engine::{Core, Effects};
-
-/// A query to all shards.
-#[derive(Clone, Debug)]
-pub enum ShardsQuery {
-    /// List the keys that a lease had at a revision.
-    KeysOf(LeaseId, Revision),
-    Search(Arc<LeasedSearch>),
-    /// Return the next records of the digest at revision `at`.
-    Records {
-        at: Revision,
-        /// Selects which versions up to `compacted` are included; see `HashWalk::new`.
-        kept_at: Revision,
-        compacted: Revision,
-    },
-    /// Cancel the digest and discard its progress. Has no reply.
-    Forget,
-    /// Return sizes, counters and Raft indexes.
-    Stats,
-}
-
-/// A search for forbidden keys attached to leases.
-#[derive(Debug)]
-pub struct LeasedSearch {
-    /// `None` searches all leases.
-    pub leases: Option<Vec<LeaseId>>,
-    pub forbidden: Arc<ForbiddenKeys>,
-}
-
-/// A core's reply to a [`ShardsQuery`], covering all its shards.
-#[derive(Debug)]
-pub enum ShardsReply {
-    Keys(Vec<Bytes>),
-    Found(bool),
-    Records {
-        /// Each record's position and bytes.
-        records: Vec<((Revision, u32), Bytes)>,
-        /// The records are complete before this position.
-        next: Position,
-        /// Whether any key is live at the digest's revision.
-        live: bool,
-    },
-    Corrupt,
-    /// The core has applied a newer compaction than the one in the query.
-    Compacted,
-    Stats(CoreStats),
-}
+use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
+use crate::engine::{core::Core, turn::Effects};
 
 /// This core's share of the digests in progress.
 #[derive(Default)]

@@ -11,11 +11,9 @@ use cored_store::types::{KeyRange, Revision};
 use cored_store::watch::WatcherId;
 
 use super::merging::{WatcherRead, merge_history, merge_rows};
-use super::queries::ShardsQuery;
-use super::{Message, PartRead, ShardRead, ShardReadReply};
-use crate::engine::reports::stats::CoreStats;
+use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply, ShardsQuery};
 use crate::engine::requests::shard::{pin_large_range, read_revision};
-use crate::engine::{Core, Effects, Origin};
+use crate::engine::{core::Core, message::Origin, stats::CoreStats, turn::Effects};
 use crate::order::Pin;
 use crate::request::{Error, ReadLimits, Reply, ReplyBody, RequestId, StatusReply};
 

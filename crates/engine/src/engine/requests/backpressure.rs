@@ -10,9 +10,12 @@
 use std::collections::VecDeque;
 
 use crate::control_state::cost_bytes;
-use crate::engine::checkpoint::write_limit::WRITE_BYTES_MIN;
-use crate::engine::{Core, PeerMessage};
+use crate::engine::{core::Core, peer_message::PeerMessage};
 use crate::request::{Request, RequestId};
+
+/// Minimum per-core write rate in bytes per second: about a thousand small values. A minute at this
+/// rate adds little memory.
+pub const WRITE_BYTES_MIN: u64 = 256 << 10;
 
 /// Maximum number of throttled requests started per turn.
 pub const STARTED_MAX: usize = 64;

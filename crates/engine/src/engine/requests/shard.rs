@@ -11,9 +11,10 @@ use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 
 use super::writes::{KeyLocation, leases_of, ranges_of};
-use crate::engine::lanes::state::LatchWaiter;
-use crate::engine::reads::{self, PartRead, ShardRead, ShardReadReply};
-use crate::engine::{Core, Effects, Origin};
+use crate::engine::core::lane::LatchWaiter;
+use crate::engine::message::Origin;
+use crate::engine::message::reads::{self, PartRead, ShardRead, ShardReadReply};
+use crate::engine::{core::Core, turn::Effects};
 use crate::order::Pin;
 use crate::request::{
     Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, RequestId, Slice,

@@ -6,8 +6,9 @@ use cored_store::types::{KeyRange, LeaseId, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
 
-use super::Message;
-use crate::engine::{Core, Effects, Origin, operations};
+use crate::engine::message::requests::Message;
+use crate::engine::message::{Origin, operations};
+use crate::engine::{core::Core, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::shard::{Outcome, Shard};
 

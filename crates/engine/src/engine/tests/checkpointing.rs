@@ -1,6 +1,7 @@
 //! Checkpoint triggers, and write throttling during a build.
 
 use super::*;
+use crate::engine::message::checkpoint;
 
 /// A node that checkpoints once new versions use 2,000 bytes of memory, regardless of log size.
 /// Each put in `fill` uses 215 bytes.

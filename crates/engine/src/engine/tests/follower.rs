@@ -6,7 +6,7 @@ use raft::eraftpb::{Entry, MessageType};
 
 use super::corruption::build_corrupt_checkpoint;
 use super::*;
-use crate::engine::message::Message;
+use crate::engine::message::{Message, Origin, checkpoint, epoch, requests, transfer};
 use crate::lane::{Cut, ELECTION_TICKS, LogRecordKind, RaftMessage};
 use crate::order::{EpochRecord, Epochs};
 use crate::request::{MemberChange, MemberError};

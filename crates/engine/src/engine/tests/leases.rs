@@ -1,7 +1,7 @@
 //! Leases whose keys span several shards.
 
 use super::*;
-use crate::engine::message::Message;
+use crate::engine::message::{Message, control};
 
 fn revoke(lease: i64) -> Request {
     Request::LeaseRevoke { id: LeaseId(lease), forbidden: Arc::default() }

@@ -1,7 +1,7 @@
 //! Membership changes.
 
 use super::*;
-use crate::engine::members::{Message, receive};
+use crate::engine::message::members::Message;
 use crate::request::MemberChange;
 
 /// Otherwise two restarted members could reject each other, although neither can lead without the
@@ -15,7 +15,9 @@ fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
     node.call(0, Request::Members(MemberChange::Add(new))).expect("a new member");
     let votes_after_copy = |node: &mut Node| {
         let message = Message::CaughtUp { core: CoreId(0), member: 2 };
-        receive(&mut node.engines[0], message, &mut Effects::default());
+        let (engine, fx) = (&mut node.engines[0], &mut Effects::default());
+        engine.core.send(CoreId(0), message, fx);
+        engine.run_local(fx);
         node.settle();
         node.engines[0].core.members.is_voter(2)
     };

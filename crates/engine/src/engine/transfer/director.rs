@@ -1,8 +1,8 @@
 //! The coordinator's side of a leadership transfer.
 
-use super::Message;
-use crate::engine::control::full_disks::FullDisks;
-use crate::engine::{Core, Effects, LogEvent};
+use crate::engine::core::Core;
+use crate::engine::message::transfer::Message;
+use crate::engine::turn::{Effects, LogEvent};
 
 /// How long to wait for earlier requests to drain. The rest fail with "leader changed".
 const DRAIN_TIMEOUT_MS: u64 = 1000;
@@ -74,11 +74,16 @@ impl LeaderTransfer {
     }
 
     /// Advances a transfer, or starts one if requested. Returns whether one just started.
-    pub fn proceed(&mut self, core: &mut Core, disks: &FullDisks, fx: &mut Effects) -> bool {
+    pub fn proceed(
+        &mut self,
+        core: &mut Core,
+        is_full: &dyn Fn(u64) -> bool,
+        fx: &mut Effects,
+    ) -> bool {
         if let Some(to) = core.order.leader().take_successor()
             && core.is_leading()
             && self.is_idle()
-            && successor(core, disks, to).is_some()
+            && successor(core, is_full, to).is_some()
         {
             let deadline_ms = core.now_ms() + DRAIN_TIMEOUT_MS;
             self.progress = Some(TransferProgress { to, deadline_ms, drained: 0 });
@@ -95,8 +100,8 @@ impl LeaderTransfer {
         // The target may have been removed meanwhile, or its disk may have stalled.
         let last = core.lanes[0].group.last_index();
         let chosen =
-            successor(core, disks, *to).filter(|(_, matched)| !is_late || *matched == last);
-        let successor = chosen.or_else(|| successor(core, disks, None));
+            successor(core, is_full, *to).filter(|(_, matched)| !is_late || *matched == last);
+        let successor = chosen.or_else(|| successor(core, is_full, None));
         if successor.is_some_and(|(_, matched)| matched < last) && !is_late {
             return false;
         }
@@ -113,13 +118,13 @@ impl LeaderTransfer {
 /// Picks the other voter with the most entries, or exactly `to` if given, and returns it with its
 /// last index. Voters that are caught up, responsive and have disk space are preferred. `None` if
 /// there is no such voter.
-fn successor(core: &Core, disks: &FullDisks, to: Option<u64>) -> Option<(u64, u64)> {
+fn successor(core: &Core, is_full: &dyn Fn(u64) -> bool, to: Option<u64>) -> Option<(u64, u64)> {
     let group = &core.lanes[0].group;
     let others = group
         .followers()
         .filter(|(member, _)| core.members.is_voter(*member) && to.is_none_or(|to| to == *member));
     let is_good = |member| {
-        core.has_caught_up(member) && core.lanes[0].has_responded(member) && !disks.is_full(member)
+        core.has_caught_up(member) && core.lanes[0].has_responded(member) && !is_full(member)
     };
     others.max_by_key(|(member, matched)| (is_good(*member), *matched))
 }

@@ -15,13 +15,15 @@
 
 use cored_store::types::CoreId;
 
-use super::Message;
-use crate::engine::{Core, Effects, LaneState};
+use crate::engine::core::{Core, LaneState};
+use crate::engine::message::transfer::Message;
+use crate::engine::turn::Effects;
 use crate::lane::Group;
 
 /// An entry counts as slow if the local disk takes at least `SLOWER_TIMES` as long as the others
 /// and at least `SLOWER_MS` longer.
 const SLOWER_TIMES: u64 = 4;
+
 const SLOWER_MS: u64 = 50;
 
 const COMPARE_MS: u64 = 100;

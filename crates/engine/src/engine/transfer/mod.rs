@@ -25,48 +25,8 @@ use std::collections::BTreeSet;
 
 use cored_store::types::CoreId;
 
-use crate::engine::coordinator::Leadership;
-use crate::engine::{Core, Effects, Engine};
-
-#[derive(Debug)]
-pub enum Message {
-    /// A transfer is starting. The receiver holds back new requests and reports when all others
-    /// have been replied to (R7).
-    HoldRequests,
-    /// The sender has replied to all requests that it is not holding back.
-    Drained,
-    /// To the coordinator, which leads in `term`: this member's disk is much slower than those of a
-    /// quorum of the other voters.
-    DiskBehind {
-        term: u64,
-        /// Whether no write has completed within an election timeout.
-        is_stalled: bool,
-        faster: Vec<u64>,
-    },
-    /// To the coordinator: these members lag far behind in the lanes of `core`, so they could not
-    /// take over quickly.
-    Behind { core: CoreId, members: BTreeSet<u64> },
-}
-
-impl Message {
-    pub fn is_epoch_scoped(&self) -> bool {
-        matches!(self, Message::HoldRequests | Message::Drained | Message::Behind { .. })
-    }
-}
-
-pub fn receive(engine: &mut Engine, message: Message, fx: &mut Effects) {
-    match message {
-        Message::HoldRequests => {
-            engine.core.replies.hold_requests();
-            engine.core.want_turn();
-        }
-        Message::Drained => engine.coordinate(|it, core| it.leading.transfer.core_drained(core)),
-        Message::DiskBehind { term, is_stalled, faster } => engine.coordinate(|it, core| {
-            it.leading.transfer.disk_behind(core, term, is_stalled, &faster, fx);
-        }),
-        Message::Behind { core, members } => _ = engine.core.note_behind(core, &members),
-    }
-}
+use crate::engine::message::transfer::Message;
+use crate::engine::{core::Core, turn::Effects};
 
 /// Breaks ties between equally suitable successors. The choice varies by term, in case one of them
 /// has a fault that only shows when it leads.
@@ -80,21 +40,5 @@ pub fn report_lagging(core: &mut Core, fx: &mut Effects) {
     let members: BTreeSet<u64> = core.members.others().filter(is_far_behind).collect();
     if core.note_behind(core.id, &members) {
         core.send(CoreId(0), Message::Behind { core: core.id, members }, fx);
-    }
-}
-
-impl Engine {
-    /// Advances a leadership transfer, which waits for all cores to drain their requests.
-    pub(in crate::engine) fn continue_transfer(&mut self, fx: &mut Effects) {
-        if self.core.replies.finish_draining() {
-            self.core.send(CoreId(0), Message::Drained, fx);
-            self.run_local(fx);
-        }
-        if let Some(coordinator) = &mut self.coordinator {
-            let Leadership { transfer, disks, .. } = &mut coordinator.leading;
-            if transfer.proceed(&mut self.core, disks, fx) {
-                self.run_local(fx);
-            }
-        }
     }
 }

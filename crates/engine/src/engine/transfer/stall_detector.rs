@@ -7,7 +7,7 @@
 use cored_store::types::CoreId;
 
 use super::tie_breaker;
-use crate::engine::{Core, Effects};
+use crate::engine::{core::Core, turn::Effects};
 
 /// A core counts as stalled after this many ticks (about 5 s) without a load report. Counted in
 /// ticks rather than time, because the whole member may have been paused.

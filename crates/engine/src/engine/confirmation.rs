@@ -1,0 +1,55 @@
+//! Leadership confirmation for linearizable reads (R4), like Raft's ReadIndex.
+//!
+//! A deposed leader may not know yet that it was replaced, so a reply that logged nothing could be
+//! stale. Such a reply is held until a quorum confirms this member's leadership. The confirmation
+//! is requested after the request arrives, and one round covers all pending requests. A
+//! single-member cluster needs no confirmation.
+//!
+//! ```text
+//! each core   Confirm ─▶ core 0       for its requests up to a sequence number
+//! core 0      queries the other members, in one round for all cores; one round at a time
+//! core 0      Confirmed ─▶ each core  releases the replies to these requests
+//! ```
+//!
+//! This module is core 0's side. Each core holds its replies in `core::pending`.
+
+use cored_store::types::CoreId;
+
+use crate::engine::message::confirmation::Message;
+use crate::engine::{core::Core, turn::Effects};
+
+#[derive(Default)]
+pub struct ConfirmationRounds {
+    number: u64,
+    /// The cores waiting for the current round and for the next, each with the sequence number that
+    /// it needs confirmed.
+    running: Vec<(CoreId, u64)>,
+    waiting: Vec<(CoreId, u64)>,
+}
+
+impl ConfirmationRounds {
+    /// Queues a core's requests up to `upto` for the next round.
+    pub fn request(&mut self, core: &mut Core, from: CoreId, upto: u64) {
+        self.waiting.push((from, upto));
+        core.want_turn();
+    }
+
+    /// Starts the next round if one is needed and none is in flight.
+    pub fn begin(&mut self, core: &mut Core) {
+        if self.running.is_empty() && !self.waiting.is_empty() {
+            self.running = std::mem::take(&mut self.waiting);
+            self.number += 1;
+            core.lanes[0].group.confirm(self.number);
+        }
+    }
+
+    /// Handles a quorum's confirmation of the rounds up to `number`.
+    pub fn ended(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
+        if number >= self.number {
+            for (to, upto) in std::mem::take(&mut self.running) {
+                core.send(to, Message::Confirmed { upto }, fx);
+            }
+            core.want_turn();
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Imports the source cluster's revisions into a standby, on the coordinator.
+//!
+//! Each revision keeps its number, and all are logged in lane 0. No latches are needed, because
+//! [`Alarms::rejection`] rejects every other request that would take a revision. The last import
+//! promotes the standby.
+//!
+//! [`Alarms::rejection`]: crate::control_state::Alarms::rejection
+
+use cored_store::txn::TxnError;
+use cored_store::types::LaneId;
+
+use super::Coordinator;
+use crate::engine::operations::claims::Claims;
+use crate::engine::reads::all_shards::OperationProgress;
+use crate::engine::{core::Core, message::Origin, turn::Effects};
+use crate::request::{Error, Import, Reply, ReplyBody};
+use crate::route::ClaimId;
+
+/// The import being applied, if any. Only one runs at a time.
+#[derive(Default)]
+pub struct Imports(Option<Claims>);
+
+impl Imports {
+    pub fn is_operation(&self, op: ClaimId) -> bool {
+        self.0.as_ref().is_some_and(|claims| claims.op == op)
+    }
+
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
+        let applied = self.0.take_if(|claims| claims.proceed(core, fx));
+        if applied.is_some() { OperationProgress::Ended } else { OperationProgress::Waits }
+    }
+
+    pub fn on_applied(&mut self, core: &mut Core) -> OperationProgress {
+        if !self.0.as_mut().is_some_and(|claims| claims.applied(core)) {
+            return OperationProgress::Waits;
+        }
+        self.0 = None;
+        OperationProgress::Ended
+    }
+}
+
+impl Coordinator {
+    pub fn import(
+        &mut self,
+        core: &mut Core,
+        import: Import,
+        origin: Origin,
+        fx: &mut Effects,
+    ) -> OperationProgress {
+        let Import { epoch, first, revisions, users, is_last } = import;
+        // Not `core.control`: the last import may be logged but not yet in effect.
+        let follows = self.leading.proposed.follows();
+        let is_next = follows && first == core.order.counter().next();
+        let rejected = if epoch != core.epoch() {
+            Some(Error::NoLeader)
+        } else if !is_next {
+            Some(TxnError::FutureRevision.into())
+        } else if self.imports.0.is_some()
+            // An import could attach keys to this lease.
+            || self.leases.ends.is_any_ending()
+            || !core.lane(LaneId(0)).proposals.has_capacity()
+        {
+            Some(Error::TooManyRequests)
+        } else {
+            None
+        };
+        if let Some(error) = rejected {
+            core.reply_state(origin, Err(error));
+            return OperationProgress::Ended;
+        }
+        let take = |writes| (core.order.take(LaneId(0)), writes);
+        let revisions: Vec<_> = revisions.into_iter().map(take).collect();
+        let last = revisions.last().map(|(revision, _)| *revision);
+        if last.is_some() {
+            self.imports.0.insert(Claims::new(core, Vec::new())).log(
+                core,
+                LaneId(0),
+                revisions,
+                fx,
+            );
+        }
+        if let Some(users) = users {
+            self.leading.proposed.replace_users(core, &mut self.leading.records, origin, &users);
+        } else if is_last {
+            // From now on, leases expire here. Each starts with its full TTL, as after a leader
+            // change.
+            self.leases.begin(core);
+            self.leading.proposed.end_following(core, &mut self.leading.records, origin);
+        } else if let Some(revision) = last {
+            core.respond_at(revision, origin, Ok(Reply { revision, body: ReplyBody::Done }));
+        } else {
+            core.reply_state(origin, Ok(ReplyBody::Done));
+        }
+        if last.is_some() { OperationProgress::Waits } else { OperationProgress::Ended }
+    }
+}

@@ -1,0 +1,171 @@
+//! The state of one lane and its shard.
+
+use std::collections::BTreeMap;
+
+use cored_store::limits::Limits;
+use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
+
+use super::lane_election::LaneElection;
+use super::proposals::{Proposals, TrackedRecord};
+use crate::engine::message::moves::RangeMove;
+use crate::engine::message::operations::Want;
+use crate::engine::message::{Message, Origin};
+use crate::lane::{Cut, ELECTION_TICKS, Group};
+use crate::request::Request;
+use crate::route::{Claim, ClaimId, Latches};
+use crate::shard::Shard;
+
+/// A member that has been unresponsive for this many ticks (five election timeouts) gets only
+/// limited entry retention.
+const UNRESPONSIVE_TICKS: u32 = 50;
+
+/// A request or claim that is waiting for latches.
+#[derive(Debug)]
+pub enum LatchWaiter {
+    /// A single-shard write.
+    Request(Origin, Request),
+    /// A claim by a cross-shard operation.
+    Claim(ClaimId, Claim, Want),
+}
+
+/// This shard's role in a range move.
+#[derive(Debug)]
+pub enum MoveRole {
+    /// Sending the keys to their new owner.
+    Sending(RangeMove),
+    /// Receiving keys. Requests for them wait in [`LaneState::awaiting_keys`].
+    Receiving(RangeMove),
+}
+
+pub struct LaneState {
+    pub shard: Shard,
+    pub group: Group,
+    /// What this member has appended to the lane as leader.
+    pub proposals: Proposals,
+    pub latches: Latches<LatchWaiter>,
+    pub moving: Option<MoveRole>,
+    /// A move whose last chunk arrived before the new range map.
+    pub arrived: Option<ClaimId>,
+    /// Messages for keys that have not arrived here yet.
+    pub awaiting_keys: Vec<(CoreId, Message)>,
+    pub election: LaneElection,
+    /// The first entry of the latest term in which this member committed entries as leader.
+    pub opened: Cut,
+    /// All members have the entries up to this index, except unresponsive ones that will need a
+    /// checkpoint.
+    pub replicated_index: u64,
+    /// The latest checkpoint contains the entries up to this index.
+    pub checkpoint_index: u64,
+    /// The same for the previous checkpoint.
+    pub older_checkpoint_index: u64,
+    /// Leader only: the number of Raft ticks since each peer last responded.
+    silent_ticks: BTreeMap<u64, u32>,
+}
+
+impl LaneState {
+    pub fn new(shard: Shard, group: Group, limits: &Limits) -> LaneState {
+        LaneState {
+            shard,
+            group,
+            proposals: Proposals::new(limits.parts_window_bytes),
+            latches: Latches::default(),
+            moving: None,
+            arrived: None,
+            awaiting_keys: Vec::new(),
+            election: LaneElection::default(),
+            opened: Cut::default(),
+            replicated_index: 0,
+            checkpoint_index: 0,
+            older_checkpoint_index: 0,
+            silent_ticks: BTreeMap::new(),
+        }
+    }
+
+    pub fn lane(&self) -> LaneId {
+        self.group.lane()
+    }
+
+    /// The term in which this member won the lane, if it no longer leads it.
+    pub fn lost(&self) -> Option<u64> {
+        let won = self.election.won;
+        let leads = self.group.is_leader() && self.group.term() == won;
+        Some(won).filter(|_| !leads)
+    }
+
+    /// Drops all in-flight records and latches when the epoch ends.
+    pub fn leave(&mut self) {
+        self.latches = Latches::default();
+        self.awaiting_keys.retain(|(_, message)| !message.is_epoch_scoped());
+        self.proposals.leave();
+        self.silent_ticks.clear();
+    }
+
+    pub fn add_revision(&mut self, revision: Revision, is_applied: bool) {
+        self.proposals.add_revision(&mut self.group, revision, is_applied);
+    }
+
+    pub fn add_item(&mut self, item: TrackedRecord, stamp: Option<Revision>) {
+        self.proposals.add_item(&mut self.group, item, stamp);
+    }
+
+    pub fn propose(&mut self) {
+        self.proposals.propose(&mut self.group);
+    }
+
+    /// Updates `replicated_index` on each of the leader's Raft ticks. Once the in-memory entries
+    /// exceed `bytes_max`, they are no longer retained for unresponsive members.
+    pub fn update_replicated(&mut self, bytes_max: u64) {
+        let keeps_all = self.group.bytes() as u64 <= bytes_max;
+        self.replicated_index = u64::MAX;
+        for (member, matched) in self.group.followers() {
+            let ticks = self.silent_ticks.entry(member).or_default();
+            *ticks = if self.group.has_heard_from(member) { 0 } else { ticks.saturating_add(1) };
+            if keeps_all || *ticks < UNRESPONSIVE_TICKS {
+                self.replicated_index = self.replicated_index.min(matched);
+            }
+        }
+    }
+
+    /// Whether `member` has responded in the last two election timeouts. raft-rs resets its own
+    /// activity flags after each one.
+    pub fn has_responded(&self, member: u64) -> bool {
+        self.group.has_heard_from(member)
+            || self.group.matched(member) > 0 && !self.is_silent(member)
+    }
+
+    /// Whether this leader has not heard from `member` for more than an election timeout.
+    pub fn is_silent(&self, member: u64) -> bool {
+        self.silent_ticks.get(&member).is_some_and(|ticks| *ticks > ELECTION_TICKS as u32)
+    }
+
+    /// The latest entry up to which `watermark` covers everything. In lane 0 it is capped at
+    /// `effective`, the index up to which all control records have taken effect.
+    pub fn covered(&mut self, watermark: Revision, effective: u64) -> u64 {
+        let covered = self.proposals.cover(watermark);
+        if self.lane() == LaneId(0) { covered.min(effective) } else { covered }
+    }
+
+    pub fn is_quiet(&self) -> bool {
+        self.proposals.is_quiet()
+    }
+
+    /// Whether some of its keys are moving to another lane.
+    pub fn is_sending(&self) -> bool {
+        matches!(self.moving, Some(MoveRole::Sending(_)))
+    }
+
+    /// Whether keys are still moving to this shard. A follower applies nothing until they arrive.
+    pub fn is_waiting_for_keys(&self) -> bool {
+        matches!(self.moving, Some(MoveRole::Receiving(_)))
+    }
+
+    /// Whether any keys in `ranges` are still moving to this shard. Requests for them must wait.
+    pub fn is_receiving<'a>(&self, ranges: impl IntoIterator<Item = &'a KeyRange>) -> bool {
+        match &self.moving {
+            Some(MoveRole::Receiving(moved)) => {
+                ranges.into_iter().any(|range| range.overlaps(&moved.range))
+            }
+            _ => false,
+        }
+    }
+}

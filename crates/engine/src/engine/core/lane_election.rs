@@ -1,0 +1,140 @@
+//! How lane 0's leader wins the other lanes (R5). It first fetches any entries that it is missing
+//! from the other voters. Once a quorum is not ahead of it, it campaigns in the term that it won in
+//! lane 0.
+
+use std::collections::BTreeSet;
+
+use cored_store::limits::Limits;
+
+use super::membership::Membership;
+use crate::engine::{peer_message::PeerMessage, turn::Effects};
+use crate::lane::{CommittedEntry, Cut, Group};
+
+/// Retry interval for querying the voters: a third of the default election timeout.
+const RETRY_MS: u64 = 300;
+
+/// This member's election state for one lane.
+#[derive(Default)]
+pub struct LaneElection {
+    /// Set while this member leads lane 0 and is trying to win this lane.
+    taking: Option<ElectionAttempt>,
+    /// The latest term in which this member won the lane.
+    pub won: u64,
+}
+
+struct ElectionAttempt {
+    term: u64,
+    retry_at_ms: u64,
+    /// Voters whose logs are not ahead of this member's.
+    not_ahead: BTreeSet<u64>,
+    /// Whether this member has campaigned since it last queried the voters.
+    has_campaigned: bool,
+}
+
+impl LaneElection {
+    pub fn begin(&mut self, group: &mut Group, term: u64) {
+        // A lane that was won in an earlier term must be won again.
+        if group.is_leader() && group.term() < term {
+            group.step_down();
+        }
+        let not_ahead = BTreeSet::new();
+        self.taking =
+            Some(ElectionAttempt { term, retry_at_ms: 0, not_ahead, has_campaigned: false });
+    }
+
+    /// Advances the election if the lane is not won yet. Returns whether another turn is needed
+    /// immediately.
+    pub fn proceed(
+        &mut self,
+        group: &mut Group,
+        members: &Membership,
+        now_ms: u64,
+        fx: &mut Effects,
+    ) -> bool {
+        let Some(take) = &mut self.taking else { return false };
+        // Only a term's leader writes entries in it, so such an entry proves that this member won
+        // the lane. It may have lost it since.
+        let was_won = group.last().term == take.term;
+        if was_won || group.term() > take.term {
+            self.won = if was_won { take.term } else { self.won };
+            self.taking = None;
+            // If the lane is already lost, the next turn must notice.
+            return was_won && !group.is_leader();
+        }
+        let quorum = members.quorum();
+        let is_first = take.not_ahead.len() + 1 >= quorum && !take.has_campaigned;
+        if is_first && group.campaign_in(take.term) {
+            take.has_campaigned = true;
+            return true;
+        }
+        if now_ms < take.retry_at_ms {
+            return false;
+        }
+        take.retry_at_ms = now_ms + RETRY_MS;
+        take.has_campaigned = false;
+        take.not_ahead.clear();
+        let (lane, term) = (group.lane(), take.term);
+        let (commit, last) = (group.commit_index(), group.last());
+        let query = PeerMessage::FetchEntries { lane, term, commit, last };
+        fx.peers.extend(members.others().map(|member| (member, query.clone())));
+        quorum == 1
+    }
+
+    /// Appends the entries from a voter's response to [`PeerMessage::FetchEntries`].
+    pub fn receive_entries(
+        &mut self,
+        group: &mut Group,
+        (from, term): (u64, u64),
+        previous: Cut,
+        entries: Vec<CommittedEntry>,
+        theirs: Cut,
+    ) {
+        let Some(taking) = self.taking.as_mut().filter(|taking| taking.term == term) else {
+            return;
+        };
+        if group.is_leader() || group.term() > term {
+            return;
+        }
+        if !entries.is_empty() {
+            group.append_missing(term, previous, entries, theirs);
+        }
+        if !theirs.is_ahead_of(group.last()) {
+            taking.not_ahead.insert(from);
+        }
+    }
+
+    /// Abandons the election and steps down, for terms up to `epoch`.
+    pub fn give_up(&mut self, group: &mut Group, epoch: u64) {
+        self.taking.take_if(|taking| taking.term <= epoch);
+        if group.is_leader() && group.term() <= epoch {
+            group.step_down();
+        }
+    }
+}
+
+/// Builds the response to [`PeerMessage::FetchEntries`].
+pub fn entries_for(
+    group: &Group,
+    term: u64,
+    commit: u64,
+    theirs: Cut,
+    limits: Limits,
+) -> PeerMessage {
+    let (lane, last) = (group.lane(), group.last());
+    if !last.is_ahead_of(theirs) {
+        let (previous, entries) = (Cut::default(), Vec::new());
+        return PeerMessage::SendEntries { lane, term, previous, entries, last };
+    }
+    // Continue after the requester's last entry if it matches this log, and otherwise after its
+    // commit index.
+    let (from, bytes_max) = match group.has(theirs) {
+        true => (theirs.index, limits.election_entries_bytes),
+        false => (commit, usize::MAX),
+    };
+    match group.entries_after(from, bytes_max) {
+        Some((previous, entries)) => {
+            PeerMessage::SendEntries { lane, term, previous, entries, last }
+        }
+        None => PeerMessage::NeedsCheckpoint { lane, kept: group.evicted_index() },
+    }
+}

@@ -1,0 +1,502 @@
+//! State shared by all parts of a core's engine: its lanes and shards, its copy of the control
+//! state, the revision counter and watermark, messages to other cores, and replies.
+
+pub mod lane;
+pub mod lane_election;
+pub mod membership;
+pub mod pending;
+pub mod proposals;
+pub mod replies;
+pub mod wait_queue;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use cored_store::cluster::MemberLabel;
+use cored_store::format_version::Release;
+use cored_store::limits::Limits;
+use cored_store::redo::{self, Record};
+use cored_store::types::{CoreId, LaneId, Revision};
+
+use crate::control_state::ControlState;
+use crate::engine::message::{CoreMessage, Message, Origin, requests};
+use crate::engine::{peer_message::PeerMessage, turn::Effects};
+use crate::order::Order;
+use crate::request::{Error, Reply, ReplyBody, RequestId};
+use crate::shard::{Context, OutgoingEvents};
+use replies::Replies;
+use wait_queue::WaitQueue;
+
+pub use lane::LaneState;
+pub use membership::Membership;
+pub use proposals::TrackedRecord;
+pub use wait_queue::WaitAction;
+
+/// The core's role, which determines what it does with committed entries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum EpochRole {
+    /// Applies them in revision order, as far as the leader allows (R8). The initial role.
+    Following,
+    /// Nothing: the member leads this epoch and has already applied its own writes.
+    Leading(u64),
+    /// Buffers them until all cores have left this epoch.
+    Leaving(u64),
+}
+
+/// How far a core has come since startup. Only advances.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Readiness {
+    /// Serves nothing from local data, which may be older than what it returned before the restart.
+    Starting,
+    /// The member has applied everything that its logs prove to be committed.
+    Restored,
+    /// The drive loop has been notified that this core can serve clients.
+    Open,
+}
+
+#[derive(Default)]
+struct Mailbox {
+    /// Messages from this core to itself.
+    local: VecDeque<Message>,
+    /// Messages that must be sent after this turn's events (R11).
+    after_events: Vec<(CoreId, Message)>,
+    /// Messages waiting for a newer range map, each with the version it needs.
+    awaiting_map: Vec<(u64, Message)>,
+    /// Messages from an epoch that has not started on this core yet.
+    early: Vec<(CoreId, CoreMessage)>,
+}
+
+/// Fields with an invariant are private; their methods document it.
+pub(super) struct Core {
+    pub(super) id: CoreId,
+    pub(super) core_count: u16,
+    pub(super) lane_count: u16,
+    pub(super) limits: Limits,
+    pub(super) order: Arc<Order>,
+    pub(super) members: Membership,
+    /// Coordinator only: the directory IDs of this member and its connected peers.
+    pub(super) directory_ids: BTreeMap<u64, u64>,
+    /// Coordinator only: the releases of this member and of every peer it has connected to.
+    pub(super) releases: BTreeMap<u64, Release>,
+    /// Leader only: for each core, the members that lag far behind in its lanes. The coordinator
+    /// tracks all cores; other cores track only themselves.
+    behind: BTreeMap<CoreId, BTreeSet<u64>>,
+    role: EpochRole,
+    /// The latest epoch that this core knows to have ended.
+    ended: u64,
+    /// This core's copy of the control state (R13).
+    pub(super) control: ControlState,
+    /// This core's lanes and their shards, in ascending order.
+    pub(super) lanes: Vec<LaneState>,
+    pub(super) replies: Replies,
+    pub(super) waiting: WaitQueue,
+    mailbox: Mailbox,
+    /// This turn's events, for the cores whose clients watch the keys.
+    pub(super) outgoing: OutgoingEvents,
+    next_operation: u64,
+    now_ms: u64,
+    readiness: Readiness,
+    is_stopping: bool,
+    /// Why this member just stepped down or stopped following its leader, for logging.
+    step_down_reason: Option<&'static str>,
+    wants_turn: bool,
+    turn_watermark: Revision,
+}
+
+impl Core {
+    pub(super) fn new(
+        id: CoreId,
+        (core_count, lane_count): (u16, u16),
+        limits: Limits,
+        order: Arc<Order>,
+        members: Membership,
+        control: ControlState,
+        lanes: Vec<LaneState>,
+    ) -> Core {
+        Core {
+            id,
+            core_count,
+            lane_count,
+            limits,
+            order,
+            members,
+            directory_ids: BTreeMap::new(),
+            releases: BTreeMap::new(),
+            behind: BTreeMap::new(),
+            role: EpochRole::Following,
+            ended: 0,
+            control,
+            lanes,
+            replies: Replies::new(),
+            waiting: WaitQueue::default(),
+            mailbox: Mailbox::default(),
+            outgoing: OutgoingEvents::default(),
+            next_operation: 1,
+            now_ms: 0,
+            readiness: Readiness::Starting,
+            is_stopping: false,
+            step_down_reason: None,
+            wants_turn: true,
+            turn_watermark: Revision::ZERO,
+        }
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// Advances the time, never backward.
+    pub(super) fn advance(&mut self, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+    }
+
+    /// Whether this is lane 0's core, which runs the coordinator.
+    pub(super) fn is_coordinator(&self) -> bool {
+        self.id == CoreId(0)
+    }
+
+    pub(super) fn named(&self, member: u64) -> MemberLabel {
+        let known = self.control.known_members(&self.members.configuration);
+        let known = known.members.iter().find(|known| known.id == member);
+        known.map_or_else(|| MemberLabel { id: member, name: String::new() }, MemberLabel::of)
+    }
+
+    /// Loads the watermark for a new turn.
+    pub(super) fn begin_turn(&mut self) {
+        self.turn_watermark = self.order.watermark();
+        self.wants_turn = false;
+    }
+
+    /// The watermark at the start of this turn. Watchers receive events up to it (R11).
+    pub(super) fn turn_watermark(&self) -> Revision {
+        self.turn_watermark
+    }
+
+    /// Requests another turn immediately, even without input.
+    pub(super) fn want_turn(&mut self) {
+        self.wants_turn = true;
+    }
+
+    pub(super) fn want_turn_if(&mut self, has_work: bool) {
+        self.wants_turn |= has_work;
+    }
+
+    pub(super) fn wants_turn(&self) -> bool {
+        self.wants_turn
+    }
+
+    /// Whether this member has applied everything that its logs prove to be committed. Once true,
+    /// stays true.
+    pub(super) fn is_restored(&self) -> bool {
+        self.readiness >= Readiness::Restored
+    }
+
+    pub(super) fn note_restored(&mut self) {
+        self.readiness = self.readiness.max(Readiness::Restored);
+    }
+
+    /// Whether this core serves clients. Once true, stays true.
+    pub(super) fn is_open(&self) -> bool {
+        self.readiness == Readiness::Open
+    }
+
+    /// Tells the drive loop that this core can serve clients.
+    pub(super) fn open(&mut self, fx: &mut Effects) {
+        self.readiness = Readiness::Open;
+        fx.serves = true;
+    }
+
+    /// Whether the member is shutting down. Once true, stays true.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Steps down in lane 0, which ends the epoch (R7). The `successor`, if any, campaigns
+    /// immediately. `reason` is logged. Coordinator only.
+    pub(super) fn step_down_as_leader(
+        &mut self,
+        successor: Option<u64>,
+        reason: &'static str,
+        fx: &mut Effects,
+    ) {
+        let group = &mut self.lanes[0].group;
+        match successor {
+            Some(to) => fx.peers.push((to, PeerMessage::Raft(LaneId(0), group.transfer_to(to)))),
+            None => group.step_down(),
+        }
+        self.step_down_reason = Some(reason);
+        self.want_turn();
+    }
+
+    pub(super) fn set_step_down_reason(&mut self, reason: &'static str) {
+        self.step_down_reason = Some(reason);
+    }
+
+    pub(super) fn take_step_down_reason(&mut self) -> Option<&'static str> {
+        self.step_down_reason.take()
+    }
+
+    /// Records the members that lag far behind in the lanes of `core`. Returns whether the set
+    /// changed.
+    pub(super) fn note_behind(&mut self, core: CoreId, members: &BTreeSet<u64>) -> bool {
+        self.behind.insert(core, members.clone()).as_ref() != Some(members)
+    }
+
+    /// Whether a member has nearly all entries of all lanes. Valid only on the leader's
+    /// coordinator.
+    pub(super) fn has_caught_up(&self, member: u64) -> bool {
+        self.lanes[0].group.has_caught_up(member)
+            && !self.behind.values().any(|behind| behind.contains(&member))
+    }
+
+    pub(super) fn role(&self) -> EpochRole {
+        self.role
+    }
+
+    pub(super) fn lead(&mut self, epoch: u64) {
+        self.role = EpochRole::Leading(epoch);
+        self.want_turn();
+    }
+
+    /// Leaves `epoch` and drops its requests and messages (R7).
+    pub(super) fn leave(&mut self, epoch: u64) {
+        self.role = EpochRole::Leaving(epoch);
+        self.replies.leave();
+        self.waiting.leave();
+        self.behind.clear();
+        let Mailbox { local, after_events, awaiting_map, early: _ } = &mut self.mailbox;
+        awaiting_map.retain(|(_, message)| !message.is_epoch_scoped());
+        local.retain(|message| !message.is_epoch_scoped());
+        after_events.retain(|(_, message)| !message.is_epoch_scoped());
+        self.lanes.iter_mut().for_each(LaneState::leave);
+    }
+
+    /// Starts following, once all cores have left the epoch.
+    pub(super) fn follow(&mut self) {
+        self.role = EpochRole::Following;
+        self.want_turn();
+    }
+
+    /// Whether this core knows that `epoch`, or a later one, has ended.
+    pub(super) fn has_ended(&self, epoch: u64) -> bool {
+        epoch <= self.ended
+    }
+
+    pub(super) fn note_ended(&mut self, epoch: u64) {
+        self.ended = self.ended.max(epoch);
+    }
+
+    /// Whether this core applies records written by another member or in an earlier epoch.
+    pub(super) fn follows(&self) -> bool {
+        self.role == EpochRole::Following
+    }
+
+    /// Whether this member is the leader and this core is serving.
+    pub(super) fn is_leading(&self) -> bool {
+        matches!(self.role, EpochRole::Leading(_))
+    }
+
+    /// Whether this core has left an epoch and is not following yet.
+    pub(super) fn is_leaving(&self) -> bool {
+        matches!(self.role, EpochRole::Leaving(_))
+    }
+
+    /// The epoch that tags this core's messages, or 0 if it is not leading.
+    pub(super) fn epoch(&self) -> u64 {
+        match self.role {
+            EpochRole::Leading(epoch) => epoch,
+            EpochRole::Following | EpochRole::Leaving(_) => 0,
+        }
+    }
+
+    /// The release that must be able to read what this core writes and sends.
+    pub(super) fn release(&self) -> Release {
+        self.control.version.release
+    }
+
+    /// The Raft term of this core's first lane, for response headers.
+    pub(super) fn term(&self) -> u64 {
+        self.lanes.first().map_or(0, |state| state.group.term())
+    }
+
+    pub(super) fn core_of(&self, lane: LaneId) -> CoreId {
+        CoreId(lane.0 % self.core_count)
+    }
+
+    pub(super) fn lane_index(&self, lane: LaneId) -> usize {
+        assert_eq!(self.core_of(lane), self.id, "{lane:?} is on another core");
+        usize::from(lane.0 / self.core_count)
+    }
+
+    pub(super) fn lane(&mut self, lane: LaneId) -> &mut LaneState {
+        let at = self.lane_index(lane);
+        &mut self.lanes[at]
+    }
+
+    pub(super) fn all_cores(&self) -> impl Iterator<Item = CoreId> + use<> {
+        (0..self.core_count).map(CoreId)
+    }
+
+    pub(super) fn other_cores(&self) -> impl Iterator<Item = CoreId> + use<> {
+        let this = self.id;
+        self.all_cores().filter(move |core| *core != this)
+    }
+
+    /// Allocates an operation ID that is unique on this core.
+    pub(super) fn new_operation(&mut self) -> u64 {
+        self.next_operation += 1;
+        self.next_operation - 1
+    }
+
+    /// The state that a shard needs to evaluate a request.
+    pub(super) fn context<'a>(
+        control: &'a ControlState,
+        order: &Order,
+        highest: Revision,
+    ) -> Context<'a> {
+        Context {
+            leases: &control.leases,
+            compacted: control.compacted,
+            current: order.watermark().max(highest),
+        }
+    }
+
+    pub(super) fn send(&mut self, to: CoreId, message: impl Into<Message>, fx: &mut Effects) {
+        if to == self.id {
+            self.mailbox.local.push_back(message.into());
+        } else {
+            self.post(to, message, fx);
+        }
+    }
+
+    pub(super) fn send_to_all<M: Into<Message>>(
+        &mut self,
+        message: impl Fn() -> M,
+        fx: &mut Effects,
+    ) {
+        for core in self.all_cores() {
+            self.send(core, message(), fx);
+        }
+    }
+
+    pub(super) fn post(&self, to: CoreId, message: impl Into<Message>, fx: &mut Effects) {
+        fx.mesh.push((to, CoreMessage { epoch: self.epoch(), message: message.into() }));
+    }
+
+    /// Like [`Core::send`], but another core receives the message after this turn's events (R11).
+    pub(super) fn send_after_events(&mut self, to: CoreId, message: impl Into<Message>) {
+        if to == self.id {
+            self.mailbox.local.push_back(message.into());
+        } else {
+            self.mailbox.after_events.push((to, message.into()));
+        }
+    }
+
+    /// Sends the messages that were waiting for this turn's events to be sent.
+    pub(super) fn events_sent(&mut self, fx: &mut Effects) {
+        for (core, message) in std::mem::take(&mut self.mailbox.after_events) {
+            self.post(core, message, fx);
+        }
+    }
+
+    pub(super) fn next_local(&mut self) -> Option<Message> {
+        self.mailbox.local.pop_front()
+    }
+
+    /// Whether no message remains for this turn to process or send.
+    pub(super) fn has_sent_all(&self) -> bool {
+        self.mailbox.local.is_empty() && self.mailbox.after_events.is_empty()
+    }
+
+    /// Returns another core's message if it can be processed now. A message tied to an epoch is
+    /// dropped if that epoch has ended, or kept for [`Core::take_early`] if it has not started here
+    /// yet.
+    pub(super) fn accept(&mut self, from: CoreId, message: CoreMessage) -> Option<Message> {
+        if !message.message.is_epoch_scoped() || message.epoch == self.epoch() {
+            return Some(message.message);
+        }
+        if message.epoch > self.epoch() && !self.has_ended(message.epoch) {
+            self.mailbox.early.push((from, message));
+        }
+        None
+    }
+
+    pub(super) fn take_early(&mut self) -> Vec<(CoreId, CoreMessage)> {
+        std::mem::take(&mut self.mailbox.early)
+    }
+
+    /// Requeues `message` once this core's range map has reached `version`.
+    pub(super) fn defer_until_map(&mut self, version: u64, message: impl Into<Message>) {
+        let message = message.into();
+        if self.control.map.version() < version {
+            self.mailbox.awaiting_map.push((version, message));
+        } else {
+            self.mailbox.local.push_back(message);
+        }
+    }
+
+    pub(super) fn release_awaiting_map(&mut self) {
+        for (version, message) in std::mem::take(&mut self.mailbox.awaiting_map) {
+            self.defer_until_map(version, message);
+        }
+    }
+
+    pub(super) fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
+        self.replies.reply(id, reply, fx);
+    }
+
+    /// Replies to a request, on whichever core received it.
+    pub(super) fn respond(
+        &mut self,
+        origin: Origin,
+        reply: Result<Reply, Error>,
+        fx: &mut Effects,
+    ) {
+        if origin.core == self.id {
+            self.reply(origin.id, reply, fx);
+        } else {
+            self.post(origin.core, requests::Message::Reply { id: origin.id, reply }, fx);
+        }
+    }
+
+    /// Replies once the watermark reaches `gate` (R1).
+    pub(super) fn respond_at(
+        &mut self,
+        gate: Revision,
+        origin: Origin,
+        reply: Result<Reply, Error>,
+    ) {
+        self.waiting.push(gate, WaitAction::Reply(origin, reply));
+    }
+
+    /// Replies with control state, once W has reached every revision that the reply may depend on.
+    pub(super) fn reply_state(&mut self, origin: Origin, body: Result<ReplyBody, Error>) {
+        let revision = self.order.watermark().max(self.control.latest_revocation());
+        self.respond_at(revision, origin, body.map(|body| Reply { revision, body }));
+    }
+
+    /// Appends a record that takes no revision to one of this core's lanes.
+    pub(super) fn log(&mut self, lane: LaneId, item: TrackedRecord, record: &Record) {
+        let release = self.release();
+        let state = self.lane(lane);
+        redo::encode(state.proposals.batch(), record, release);
+        state.add_item(item, record.at());
+    }
+
+    /// The number of reads on this member that have hit a corrupt checkpoint block.
+    pub(super) fn bad_reads(&self) -> u64 {
+        self.lanes.first().map_or(0, |lane| lane.shard.store().bad_reads())
+    }
+
+    /// Calls `read` and returns its result, or `None` if a corrupt block was read meanwhile. The
+    /// counter is shared, so a read on another core can also cause `None`.
+    pub(super) fn unless_corrupt<T>(&mut self, read: impl FnOnce(&mut Core) -> T) -> Option<T> {
+        let before = self.bad_reads();
+        let found = read(self);
+        (self.bad_reads() == before).then_some(found)
+    }
+}

@@ -1,0 +1,125 @@
+//! The per-core side of leadership confirmation: tracks requests and holds back their replies.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId, needs_no_leader};
+
+/// A core's client requests that are waiting for a reply or a confirmation.
+#[derive(Default)]
+pub struct PendingConfirmations {
+    /// The number of requests so far, which is also the latest one's sequence number.
+    arrived: u64,
+    /// Confirmation was requested for requests up to `requested` and received for those up to
+    /// `confirmed`.
+    requested: u64,
+    confirmed: u64,
+    /// Whether some request needs a confirmation that has not been requested yet.
+    wants: bool,
+    /// The sequence numbers of requests without a reply; 0 if no confirmation is needed.
+    open: HashMap<RequestId, u64>,
+    /// Replies waiting for confirmation, by sequence number.
+    held: BTreeMap<u64, (RequestId, Result<Reply, Error>)>,
+}
+
+impl PendingConfirmations {
+    pub fn add(&mut self, id: RequestId, request: &Request) {
+        if matches!(request, Request::Checkpoint | Request::Hash | Request::HashKv { .. }) {
+            // These can take minutes and need no leader, so a leadership transfer must not wait for
+            // them.
+            return;
+        }
+        if needs_no_leader(request) {
+            self.open.insert(id, 0);
+            return;
+        }
+        self.arrived += 1;
+        self.open.insert(id, self.arrived);
+        // A committed write proves leadership, so puts and grants need confirmation only if they
+        // are rejected.
+        self.wants |= !matches!(request, Request::Put(_) | Request::LeaseGrant { .. });
+    }
+
+    pub fn arrived(&self) -> u64 {
+        self.arrived
+    }
+
+    pub fn is_open(&self, id: RequestId) -> bool {
+        self.open.contains_key(&id)
+    }
+
+    /// Whether all tracked requests have been replied to. Long-running ones are not tracked.
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.held.is_empty()
+    }
+
+    /// Returns the reply if it can be sent now; otherwise holds it until it is confirmed.
+    pub fn pass(
+        &mut self,
+        id: RequestId,
+        reply: Result<Reply, Error>,
+    ) -> Option<Result<Reply, Error>> {
+        let Some(arrived) = self.open.remove(&id) else { return Some(reply) };
+        let wrote = matches!(&reply, Ok(Reply { body: ReplyBody::Put(_) | ReplyBody::Ttl(_), .. }));
+        if wrote || arrived <= self.confirmed {
+            return Some(reply);
+        }
+        self.wants |= arrived > self.requested;
+        self.held.insert(arrived, (id, reply));
+        None
+    }
+
+    /// Returns the sequence number up to which a confirmation must be requested now, or `None` if
+    /// none is needed or this member is not the leader.
+    pub fn request(&mut self, leads: bool) -> Option<u64> {
+        if !std::mem::take(&mut self.wants) || !leads {
+            return None;
+        }
+        self.requested = self.arrived;
+        Some(self.requested)
+    }
+
+    pub fn confirmed(&mut self, upto: u64) {
+        // An older confirmation can arrive after `Replies::confirm_all`.
+        self.confirmed = self.confirmed.max(upto);
+    }
+
+    /// Removes the next held reply with a sequence number up to `upto`.
+    pub fn next_confirmed(&mut self, upto: u64) -> Option<(RequestId, Result<Reply, Error>)> {
+        let entry = self.held.first_entry().filter(|entry| *entry.key() <= upto)?;
+        Some(entry.remove())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::etcdserverpb::RangeRequest;
+    use cored_store::types::Revision;
+
+    use super::*;
+
+    #[test]
+    fn a_serializable_read_needs_no_confirmation() {
+        let mut confirming = PendingConfirmations::default();
+        for (number, serializable) in [(1, true), (2, false)] {
+            let id = RequestId::of_member(number);
+            let range = RangeRequest { serializable, ..RangeRequest::default() };
+            confirming.add(id, &Request::Range(range));
+            assert_eq!(confirming.request(true).is_none(), serializable);
+            let reply = Ok(Reply { revision: Revision::FIRST, body: ReplyBody::Done });
+            assert_eq!(confirming.pass(id, reply).is_some(), serializable);
+        }
+    }
+
+    #[test]
+    fn a_leadership_transfer_does_not_wait_for_a_checkpoint() {
+        let mut confirming = PendingConfirmations::default();
+        let id = RequestId::of_member(1);
+        confirming.add(id, &Request::Checkpoint);
+        assert!(confirming.is_idle());
+        let reply = Ok(Reply { revision: Revision::FIRST, body: ReplyBody::Done });
+        assert!(confirming.pass(id, reply).is_some());
+        let range = RangeRequest { serializable: true, ..RangeRequest::default() };
+        confirming.add(id, &Request::Range(range));
+        assert!(!confirming.is_idle(), "a transfer would fail this read");
+    }
+}

@@ -1,0 +1,263 @@
+//! Pending requests and held replies. A reply passes through these stages:
+//!
+//! ```text
+//! gate           the watermark must reach a revision (R1)
+//! confirmation   if other members could lead: a quorum must confirm that this member led when the
+//!                request arrived (R4)
+//! delivery       to the client, or to the member that forwarded the request
+//! ```
+
+use std::collections::BTreeMap;
+
+use super::pending::PendingConfirmations;
+use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
+use crate::engine::turn::Effects;
+use crate::request::{Error, Reply, Request, RequestId};
+
+// The top bits of a request ID identify its source. Client requests have none of them set.
+
+/// Marks requests forwarded by other members.
+const FORWARDED: u64 = 1 << 63;
+
+/// Marks this core's own requests for a confirmed revision.
+pub const READ_INDEX: u64 = 1 << 62;
+
+/// Marks stop notices.
+pub const STOP_NOTICE: u64 = 1 << 61;
+
+/// Per-core memory limit for forwarded requests and their replies; further ones are rejected. Peers
+/// limit their own clients, but this member does not rely on that.
+const FORWARDED_BYTES_MAX: usize = 256 << 20;
+
+pub fn is_forwarded(id: RequestId) -> bool {
+    id.number & FORWARDED != 0
+}
+
+/// How the leader's core treats new requests.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Intake {
+    #[default]
+    Open,
+    /// New requests are held back while earlier ones are still pending.
+    Draining,
+    /// New requests are held back, and all earlier ones have been replied to.
+    Drained,
+}
+
+/// A request that arrived while this member was not the leader; see
+/// [`Forwarding`](crate::engine::forwarding::Forwarding).
+pub struct FollowerRequest {
+    pub request: Request,
+    pub since_ms: u64,
+    pub stage: RequestStage,
+}
+
+/// What a [`FollowerRequest`] is waiting for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RequestStage {
+    /// A leader.
+    Waits,
+    /// A response from the given member, which was the leader when the request was forwarded.
+    Sent(u64),
+    /// A revision.
+    Reads,
+    /// Local execution, which has no timeout, as on the leader.
+    Runs,
+}
+
+struct ForwardedRequest {
+    from: u64,
+    requester: RemoteOrigin,
+    /// The approximate memory for the request and its reply.
+    bytes: usize,
+}
+
+/// This core's pending requests and held replies.
+pub struct Replies {
+    pub confirming: PendingConfirmations,
+    /// Requests forwarded by other members. On a follower, these are only digest requests.
+    forwarded: BTreeMap<RequestId, ForwardedRequest>,
+    forwarded_bytes: usize,
+    pub as_follower: BTreeMap<RequestId, FollowerRequest>,
+    pub intake: Intake,
+    latest_request: RequestId,
+}
+
+impl Replies {
+    pub fn new() -> Replies {
+        Replies {
+            confirming: PendingConfirmations::default(),
+            forwarded: BTreeMap::new(),
+            forwarded_bytes: 0,
+            as_follower: BTreeMap::new(),
+            intake: Intake::default(),
+            latest_request: RequestId::of_member(0),
+        }
+    }
+
+    /// Registers a client request that this member will execute as leader.
+    pub fn expect(&mut self, id: RequestId) {
+        if !is_forwarded(id) {
+            self.latest_request = self.latest_request.max(id);
+        }
+    }
+
+    /// Registers a forwarded request. Returns its local ID, or `None` if too many are pending.
+    pub fn expect_forwarded(
+        &mut self,
+        from: u64,
+        requester: RemoteOrigin,
+        number: u64,
+        request: &Request,
+    ) -> Option<RequestId> {
+        if self.forwarded_bytes >= FORWARDED_BYTES_MAX {
+            return None;
+        }
+        let id = RequestId { number: FORWARDED | number, permit: requester.id.permit };
+        let bytes = request.memory_bytes();
+        self.forwarded_bytes += bytes;
+        self.forwarded.insert(id, ForwardedRequest { from, requester, bytes });
+        Some(id)
+    }
+
+    /// Whether a request must wait for the next leader.
+    pub fn holds_back(&self, id: RequestId) -> bool {
+        self.intake != Intake::Open && !self.confirming.is_open(id)
+    }
+
+    /// Starts holding back new requests for a leadership transfer.
+    pub fn hold_requests(&mut self) {
+        self.intake = Intake::Draining;
+    }
+
+    /// Returns true exactly once: when new requests are being held back and all earlier ones have
+    /// been replied to.
+    pub fn finish_draining(&mut self) -> bool {
+        let drained = self.intake == Intake::Draining && self.confirming.is_idle();
+        if drained {
+            self.intake = Intake::Drained;
+        }
+        drained
+    }
+
+    /// Replies to one of this core's requests. In a multi-member cluster, the reply is held until a
+    /// quorum confirms that this member was the leader when the request arrived (R4).
+    pub fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
+        let has_failed = fx.failed.is_some_and(|(latest, _)| id <= latest);
+        if has_failed && !self.as_follower.contains_key(&id) {
+            // The epoch ended earlier in this turn, so this member may no longer have been the
+            // leader.
+            return;
+        }
+        if let Some(reply) = self.confirming.pass(id, reply) {
+            self.deliver(id, reply, fx);
+        }
+    }
+
+    /// Sends a reply to the client, or to the member that forwarded the request.
+    pub fn deliver(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
+        if !self.as_follower.is_empty() {
+            self.as_follower.remove(&id);
+        }
+        if !is_forwarded(id) {
+            fx.replies.push((id, reply));
+        } else if let Some(ForwardedRequest { from, requester, bytes }) = self.forwarded.remove(&id)
+        {
+            self.forwarded_bytes -= bytes;
+            fx.peers.push((from, PeerMessage::Reply { requester, reply }));
+        }
+    }
+
+    /// Replies to a request that arrived while this member was not the leader, unless it already
+    /// has a reply.
+    pub fn reply_as_follower(
+        &mut self,
+        id: RequestId,
+        reply: Result<Reply, Error>,
+        fx: &mut Effects,
+    ) {
+        if self.as_follower.remove(&id).is_some() {
+            self.deliver(id, reply, fx);
+        }
+    }
+
+    /// Marks a follower request as running locally and returns it, unless it already has a reply.
+    pub fn run_as_follower(&mut self, id: RequestId) -> Option<Request> {
+        let waiting = self.as_follower.get_mut(&id)?;
+        waiting.stage = RequestStage::Runs;
+        Some(waiting.request.clone())
+    }
+
+    /// Returns running follower requests to the waiting stage, because an epoch change interrupted
+    /// them.
+    pub fn run_again(&mut self) {
+        for waiting in self.as_follower.values_mut() {
+            if waiting.stage == RequestStage::Runs {
+                waiting.stage = RequestStage::Waits;
+            }
+        }
+    }
+
+    /// Fails the requests forwarded to members that match `is_lost`. They cannot be retried, since
+    /// they may have been executed.
+    pub fn fail_sent(&mut self, is_lost: impl Fn(u64) -> bool, fx: &mut Effects) {
+        let is_lost = |_: &_, it: &mut FollowerRequest| matches!(it.stage, RequestStage::Sent(to) if is_lost(to));
+        let lost = self.as_follower.extract_if(.., is_lost);
+        fx.replies.extend(lost.map(|(id, _)| (id, Err(Error::LeaderChanged))));
+    }
+
+    /// Sends the held replies up to sequence number `upto`, which is now confirmed.
+    pub fn confirmed(&mut self, upto: u64, fx: &mut Effects) {
+        self.confirming.confirmed(upto);
+        while let Some((id, reply)) = self.confirming.next_confirmed(upto) {
+            self.deliver(id, reply, fx);
+        }
+    }
+
+    /// Sends all held replies, because this is now the only member.
+    pub fn confirm_all(&mut self, fx: &mut Effects) {
+        self.confirmed(self.confirming.arrived(), fx);
+    }
+
+    /// Fails all pending requests when the epoch ends. Their writes may or may not be committed.
+    pub fn fail(&mut self, fx: &mut Effects) {
+        fx.failed = Some((self.latest_request, Error::LeaderChanged));
+        self.forwarded_bytes = 0;
+        for ForwardedRequest { from, requester, .. } in
+            std::mem::take(&mut self.forwarded).into_values()
+        {
+            let reply = Err(Error::LeaderChanged);
+            fx.peers.push((from, PeerMessage::Reply { requester, reply }));
+        }
+        // This includes requests still waiting for an earlier leader's response.
+        self.fail_sent(|_| true, fx);
+        self.confirming = PendingConfirmations::default();
+    }
+
+    pub fn leave(&mut self) {
+        self.intake = Intake::Open;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_store::types::{LeaseId, Revision};
+
+    use super::*;
+    use crate::request::ReplyBody;
+
+    /// Within one turn, a core can learn that the epoch has ended and then receive another core's
+    /// reply.
+    #[test]
+    fn a_reply_that_completes_after_the_epoch_ends_in_the_same_turn_is_dropped() {
+        let (mut replies, mut fx) = (Replies::new(), Effects::default());
+        let id = RequestId::of_member(1);
+        replies.expect(id);
+        replies.confirming.add(id, &Request::LeaseTimeToLive { id: LeaseId(1), keys: true });
+        replies.fail(&mut fx);
+        let body = ReplyBody::TimeToLive { ttl_s: 1, granted_s: 2, keys: Vec::new() };
+        replies.reply(id, Ok(Reply { revision: Revision::FIRST, body }), &mut fx);
+        assert_eq!(fx.failed, Some((id, Error::LeaderChanged)));
+        assert!(fx.replies.is_empty());
+    }
+}

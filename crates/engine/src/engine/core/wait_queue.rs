@@ -1,0 +1,126 @@
+//! A single queue of everything that waits for the watermark to reach a revision. The actions form
+//! a closed enum, so that no kind of waiter can be overlooked.
+//!
+//! The watch hub and the followers' frontier are not in the queue, because they track every advance
+//! of the watermark. They get another turn instead.
+
+use std::collections::VecDeque;
+
+use cored_store::types::Revision;
+
+use crate::engine::message::Origin;
+use crate::request::{Error, Reply, RequestId};
+
+/// An action to run when the watermark reaches a revision.
+#[derive(Debug)]
+pub enum WaitAction {
+    /// Reply to a request (R1).
+    Reply(Origin, Result<Reply, Error>),
+    /// On a follower: deliver the leader's reply to a client (R4).
+    Forwarded(RequestId, Result<Reply, Error>),
+    /// On a follower: serve a client's read (R4).
+    Read(RequestId),
+    /// Report that all writes in a range to be moved are committed (R10).
+    Settled,
+    /// On the coordinator: apply the control record with this sequence number (R13).
+    TakeEffect(u64),
+    /// Request a turn, to apply a large revision or resume work that waited for one (R12).
+    Turn,
+    /// On the coordinator: the epoch can start, or the shards can be frozen for a checkpoint.
+    /// `Engine::flush` does both unless something else blocks them.
+    Proceed,
+}
+
+#[derive(Default)]
+pub struct WaitQueue {
+    list: VecDeque<(Revision, WaitAction)>,
+    replies: usize,
+}
+
+impl WaitQueue {
+    /// Nearly all revisions belong at the back or near the front, so an insertion moves few
+    /// entries.
+    pub fn push(&mut self, at: Revision, then: WaitAction) {
+        self.replies += usize::from(matches!(then, WaitAction::Reply(..)));
+        match self.list.back() {
+            Some((last, _)) if *last > at => {
+                let place = self.list.partition_point(|(other, _)| *other <= at);
+                self.list.insert(place, (at, then));
+            }
+            _ => self.list.push_back((at, then)),
+        }
+    }
+
+    /// The lowest revision that an action is waiting for.
+    pub fn first(&self) -> Option<Revision> {
+        self.list.front().map(|(at, _)| *at)
+    }
+
+    /// Pops the next action if `watermark` has reached it.
+    pub fn next(&mut self, watermark: Revision) -> Option<WaitAction> {
+        let (_, then) = self.list.pop_front_if(|(at, _)| *at <= watermark)?;
+        self.replies -= usize::from(matches!(then, WaitAction::Reply(..)));
+        Some(then)
+    }
+
+    pub fn replies(&self) -> usize {
+        self.replies
+    }
+
+    /// The highest revision that a reply is waiting for.
+    pub fn latest_reply(&self) -> Option<Revision> {
+        let is_reply = |(_, then): &&(Revision, WaitAction)| matches!(then, WaitAction::Reply(..));
+        self.list.iter().rev().find(is_reply).map(|(at, _)| *at)
+    }
+
+    /// The follower requests in the queue.
+    pub fn as_follower(&self) -> impl Iterator<Item = RequestId> {
+        self.list.iter().filter_map(|(_, then)| match then {
+            WaitAction::Forwarded(id, _) | WaitAction::Read(id) => Some(*id),
+            _ => None,
+        })
+    }
+
+    /// Removes the follower requests on becoming leader, and returns those that already have a
+    /// reply.
+    pub fn take_over(&mut self) -> Vec<(RequestId, Result<Reply, Error>)> {
+        let mut replied = Vec::new();
+        for (at, then) in std::mem::take(&mut self.list) {
+            match then {
+                WaitAction::Forwarded(id, reply) => replied.push((id, reply)),
+                WaitAction::Read(_) => {}
+                then => self.list.push_back((at, then)),
+            }
+        }
+        replied
+    }
+
+    /// Drops the actions that belong to the epoch that has ended.
+    pub fn leave(&mut self) {
+        self.list
+            .retain(|(_, then)| matches!(then, WaitAction::Forwarded(..) | WaitAction::Read(_)));
+        self.replies = 0;
+    }
+
+    pub fn check(&self) {
+        assert!(self.list.iter().is_sorted_by_key(|(at, _)| *at));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn actions_run_in_revision_order_then_arrival_order() {
+        let mut waiting = WaitQueue::default();
+        for (at, number) in [(5, 1), (3, 2), (5, 3), (4, 4), (3, 5)] {
+            waiting.push(Revision(at), WaitAction::TakeEffect(number));
+        }
+        let mut next = |watermark| match waiting.next(Revision(watermark)) {
+            Some(WaitAction::TakeEffect(number)) => number,
+            _ => 0,
+        };
+        assert_eq!([2, 3, 3, 3, 9, 9, 9, 9].map(&mut next), [0, 2, 5, 0, 4, 1, 3, 0]);
+    }
+}

@@ -1,0 +1,157 @@
+//! Runs what was waiting for a commit or for the watermark, and applies membership changes.
+
+use std::sync::Arc;
+
+use cored_store::redo::{Configuration, Record};
+use cored_store::types::{CoreId, LaneId, Revision};
+
+use crate::engine::core::{LaneState, Membership, TrackedRecord, WaitAction};
+use crate::engine::log_writer::LaneProgress;
+use crate::engine::message::moves;
+use crate::engine::{Engine, epoch, members, message, turn::Effects};
+
+impl Engine {
+    pub(crate) fn lane_progressed(
+        &mut self,
+        lane_index: usize,
+        done: LaneProgress,
+        fx: &mut Effects,
+    ) {
+        if let Some(number) = done.confirmed {
+            self.coordinate(|it, core| it.leading.rounds.ended(core, number, fx));
+        }
+        let Some(last) = done.committed.last() else { return };
+        let core = &mut self.core;
+        let (lane, index) = (core.lanes[lane_index].lane(), last.index);
+        // The next parts of a large revision can now be proposed, or all parts applied.
+        core.want_turn_if(core.lanes[lane_index].proposals.has_parts());
+        let items = core.lanes[lane_index].proposals.commit(index);
+        core.lanes[lane_index].group.applied(index);
+        core.order.set_committed(lane, index);
+        let mut is_configured = !core.is_leading() && lane == LaneId(0);
+        for (index, item) in items {
+            match item {
+                TrackedRecord::Epoch => {
+                    self.coordinate(|it, core| it.epoch_start.committed(core, index, fx));
+                }
+                TrackedRecord::Members => is_configured = true,
+                TrackedRecord::Configured => {
+                    self.core.send(CoreId(0), message::members::Message::Configured, fx)
+                }
+                TrackedRecord::Control(number) => {
+                    self.coordinate(|it, core| it.leading.records.committed(core, number, index));
+                }
+            }
+        }
+        if is_configured && let Some(configuration) = members::latest_configuration(&done.committed)
+        {
+            // Without the commit index, a restarted member could request votes from removed
+            // members.
+            self.log.log_members(&mut self.core, configuration.version, fx);
+            members::send_configuration(&mut self.core, configuration, fx);
+        }
+        if !self.core.is_leading() {
+            epoch::follower::send_committed(&mut self.core, lane_index, done.committed, fx);
+        }
+    }
+
+    /// Runs all actions that were waiting for a revision up to `watermark`.
+    pub(crate) fn release(&mut self, watermark: Revision, fx: &mut Effects) {
+        if self.is_between_epochs() {
+            return;
+        }
+        while let Some(then) = self.core.waiting.next(watermark) {
+            match then {
+                WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),
+                WaitAction::Forwarded(id, reply) => {
+                    self.core.replies.reply_as_follower(id, reply, fx);
+                }
+                WaitAction::Read(id) => {
+                    if let Some(request) = self.core.replies.run_as_follower(id) {
+                        self.dispatch(id, request, fx);
+                    }
+                }
+                WaitAction::Settled => self.core.send(CoreId(0), moves::Message::Settled, fx),
+                WaitAction::TakeEffect(number) => {
+                    self.coordinate(|it, core| it.leading.records.release(core, number, fx));
+                }
+                WaitAction::Turn => self.core.want_turn(),
+                WaitAction::Proceed => {}
+            }
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            let epochs = self.follower.epochs();
+            coordinator.epoch_start.release(&mut self.core, epochs, watermark, fx);
+        }
+    }
+
+    /// Publishes the lowest revision that this core is waiting for, then reloads the watermark.
+    /// Returns whether [`Engine::release`] would have nothing to do.
+    pub(crate) fn update_awaited(&mut self) -> bool {
+        let core = &mut self.core;
+        let coordinator = self.coordinator.as_deref();
+        let here = core.waiting.first();
+        let watches = self.watches.awaits();
+        let frontier = coordinator.and_then(|it| it.leading.frontier.awaits(core));
+        let awaited = here.into_iter().chain(watches).chain(frontier).min();
+        core.order.await_from(core.id, awaited);
+        let watermark = core.order.watermark();
+        if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark())
+        {
+            // The hub only sees the watermark from the start of a turn, so it needs another turn.
+            core.want_turn();
+        }
+        core.want_turn_if(frontier.is_some_and(|revision| revision <= watermark));
+        here.is_none_or(|revision| revision > watermark) || self.is_between_epochs()
+    }
+
+    /// Whether this core is leaving an epoch, or has not yet learned that one started or ended.
+    /// Nothing is released until a message resolves that. Must be called after loading the
+    /// watermark, because a reply may only be sent while its epoch lasts (R1).
+    fn is_between_epochs(&self) -> bool {
+        self.core.is_leaving() || self.core.order.epoch() != self.core.epoch()
+    }
+
+    /// Switches all lanes of this core to a committed configuration.
+    pub(super) fn configure(&mut self, configuration: Arc<Configuration>, fx: &mut Effects) {
+        let core = &mut self.core;
+        if !configuration.replaces(&core.members.configuration) {
+            return;
+        }
+        let before = core.members.others();
+        members::note_changes(core, &configuration, fx);
+        core.members = Membership::new(core.members.id, configuration);
+        let voters = &core.members.voters;
+        core.lanes.iter_mut().for_each(|state| state.group.configure(voters));
+        core.want_turn();
+        before.for_each(|member| self.log.notify_if_removed(core, member, fx));
+        members::publish_members(core, fx);
+        if !core.members.has_vote() {
+            // An earlier leader may have removed this member. raft-rs drops proposals from a leader
+            // that is not a member.
+            if core.lanes.iter().any(|state| state.group.is_leader()) {
+                core.set_step_down_reason("it is no longer a voter");
+            }
+            for state in &mut core.lanes {
+                // The others could still elect it.
+                if state.group.is_leader() || state.group.campaign_term().is_some() {
+                    state.group.step_down();
+                }
+            }
+            return self.check_leadership(fx);
+        }
+        if !core.is_leading() {
+            return;
+        }
+        if core.members.is_alone {
+            core.replies.confirm_all(fx);
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.leading.members.reply(core, fx);
+        }
+        let epoch = core.epoch();
+        for lane in core.lanes.iter().map(LaneState::lane).collect::<Vec<_>>() {
+            core.log(lane, TrackedRecord::Configured, &Record::NoOp { epoch });
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! The methods of [`Engine`] that connect the protocols: they pass each event to the protocol that
+//! handles it, and run the steps that involve several. This file handles messages between cores.
+
+mod commits;
+mod control_records;
+mod epoch_steps;
+mod peers;
+mod routing;
+
+use cored_store::types::CoreId;
+
+use crate::engine::checkpoint::steps;
+use crate::engine::message::reads::{self, ShardsQuery, ShardsReply};
+use crate::engine::message::{
+    CoreMessage, Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members,
+    moves, operations, requests, transfer, watches,
+};
+use crate::engine::{Engine, turn::Effects};
+
+impl Engine {
+    pub(crate) fn core_message(&mut self, from: CoreId, message: CoreMessage, fx: &mut Effects) {
+        if let Some(message) = self.core.accept(from, message) {
+            self.message(from, message, fx);
+        }
+    }
+
+    pub(crate) fn run_local(&mut self, fx: &mut Effects) {
+        for count in 0_u64.. {
+            let Some(message) = self.core.next_local() else { return };
+            // Fail instead of looping forever, so that the simulation reports the seed.
+            assert!(count < 1 << 32, "the turn does not terminate");
+            self.message(self.core.id, message, fx);
+        }
+    }
+
+    fn message(&mut self, from: CoreId, message: Message, fx: &mut Effects) {
+        match message {
+            Message::Requests(message) => on_requests(self, from, message, fx),
+            Message::Operations(message) => on_operations(self, message, fx),
+            Message::Reads(message) => on_reads(self, from, message, fx),
+            Message::Watches(watches::Message::Events(events)) => {
+                self.watches.matched(&self.core, events)
+            }
+            Message::Watches(watches::Message::Unregister { watcher }) => {
+                let lanes = self.core.lanes.iter_mut();
+                lanes.for_each(|state| state.shard.registry().remove(watcher));
+            }
+            Message::Forwarding(forwarding::Message::StopNotice { from, requester }) => {
+                self.forwarding.receive_stop_notice(&self.core, from, requester, fx);
+            }
+            Message::Epoch(message) => on_epoch(self, message, fx),
+            Message::Confirmation(confirmation::Message::Confirm { upto }) => {
+                self.coordinate(|it, core| it.leading.rounds.request(core, from, upto));
+            }
+            Message::Confirmation(confirmation::Message::Confirmed { upto }) => {
+                self.core.replies.confirmed(upto, fx)
+            }
+            Message::Transfer(message) => on_transfer(self, message, fx),
+            Message::Members(members::Message::Switch { configuration }) => {
+                self.configure(configuration, fx)
+            }
+            Message::Members(members::Message::Configured) => {
+                self.coordinate(|it, core| it.leading.members.lane_configured(core, fx));
+            }
+            Message::Members(members::Message::CaughtUp { core: from, member }) => {
+                self.coordinate(|it, core| it.leading.members.caught_up(core, from, member));
+            }
+            Message::Control(message) => on_control(self, from, message, fx),
+            Message::Moves(message) => on_moves(self, from, message, fx),
+            Message::Checkpoint(message) => on_checkpoint(self, from, message, fx),
+            Message::Peer { from, message } => self.peer_message(from, *message, fx),
+        }
+    }
+
+    /// Reports the cuts of this core's lanes for a checkpoint.
+    fn collect_cuts(&mut self, from: CoreId, fx: &mut Effects) {
+        let effective = self.effective_index();
+        if steps::collect_cuts(&mut self.core, &mut self.follower, effective, from, fx) {
+            self.growth.begin_checkpoint(&self.core);
+        }
+    }
+}
+
+fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx: &mut Effects) {
+    use requests::Message;
+    let core = &mut engine.core;
+    match message {
+        Message::Request { id, lane, request } => {
+            engine.requests.receive(core, Origin { core: from, id }, lane, request, fx);
+        }
+        Message::Command { id, request } => {
+            let origin = Origin { core: from, id };
+            engine.coordinate(|it, core| it.command(core, origin, request, fx));
+        }
+        Message::Reply { id, reply } => core.reply(id, reply, fx),
+        Message::WrongOwner { id, request, version } => {
+            if core.control.map.version() < version {
+                core.defer_until_map(version, Message::WrongOwner { id, request, version });
+            } else {
+                // This is not a new request, so it is not throttled or registered again.
+                engine.dispatch(id, request, fx);
+            }
+        }
+    }
+}
+
+fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Effects) {
+    use operations::Message;
+    let core = &mut engine.core;
+    match message {
+        Message::CrossShard { origin, request } => {
+            engine.transactions.begin(core, origin, request, fx);
+        }
+        Message::Claim { op, lane, claim, kind, want } => {
+            core.claim(op, lane, claim, kind, want, fx);
+        }
+        Message::Claimed { op, result } => match &mut engine.coordinator {
+            Some(it) if it.owns_operation(op) => it.claimed(core, op, result, fx),
+            _ => engine.transactions.claimed(core, op, result, fx),
+        },
+        Message::Apply { op, lane, records } => {
+            for record in &records {
+                core.apply(lane, record);
+                if let (Some(lease), Some(it)) = (record.ends, &mut engine.coordinator) {
+                    it.leases.ends.gone(core, lease);
+                }
+            }
+            core.report_applied(op);
+        }
+        Message::Applied { op } => match &mut engine.coordinator {
+            Some(it) if it.owns_operation(op) => it.on_applied(core, op, fx),
+            _ => engine.transactions.on_applied(core, op, fx),
+        },
+        Message::Release { op, lane } => core.release_latches(op, lane, fx),
+    }
+}
+
+fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut Effects) {
+    use reads::Message;
+    let core = &mut engine.core;
+    match message {
+        // The shards still hold revisions above W. Defer the read until they are removed (R7).
+        Message::Read(part) if core.is_leaving() => engine.follower.read_later(from, part),
+        Message::Read(part) => engine.requests.receive_read(core, from, part, fx),
+        Message::ReadReply { op, part, found } => {
+            let result = engine.reads.receive(core, op, part, found, fx);
+            engine.watches.read_done(core, &mut engine.reads, result, fx);
+        }
+        Message::QueryAll { op, query: ShardsQuery::Stats } => {
+            let found = ShardsReply::Stats(engine.stats());
+            engine.core.send(from, Message::All { op, found }, fx);
+        }
+        Message::QueryAll { op, query } => engine.queries.receive(core, from, op, query, fx),
+        Message::All { op, found: ShardsReply::Stats(stats) } => {
+            engine.reads.receive_stats(core, op, stats, fx);
+        }
+        Message::All { op, found } => {
+            engine.coordinate(|it, core| it.on_query_reply(core, from, op, found, fx));
+        }
+    }
+}
+
+fn on_epoch(engine: &mut Engine, message: epoch::Message, fx: &mut Effects) {
+    use epoch::Message;
+    let core = &mut engine.core;
+    match message {
+        Message::Take { term } => engine.begin_to_take(term),
+        Message::Opened { lane, term, index } => {
+            engine.coordinate(|it, _| it.epoch_start.opened(lane, term, index));
+        }
+        Message::Serve { epochs } => engine.serve(&epochs, fx),
+        Message::Ended { epoch } => engine.epoch_ended(epoch, fx),
+        Message::Left { epoch } => {
+            engine.coordinate(|it, core| it.epoch_end.core_left(core, epoch, fx));
+        }
+        Message::DropAbove { at } => engine.drop_above(at, fx),
+        Message::Dropped { cuts } => {
+            engine.coordinate(|it, core| it.epoch_end.core_dropped(core, cuts, fx));
+        }
+        Message::Follow { at, cuts } => engine.follow(at, &cuts, fx),
+        Message::Committed { lane, chunk } => engine.follower.receive(core, lane, chunk, fx),
+        Message::Frontier { by, frontier } => {
+            let epoch = frontier.epoch;
+            engine.follower.receive_frontier(core, frontier);
+            if by.is_some_and(|leader| engine.forwarding.follow(core, leader, epoch)) {
+                engine.start_waiting(fx);
+            }
+        }
+    }
+}
+
+fn on_transfer(engine: &mut Engine, message: transfer::Message, fx: &mut Effects) {
+    use transfer::Message;
+    match message {
+        Message::HoldRequests => {
+            engine.core.replies.hold_requests();
+            engine.core.want_turn();
+        }
+        Message::Drained => engine.coordinate(|it, core| it.leading.transfer.core_drained(core)),
+        Message::DiskBehind { term, is_stalled, faster } => engine.coordinate(|it, core| {
+            it.leading.transfer.disk_behind(core, term, is_stalled, &faster, fx);
+        }),
+        Message::Behind { core, members } => _ = engine.core.note_behind(core, &members),
+    }
+}
+
+fn on_control(engine: &mut Engine, from: CoreId, message: control::Message, fx: &mut Effects) {
+    use control::Message;
+    match message {
+        Message::TakeEffect { number, change } => engine.control_record(from, number, change, fx),
+        Message::Done { number } => {
+            engine.coordinate(|it, core| it.control_done(core, number, fx));
+        }
+        Message::Collected { upto } => {
+            engine.coordinate(|it, core| it.compaction.collected(core, from, upto, fx));
+        }
+    }
+}
+
+fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut Effects) {
+    use moves::Message;
+    match message {
+        Message::Settle { range_move } => engine.core.settle(&range_move),
+        Message::Settled => {
+            engine.coordinate(|it, core| it.moves.settled(core, &mut it.leading.records));
+        }
+        Message::Chunk { range_move, moving, last } => {
+            for (from, message) in engine.core.receive_chunk(range_move, moving, last, fx) {
+                engine.message(from, message, fx);
+            }
+        }
+        Message::Arrived { op } => engine.coordinate(|it, core| it.move_ended(core, op, fx)),
+        Message::Load { requested, loads } => {
+            engine.coordinate(|it, _| {
+                it.silent_cores.heard(from);
+                it.moves.load(from, requested, loads);
+            });
+        }
+    }
+}
+
+fn on_checkpoint(
+    engine: &mut Engine,
+    from: CoreId,
+    message: checkpoint::Message,
+    fx: &mut Effects,
+) {
+    use checkpoint::Message;
+    let core = &mut engine.core;
+    match message {
+        Message::CollectCuts => engine.collect_cuts(from, fx),
+        Message::Cuts { cuts, reach } => {
+            engine.coordinate(|it, core| it.checkpoint.receive_cuts(core, cuts, reach, fx));
+        }
+        Message::Freeze { at } => steps::freeze(core, from, at, fx),
+        Message::Frozen { layers } => {
+            engine.coordinate(|it, _| it.checkpoint.frozen(layers, fx));
+        }
+        Message::Swap { base, cuts, is_early } => {
+            steps::swap(core, from, (&base, cuts), is_early, engine.copied_bytes_max, fx);
+            engine.queries.base_changed();
+        }
+        Message::Swapped { dropped } => {
+            engine.coordinate(|it, core| it.swapped(core, dropped, fx));
+        }
+        Message::Grown { growth, last } => {
+            engine.coordinate(|it, core| it.checkpoint.grown(core, growth, last, fx));
+        }
+        Message::Backpressure(bytes_per_s) => engine.backpressure.limit(core, bytes_per_s),
+        Message::NeedsCheckpoint(behind) => fx.needs_checkpoint = Some(behind),
+    }
+}

@@ -1,0 +1,86 @@
+//! Passes each message from another member to the core and the state that handle it.
+
+use cored_store::types::{CoreId, LaneId};
+
+use crate::engine::core::{LaneState, lane_election};
+use crate::engine::message::{Message, epoch};
+use crate::engine::{Engine, checkpoint, members, peer_message::PeerMessage, turn::Effects};
+
+impl Engine {
+    /// Handles a peer message, or forwards it to the core that it is meant for.
+    pub(crate) fn peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
+        let core = &mut self.core;
+        let to = match &message {
+            PeerMessage::Raft(lane, _)
+            | PeerMessage::FetchEntries { lane, .. }
+            | PeerMessage::SendEntries { lane, .. }
+            | PeerMessage::NeedsCheckpoint { lane, .. } => core.core_of(*lane),
+            PeerMessage::Reply { requester, .. } if requester.core.0 >= core.core_count => return,
+            PeerMessage::Reply { requester, .. } => requester.core,
+            PeerMessage::Members(_) | PeerMessage::Disk { .. } => CoreId(0),
+            PeerMessage::Frontier(_) | PeerMessage::Forward { .. } => core.id,
+            PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => return,
+        };
+        if to != core.id {
+            return core.post(to, Message::Peer { from, message: Box::new(message) }, fx);
+        }
+        self.log.notify_if_removed(core, from, fx);
+        match message {
+            PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
+            PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),
+            PeerMessage::Disk { is_full } => {
+                self.coordinate(|it, core| it.on_disk_report(core, from, is_full, fx));
+            }
+            PeerMessage::Raft(..)
+                if self.log.rejects(core, &message)
+                    || self.backpressure.rejects(core, &message) => {}
+            PeerMessage::Raft(lane, message) => {
+                if let (LaneId(0), Some(coordinator)) = (lane, &mut self.coordinator) {
+                    coordinator.replacement.raft_message(core, &message);
+                }
+                if let Err(contradiction) = core.lane(lane).group.step(message) {
+                    fx.contradiction = Some(contradiction);
+                }
+                core.want_turn();
+            }
+            PeerMessage::FetchEntries { lane, term, commit, last } => {
+                let (limits, group) = (core.limits, &core.lane(lane).group);
+                let entries = lane_election::entries_for(group, term, commit, last, limits);
+                fx.peers.push((from, entries));
+            }
+            PeerMessage::SendEntries { lane, term, previous, entries, last } => {
+                let LaneState { election, group, .. } = core.lane(lane);
+                election.receive_entries(group, (from, term), previous, entries, last);
+                core.want_turn();
+            }
+            PeerMessage::NeedsCheckpoint { lane, kept } => {
+                checkpoint::steps::on_truncation(core, from, lane, kept, fx);
+            }
+            PeerMessage::Frontier(frontier) => {
+                let by = Some(from);
+                core.send_to_all(
+                    || epoch::Message::Frontier { by, frontier: frontier.clone() },
+                    fx,
+                );
+            }
+            PeerMessage::Forward { requester, request } => {
+                let accepted = self.forwarding.receive_request(core, from, requester, &request, fx);
+                if let Some(id) = accepted {
+                    self.request(id, request, fx);
+                }
+            }
+            PeerMessage::Reply { requester, reply } => {
+                if let Some(id) = self.forwarding.receive_reply(core, requester, reply, fx) {
+                    self.restart(id, fx);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn peer_gone(&mut self, member: u64, fx: &mut Effects) {
+        self.forwarding.member_gone(&mut self.core, member, fx);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.replacement.member_gone(&mut self.core, member);
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Processes the output of this core's Raft groups: logs their records and sends their messages.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::engine::transfer::disk_comparison::DiskComparison;
+use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
+use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
+
+pub struct LogWriter {
+    /// The number of the last turn that logged records.
+    turn: u64,
+    unpersisted: VecDeque<UnpersistedTurn>,
+    /// The total size of the entries in `unpersisted`.
+    waiting_bytes: usize,
+    persisted_ms: u64,
+    /// The latest membership version that this log records as committed.
+    members_version: u64,
+    comparison: DiskComparison,
+    turn_at_tick: u64,
+    /// Whether the final commit indexes have been logged at shutdown.
+    has_ended: bool,
+}
+
+struct UnpersistedTurn {
+    turn: u64,
+    since_ms: u64,
+    entry_bytes: usize,
+    /// The Raft readies to acknowledge once the records are durable, as (lane index, ready number).
+    readies: Vec<(usize, u64)>,
+    /// Peer messages that must wait until then.
+    messages: Vec<(u64, PeerMessage)>,
+}
+
+/// A lane's progress in one call to [`LogWriter::drain`].
+pub struct LaneProgress {
+    /// The latest [confirmation round](crate::engine::confirmation) that a quorum has
+    /// confirmed.
+    pub confirmed: Option<u64>,
+    pub committed: Vec<CommittedEntry>,
+    /// Whether the group may have more output right away.
+    pub has_more: bool,
+}
+
+impl LogWriter {
+    /// `members_version` is the membership version at startup.
+    pub fn new(members_version: u64) -> LogWriter {
+        LogWriter {
+            turn: 0,
+            unpersisted: VecDeque::new(),
+            waiting_bytes: 0,
+            persisted_ms: 0,
+            members_version,
+            comparison: DiskComparison::default(),
+            turn_at_tick: 0,
+            has_ended: false,
+        }
+    }
+
+    /// Whether all records are durable.
+    pub fn is_idle(&self) -> bool {
+        self.unpersisted.is_empty()
+    }
+
+    /// Called when all records up to and including `turn` are durable. Acknowledges their readies
+    /// and sends the deferred messages.
+    pub fn persisted(&mut self, core: &mut Core, turn: u64, fx: &mut Effects) {
+        self.persisted_ms = core.now_ms();
+        self.comparison.persisted(turn, core.now_ms());
+        while let Some(durable) = self.unpersisted.pop_front_if(|oldest| oldest.turn <= turn) {
+            self.waiting_bytes -= durable.entry_bytes;
+            for (lane_index, ready) in durable.readies {
+                core.lanes[lane_index].group.persisted(ready);
+            }
+            fx.peers.extend(durable.messages);
+        }
+    }
+
+    /// Whether this follower drops the entries in `message` because its disk backlog is too large.
+    pub fn rejects(&self, core: &Core, message: &PeerMessage) -> bool {
+        self.waiting_bytes > core.limits.log_backlog_bytes && message.entry_bytes() > 0
+    }
+
+    /// Assigns this turn the number by which the drive loop reports its records as durable.
+    fn assign_turn_number(&mut self, since_ms: u64, fx: &mut Effects) {
+        if fx.turn.is_none() {
+            self.turn += 1;
+            fx.turn = Some(self.turn);
+            let (turn, readies, messages) = (self.turn, Vec::new(), Vec::new());
+            let next = UnpersistedTurn { turn, since_ms, entry_bytes: 0, readies, messages };
+            self.unpersisted.push_back(next);
+        }
+    }
+
+    /// Logs the commit index immediately, instead of with the next entry, because lane 0 has
+    /// committed this membership version.
+    pub fn log_members(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
+        self.members_version = version;
+        self.log_commits(core, fx);
+    }
+
+    /// Logs any new commit indexes, so that recovery knows that these entries are committed (R15).
+    fn log_commits(&mut self, core: &mut Core, fx: &mut Effects) {
+        let now_ms = core.now_ms();
+        for state in &mut core.lanes {
+            let lane = state.lane();
+            if let Some(record) = state.group.commit_record() {
+                fx.records.push((lane, record));
+                self.assign_turn_number(now_ms, fx);
+            }
+        }
+    }
+
+    /// Logs the commit indexes if nothing was logged since the last tick; under load they ride
+    /// along with the next entries. A single member does not need them.
+    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
+        let is_quiet = self.turn == self.turn_at_tick && self.is_idle();
+        self.turn_at_tick = self.turn;
+        if is_quiet && !core.members.is_alone {
+            self.log_commits(core, fx);
+        }
+    }
+
+    /// Logs the final commit indexes at shutdown, once this core has finished its work.
+    pub fn end(&mut self, core: &mut Core, fx: &mut Effects) {
+        if !std::mem::replace(&mut self.has_ended, true) {
+            if !core.members.is_alone {
+                self.log_commits(core, fx);
+            }
+            // The drive loop checks in the next turn whether this core may exit.
+            core.want_turn();
+        }
+    }
+
+    /// Whether [`LogWriter::end`] was called and everything is durable.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended && self.is_idle()
+    }
+
+    /// Sends a peer message once all of this core's records are durable.
+    fn send_when_durable(&mut self, to: u64, message: PeerMessage, fx: &mut Effects) {
+        match self.unpersisted.back_mut() {
+            Some(latest) => latest.messages.push((to, message)),
+            None => fx.peers.push((to, message)),
+        }
+    }
+
+    /// On the coordinator, notifies `member` if it has been removed. It then exits, so this member
+    /// must never need its vote again, even after a restart. The membership must therefore be in
+    /// this member's own log, and the message waits until this core's records are durable.
+    pub fn notify_if_removed(&mut self, core: &Core, member: u64, fx: &mut Effects) {
+        let is_logged = self.members_version >= core.members.configuration.version;
+        if core.is_coordinator() && is_logged && core.members.voters.excludes(member) {
+            let message = PeerMessage::Members(Arc::clone(&core.members.configuration));
+            self.send_when_durable(member, message, fx);
+        }
+    }
+
+    /// Processes the pending output of one lane's Raft group.
+    pub fn drain(
+        &mut self,
+        core: &mut Core,
+        lane_index: usize,
+        fx: &mut Effects,
+    ) -> Option<LaneProgress> {
+        let now_ms = core.now_ms();
+        let group = &mut core.lanes[lane_index].group;
+        let lane = group.lane();
+        let mut out = Output::default();
+        group.drain(&mut out);
+        let kept = group.evicted_index();
+        let behind =
+            out.behind.drain(..).map(|to| (to, PeerMessage::NeedsCheckpoint { lane, kept }));
+        fx.peers.extend(behind);
+        let ready = out.ready?;
+        // A ready without records must still wait for earlier ones, because acknowledging it
+        // acknowledges them too.
+        let is_durable = out.stored.is_empty() && self.unpersisted.is_empty();
+        let to_peer = |message: RaftMessage| (message.to, PeerMessage::Raft(lane, message));
+        fx.peers.extend(out.messages.drain(..).map(to_peer));
+        let messages = out.after_persist.drain(..).map(to_peer);
+        if is_durable {
+            group.persisted(ready);
+            fx.peers.extend(messages);
+        } else {
+            if let Some(last) = out.stored.last() {
+                self.assign_turn_number(now_ms, fx);
+                if let Some(index) = last.entry_index().filter(|_| group.is_leader()) {
+                    self.comparison.logged(lane_index, index, self.turn, now_ms);
+                }
+            }
+            let latest = self.unpersisted.back_mut().expect("not empty, or just added to");
+            let entry_bytes: usize = out.stored.iter().map(|stored| stored.body.len()).sum();
+            latest.entry_bytes += entry_bytes;
+            self.waiting_bytes += entry_bytes;
+            latest.readies.push((lane_index, ready));
+            latest.messages.extend(messages);
+        }
+        fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));
+        let confirmed = out.confirmed.iter().copied().max();
+        Some(LaneProgress { confirmed, committed: out.committed, has_more: is_durable })
+    }
+
+    /// Compares this member's disk with its peers'; see
+    /// [`disk_comparison`](crate::engine::transfer::disk_comparison).
+    pub fn compare_disks(&mut self, core: &Core) {
+        self.comparison.observe(core);
+    }
+
+    pub fn raft_tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) {
+        let is_stalled = self.is_stalled(core.now_ms(), raft_tick_ms);
+        self.comparison.tick(core, is_stalled, fx);
+    }
+
+    /// Whether no write has completed within an election timeout. Records also queue behind the
+    /// previous write, so a slow disk does not count as stalled while writes keep completing.
+    pub fn is_stalled(&self, now_ms: u64, raft_tick_ms: u64) -> bool {
+        let timeout_ms = ELECTION_TICKS as u64 * raft_tick_ms;
+        let since_ms = |oldest: &UnpersistedTurn| oldest.since_ms.max(self.persisted_ms);
+        self.unpersisted.front().is_some_and(|oldest| now_ms >= since_ms(oldest) + timeout_ms)
+    }
+
+    pub fn leave(&mut self) {
+        self.comparison.leave();
+    }
+}

@@ -1,0 +1,383 @@
+//! Cluster membership and membership changes (R14).
+//!
+//! ```text
+//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed ─▶ responds
+//! any member  all its lanes switch to it
+//! leader      logs an entry in each lane ─▶ all are committed ─▶ the next change starts
+//! ```
+//!
+//! A new member becomes a voter once it has caught up and the membership records its directory ID.
+//! The leader checks this every turn and then logs another configuration. Until then, the quorum
+//! must not depend on the new member: it may need a new checkpoint, which cannot be created without
+//! a quorum.
+//!
+//! The membership records each member's directory ID, so that an empty data directory cannot take
+//! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
+//! IDs is committed before the cluster serves clients.
+//!
+//! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
+//! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.
+//!
+//! The client's response does not wait for the other lanes. When a single-member cluster grows,
+//! they commit only after the second member starts, and the operator starts it only after the
+//! response.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::MemberLabel;
+use cored_store::redo::{Configuration, Reader, Record, RecordRef};
+use cored_store::types::{CoreId, LaneId};
+
+use crate::engine::core::{Core, TrackedRecord};
+use crate::engine::message::members::Message;
+use crate::engine::turn::{Effects, LogEvent, MembershipChange};
+use crate::engine::{message::Origin, peer_message::PeerMessage};
+use crate::lane::{CommittedEntry, Voters};
+use crate::request::{Error, MemberChange, MemberError, Reply, ReplyBody};
+
+/// The default of etcd's `--max-learners`.
+const LEARNERS_MAX: usize = 1;
+
+/// The coordinator's queue of membership changes.
+#[derive(Default)]
+pub struct MemberChanges {
+    running: Option<MemberChangeProgress>,
+    waiting: VecDeque<(Origin, MemberChange)>,
+    /// Clients waiting for their change to take effect, each with the member that it promotes, if
+    /// any.
+    requesters: Vec<(Origin, Option<u64>)>,
+    /// Pairs of a joining member and a core on whose lanes it has caught up.
+    caught_up: BTreeSet<(u64, CoreId)>,
+}
+
+struct MemberChangeProgress {
+    /// The client waiting for the configuration to commit, with the member that it promotes, if
+    /// any.
+    requester: Option<(Origin, Option<u64>)>,
+    /// The number of lanes that have not yet committed an entry under the new configuration.
+    lanes: u16,
+}
+
+impl MemberChanges {
+    /// Starts a membership change, or queues it behind the one in progress.
+    pub fn change(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        change: MemberChange,
+        fx: &mut Effects,
+    ) {
+        self.waiting.push_back((origin, change));
+        self.proceed(core, fx);
+    }
+
+    /// Starts the next queued change, unless one is in progress. Called every turn.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        while self.running.is_none()
+            && let Some((origin, change)) = self.waiting.pop_front()
+        {
+            let lane = &core.lanes[0];
+            let is_new = |member| core.members.voters.excludes(member);
+            let may_reply = |member| !is_new(member) && !lane.is_silent(member);
+            match changed(core, &change) {
+                Ok(changed)
+                    if has_live_quorum(core, &changed, |member| lane.has_responded(member)) =>
+                {
+                    self.begin(core, origin, &change, changed, fx);
+                }
+                // A new leader serves as soon as it has a quorum, so the others may yet respond.
+                Ok(changed) if has_live_quorum(core, &changed, may_reply) => {
+                    return self.waiting.push_front((origin, change));
+                }
+                rejected => {
+                    let error = rejected.err().unwrap_or(MemberError::NotEnoughStarted);
+                    core.respond(origin, Err(Error::Member(error)), fx);
+                }
+            }
+        }
+    }
+
+    fn begin(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        change: &MemberChange,
+        changed: Configuration,
+        fx: &mut Effects,
+    ) {
+        if !changed.members.iter().any(|member| member.id == core.members.id) {
+            // A leader does not remove itself: it transfers leadership, and the next leader makes
+            // the change. A member that forwarded the request resends it there.
+            core.order.leader().hand_to(None);
+            core.want_turn();
+            return core.respond(origin, Err(Error::NoLeader), fx);
+        }
+        let promoted = match change {
+            MemberChange::Promote(id) => Some(*id),
+            _ => None,
+        };
+        self.log(core, changed, Some((origin, promoted)));
+    }
+
+    fn log(
+        &mut self,
+        core: &mut Core,
+        mut configuration: Configuration,
+        requester: Option<(Origin, Option<u64>)>,
+    ) {
+        add_directory_ids(core, &mut configuration);
+        configuration.version += 1;
+        self.running = Some(MemberChangeProgress { requester, lanes: core.lane_count });
+        // The configuration must be the first record of its entry. If this member has just lost the
+        // lane, it cannot propose, and the epoch ends in this turn anyway.
+        if core.lanes[0].group.is_leader() {
+            core.lanes[0].propose();
+        }
+        core.log(LaneId(0), TrackedRecord::Members, &Record::Members(configuration));
+    }
+
+    /// On the leader, logs directory IDs that the membership is missing, unless a change is in
+    /// progress.
+    pub fn log_directory_ids(&mut self, core: &mut Core) {
+        let mut configuration = (*core.members.configuration).clone();
+        if core.is_leading()
+            && self.running.is_none()
+            && add_directory_ids(core, &mut configuration)
+        {
+            self.log(core, configuration, None);
+        }
+    }
+
+    /// Records that a joining member has caught up on the lanes of core `from`. Makes it a voter
+    /// once that holds on all cores.
+    pub fn caught_up(&mut self, core: &mut Core, from: CoreId, member: u64) {
+        self.caught_up.insert((member, from));
+        let cores = self.caught_up.iter().filter(|(of, _)| *of == member).count();
+        if self.running.is_some() || cores < usize::from(core.core_count) {
+            return;
+        }
+        self.caught_up.clear();
+        let mut changed = (*core.members.configuration).clone();
+        add_directory_ids(core, &mut changed);
+        // Without its directory ID in the membership, the others could reject it after a restart
+        // even though they need its vote (R14). The cores will report again.
+        let is_listed = changed.incarnation == 0 || changed.directory_ids.contains_key(&member);
+        if let Some(at) = changed.joining.iter().position(|joining| *joining == member)
+            && is_listed
+        {
+            changed.joining.remove(at);
+            self.log(core, changed, None);
+        }
+    }
+
+    /// Responds to the client whose configuration was just committed. The response to a promotion
+    /// waits until the member can vote.
+    pub fn reply(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.requesters.extend(self.running.as_mut().and_then(|running| running.requester.take()));
+        let configuration = Arc::clone(&core.members.configuration);
+        let done = |requester: &mut (Origin, Option<u64>)| {
+            requester.1.is_none_or(|promoted| !configuration.joining.contains(&promoted))
+        };
+        for (origin, _) in self.requesters.extract_if(.., done) {
+            let members = core.control.known_members(&configuration).members;
+            let (revision, body) = (core.order.watermark(), ReplyBody::Members(members));
+            core.respond(origin, Ok(Reply { revision, body }), fx);
+        }
+    }
+
+    /// Counts a lane that has committed an entry under the latest configuration. After the last
+    /// one, starts the next change.
+    pub fn lane_configured(&mut self, core: &mut Core, fx: &mut Effects) {
+        let Some(MemberChangeProgress { lanes, .. }) = &mut self.running else { return };
+        *lanes -= 1;
+        if *lanes > 0 {
+            return;
+        }
+        self.running = None;
+        self.proceed(core, fx);
+    }
+}
+
+/// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
+/// recorded ID never changes. A single member needs none.
+pub fn add_directory_ids(core: &Core, list: &mut Configuration) -> bool {
+    let Some(own) = core.directory_ids.get(&core.members.id).filter(|_| list.members.len() > 1)
+    else {
+        return false;
+    };
+    if list.incarnation == 0 {
+        list.incarnation = *own;
+    }
+    let before = list.directory_ids.len();
+    for member in &list.members {
+        if let Some(directory_id) = core.directory_ids.get(&member.id) {
+            list.directory_ids.entry(member.id).or_insert(*directory_id);
+        }
+    }
+    list.directory_ids.len() > before
+}
+
+/// The configuration after `change`, with the version not yet incremented.
+fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberError> {
+    let configuration = (*core.members.configuration).clone();
+    let Configuration { version, mut members, mut joining, mut directory_ids, incarnation } =
+        configuration;
+    let find = |id: u64| members.iter().position(|member| member.id == id);
+    let has_url = |url: &String| members.iter().any(|member| member.peer_ur_ls.contains(url));
+    match change {
+        MemberChange::Add(member) => {
+            if find(member.id).is_some() {
+                return Err(MemberError::Exists);
+            }
+            if member.peer_ur_ls.iter().any(has_url) {
+                return Err(MemberError::UrlExists);
+            }
+            let learners = members.iter().filter(|member| member.is_learner).count();
+            if member.is_learner && learners >= LEARNERS_MAX {
+                return Err(MemberError::TooManyLearners);
+            }
+            joining.extend((!member.is_learner).then_some(member.id));
+            members.push(member.clone());
+            members.sort_by_key(|member| member.id);
+        }
+        MemberChange::Remove(id) => {
+            members.remove(find(*id).ok_or(MemberError::NotFound)?);
+            joining.retain(|member| member != id);
+            directory_ids.remove(id);
+        }
+        MemberChange::Promote(id) => {
+            let at = find(*id).ok_or(MemberError::NotFound)?;
+            if !members[at].is_learner {
+                return Err(MemberError::NotLearner);
+            }
+            if !core.has_caught_up(*id) {
+                return Err(MemberError::LearnerNotReady);
+            }
+            members[at].is_learner = false;
+            joining.push(*id);
+        }
+        MemberChange::Update(pb::Member { id, peer_ur_ls: peer_urls, .. }) => {
+            let at = find(*id).ok_or(MemberError::NotFound)?;
+            let is_new = |url: &&String| !members[at].peer_ur_ls.contains(url);
+            if peer_urls.iter().filter(is_new).any(has_url) {
+                return Err(MemberError::UrlExists);
+            }
+            members[at].peer_ur_ls.clone_from(peer_urls);
+        }
+    }
+    Ok(Configuration { version, members, joining, directory_ids, incarnation })
+}
+
+/// Whether this member and those for which `runs` is true form a quorum after the change, both with
+/// and without joining members.
+fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> bool) -> bool {
+    let is_started = |id: &&u64| **id == core.members.id || runs(**id);
+    let have_quorum = |voters: &[u64]| voters.iter().filter(is_started).count() > voters.len() / 2;
+    let voters = |of: &Configuration| -> Vec<u64> {
+        of.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
+    };
+    let (before, after) = (voters(&core.members.configuration), voters(changed));
+    // A single-member cluster may always grow, because the second member can only start after the
+    // change.
+    let begins = before.len() == 1 && after.len() == 2;
+    have_quorum(&Voters::from(changed).voters) && (begins || have_quorum(&after))
+}
+
+/// Reports to the coordinator which joining members have caught up on this core's lanes.
+pub fn report_caught_up(core: &mut Core, fx: &mut Effects) {
+    if !core.is_leading() || core.members.configuration.joining.is_empty() {
+        return;
+    }
+    for member in core.members.configuration.joining.clone() {
+        if core.lanes.iter().all(|state| state.group.has_caught_up(member)) {
+            core.send(CoreId(0), Message::CaughtUp { core: core.id, member }, fx);
+        }
+    }
+}
+
+/// On the coordinator, logs for operators what a new configuration changes.
+pub fn note_changes(core: &Core, configuration: &Configuration, fx: &mut Effects) {
+    if !core.is_coordinator() {
+        return;
+    }
+    let before = core.control.known_members(&core.members.configuration);
+    let after = core.control.known_members(configuration);
+    let find = |list: &Configuration, id| list.members.iter().find(|it| it.id == id).cloned();
+    for member in &after.members {
+        let urls = || member.peer_ur_ls.clone();
+        let has_joined = |list: &Configuration| !list.joining.contains(&member.id);
+        let change = match find(&before, member.id) {
+            None => MembershipChange::Added { urls: urls(), is_learner: member.is_learner },
+            Some(known) if known.is_learner && !member.is_learner => MembershipChange::Promoted,
+            Some(known) if known.peer_ur_ls != urls() => MembershipChange::Updated { urls: urls() },
+            Some(_) if has_joined(&after) && !has_joined(&before) => MembershipChange::Votes,
+            Some(_) => continue,
+        };
+        fx.log_events.push(LogEvent::Member { member: MemberLabel::of(member), change });
+    }
+    for member in before.members.iter().filter(|member| find(&after, member.id).is_none()) {
+        fx.log_events.push(LogEvent::Member {
+            member: MemberLabel::of(member),
+            change: MembershipChange::Removed,
+        });
+    }
+}
+
+/// On the coordinator, passes the membership to the drive loop, which manages peer connections.
+pub fn publish_members(core: &Core, fx: &mut Effects) {
+    if core.is_coordinator() {
+        let known = core.control.known_members(&core.members.configuration);
+        fx.members = Some(Arc::new(known));
+    }
+}
+
+/// The latest configuration in lane 0's `entries`. A configuration is always the first record of
+/// its entry.
+pub fn latest_configuration(entries: &[CommittedEntry]) -> Option<Configuration> {
+    entries.iter().rev().find_map(|entry| match Reader::new(&entry.data).record() {
+        Ok(Some(RecordRef::Other(Record::Members(configuration)))) => Some(configuration),
+        _ => None,
+    })
+}
+
+/// Sends a committed configuration to all cores, if it is new.
+pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mut Effects) {
+    if !configuration.replaces(&core.members.configuration) {
+        return;
+    }
+    let configuration = Arc::new(configuration);
+    core.send_to_all(|| Message::Switch { configuration: Arc::clone(&configuration) }, fx);
+}
+
+/// Sends this member's configuration to its peers if it is a non-voter that has not heard from a
+/// leader for a while, to learn whether it was removed. A voter finds out when it campaigns.
+pub fn check_if_removed(core: &Core, fx: &mut Effects) {
+    let is_voter = core.members.has_vote();
+    if !is_voter && core.is_coordinator() && core.lanes[0].group.misses_leader() {
+        let configuration = &core.members.configuration;
+        let known = |to| (to, PeerMessage::Members(Arc::clone(configuration)));
+        fx.peers.extend(core.members.others().map(known));
+    }
+}
+
+/// Handles a peer's configuration. A removed member exits only when a peer says so, because its own
+/// log does not show whether the others still need its vote.
+pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Effects) {
+    let births = (theirs.incarnation, core.members.configuration.incarnation);
+    if births.0 != births.1 && births.0 != 0 && births.1 != 0 {
+        // The configuration belongs to another cluster.
+        return;
+    }
+    // A new member has no directory IDs, but its configuration is newer than that of members that
+    // do not know of it yet.
+    let own = &core.members.configuration;
+    let is_new = theirs.version >= own.version && !own.replaces(theirs);
+    fx.removed |= is_new && theirs.members.iter().all(|it| it.id != core.members.id);
+    // A leader changes its quorum only through its own log: it counts acknowledgements given under
+    // the old voters, and the others may already have a new leader.
+    if !core.is_leading() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
+        send_configuration(core, (**theirs).clone(), fx);
+    }
+}

@@ -1,0 +1,65 @@
+//! Checkpoint protocol messages. They stay valid across epochs.
+
+use std::sync::Arc;
+
+use cored_store::mvcc::base::Base;
+use cored_store::mvcc::{Layer, ReplacedLayers};
+use cored_store::types::{LaneId, Revision};
+
+use crate::engine::peer_message::NeedsCheckpoint;
+use crate::lane::Cut;
+
+#[derive(Debug)]
+pub enum Message {
+    /// Starts a checkpoint by requesting the cuts of the receiver's lanes.
+    CollectCuts,
+    /// The reply to [`Message::CollectCuts`].
+    Cuts {
+        /// For each lane, the latest entry up to which all records are applied or void.
+        cuts: Vec<(LaneId, Cut)>,
+        /// An upper bound on the revisions in those entries.
+        reach: Revision,
+    },
+    /// Freezes all versions up to the checkpoint's revision in the receiver's shards.
+    Freeze { at: Revision },
+    /// The reply to [`Message::Freeze`].
+    Frozen { layers: Vec<Arc<Layer>> },
+    /// Switches the receiver's shards to a new checkpoint.
+    Swap {
+        base: Arc<Base>,
+        /// For each lane, the latest entry that the logs no longer need.
+        cuts: Arc<[Cut]>,
+        /// Whether the checkpoint's only purpose was to keep the logs small.
+        is_early: bool,
+    },
+    /// The reply to [`Message::Swap`].
+    Swapped { dropped: Vec<ReplacedLayers> },
+    /// The sender's log and memory usage since its last report.
+    Grown {
+        growth: Growth,
+        /// Set on the sender's final report, at shutdown.
+        last: bool,
+    },
+    /// The receiver's client write limit in bytes per second, or `None` for no limit.
+    Backpressure(Option<u64>),
+    /// To the coordinator: this member is missing entries that another member has only in its
+    /// checkpoint (R16).
+    NeedsCheckpoint(NeedsCheckpoint),
+}
+
+/// Log and memory usage over some interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Growth {
+    /// Bytes written to the log, padding included.
+    pub log_bytes: u64,
+    /// Memory of the added versions, including those since removed, because recovery needs memory
+    /// for them too.
+    pub memory_bytes: u64,
+}
+
+impl Growth {
+    pub fn add(&mut self, later: Growth) {
+        self.log_bytes += later.log_bytes;
+        self.memory_bytes += later.memory_bytes;
+    }
+}

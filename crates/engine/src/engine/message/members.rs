@@ -1,0 +1,22 @@
+//! The messages of [`members`](crate::engine::members).
+
+use std::sync::Arc;
+
+use cored_store::redo::Configuration;
+use cored_store::types::CoreId;
+
+#[derive(Debug)]
+pub enum Message {
+    /// Lane 0 has committed a configuration. All of the receiver's lanes switch to it.
+    Switch { configuration: Arc<Configuration> },
+    /// One of the sender's lanes has committed an entry under the latest configuration.
+    Configured,
+    /// To the coordinator: a joining member has nearly all entries of the lanes of `core`.
+    CaughtUp { core: CoreId, member: u64 },
+}
+
+impl Message {
+    pub fn is_epoch_scoped(&self) -> bool {
+        matches!(self, Message::Configured | Message::CaughtUp { .. })
+    }
+}

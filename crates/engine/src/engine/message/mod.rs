@@ -1,0 +1,110 @@
+//! Messages between a member's cores, with one module per protocol. They are plain data, so that
+//! `Core` can queue them; `dispatch` passes them to their handlers.
+//!
+//! Messages between two cores arrive in order. Sending never blocks: the number of client requests
+//! in flight is bounded, and so is the number of messages per request.
+
+pub mod checkpoint;
+pub mod confirmation;
+pub mod control;
+pub mod epoch;
+pub mod forwarding;
+pub mod members;
+pub mod moves;
+pub mod operations;
+pub mod reads;
+pub mod requests;
+pub mod transfer;
+pub mod watches;
+
+use cored_store::types::CoreId;
+
+use crate::engine::peer_message::PeerMessage;
+use crate::request::RequestId;
+
+/// Where to send a request's reply.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Origin {
+    pub core: CoreId,
+    pub id: RequestId,
+}
+
+/// A message between cores, tagged with the sender's epoch, or 0 if there was none.
+#[derive(Debug)]
+pub struct CoreMessage {
+    pub(super) epoch: u64,
+    pub(super) message: Message,
+}
+
+impl CoreMessage {
+    /// The approximate memory size of a message that came from another member; 0 for all others.
+    pub fn peer_bytes(&self) -> usize {
+        /// The size of a message without entries.
+        const BASE_BYTES: usize = 256;
+        match &self.message {
+            Message::Peer { message, .. } => BASE_BYTES + message.entry_bytes(),
+            Message::Epoch(epoch::Message::Frontier { by: Some(_), .. }) => BASE_BYTES,
+            _ => 0,
+        }
+    }
+}
+
+/// The payload of a [`CoreMessage`], by protocol.
+#[derive(Debug)]
+pub(super) enum Message {
+    Requests(requests::Message),
+    Operations(operations::Message),
+    Reads(reads::Message),
+    Watches(watches::Message),
+    Forwarding(forwarding::Message),
+    Epoch(epoch::Message),
+    Confirmation(confirmation::Message),
+    Transfer(transfer::Message),
+    Members(members::Message),
+    Control(control::Message),
+    Moves(moves::Message),
+    Checkpoint(checkpoint::Message),
+    /// A peer message that another core received.
+    Peer {
+        from: u64,
+        message: Box<PeerMessage>,
+    },
+}
+
+/// Lets each protocol send its own message type without wrapping it.
+macro_rules! from_protocols {
+    ($($variant:ident($subject:ident)),*) => {$(
+        impl From<$subject::Message> for Message {
+            fn from(message: $subject::Message) -> Message {
+                Message::$variant(message)
+            }
+        }
+    )*};
+}
+
+from_protocols! {
+    Requests(requests), Operations(operations), Reads(reads), Watches(watches),
+    Forwarding(forwarding), Epoch(epoch), Confirmation(confirmation), Transfer(transfer),
+    Members(members), Control(control), Moves(moves), Checkpoint(checkpoint)
+}
+
+impl Message {
+    /// Whether the message is valid only in the epoch in which it was sent. When an epoch ends,
+    /// each core fails its pending requests, and a reply that arrives later can no longer be
+    /// confirmed (R4).
+    pub(super) fn is_epoch_scoped(&self) -> bool {
+        match self {
+            Message::Requests(_) | Message::Operations(_) | Message::Confirmation(_) => true,
+            Message::Transfer(message) => message.is_epoch_scoped(),
+            Message::Members(message) => message.is_epoch_scoped(),
+            Message::Control(message) => message.is_epoch_scoped(),
+            Message::Moves(message) => message.is_epoch_scoped(),
+            Message::Reads(_)
+            | Message::Watches(_)
+            | Message::Forwarding(_)
+            | Message::Epoch(_)
+            | Message::Checkpoint(_)
+            | Message::Peer { .. } => false,
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Cross-shard operation messages. All are valid only within their epoch.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_store::redo::{Part, Write};
+use cored_store::txn::reads::TxnReads;
+use cored_store::types::{LaneId, LeaseId, Revision};
+
+use super::Origin;
+use crate::request::Request;
+use crate::route::latch::ClaimKind;
+use crate::route::{Claim, ClaimId};
+
+#[derive(Debug)]
+pub enum Message {
+    /// A cross-shard transaction, sent to the core whose lane logs it.
+    CrossShard { origin: Origin, request: Request },
+    /// Claims latches on the shard of `lane`.
+    Claim {
+        op: ClaimId,
+        lane: LaneId,
+        claim: Claim,
+        /// Whether this is the operation's first claim.
+        kind: ClaimKind,
+        want: Want,
+    },
+    /// The reply to [`Message::Claim`].
+    Claimed { op: ClaimId, result: ClaimResult },
+    /// Applies logged records to the shard of `lane`.
+    Apply {
+        op: ClaimId,
+        lane: LaneId,
+        /// This shard's share of each record.
+        records: Vec<RecordToApply>,
+    },
+    /// A shard has applied an operation's records.
+    Applied { op: ClaimId },
+    /// Releases all of an operation's latches on the shard of `lane`.
+    Release { op: ClaimId, lane: LaneId },
+}
+
+/// What an operation wants returned when its claim is granted.
+#[derive(Clone, Debug)]
+pub enum Want {
+    /// Only the latches.
+    Latches,
+    /// A transaction's reads, to which the shard adds its part.
+    Reads(Arc<TxnReads>),
+    /// The keys of these leases, in the same order.
+    KeysOf(Arc<[LeaseId]>),
+}
+
+/// The reply to a claim.
+#[derive(Debug)]
+pub enum ClaimResult {
+    Latches,
+    Reads(Arc<TxnReads>),
+    /// For [`Want::KeysOf`]: each lease's keys. Covers only the first leases if there are many
+    /// keys.
+    Keys(Vec<Vec<Bytes>>),
+    /// The read hit a corrupt checkpoint block.
+    Corrupt,
+    /// Another shard owns some of the keys as of this range map version. The operation must release
+    /// its latches and restart.
+    WrongOwner(u64),
+}
+
+/// A logged record, or one shard's share of it.
+#[derive(Debug)]
+pub struct RecordToApply {
+    pub at: Revision,
+    /// The changes with their sub-revisions.
+    pub writes: Vec<(u32, Write)>,
+    pub ends: Option<LeaseId>,
+    /// The record's position within a large revision.
+    pub part: Option<Part>,
+}

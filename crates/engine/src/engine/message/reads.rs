@@ -1,0 +1,141 @@
+//! Read messages between cores. Valid in every epoch.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::ForbiddenKeys;
+use cored_store::mvcc::Position;
+use cored_store::types::{KeyRange, LaneId, LeaseId, Revision};
+use cored_store::watch::WatcherId;
+
+use crate::engine::stats::CoreStats;
+use crate::order::Pin;
+use crate::request::ReadLimits;
+use crate::shard::{HistoryReply, RangeTooLarge, Rows};
+
+#[derive(Debug)]
+pub enum Message {
+    Read(PartRead),
+    ReadReply {
+        /// The operation's ID on the receiver.
+        op: u64,
+        part: usize,
+        found: ShardReadReply,
+    },
+    /// A query to all of the receiver's shards.
+    QueryAll {
+        /// The operation's ID on the sender.
+        op: u64,
+        query: ShardsQuery,
+    },
+    All {
+        /// The operation's ID on the receiver.
+        op: u64,
+        found: ShardsReply,
+    },
+}
+
+/// One shard's part of a read operation.
+#[derive(Debug)]
+pub struct PartRead {
+    /// The operation's ID on the sender.
+    pub op: u64,
+    pub part: usize,
+    pub lane: LaneId,
+    pub range: KeyRange,
+    pub read: ShardRead,
+}
+
+/// What to read from one shard.
+#[derive(Clone, Debug)]
+pub enum ShardRead {
+    Range {
+        /// The client's request, shared by all parts.
+        request: Arc<pb::RangeRequest>,
+        at: Revision,
+        /// Limits for this part of the response.
+        limits: ReadLimits,
+    },
+    History {
+        from: Position,
+        /// The last revision, inclusive.
+        through: Revision,
+        previous: bool,
+        /// Soft limit on the size of the reply.
+        max_bytes: usize,
+        /// Keeps the history from this revision on, even if it is compacted.
+        pin: Option<Pin>,
+    },
+    /// Registers a watcher, so that the shard sends it all future events. The reply contains the
+    /// existing events from revision `from` on.
+    Register {
+        watcher: WatcherId,
+        from: Revision,
+        previous: bool,
+        /// As for [`ShardRead::History`].
+        pin: Option<Pin>,
+    },
+}
+
+/// The reply to a [`ShardRead`].
+#[derive(Debug)]
+pub enum ShardReadReply {
+    Rows(Result<Rows, RangeTooLarge>),
+    /// For [`ShardRead::History`] and [`ShardRead::Register`].
+    History(HistoryReply),
+    /// For [`ShardRead::Register`]: the existing events do not fit in one reply, so the watcher was
+    /// not registered.
+    TooFar,
+    /// The requested revision is compacted. Contains the compaction revision.
+    Compacted(Revision),
+    Corrupt,
+    /// Another shard owns the keys as of this range map version.
+    WrongOwner(u64),
+}
+
+/// A query to all shards.
+#[derive(Clone, Debug)]
+pub enum ShardsQuery {
+    /// List the keys that a lease had at a revision.
+    KeysOf(LeaseId, Revision),
+    Search(Arc<LeasedSearch>),
+    /// Return the next records of the digest at revision `at`.
+    Records {
+        at: Revision,
+        /// Selects which versions up to `compacted` are included; see `HashWalk::new`.
+        kept_at: Revision,
+        compacted: Revision,
+    },
+    /// Cancel the digest and discard its progress. Has no reply.
+    Forget,
+    /// Return sizes, counters and Raft indexes.
+    Stats,
+}
+
+/// A search for forbidden keys attached to leases.
+#[derive(Debug)]
+pub struct LeasedSearch {
+    /// `None` searches all leases.
+    pub leases: Option<Vec<LeaseId>>,
+    pub forbidden: Arc<ForbiddenKeys>,
+}
+
+/// A core's reply to a [`ShardsQuery`], covering all its shards.
+#[derive(Debug)]
+pub enum ShardsReply {
+    Keys(Vec<Bytes>),
+    Found(bool),
+    Records {
+        /// Each record's position and bytes.
+        records: Vec<((Revision, u32), Bytes)>,
+        /// The records are complete before this position.
+        next: Position,
+        /// Whether any key is live at the digest's revision.
+        live: bool,
+    },
+    Corrupt,
+    /// The core has applied a newer compaction than the one in the query.
+    Compacted,
+    Stats(CoreStats),
+}

@@ -1,0 +1,17 @@
+//! Requests and replies between cores. All are valid only within their epoch.
+
+use cored_store::types::LaneId;
+
+use crate::request::{Error, Reply, Request, RequestId};
+
+#[derive(Debug)]
+pub enum Message {
+    /// A request for the shard of `lane`.
+    Request { id: RequestId, lane: LaneId, request: Request },
+    /// A request for the coordinator.
+    Command { id: RequestId, request: Request },
+    /// The reply to one of the receiver's requests.
+    Reply { id: RequestId, reply: Result<Reply, Error> },
+    /// Sends a request back because another shard owns the keys as of this range map version.
+    WrongOwner { id: RequestId, request: Request, version: u64 },
+}

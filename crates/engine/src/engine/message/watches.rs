@@ -1,0 +1,11 @@
+//! Messages between shards and watch hubs. Valid in every epoch.
+
+use cored_store::watch::{MatchedEvent, WatcherId};
+
+#[derive(Debug)]
+pub enum Message {
+    /// Events for the receiver's watchers.
+    Events(Vec<MatchedEvent>),
+    /// Removes a watcher from all of the receiver's shards.
+    Unregister { watcher: WatcherId },
+}

@@ -1,0 +1,98 @@
+//! A core's periodic reports of its load and its bytes in use, and the log events that tell
+//! operators about elections and leader changes.
+
+use cored_store::types::CoreId;
+
+use crate::engine::core::Core;
+use crate::engine::message::moves;
+use crate::engine::turn::{Effects, LogEvent};
+use crate::route::balance::LaneLoad;
+
+/// Interval between load reports, and between balancing decisions.
+pub const REPORT_MS: u64 = 1000;
+
+/// What a lease counts toward the quota: roughly the memory for its timers. Otherwise clients could
+/// create unlimited leases.
+const LEASE_MEMORY_BYTES: usize = 256;
+
+/// Changes since the last reports.
+#[derive(Default)]
+pub struct Reports {
+    /// Requests since the last load report.
+    pub requests: u64,
+    load_due_ms: u64,
+    /// The last reported bytes in use.
+    bytes_in_use: i64,
+}
+
+impl Reports {
+    /// Reports the lanes' load to the coordinator once a second. Returns whether it did.
+    pub fn load(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+        if core.now_ms() < self.load_due_ms {
+            return false;
+        }
+        self.load_due_ms = core.now_ms() + REPORT_MS;
+        let lanes = core.lanes.iter_mut();
+        let loads: Vec<LaneLoad> = lanes
+            .map(|state| {
+                let lane = state.lane();
+                state.shard.sampler().load(lane)
+            })
+            .collect();
+        let requested = std::mem::take(&mut self.requests);
+        core.send(CoreId(0), moves::Message::Load { requested, loads }, fx);
+        true
+    }
+
+    /// Publishes this core's bytes in use, for the quota.
+    pub fn usage(&mut self, core: &Core) {
+        let parts = core.lanes.iter().map(|state| state.shard.store().bytes_in_use());
+        // Every core tracks all leases, so only the coordinator counts them.
+        let leases = if core.is_coordinator() { core.control.leases.len() } else { 0 };
+        let now = parts.sum::<usize>() + leases * LEASE_MEMORY_BYTES;
+        let now = i64::try_from(now).unwrap_or(i64::MAX);
+        core.order.usage().changed(self.bytes_in_use, now);
+        self.bytes_in_use = now;
+    }
+}
+
+/// The leader state that was last logged.
+#[derive(Default)]
+pub struct LeaderEvents {
+    leader: Option<u64>,
+    term: u64,
+    /// Whether this member has campaigned since there was last a leader.
+    campaigning: bool,
+    why_lost: Option<&'static str>,
+}
+
+impl LeaderEvents {
+    /// Logs what has changed in lane 0 since the last call.
+    pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
+        let group = &core.lanes[0].group;
+        let (leader, term, campaigning) = (group.leader(), group.term(), group.campaign_term());
+        let known = core.take_step_down_reason();
+        if leader != self.leader || (leader.is_some() && term != self.term) {
+            if let Some(lost) = self.leader {
+                let reason = known.unwrap_or(match (lost == core.members.id, term > self.term) {
+                    (true, false) => "it has not heard from a majority for an election timeout",
+                    (false, false) => "it has sent nothing for an election timeout",
+                    (false, true) if campaigning.is_some() => {
+                        "it has asked this member to take over"
+                    }
+                    (_, true) => "another member has started an election",
+                });
+                fx.log_events.push(LogEvent::LeaderLost { leader: core.named(lost), reason });
+                self.why_lost = Some(reason);
+            }
+            if let Some(leader) = leader {
+                fx.log_events.push(LogEvent::Leads { leader: core.named(leader), term });
+            }
+            (self.leader, self.term, self.campaigning) = (leader, term, false);
+        }
+        if let Some(term) = campaigning.filter(|_| !self.campaigning) {
+            self.campaigning = true;
+            fx.log_events.push(LogEvent::Election { term, why_lost: self.why_lost });
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! One core's sizes and counters.
+
+use cored_store::types::Revision;
+
+/// One core's statistics. Counters start at 0 on every startup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CoreStats {
+    /// Memory for versions plus this core's share of the checkpoint, including indexes and other
+    /// overhead.
+    pub allocated_bytes: usize,
+    /// `dbSize`: bytes of keys and values, the unit of the quota. Overhead is excluded, because
+    /// operators read the difference from `bytes_in_use` as what defragmentation would free.
+    pub bytes: usize,
+    /// `dbSizeInUse`: the part of `bytes` that is not garbage.
+    pub bytes_in_use: usize,
+    /// Live keys.
+    pub keys: usize,
+    pub compacted: Revision,
+    /// Versions removed by compaction.
+    pub collected: u64,
+    /// Bytes of keys and values put.
+    pub put_bytes: u64,
+    /// Events sent to watchers.
+    pub events: u64,
+    pub leases_expired: u64,
+    /// The last Raft index, summed over the lanes.
+    pub raft_index: u64,
+    /// The Raft commit index, summed over the lanes.
+    pub raft_applied: u64,
+    /// Set only on lane 0's core.
+    pub is_disk_full: bool,
+    /// During a downgrade, whether this member still has data that the older release cannot read.
+    /// Set only on lane 0's core.
+    pub has_newer_formats: bool,
+    /// Heartbeats that this member sent late as leader.
+    pub late_heartbeats: u64,
+    /// Read index requests that failed because the leader changed or rejected them.
+    pub read_indexes_failed: u64,
+    /// Read index requests that timed out and were retried.
+    pub read_indexes_slow: u64,
+}

@@ -1,0 +1,71 @@
+//! The input of a checkpoint build, which runs on a background thread.
+
+use std::sync::Arc;
+
+use cored_store::format_version::Release;
+use cored_store::mvcc::Layer;
+use cored_store::mvcc::base::{Base, BlockRef};
+use cored_store::mvcc::build::{self, Sink};
+use cored_store::redo::{self, Control, Record};
+use cored_store::types::Revision;
+
+use crate::checkpoint_format::Manifest;
+use crate::lane::Cut;
+
+/// Everything needed to build a checkpoint. It is a snapshot, so the build can take arbitrarily
+/// long.
+#[derive(Clone, Debug)]
+pub struct CheckpointBuild {
+    /// R: the checkpoint contains everything up to this revision.
+    pub at: Revision,
+    /// History below this revision is omitted.
+    pub compacted: Revision,
+    /// For each lane, the last entry up to which the checkpoint contains all records.
+    pub cuts: Arc<[Cut]>,
+    /// Control state, epochs and membership, encoded as redo records.
+    pub control: Vec<u8>,
+    /// The frozen layers of all shards.
+    pub layers: Vec<Arc<Layer>>,
+    /// The previous checkpoint.
+    pub base: Option<Arc<Base>>,
+}
+
+impl CheckpointBuild {
+    /// Omits the history below `compacted`, for a compaction that took effect after the freeze. On
+    /// a full disk, the checkpoint may only fit without that history.
+    pub(crate) fn compact(&mut self, compacted: Revision) {
+        let compacted = compacted.min(self.at);
+        if compacted > self.compacted {
+            self.compacted = compacted;
+            let control = Control::Compact(compacted);
+            let record = Record::Control { stamp: self.at, control };
+            redo::encode(&mut self.control, &record, Release::OLDEST);
+        }
+    }
+
+    /// Writes the blocks to `sink` and returns references to them. Fails if the sink fails or a
+    /// needed block of the previous checkpoint is corrupt.
+    pub fn image<S: Sink>(&self, sink: &mut S) -> Result<Vec<BlockRef>, build::Error<S::Error>> {
+        let layers: Vec<&Layer> = self.layers.iter().map(Arc::as_ref).collect();
+        build::image(sink, self.base.as_deref(), &layers, self.compacted)
+    }
+
+    pub fn manifest(
+        &self,
+        number: u64,
+        cluster: u64,
+        member: u64,
+        blocks: Vec<BlockRef>,
+    ) -> Manifest {
+        Manifest {
+            number,
+            cluster,
+            member,
+            at: self.at,
+            compacted: self.compacted,
+            cuts: self.cuts.to_vec(),
+            control: self.control.clone(),
+            blocks,
+        }
+    }
+}

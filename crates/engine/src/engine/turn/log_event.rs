@@ -1,0 +1,96 @@
+//! Engine events that the drive loop writes to the server log.
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::MemberLabel;
+use cored_store::format_version::ClusterVersion;
+use cored_store::mvcc::base::CorruptBlock;
+use cored_store::types::{KeyRange, LaneId, Retention, Revision};
+
+use crate::request::Error;
+
+/// An event for the server log.
+#[derive(Clone, Debug, PartialEq)]
+pub enum LogEvent {
+    /// An alarm was raised or cleared.
+    Alarm { alarm: pb::AlarmMember, on: bool },
+    /// Another member's disk is full or has space again. Logged only on the leader.
+    Disk { member: MemberLabel, is_full: bool },
+    /// A checkpoint block is corrupt.
+    Corrupt { fault: CorruptBlock },
+    /// This member is transferring leadership because its disk is much slower than its peers'.
+    SlowDisk { to: MemberLabel, is_stalled: bool },
+    /// This member is campaigning because there is no leader.
+    Election {
+        term: u64,
+        /// The reason from the last [`LogEvent::LeaderLost`], or `None` if there has been no leader
+        /// since startup.
+        why_lost: Option<&'static str>,
+    },
+    /// The cluster has a new leader, possibly this member.
+    Leads { leader: MemberLabel, term: u64 },
+    /// A member, possibly this one, is no longer the leader as far as this member knows.
+    LeaderLost { leader: MemberLabel, reason: &'static str },
+    /// The membership has changed.
+    Member { member: MemberLabel, change: MembershipChange },
+    /// The cluster version has changed.
+    Version(ClusterVersion),
+    /// Progress of an automatic compaction.
+    AutoCompaction {
+        /// The oldest revision that stays readable.
+        at: Revision,
+        retention: Retention,
+        step: Step,
+    },
+    /// A decision by the coordinator. Logged at `debug` level.
+    Decision(Decision),
+}
+
+/// How a membership change affected one member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MembershipChange {
+    Added {
+        /// Its peer URLs.
+        urls: Vec<String>,
+        is_learner: bool,
+    },
+    /// It was promoted from learner.
+    Promoted,
+    /// It has caught up and is now a voter.
+    Votes,
+    Updated {
+        urls: Vec<String>,
+    },
+    Removed,
+}
+
+/// A coordinator decision that operators may want explained.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Decision {
+    /// Create a checkpoint.
+    Checkpoint {
+        reason: &'static str,
+        /// Log growth since the last checkpoint.
+        log_bytes: u64,
+        /// Memory used by the versions written since then.
+        memory_bytes: u64,
+    },
+    /// Move keys from one lane to another.
+    Move { range: KeyRange, from: LaneId, to: LaneId },
+    /// Start or stop throttling writes.
+    Backpressure { on: bool },
+}
+
+/// The progress of an automatic compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    Starting,
+    /// The compaction is in effect, or a client had already compacted up to this revision or a
+    /// later one.
+    Completed {
+        took_ms: u64,
+    },
+    Failed {
+        error: Error,
+        retry_ms: u64,
+    },
+}

@@ -1,0 +1,164 @@
+//! The engine's interface: its parameters ([`Setup`]), a turn's inputs ([`Input`]), and a turn's
+//! outputs ([`Effects`]).
+
+mod build;
+mod log_event;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_store::format_version::Release;
+use cored_store::limits::Limits;
+use cored_store::mvcc::ReplacedLayers;
+use cored_store::mvcc::base::Base;
+use cored_store::redo::Configuration;
+use cored_store::types::{CoreId, KeyRange, LaneId, Retention};
+use cored_store::watch::{HubConfig, StreamId, WatchInput};
+
+use crate::engine::message::CoreMessage;
+use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
+use crate::lane::{Contradiction, Cut, LogRecord};
+use crate::order::Order;
+use crate::replay::{InitialState, LaneRecovery};
+use crate::request::{Error, Reply, Request, RequestId};
+
+pub use build::CheckpointBuild;
+pub use log_event::{Decision, LogEvent, MembershipChange, Step};
+
+#[derive(Debug)]
+pub struct Setup {
+    pub core: CoreId,
+    pub cores: u16,
+    /// The number of lanes. Lane k belongs to core k mod `cores`.
+    pub lanes: u16,
+    /// This member's Raft ID, never 0.
+    pub member: u64,
+    /// Must differ on every restart, so that responses to earlier requests are ignored.
+    pub session: u64,
+    /// The initial membership, used unless the log or checkpoint has a newer one.
+    pub members: Configuration,
+    /// The revision counter and watermark, shared by all cores.
+    pub order: Arc<Order>,
+    /// The recovered state that all cores start from.
+    pub start: InitialState,
+    /// This core's recovered lanes, in ascending order.
+    pub groups: Vec<(LaneId, LaneRecovery)>,
+    /// The checkpoint that belongs to `start`.
+    pub base: Option<Arc<Base>>,
+    /// The size of the logs with records after that checkpoint, including padding.
+    pub log_bytes: u64,
+    /// The next checkpoint is due when the logs have grown by this many bytes.
+    pub checkpoint_bytes: u64,
+    /// Whether that threshold scales with the store size. It is raised to half the last
+    /// checkpoint's size, so that a large checkpoint is not rewritten for every small log, and a
+    /// small store checkpoints early to save disk space.
+    pub scales_wal_limit: bool,
+    /// A checkpoint is also due when the versions written since the last one use this much memory.
+    pub memory_bytes_max: u64,
+    /// Approximate chunk size for range moves.
+    pub chunk_bytes: usize,
+    /// The Raft tick interval, a tenth of the election timeout. Must be at least the
+    /// [`Input::Tick`] interval.
+    pub raft_tick_ms: u64,
+    pub hub: HubConfig,
+    /// How much history automatic compaction keeps; `None` disables it.
+    pub auto_compaction: Option<Retention>,
+    pub limits: Limits,
+}
+
+/// An input to a core's engine.
+#[derive(Debug)]
+pub enum Input {
+    Request(RequestId, Request),
+    /// The request's client is no longer waiting.
+    Abandoned(RequestId),
+    Watch(StreamId, WatchInput),
+    Mesh(CoreId, CoreMessage),
+    /// A message from the member with this Raft ID. It has passed [`PeerMessage::check`].
+    Peer(u64, PeerMessage),
+    /// To the coordinator: a member's directory ID. This member's own comes first.
+    DirectoryId {
+        member: u64,
+        directory_id: u64,
+    },
+    /// To the coordinator: the release of this member or a connected peer.
+    Release {
+        member: u64,
+        release: Release,
+    },
+    /// A peer has exited or is unreachable. Messages to and from it may be lost.
+    PeerGone(u64),
+    /// All records up to and including this turn are durable.
+    Persisted(u64),
+    /// Sent about every 100 ms.
+    Tick {
+        /// Bytes written to this core's log since the last tick, including padding.
+        logged_bytes: u64,
+    },
+    /// To the coordinator: move a range to another lane. Ignored if the range spans several lanes
+    /// or another move is in progress.
+    Move {
+        range: KeyRange,
+        to: LaneId,
+    },
+    /// To the coordinator: the checkpoint from [`Effects::build`] is durable, or `None` if the
+    /// build failed.
+    Built(Option<Arc<Base>>),
+    /// To the coordinator: the disk is full, or has space again.
+    Full(bool),
+    /// Stop accepting requests, and finish the pending ones.
+    Stop,
+}
+
+/// What the drive loop must do after a turn. Order matters only where stated.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// Records to append to the log, in order. Each new log segment must repeat every lane's latest
+    /// hard state, so that recycling an old segment loses no vote.
+    pub records: Vec<(LaneId, LogRecord)>,
+    /// Once all `records` are durable, the drive loop must send [`Input::Persisted`] with this
+    /// number. `None` if there are no records.
+    pub turn: Option<u64>,
+    /// Messages to other cores. They must be sent in this order, even across destinations: an event
+    /// must be in its queue before the following acknowledgement is in another (R11).
+    pub mesh: Vec<(CoreId, CoreMessage)>,
+    /// Messages to other members, by Raft ID. They may be lost, but requests and responses must not
+    /// be duplicated.
+    pub peers: Vec<(u64, PeerMessage)>,
+    /// This member is missing entries that a peer has only in its checkpoint. The drive loop must
+    /// copy that checkpoint and restart the member (R16). Set repeatedly, on the coordinator.
+    pub needs_checkpoint: Option<NeedsCheckpoint>,
+    /// A corrupt checkpoint block was read. The drive loop must ask the leader to raise the
+    /// `CORRUPT` alarm for this member. Set on the coordinator.
+    pub raise_corrupt: bool,
+    /// The checkpoint is corrupt. The drive loop must replace it with this peer's latest one and
+    /// restart the member. Set repeatedly, on the coordinator.
+    pub repair_from: Option<u64>,
+    /// The new membership, which may not include this member. Set on the coordinator.
+    pub members: Option<Arc<Configuration>>,
+    /// The cluster has removed this member, so the process must exit. Set on the coordinator.
+    pub removed: bool,
+    /// This member has lost entries that it acknowledged, or its log conflicts with the leader's.
+    /// The process must exit immediately and never rejoin with this data.
+    pub contradiction: Option<Contradiction>,
+    /// Cores to wake because the watermark has reached the revision that they wait for.
+    pub wake: Vec<CoreId>,
+    pub replies: Vec<(RequestId, Result<Reply, Error>)>,
+    /// After `replies`, the drive loop must fail all remaining requests up to this one with this
+    /// error.
+    pub failed: Option<(RequestId, Error)>,
+    /// Encoded `WatchResponse`s for this core's streams, in order.
+    pub watch: Vec<(StreamId, Bytes)>,
+    /// Set once, when this core can serve clients.
+    pub serves: bool,
+    pub log_events: Vec<LogEvent>,
+    /// A checkpoint to build in the background. The drive loop must then send [`Input::Built`].
+    pub build: Option<Box<CheckpointBuild>>,
+    /// The build's target progress, up to which it runs unthrottled. 100 if clients are waiting for
+    /// it.
+    pub build_percent: u8,
+    /// For each lane, the latest entry that this core's log no longer needs.
+    pub recycle: Option<Arc<[Cut]>>,
+    /// Replaced data. Freeing it is slow, so the drive loop does that on another thread.
+    pub dropped: Vec<ReplacedLayers>,
+}
