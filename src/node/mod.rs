@@ -145,11 +145,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
         .start(ring(bell()))
         .map_err(system("start the thread that manages the reserve on the disk"))?;
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
-    let peers = cored_peer::CheckpointClient::new(
-        &members,
-        data_dir.identity().lanes,
-        Arc::clone(&peer_tls),
-    );
+    let lanes = data_dir.identity().lanes;
+    let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls));
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, requests) = standby::start(&config, data_dir.identity().cluster)?;
     let shared = Arc::new(Shared {
@@ -157,7 +154,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
             && members.others().next().is_some(),
         is_repaired,
         clock: Clock::start(),
-        order: Arc::new(Order::new(data_dir.identity().lanes, config.cores)),
+        order: Arc::new(Order::new(lanes, config.cores)),
         log_bytes: logs.used_bytes,
         memory_bytes: cored_os::memory_bytes(),
         checkpoint_dir,

@@ -13,7 +13,7 @@ use cored_api::status::Status;
 use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
-use super::chunked::{Aborted, ChunkedBody};
+use super::chunked::{AbortError, ChunkedBody};
 use super::json;
 use super::relay::Relay;
 
@@ -145,12 +145,12 @@ pub(super) async fn with_reservation(
 
 impl HttpBody for Body {
     type Data = Chunk;
-    type Error = Aborted;
+    type Error = AbortError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Chunk>, Aborted>>> {
+    ) -> Poll<Option<Result<Frame<Chunk>, AbortError>>> {
         match &mut *self {
             Body::Stream(relay) => return relay.poll_frame(cx).map(|frame| frame.map(Ok)),
             Body::Chunked(long) => return long.poll_frame(cx),

@@ -16,7 +16,7 @@ use super::{Call, grpc, json};
 /// The rest of a response could not be read, so its stream is reset.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the response was aborted")]
-pub(super) struct Aborted;
+pub(super) struct AbortError;
 
 pub(super) struct ChunkedBody {
     chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
@@ -69,7 +69,7 @@ impl ChunkedBody {
     pub(super) fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Chunk>, Aborted>>> {
+    ) -> Poll<Option<Result<Frame<Chunk>, AbortError>>> {
         let Some(call) = &mut self.call else { return Poll::Ready(None) };
         if let Format::Value(value) = &mut self.form
             && let Some(value) = value.take()
@@ -81,7 +81,8 @@ impl ChunkedBody {
         if !matches!(self.form, Format::Grpc { left_bytes: 1.., .. }) {
             ready!(self.unsent.poll_none(cx));
         }
-        let chunk = ready!(self.chunks.as_mut().poll_next(cx)).transpose().map_err(|_| Aborted)?;
+        let chunk =
+            ready!(self.chunks.as_mut().poll_next(cx)).transpose().map_err(|_| AbortError)?;
         let is_last = chunk.is_none();
         let frame = match (&mut self.form, chunk) {
             (Format::Grpc { len_bytes, left_bytes }, Some(chunk)) => {
@@ -98,7 +99,7 @@ impl ChunkedBody {
             }
             (Format::Value(_), _) => Frame::data(Chunk::plain(Bytes::new())),
             (Format::Json(json), chunk) => {
-                Frame::data(Chunk::plain(json.write(chunk.as_ref()).map_err(|_| Aborted)?))
+                Frame::data(Chunk::plain(json.write(chunk.as_ref()).map_err(|_| AbortError)?))
             }
         };
         if is_last {

@@ -19,9 +19,9 @@ const THREADS: usize = 3;
 
 pub(super) struct Threads {
     workers: Vec<Worker>,
-    completed: Receiver<Completed>,
+    completed: Receiver<WorkerResult>,
     /// Received by [`Backend::wait`], returned by the next [`Backend::next`].
-    waited_for: Option<Completed>,
+    waited_for: Option<WorkerResult>,
     wake: Arc<OwnedFd>,
 }
 
@@ -31,7 +31,7 @@ struct Worker {
     in_flight: usize,
 }
 
-struct Completed {
+struct WorkerResult {
     worker: usize,
     id: u64,
     result: io::Result<usize>,
@@ -69,7 +69,7 @@ impl Backend for Threads {
             None if wait && self.in_flight() > 0 => self.completed.recv().ok(),
             None => self.completed.try_recv().ok(),
         };
-        Ok(completed.map(|Completed { worker, id, result }| {
+        Ok(completed.map(|WorkerResult { worker, id, result }| {
             self.workers[worker].in_flight -= 1;
             (id, result)
         }))
@@ -94,13 +94,13 @@ impl Backend for Threads {
 fn work(
     worker: usize,
     operations: &Receiver<(u64, Operation)>,
-    completed: &Sender<Completed>,
+    completed: &Sender<WorkerResult>,
     wake: &OwnedFd,
 ) {
     for (id, operation) in operations {
         // SAFETY: guaranteed by the caller of `Backend::start`.
         let result = unsafe { execute(operation) };
-        if completed.send(Completed { worker, id, result }).is_err() {
+        if completed.send(WorkerResult { worker, id, result }).is_err() {
             return;
         }
         let one = 1_u64.to_ne_bytes();
