@@ -42,7 +42,7 @@ pub mod transfer;
 pub use block_file::ThrottleOverride;
 use block_file::{BlockFile, Throttle};
 
-pub const DIRECTORY: &str = "checkpoint";
+pub(crate) const DIRECTORY: &str = "checkpoint";
 
 const MANIFEST: &str = "manifest";
 const BLOCKS: &str = "blocks";
@@ -497,11 +497,11 @@ pub fn block_file(path: &Path, number: u64) -> PathBuf {
     named(path, number, BLOCKS)
 }
 
-pub fn manifest_file(path: &Path, number: u64) -> PathBuf {
+pub(crate) fn manifest_file(path: &Path, number: u64) -> PathBuf {
     named(path, number, MANIFEST)
 }
 
-pub fn read_manifest(path: &Path) -> Result<Manifest, Error> {
+pub(crate) fn read_manifest(path: &Path) -> Result<Manifest, Error> {
     let path = || path.to_owned();
     let bytes = fs::read(path()).map_err(|source| Error::Directory { path: path(), source })?;
     Manifest::decode(&bytes).map_err(|error| match error {
@@ -513,7 +513,7 @@ pub fn read_manifest(path: &Path) -> Result<Manifest, Error> {
 }
 
 /// Lists the numbers of all published checkpoints. A missing directory counts as empty.
-pub fn published(path: &Path) -> io::Result<Vec<u64>> {
+pub(crate) fn published(path: &Path) -> io::Result<Vec<u64>> {
     let mut found = match list(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         found => found?,

@@ -101,7 +101,7 @@ pub struct Identity {
 
 impl Identity {
     /// The owner that this member's logs are tagged with.
-    pub fn owner(&self) -> Owner {
+    pub(crate) fn owner(&self) -> Owner {
         Owner { cluster: self.cluster, member: self.member }
     }
 }
@@ -146,12 +146,12 @@ impl DataDirectory {
 
     /// [`DataDirectory::open`] for a member that founds the cluster in its flags.
     #[cfg(test)]
-    pub fn open_founding(config: &Config) -> Result<DataDirectory, Error> {
+    pub(crate) fn open_founding(config: &Config) -> Result<DataDirectory, Error> {
         DataDirectory::open(config, || Ok((crate::initial_cluster::members(config)?, None)))
     }
 
     /// Opens and locks an existing member's data directory without otherwise modifying it.
-    pub fn existing(data_dir: &Path) -> Result<DataDirectory, Error> {
+    pub(crate) fn existing(data_dir: &Path) -> Result<DataDirectory, Error> {
         let path = member_dir(data_dir)?;
         let Some(identity) = read_identity(&path)? else {
             return Err(Error::NotOurs { path, why: "it has no identity".into() });
@@ -169,7 +169,7 @@ impl DataDirectory {
     }
 
     /// Removes, best effort, the files from [`DataDirectory::create`] and [`DataDirectory::write`].
-    pub fn abandon(self) {
+    pub(crate) fn abandon(self) {
         for name in [IDENTITY, IDENTITY_NEW, DB, LOCK] {
             let _ = fs::remove_file(self.path.join(name));
         }
@@ -260,7 +260,7 @@ impl DataDirectory {
     }
 
     /// Records that logs 0 to `logs - 1` exist, so that startup fails if one goes missing.
-    pub fn note_logs(&mut self, logs: u16) -> Result<(), Error> {
+    pub(crate) fn note_logs(&mut self, logs: u16) -> Result<(), Error> {
         if logs > self.identity.logs {
             self.identity.logs = logs;
             self.write()?;
@@ -297,7 +297,7 @@ pub fn write(path: &Path, identity: &Identity) -> io::Result<()> {
 /// Fails with [`Error::Preview`] for the layout of 0.1 and 0.2, which kept their files directly
 /// in the data directory, and with [`Error::NotOurs`] if `data_dir` is itself a `member`
 /// directory.
-pub fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
+pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     let member = data_dir.join(MEMBER_DIR);
     let is_ours = |text: Vec<u8>| text.starts_with(b"cored: member\n");
     if member.join(SNAP).exists() || !fs::read(data_dir.join(IDENTITY)).is_ok_and(is_ours) {

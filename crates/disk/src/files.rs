@@ -7,8 +7,8 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::Path;
 
 /// Only the owner may read a member's files.
-pub const FILE_MODE: u32 = 0o600;
-pub const DIRECTORY_MODE: u32 = 0o700;
+pub(crate) const FILE_MODE: u32 = 0o600;
+pub(crate) const DIRECTORY_MODE: u32 = 0o700;
 
 /// A fault injection point, called before each disk operation of a checkpoint. Tests make it fail
 /// or kill the process.
@@ -36,13 +36,13 @@ pub fn replace(path: &Path, new: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 /// Makes the entries of a directory durable. An empty path is the current directory.
-pub fn sync_directory(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     let here = Path::new(".");
     File::open(if path.as_os_str().is_empty() { here } else { path })?.sync_all()
 }
 
 /// Creates a directory and its missing parents, durably.
-pub fn make_directory(path: &Path) -> io::Result<()> {
+pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
     make_directory(parent)?;
     DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
@@ -58,7 +58,7 @@ pub fn unnamed(directory: &Path) -> io::Result<File> {
 }
 
 /// Whether `path` still names this open file or directory.
-pub fn is_same(file: &File, path: &Path) -> io::Result<bool> {
+pub(crate) fn is_same(file: &File, path: &Path) -> io::Result<bool> {
     let (opened, named) = (file.metadata()?, fs::metadata(path)?);
     Ok((opened.dev(), opened.ino()) == (named.dev(), named.ino()))
 }
@@ -82,19 +82,19 @@ pub fn disable_readahead(file: &impl AsRawFd) {
 }
 
 /// Sets `O_DIRECT`: reads and writes bypass the page cache, if the file system supports it.
-pub fn make_direct(file: &File) {
+pub(crate) fn make_direct(file: &File) {
     // SAFETY: the call takes no pointers. If it fails, the file keeps using the page cache.
     unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, libc::O_DIRECT) };
 }
 
 /// Evicts the file's clean pages from the page cache, so that the next read goes to the disk.
-pub fn evict_cached(file: &File) {
+pub(crate) fn evict_cached(file: &File) {
     // SAFETY: the call takes no pointers. If it fails, the next read may miss a disk error.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
 /// Starts writeback of a file range, so that the final sync has less to do.
-pub fn start_writeback(file: &File, offset: u64, len: usize) {
+pub(crate) fn start_writeback(file: &File, offset: u64, len: usize) {
     let (offset, len) = (offset as libc::off64_t, len as libc::off64_t);
     // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
     unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
@@ -119,13 +119,13 @@ pub mod steps {
     }
 
     /// Resets this thread's step counter to 0, and schedules a fault at the given step.
-    pub fn plan(planned: Option<(u64, Fault)>) {
+    pub(crate) fn plan(planned: Option<(u64, Fault)>) {
         TAKEN.set(0);
         PLANNED.set(planned);
     }
 
     /// Number of steps since [`plan`].
-    pub fn taken() -> u64 {
+    pub(crate) fn taken() -> u64 {
         TAKEN.get()
     }
 

@@ -60,7 +60,7 @@ struct MappingSlot {
 const BEING_FILLED: usize = 1;
 
 /// A read-only memory-mapped file.
-pub struct MappedFile {
+pub(crate) struct MappedFile {
     // Dropped before `map`, because another file may be mapped at the same address next.
     _named: Option<Entry>,
     map: memmap2::Mmap,

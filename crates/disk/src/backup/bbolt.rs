@@ -164,7 +164,7 @@ impl<'a> Database<'a> {
     }
 
     /// Looks up a top-level bucket by name. O(buckets).
-    pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket<'a>>, Error> {
+    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<Bucket<'a>>, Error> {
         for entry in self.root().entries() {
             let entry = entry?;
             if entry.key == name {
@@ -208,7 +208,7 @@ enum Root<'a> {
 
 impl<'a> Bucket<'a> {
     /// Iterates over all entries in key order.
-    pub fn entries(&self) -> Entries<'a> {
+    pub(crate) fn entries(&self) -> Entries<'a> {
         Entries {
             database: self.database,
             begin: Some(self.root),
@@ -257,7 +257,7 @@ pub struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    pub fn bucket(&self, database: &Database<'a>) -> Result<Bucket<'a>, Error> {
+    pub(crate) fn bucket(&self, database: &Database<'a>) -> Result<Bucket<'a>, Error> {
         let at = self.at + self.key.len() as u64;
         let root = match u64_at(self.value, 0) {
             _ if !self.is_bucket => return corrupt(at, "expected a bucket, found a value"),

@@ -166,7 +166,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The index of the last Raft entry that etcd applied to the file, or 0 if none is recorded.
-    pub fn consistent_index(&self) -> Result<u64, Error> {
+    pub(crate) fn consistent_index(&self) -> Result<u64, Error> {
         let index = |entry: &Entry<'_>| match entry.key {
             b"consistent_index" => <[u8; 8]>::try_from(entry.value)
                 .map(u64::from_be_bytes)
@@ -241,7 +241,7 @@ impl<'a> Iterator for Versions<'a> {
 }
 
 /// Parses the JSON in which etcd stores a member. Client URLs are left out.
-pub fn parse_member(json: &[u8]) -> Option<Member> {
+pub(crate) fn parse_member(json: &[u8]) -> Option<Member> {
     let json: serde_json::Value = serde_json::from_slice(json).ok()?;
     let urls = json["peerURLs"].as_array().into_iter().flatten();
     Some(Member {

@@ -60,7 +60,7 @@ struct Reasons {
 }
 
 /// A guard that disables throttling while a peer waits for a checkpoint.
-pub struct WaiterGuard(ThrottleOverride);
+pub(crate) struct WaiterGuard(ThrottleOverride);
 
 impl ThrottleOverride {
     pub fn disable_permanently(&self) {
@@ -78,12 +78,12 @@ impl ThrottleOverride {
     }
 
     /// Disables throttling until the returned guard is dropped.
-    pub fn await_checkpoint(&self) -> WaiterGuard {
+    pub(crate) fn await_checkpoint(&self) -> WaiterGuard {
         self.0.waiting.fetch_add(1, Relaxed);
         WaiterGuard(self.clone())
     }
 
-    pub fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         self.0.waiting.load(Relaxed) > 0
     }
 

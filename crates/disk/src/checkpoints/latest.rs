@@ -31,7 +31,7 @@ impl LatestCheckpoint {
 
     /// Blocks until the latest checkpoint satisfies `is_enough`, and returns it. Returns `None`
     /// after the timeout `within`.
-    pub fn wait_for(
+    pub(crate) fn wait_for(
         &self,
         within: Duration,
         is_enough: impl Fn(Option<&MappedCheckpoint>) -> bool,

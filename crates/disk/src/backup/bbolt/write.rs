@@ -70,7 +70,7 @@ pub struct Writer<'o> {
 
 impl<'o> Writer<'o> {
     /// Starts the bucket `name`. Buckets may be written in any order, each once.
-    pub fn bucket(&mut self, name: &str) -> Tree<'_, 'o> {
+    pub(crate) fn bucket(&mut self, name: &str) -> Tree<'_, 'o> {
         Tree { name: name.as_bytes().to_vec(), levels: Levels::default(), writer: self }
     }
 
@@ -143,7 +143,7 @@ impl Tree<'_, '_> {
     }
 
     /// Returns whether this is the measuring pass, in which only the length of a value matters.
-    pub fn is_measured(&self) -> bool {
+    pub(crate) fn is_measured(&self) -> bool {
         self.writer.out.is_none()
     }
 
