@@ -19,10 +19,6 @@ use super::{Api, Caller, ETCD_CLUSTER_VERSION, encode};
 /// Maximum blob size. In etcd only the last blob may be smaller; here any may.
 const BLOB_BYTES: usize = 32 << 10;
 
-/// Backups are zero-padded to a multiple of this size. `etcdctl` and `etcdutl` look for a trailing
-/// checksum only if the file size is such a multiple plus 32.
-pub const ALIGNMENT_BYTES: u64 = 512;
-
 /// A boxed future, for trait methods.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
@@ -36,7 +32,8 @@ pub trait Source {
 
 /// An open backup.
 pub trait Backup {
-    /// A constant, nonzero multiple of [`ALIGNMENT_BYTES`].
+    /// A constant, nonzero multiple of 512: `etcdctl` and `etcdutl` look for a trailing checksum
+    /// only if the file size is such a multiple plus 32.
     fn len_bytes(&self) -> u64;
 
     /// Returns the next chunk, at most one checkpoint block. Empty only at EOF.

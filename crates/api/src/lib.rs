@@ -185,10 +185,6 @@ impl Api {
         Rc::new(Api { settings, queue, tokens, source, metrics, slow_filter: Cell::default() })
     }
 
-    pub fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
     /// Serves a unary call. The request and the response are encoded protobuf messages.
     pub async fn unary(
         self: Rc<Api>,

@@ -79,14 +79,14 @@ mod tests {
     #[test]
     fn a_write_that_reaches_the_quota_is_rejected_and_raises_the_alarm() {
         let mut world = world(10_000);
-        world.api.settings().usage.changed(0, 9_000);
+        world.api.settings.usage.changed(0, 9_000);
         assert_eq!(put(&mut world, "a", 742), Ok(()), "9,999 bytes");
         assert_eq!(alarms(&world), []);
         assert_eq!(put(&mut world, "a", 743), Err(Status::NO_SPACE));
         let member_id = IDENTITY.member_id;
         let raised = pb::AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
         assert_eq!(alarms(&world), [raised]);
-        world.api.settings().usage.changed(9_000, 0);
+        world.api.settings.usage.changed(9_000, 0);
         assert_eq!(put(&mut world, "a", 1), Err(Status::NO_SPACE), "until the alarm is cleared");
         world.model.alarms = Default::default();
         assert_eq!(put(&mut world, "a", 1), Ok(()));
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn the_quota_is_checked_before_request_validation() {
         let mut world = world(10_000);
-        world.api.settings().usage.changed(0, 20_000);
+        world.api.settings.usage.changed(0, 20_000);
         assert_eq!(put(&mut world, "", 1), Err(Status::NO_SPACE));
         assert_eq!(put(&mut world, "a", 4 << 20), Err(Status::NO_SPACE));
         let op = pb::RequestOp { request: Some(Op::RequestPut(pb::PutRequest::default())) };
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn an_invalid_write_raises_no_alarm() {
         let mut world = world(10_000);
-        world.api.settings().usage.changed(0, 20_000);
+        world.api.settings.usage.changed(0, 20_000);
         assert_eq!(put(&mut world, "", 1), Err(Status::NO_SPACE));
         assert_eq!(put(&mut world, "a", 4 << 20), Err(Status::NO_SPACE));
         assert_eq!(alarms(&world), []);
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn deletes_are_exempt_and_a_negative_quota_is_unlimited() {
         let mut full = world(10_000);
-        full.api.settings().usage.changed(0, 20_000);
+        full.api.settings.usage.changed(0, 20_000);
         let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
         let response = full.call::<pb::DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", &delete);
         assert!(response.is_ok());
@@ -133,7 +133,7 @@ mod tests {
         assert!(full.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn).is_ok());
         assert_eq!(alarms(&full), []);
         let mut unlimited = world(-1);
-        unlimited.api.settings().usage.changed(0, i64::MAX);
+        unlimited.api.settings.usage.changed(0, i64::MAX);
         assert_eq!(put(&mut unlimited, "a", 1), Ok(()));
     }
 

@@ -505,7 +505,7 @@ fn a_watcher_that_does_not_read_is_paused_in_both_directions() {
 #[test]
 fn a_watch_that_requires_a_leader_is_rejected_without_one() {
     let mut world = World::new();
-    world.api.settings().leader.set(None);
+    world.api.settings.leader.set(None);
     let caller = Caller { requires_leader: true, ..Caller::default() };
     let mut stream = watch_all(&mut world, caller);
     assert_eq!(world.receive_or_end::<pb::WatchResponse>(&mut stream), None);

@@ -67,6 +67,7 @@ impl Budget {
         Budget { shared: Rc::clone(&self.shared), connection }
     }
 
+    #[cfg(test)]
     pub fn used(&self) -> usize {
         self.shared.used.get()
     }

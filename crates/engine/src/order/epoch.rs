@@ -104,10 +104,6 @@ impl Runs {
         self.0.first().map(|(first, _)| *first)
     }
 
-    pub fn last(&self) -> Option<Revision> {
-        self.0.last().map(|(_, last)| *last)
-    }
-
     /// Adds the revisions of `others` up to `limit`. Returns false and adds nothing unless they are
     /// higher than all earlier ones.
     #[must_use]

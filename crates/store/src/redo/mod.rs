@@ -223,15 +223,6 @@ impl Record {
             Record::NoOp { .. } | Record::Epoch { .. } | Record::Members(_) => None,
         }
     }
-
-    /// The revision that the record allocated, if any.
-    pub fn revision(&self) -> Option<Revision> {
-        match self {
-            Record::Write { revision, .. } => Some(*revision),
-            Record::Revoke { at, writes, .. } if !writes.is_empty() => Some(*at),
-            _ => None,
-        }
-    }
 }
 
 const WRITE: u8 = 1;
