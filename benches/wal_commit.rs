@@ -6,7 +6,6 @@
 //! directory so that a real disk is measured, not a tmpfs. Disk speed drifts, so only compare
 //! results from the same run.
 
-use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
 use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend};
@@ -33,7 +32,6 @@ fn commit(criterion: &mut Criterion) {
 
 /// Measures how long `writers` writers take to commit `records` records.
 fn write(log: &mut Log<DirectDisk>, writers: u64, records: u64) -> Duration {
-    let wake = log.wake_fd().expect("real files have one");
     let began = Instant::now();
     let first = log.durable().0;
     let mut latest = first;
@@ -45,21 +43,14 @@ fn write(log: &mut Log<DirectDisk>, writers: u64, records: u64) -> Duration {
         if writers == 1 {
             log.wait(Duration::from_secs(1)).expect("the disk works");
         } else {
-            wait(wake);
+            let wake = log.wake_fd().expect("real files have one");
+            assert_eq!(rustix::io::read(wake, &mut [0; 8]), Ok(8), "an eventfd gives eight bytes");
         }
         log.complete().expect("the disk works");
         // As after a checkpoint: old segments are not needed, so their files are reused.
         log.recycle_below(log.position().segment).expect("the disk works");
     }
     began.elapsed()
-}
-
-/// Waits until the eventfd is signalled.
-fn wait(wake: RawFd) {
-    let mut count = [0_u8; 8];
-    // SAFETY: eight bytes for an eventfd that the log keeps open.
-    let read = unsafe { libc::read(wake, count.as_mut_ptr().cast(), count.len()) };
-    assert_eq!(read, 8, "an eventfd gives eight bytes");
 }
 
 // The macro creates a public function, which only the next line uses.

@@ -33,9 +33,8 @@ pub(super) fn start_hashing(config: &Config) -> Result<Arc<Passwords>, Failure> 
     for number in 0..config.cores.div_ceil(CORES_PER_THREAD) {
         let passwords = Arc::clone(&passwords);
         let work = move || {
-            // SAFETY: `setpriority` takes no pointers. On Linux it affects only the calling thread.
-            // If it fails, hashing merely slows the cores down.
-            unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
+            // On Linux this affects only the calling thread. A failure merely slows the cores down.
+            let _ = rustix::process::setpriority_process(None, NICENESS);
             passwords.work()
         };
         let started = thread::Builder::new().name(format!("passwords-{number}")).spawn(work);

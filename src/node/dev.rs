@@ -13,6 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use cored_config::VERSION;
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 
 use super::{port, signals};
 
@@ -136,7 +137,7 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
                 let name = members[at].name.clone();
                 if !stops {
                     if !has_greeted {
-                        signal_all(&mut members, libc::SIGKILL);
+                        signal_all(&mut members, Signal::KILL);
                         let log = log(path, &name);
                         let what = format!("{name} cannot start ({status}); see {}", log.display());
                         return Err(io::Error::other(what));
@@ -158,7 +159,7 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
                 running += 1;
             }
             Event::Signal => {
-                signal_all(&mut members, if stops { libc::SIGKILL } else { libc::SIGTERM });
+                signal_all(&mut members, if stops { Signal::KILL } else { Signal::TERM });
                 stops = true;
             }
         }
@@ -217,12 +218,7 @@ fn start(
     // members.
     command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     // SAFETY: only `prctl` runs between fork and exec, and it does not allocate.
-    unsafe {
-        command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        });
-    }
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::TERM))?)) };
     let mut process = command.spawn()?;
     let lines = BufReader::new(process.stderr.take().expect("piped"));
     let mut log = File::options().create(true).append(true).open(log(path, &name))?;
@@ -241,14 +237,11 @@ fn start(
     Ok(Member { name, client, process })
 }
 
-fn signal_all(members: &mut [Member], signal: libc::c_int) {
+fn signal_all(members: &mut [Member], signal: Signal) {
     for member in members {
-        if matches!(member.process.try_wait(), Ok(None))
-            && let Ok(pid) = libc::pid_t::try_from(member.process.id())
-        {
-            // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID is still
-            // valid.
-            unsafe { libc::kill(pid, signal) };
+        if matches!(member.process.try_wait(), Ok(None)) {
+            // The child has not been reaped, so its PID is still valid.
+            let _ = kill_process(Pid::from_child(&member.process), signal);
         }
     }
 }

@@ -136,8 +136,7 @@ const PANIC_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Otherwise the member would keep running without that thread and never respond. Acknowledged
 /// writes are already durable.
 pub fn exit_on_panic() {
-    // SAFETY: `_exit` takes no pointers and never returns.
-    let end = || unsafe { libc::_exit(PANIC_EXIT_CODE) };
+    let end = || signal_hook::low_level::exit(PANIC_EXIT_CODE);
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panicked| {
         let exit_later = move || {

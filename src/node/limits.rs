@@ -6,7 +6,7 @@ use std::path::Path;
 
 use cored_disk::logs;
 use cored_net::runtime::MEMLOCK_BYTES;
-use cored_os::{kernel, probe_uring, raise};
+use cored_os::{Resource, kernel, probe_uring, raise};
 
 use super::failure::Failure;
 
@@ -34,7 +34,7 @@ pub(super) fn assign_cpus(cores: u16, cpus: &[usize]) -> Vec<Option<usize>> {
 
 /// Raises the file descriptor limit to its maximum, and checks that it suffices for `cores`.
 pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
-    let nofile = raise(libc::RLIMIT_NOFILE);
+    let nofile = raise(Resource::Nofile);
     let needed = FILES + FILES_PER_CORE * u64::from(cores);
     if nofile < needed {
         return Err(Failure::Limit {
@@ -71,7 +71,7 @@ pub(crate) fn uring() -> Result<(), Failure> {
         let source = io::Error::new(io::ErrorKind::NotFound, "/sys is not mounted");
         return Err(Failure::Uring { source });
     }
-    let limit = raise(libc::RLIMIT_MEMLOCK);
+    let limit = raise(Resource::Memlock);
     if limit < MEMLOCK_BYTES {
         return Err(Failure::Limit {
             what: "the limit on locked memory (RLIMIT_MEMLOCK, bytes)",

@@ -6,7 +6,7 @@
 //! wait is short and backs off when it times out.
 
 use std::cell::Cell;
-use std::os::fd::RawFd;
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -55,7 +55,7 @@ impl<M> Linger<M> {
 
     /// Waits briefly for `fd` to become readable, and returns whether it did. Returns `false`
     /// immediately if the core has other work.
-    pub(super) fn wait_for(&self, fd: RawFd) -> bool {
+    pub(super) fn wait_for(&self, fd: BorrowedFd) -> bool {
         if !self.idle.get() || !self.queue.is_idle() {
             return false;
         }
@@ -96,7 +96,7 @@ impl<M> Linger<M> {
 #[cfg(test)]
 mod tests {
     use std::io::Write;
-    use std::os::fd::AsRawFd;
+    use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
 
     use cored_api::request_queue::Identity;
@@ -117,7 +117,7 @@ mod tests {
     fn timeouts_back_off_exponentially() {
         let linger = linger(Duration::from_micros(10));
         let (mut client, socket) = UnixStream::pair().expect("a socket");
-        let fd = socket.as_raw_fd();
+        let fd = socket.as_fd();
         let try_once = |()| linger.wait_for(fd);
         assert!(!try_once(()), "nothing was sent");
         client.write_all(b"x").expect("sent");
@@ -136,7 +136,7 @@ mod tests {
         let linger = Linger { ring_poll_interval: Duration::ZERO, ..linger(LINGER) };
         let (mut client, socket) = UnixStream::pair().expect("a socket");
         client.write_all(b"x").expect("sent");
-        assert!(!linger.wait_for(socket.as_raw_fd()));
+        assert!(!linger.wait_for(socket.as_fd()));
     }
 
     #[test]
@@ -144,7 +144,7 @@ mod tests {
         let linger = linger(LINGER);
         let (mut client, socket) = UnixStream::pair().expect("a socket");
         client.write_all(b"x").expect("sent");
-        let fd = socket.as_raw_fd();
+        let fd = socket.as_fd();
         assert!(linger.wait_for(fd));
         let stream = linger.queue.watch(0);
         assert!(!linger.wait_for(fd), "a watcher");

@@ -13,7 +13,7 @@
 //! across different receivers. So a receiver that reads the watermark and then takes *all* messages
 //! has every message sent before that watermark was published (R11).
 
-use std::os::fd::RawFd;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::task::{Poll, Waker};
@@ -192,7 +192,7 @@ impl<M> Inbox<M> {
 
 impl<M> SocketWaiter<M> {
     /// Blocks until `fd` is readable, a message arrives, or `at_most` elapses.
-    pub(super) fn wait_for(&self, fd: RawFd, at_most: Duration) -> WaitOutcome {
+    pub(super) fn wait_for(&self, fd: BorrowedFd, at_most: Duration) -> WaitOutcome {
         let post = &self.posts[usize::from(self.core.0)];
         post.listens.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
@@ -222,7 +222,7 @@ impl<M> CoreWaker<M> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsRawFd;
+    use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
     use std::sync::atomic::AtomicU64;
     use std::task::Wake;
@@ -294,7 +294,7 @@ mod tests {
     fn a_blocked_core_is_woken_by_messages_pokes_and_other_threads() {
         const LONG: Duration = Duration::from_secs(60);
         let (client, socket) = UnixStream::pair().expect("a socket");
-        let fd = socket.as_raw_fd();
+        let fd = socket.as_fd();
         let mut meshes: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
         let (mut other, mine) = (meshes.pop().expect("two"), meshes.pop().expect("two"));
         let (ear, bell) = (mine.socket_waiter(), mine.bell());

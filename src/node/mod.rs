@@ -195,8 +195,7 @@ fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
         }
         tracing::info!(signal, "received signal during startup; exiting immediately");
         logging::finish();
-        // SAFETY: `_exit` takes no pointers and never returns.
-        unsafe { libc::_exit(0) }
+        signal_hook::low_level::exit(0)
     };
     signals::watch(receive).map_err(system("start the thread that waits for signals"))?;
     Ok(has_started)

@@ -22,6 +22,9 @@ use std::time::{Duration, Instant, SystemTime};
 use cored_api::{ProfileFormat, ProfileFuture};
 use cored_metrics::Process;
 use futures_channel::oneshot;
+use nix::errno::Errno;
+use rustix::process::{getpid, setpriority_process};
+use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
 use self::report::Profile;
 use self::unwind::{Registers, STACK, Unwinder, registers};
@@ -60,9 +63,8 @@ pub(super) fn take(time: Duration, form: ProfileFormat) -> ProfileFuture {
         unpin_thread();
         let profile = sample(time, || !sender.is_canceled());
         let _ = sender.send(profile.map(|profile| {
-            // SAFETY: `setpriority` takes no pointers. On Linux it affects only the calling thread.
-            // If it fails, the cores are briefly slower.
-            unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
+            // On Linux this affects only the calling thread. A failure merely slows the cores down.
+            let _ = setpriority_process(None, NICENESS);
             profile.encode(form)
         }));
     };
@@ -76,14 +78,8 @@ pub(super) fn take(time: Duration, form: ProfileFormat) -> ProfileFuture {
 /// Gives this thread the main thread's CPU affinity. It was spawned by a core's thread, which may
 /// be pinned, and would otherwise compete with that core.
 fn unpin_thread() {
-    // SAFETY: the kernel first writes and then reads the set. If a call fails, the core is slower
-    // for a moment.
-    unsafe {
-        let mut cpus: libc::cpu_set_t = std::mem::zeroed();
-        if libc::sched_getaffinity(libc::getpid(), size_of_val(&cpus), &raw mut cpus) == 0 {
-            libc::sched_setaffinity(0, size_of_val(&cpus), &raw const cpus);
-        }
-    }
+    // If this fails, the core is slower for a moment.
+    let _ = sched_getaffinity(Some(getpid())).and_then(|cpus| sched_setaffinity(None, &cpus));
 }
 
 fn sample(time: Duration, is_wanted: impl Fn() -> bool) -> io::Result<Profile> {
@@ -158,12 +154,10 @@ fn set_timer(period_us: libc::suseconds_t) {
 /// Sends the registers and the stack of the interrupted thread to [`TARGET`]. If the socket is
 /// full, the sample is lost.
 extern "C" fn on_sigprof(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut libc::c_void) {
-    // SAFETY: the kernel passes a valid context. `errno` belongs to this thread, and is restored
-    // because the interrupted code may be about to read it.
-    let (registers, errno) =
-        unsafe { (registers(&*context.cast::<libc::ucontext_t>()), libc::__errno_location()) };
-    // SAFETY: see above.
-    let interrupted = unsafe { *errno };
+    // SAFETY: the kernel passes a valid context.
+    let registers = registers(unsafe { &*context.cast::<libc::ucontext_t>() });
+    // Restored below, because the interrupted code may be about to read it.
+    let errno = Errno::last_raw();
     let start = registers[STACK] as usize;
     let mut end = (start + STACK_BYTES) & !(PAGE_BYTES - 1);
     while end > start {
@@ -180,15 +174,13 @@ extern "C" fn on_sigprof(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut 
             message.msg_iovlen = parts.len() as _;
             libc::sendmsg(TARGET.load(Relaxed), &raw const message, libc::MSG_NOSIGNAL)
         };
-        // SAFETY: see above.
-        if sent >= 0 || unsafe { *errno } != libc::EFAULT {
+        if sent >= 0 || Errno::last() != Errno::EFAULT {
             break;
         }
         // The stack is shorter than that: retry with one page less.
         end -= PAGE_BYTES;
     }
-    // SAFETY: see above.
-    unsafe { *errno = interrupted };
+    Errno::set_raw(errno);
 }
 
 #[cfg(test)]

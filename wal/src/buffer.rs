@@ -5,8 +5,10 @@
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::fmt;
-use std::ptr::{self, NonNull};
+use std::ptr::NonNull;
 use std::slice;
+
+use memmap2::MmapMut;
 
 /// The alignment of every write; groups are padded to a multiple of it. 4 KiB suits disks with both
 /// 512-byte and 4 KiB sectors.
@@ -20,6 +22,8 @@ pub struct Buffer {
     start: NonNull<u8>,
     capacity_bytes: usize,
     len_bytes: usize,
+    /// Owns the memory of a large buffer, which is only accessed through `start`.
+    mapping: Option<MmapMut>,
 }
 
 impl Buffer {
@@ -27,14 +31,18 @@ impl Buffer {
     pub fn with_capacity(bytes: usize) -> Buffer {
         let capacity_bytes = bytes.max(1).next_multiple_of(BLOCK_BYTES);
         let layout = layout(capacity_bytes);
-        let start = if capacity_bytes >= MAPPED_BYTES_MIN {
-            map(capacity_bytes)
-        } else {
+        // Huge pages are avoided on purpose. A VM with free page reporting returns them to the host
+        // first, and faulting them back in took two to three times as long as for small pages.
+        let map =
+            || MmapMut::map_anon(capacity_bytes).unwrap_or_else(|_| handle_alloc_error(layout));
+        let mut mapping = (capacity_bytes >= MAPPED_BYTES_MIN).then(map);
+        let start = match &mut mapping {
+            Some(mapping) => mapping.as_mut_ptr(),
             // SAFETY: the layout has a size above zero.
-            NonNull::new(unsafe { alloc_zeroed(layout) })
+            None => unsafe { alloc_zeroed(layout) },
         };
-        let Some(start) = start else { handle_alloc_error(layout) };
-        Buffer { start, capacity_bytes, len_bytes: 0 }
+        let Some(start) = NonNull::new(start) else { handle_alloc_error(layout) };
+        Buffer { start, capacity_bytes, len_bytes: 0, mapping }
     }
 
     pub fn zeroed(bytes: usize) -> Buffer {
@@ -69,7 +77,7 @@ impl Buffer {
     /// zeros. The caller must ensure that this memory is not in use.
     pub(crate) fn release_after(&self, at: usize) {
         let kept_bytes = at.next_multiple_of(BLOCK_BYTES);
-        if self.capacity_bytes >= MAPPED_BYTES_MIN && kept_bytes < self.capacity_bytes {
+        if self.mapping.is_some() && kept_bytes < self.capacity_bytes {
             // SAFETY: the range runs from a page boundary to the end of our mapping, and no code
             // holds a slice of it. Its pages read as zero afterwards. If the call fails, they only
             // stay allocated.
@@ -110,14 +118,9 @@ impl std::ops::DerefMut for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        // SAFETY: `with_capacity` allocated it in the same way with the same layout. It is freed
-        // once.
-        unsafe {
-            if self.capacity_bytes >= MAPPED_BYTES_MIN {
-                libc::munmap(self.start.as_ptr().cast(), self.capacity_bytes);
-            } else {
-                dealloc(self.start.as_ptr(), layout(self.capacity_bytes));
-            }
+        if self.mapping.is_none() {
+            // SAFETY: `with_capacity` allocated it with the same layout. It is freed once.
+            unsafe { dealloc(self.start.as_ptr(), layout(self.capacity_bytes)) };
         }
     }
 }
@@ -137,19 +140,6 @@ impl fmt::Debug for Buffer {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "Buffer({} of {})", self.len_bytes, self.capacity_bytes)
     }
-}
-
-fn map(capacity_bytes: usize) -> Option<NonNull<u8>> {
-    let (protection, flags) =
-        (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: a new mapping touches no memory that is in use.
-    let start = unsafe { libc::mmap(ptr::null_mut(), capacity_bytes, protection, flags, -1, 0) };
-    if start == libc::MAP_FAILED {
-        return None;
-    }
-    // Huge pages are avoided on purpose. A VM with free page reporting returns them to the host
-    // first, and faulting them back in took two to three times as long as for small pages.
-    NonNull::new(start.cast())
 }
 
 fn layout(capacity_bytes: usize) -> Layout {

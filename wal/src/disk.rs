@@ -2,8 +2,10 @@
 //! knows nothing about frames. Production uses `direct`, the simulation uses `memory`.
 
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::area::{Area, ReceivedPart};
 use crate::buffer::Buffer;
@@ -14,13 +16,11 @@ pub mod memory;
 /// Writes a message to stderr before the process exits on a disk failure. Gives up if stderr stays
 /// blocked for a second. Async-signal-safe.
 pub fn write_fatal_message(message: &[&[u8]]) {
-    let mut on_data = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
-    // SAFETY: the structure is valid during the call.
-    if unsafe { libc::poll(&raw mut on_data, 1, 1000) } == 1 {
+    let (stderr, timeout) = (rustix::stdio::stderr(), Timespec { tv_sec: 1, tv_nsec: 0 });
+    if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&timeout)) == Ok(1) {
         for part in message {
-            // SAFETY: the kernel only reads the bytes, which outlive the call. An error could not
-            // be reported anywhere.
-            let _ = unsafe { libc::write(on_data.fd, part.as_ptr().cast(), part.len()) };
+            // An error could not be reported anywhere.
+            let _ = rustix::io::write(stderr, part);
         }
     }
 }
@@ -136,5 +136,5 @@ pub trait Disk {
     fn is_busy(&self) -> bool;
 
     /// An eventfd (8 bytes) that becomes readable when `reap` has a completion.
-    fn wake_fd(&self) -> Option<RawFd>;
+    fn wake_fd(&self) -> Option<BorrowedFd<'_>>;
 }

@@ -2,7 +2,7 @@
 //! durable. It knows neither how the disk performs I/O nor what records contain.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::os::fd::RawFd;
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use crate::buffer::{BLOCK_BYTES, Buffer};
@@ -300,7 +300,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// A descriptor that becomes readable when [`Log::complete`] has something to do.
-    pub fn wake_fd(&self) -> Option<RawFd> {
+    pub fn wake_fd(&self) -> Option<BorrowedFd<'_>> {
         self.disk.wake_fd()
     }
 

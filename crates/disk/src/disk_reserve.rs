@@ -22,8 +22,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
@@ -536,14 +534,7 @@ struct Space {
 }
 
 fn space(path: &Path) -> io::Result<Space> {
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    let mut found = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the path is NUL-terminated, and `found` is valid for writes.
-    if unsafe { libc::statvfs(path.as_ptr(), found.as_mut_ptr()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: `statvfs` has initialised it.
-    let found = unsafe { found.assume_init() };
+    let found = rustix::fs::statvfs(path)?;
     if found.f_blocks == 0 {
         // This file system does not report its size.
         return Ok(Space { size: 0, free: u64::MAX });
@@ -570,11 +561,8 @@ fn segment_bytes() -> u64 {
 }
 
 fn allocate(file: &fs::File, bytes: u64) -> io::Result<()> {
-    // SAFETY: `posix_fallocate` takes no pointers.
-    match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, bytes as libc::off_t) } {
-        0 => Ok(()),
-        error => Err(io::Error::from_raw_os_error(error)),
-    }
+    // Unlike `fallocate`, this falls back to writing if the file system cannot preallocate.
+    Ok(nix::fcntl::posix_fallocate(file, 0, bytes as libc::off_t)?)
 }
 
 #[cfg(test)]

@@ -2,9 +2,11 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
+
+use rustix::fs::{Advice, OFlags, fadvise, fcntl_setfl};
 
 /// Only the owner may read a member's files.
 pub(crate) const FILE_MODE: u32 = 0o600;
@@ -76,21 +78,21 @@ pub fn disk_bytes(path: &Path) -> u64 {
 
 /// Disables kernel readahead for a file. On some machines readahead issues 8 MiB reads, which would
 /// delay WAL writes.
-pub fn disable_readahead(file: &impl AsRawFd) {
-    // SAFETY: the call takes no pointers. If it fails, reads are only slower.
-    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) };
+pub fn disable_readahead(file: &impl AsFd) {
+    // If this fails, reads are only slower.
+    let _ = fadvise(file, 0, None, Advice::Random);
 }
 
 /// Sets `O_DIRECT`: reads and writes bypass the page cache, if the file system supports it.
 pub(crate) fn make_direct(file: &File) {
-    // SAFETY: the call takes no pointers. If it fails, the file keeps using the page cache.
-    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, libc::O_DIRECT) };
+    // If this fails, the file keeps using the page cache.
+    let _ = fcntl_setfl(file, OFlags::DIRECT);
 }
 
 /// Evicts the file's clean pages from the page cache, so that the next read goes to the disk.
 pub(crate) fn evict_cached(file: &File) {
-    // SAFETY: the call takes no pointers. If it fails, the next read may miss a disk error.
-    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+    // If this fails, the next read may miss a disk error.
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
 }
 
 /// Starts writeback of a file range, so that the final sync has less to do.
@@ -135,10 +137,7 @@ pub mod steps {
             Some((at, Fault::Full)) if at == step => {
                 Err(io::Error::from_raw_os_error(libc::ENOSPC))
             }
-            Some((at, Fault::Killed)) if at == step => {
-                // SAFETY: `_exit` takes no pointers. This process is a test's child.
-                unsafe { libc::_exit(9) }
-            }
+            Some((at, Fault::Killed)) if at == step => signal_hook::low_level::exit(9),
             _ => Ok(()),
         }
     }

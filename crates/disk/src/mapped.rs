@@ -17,6 +17,7 @@ use std::sync::{Once, OnceLock};
 use cored_store::mvcc::base::Image;
 use cored_wal::disk::write_fatal_message;
 use memmap2::{Advice, UncheckedAdvice};
+use rustix::fs::{Mode, OFlags};
 
 /// The exit code for a disk failure.
 const DISK_FAILED: i32 = 20;
@@ -122,8 +123,7 @@ impl Image for MappedFile {
     }
 
     fn evict(&self, part: Range<usize>) {
-        // SAFETY: `sysconf` takes no pointers.
-        let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+        let page = rustix::param::page_size();
         // Evict only whole pages, because partial ones also hold other data.
         let pages = part.start.next_multiple_of(page)..part.end / page * page;
         let Some(bytes) = self.map.get(pages) else { return };
@@ -203,27 +203,20 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
         offset,
         b" (SIGBUS); the member has to stop, acknowledged writes are safe unless the disk has lost them\n",
     ]);
-    // SAFETY: `_exit` takes no pointers and never returns.
-    unsafe { libc::_exit(DISK_FAILED) }
+    signal_hook::low_level::exit(DISK_FAILED)
 }
 
-/// Writes the file set by [`note_failures_in`]. It is not closed, because the process is about to
-/// exit.
+/// Writes the file set by [`note_failures_in`]. Async-signal-safe. Errors are ignored, because they
+/// could not be reported anywhere.
 fn note(offset: &[u8], path: &[u8]) {
     let Some(note) = NOTE.get() else { return };
-    let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC;
-    // SAFETY: the path is NUL-terminated, and `open` is async-signal-safe.
-    let file = unsafe { libc::open(note.as_ptr(), flags, 0o600) };
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+    let Ok(file) = rustix::fs::open(note.as_c_str(), flags, Mode::RUSR | Mode::WUSR) else {
+        return;
+    };
     for text in [offset, b" ", path] {
-        write(file, text);
+        let _ = rustix::io::write(&file, text);
     }
-}
-
-/// Writes with a raw system call, which is async-signal-safe.
-fn write(file: libc::c_int, text: &[u8]) {
-    // SAFETY: the kernel only reads the bytes, which outlive the call. An error could not be
-    // reported anywhere.
-    let _ = unsafe { libc::write(file, text.as_ptr().cast(), text.len()) };
 }
 
 fn decimal(mut number: usize, digits: &mut [u8; 20]) -> &[u8] {

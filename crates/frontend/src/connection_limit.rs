@@ -171,13 +171,12 @@ impl Connections {
 
 /// When data was last sent or received. `None` for a Unix socket.
 fn last_data(socket: RawFd) -> Option<Instant> {
-    // SAFETY: all zeros is a valid `tcp_info`.
-    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `len` bytes into `info`.
-    let got = unsafe {
+    // SAFETY: all zeros is a valid `tcp_info`, and the kernel writes at most `len` bytes into it.
+    let (got, info) = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
         let into = (&raw mut info).cast();
-        libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, into, &raw mut len)
+        (libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, into, &raw mut len), info)
     };
     let silent_ms = info.tcpi_last_data_recv.min(info.tcpi_last_data_sent);
     let silent = Duration::from_millis(silent_ms.into());

@@ -54,7 +54,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
-use std::os::fd::RawFd;
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -179,7 +179,7 @@ pub struct Config {
     /// Briefly blocks the core until the socket is readable, and returns whether it is. Called
     /// after sending a response if the core has only one connection. May return `false`
     /// immediately.
-    pub linger: Box<dyn Fn(RawFd) -> bool>,
+    pub linger: Box<dyn Fn(BorrowedFd) -> bool>,
 }
 
 /// The service behind the frontend: a core's [`Api`], or a stub in tests.

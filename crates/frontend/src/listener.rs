@@ -1,24 +1,26 @@
 //! A listening TCP or Unix socket, together with the protocols it serves and its TLS mode.
 
 use std::io;
-use std::net::{TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::ptr::null_mut;
+use std::time::Duration;
+
+use socket2::{Socket, TcpKeepalive};
 
 /// Maximum connections that the kernel queues for `accept`.
-const BACKLOG: libc::c_int = 4096;
+const BACKLOG: i32 = 4096;
 
 /// TCP keepalive: idle time before the first probe, interval between probes, and failed probes
 /// before closing. A dead connection is thus closed after 2 minutes.
-const PROBE_IDLE_S: libc::c_int = 30;
-const PROBE_INTERVAL_S: libc::c_int = 30;
-const PROBES: libc::c_int = 3;
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(30))
+    .with_interval(Duration::from_secs(30))
+    .with_retries(3);
 
 #[derive(Debug)]
 pub struct Listener {
-    socket: OwnedFd,
+    socket: Socket,
     /// Set for a Unix socket.
     path: Option<PathBuf>,
     pub offer: Protocols,
@@ -66,39 +68,31 @@ impl Listener {
     }
 
     fn new(
-        socket: OwnedFd,
+        socket: Socket,
         path: Option<PathBuf>,
         offer: Protocols,
         security: Security,
     ) -> io::Result<Listener> {
-        // SAFETY: the call takes no pointers. On a listening socket it only sets the backlog.
-        match unsafe { libc::listen(socket.as_raw_fd(), BACKLOG) } {
-            0 => Ok(Listener { socket, path, offer, security }),
-            _ => Err(io::Error::last_os_error()),
-        }
+        // On a listening socket, this only sets the backlog.
+        socket.listen(BACKLOG)?;
+        Ok(Listener { socket, path, offer, security })
     }
 
     /// Blocks until the next connection. Unix connections are also returned as a `TcpStream`, since
     /// reading, writing and closing work the same way.
     pub(super) fn accept(&self) -> io::Result<TcpStream> {
-        let socket = self.socket.as_raw_fd();
-        // SAFETY: with null pointers the kernel writes no address.
-        let fd = unsafe { libc::accept4(socket, null_mut(), null_mut(), libc::SOCK_CLOEXEC) };
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the descriptor is new, so nothing else owns it.
-        let stream = unsafe { TcpStream::from_raw_fd(fd) };
+        let (stream, _) = self.socket.accept()?;
         if self.path.is_none() {
-            prepare(&stream)?;
+            stream.set_tcp_nodelay(true)?;
+            stream.set_tcp_keepalive(&KEEPALIVE)?;
         }
-        Ok(stream)
+        Ok(stream.into())
     }
 
     /// Makes a blocked [`Listener::accept`] return an error.
     pub(super) fn stop(&self) {
-        // SAFETY: the descriptor is open.
-        unsafe { libc::shutdown(self.socket.as_raw_fd(), libc::SHUT_RD) };
+        // This fails only if it has already stopped.
+        let _ = self.socket.shutdown(Shutdown::Read);
     }
 }
 
@@ -109,23 +103,6 @@ impl Drop for Listener {
             let _ = std::fs::remove_file(path);
         }
     }
-}
-
-fn prepare(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
-    set(stream, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, PROBE_IDLE_S)?;
-    set(stream, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, PROBE_INTERVAL_S)?;
-    set(stream, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, PROBES)
-}
-
-fn set(stream: &TcpStream, level: i32, name: i32, value: libc::c_int) -> io::Result<()> {
-    let len = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the option's value is an integer that outlives the call.
-    let done = unsafe {
-        libc::setsockopt(stream.as_raw_fd(), level, name, (&raw const value).cast(), len)
-    };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 use std::cell::RefCell;
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -14,6 +14,8 @@ use bytes::{Buf, BytesMut};
 use cored_net::runtime::Stream;
 use cored_net::tls::Session;
 use hyper::rt::{ReadBufCursor, Write as _};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
 
 /// Once this much is buffered, hyper's next write waits for a flush.
 const BUFFERED_MAX: usize = 128 << 10;
@@ -126,7 +128,7 @@ impl<O: Owner> Socket<O> {
     }
 
     pub(super) fn fd(&self) -> RawFd {
-        self.state.borrow().stream.as_raw_fd()
+        self.state.borrow().stream.as_fd().as_raw_fd()
     }
 
     /// Peeks at whether the client's first bytes are `start`. They stay in `unread` for hyper.
@@ -231,9 +233,9 @@ impl<O: Owner> Socket<O> {
 
     /// If all input has been read, calls `wait` to block until the socket is readable, and returns
     /// whether it is. If so, the next read calls `recv` directly, bypassing the executor.
-    pub(super) fn linger(&self, wait: impl FnOnce(RawFd) -> bool) -> bool {
+    pub(super) fn linger(&self, wait: impl FnOnce(BorrowedFd) -> bool) -> bool {
         let mut state = self.state.borrow_mut();
-        state.readable = state.would_block && wait(state.stream.as_raw_fd());
+        state.readable = state.would_block && wait(state.stream.as_fd());
         state.readable
     }
 }
@@ -318,12 +320,10 @@ impl State {
         if !std::mem::take(&mut self.readable) {
             return None;
         }
-        let (fd, into) = (self.stream.as_raw_fd(), buffer.as_mut_ptr().cast());
-        // SAFETY: the kernel writes only into the buffer, and not more than its length.
-        let count = unsafe { libc::recv(fd, into, buffer.len(), libc::MSG_DONTWAIT) };
-        match usize::try_from(count).map_err(|_| io::Error::last_os_error()) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            read => Some(read),
+        match recv(&self.stream, buffer, RecvFlags::DONTWAIT) {
+            Ok((count, _)) => Some(Ok(count)),
+            Err(Errno::WOULDBLOCK) => None,
+            Err(error) => Some(Err(error.into())),
         }
     }
 

@@ -7,6 +7,8 @@
 //!
 //! [`hot_keys`] and [`slow_requests`] track the busiest keys and the slowest requests.
 
+#![forbid(unsafe_code)]
+
 mod clients;
 mod histogram;
 pub mod hot_keys;

@@ -5,6 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
+use rustix::param::{clock_ticks_per_second, page_size};
+use rustix::process::{Resource, getrlimit};
+
 /// The last values read. They are reused when a read fails, as all do once file descriptors are
 /// exhausted.
 static LAST: Mutex<Option<Process>> = Mutex::new(None);
@@ -43,7 +46,7 @@ impl Process {
     /// Refreshes the file-based values, keeping the old ones if a file is unreadable.
     fn update(&mut self, read: impl Fn(&str) -> Option<String>) {
         if let Some(stat) = read("/proc/self/stat") {
-            self.add_stat(&stat, ticks_per_second(), boot_seconds(&read));
+            self.add_stat(&stat, clock_ticks_per_second() as f64, boot_seconds(&read));
         }
         if let Some(dev) = read("/proc/self/net/dev") {
             self.add_interfaces(&dev);
@@ -60,9 +63,7 @@ impl Process {
             self.start_time_seconds = boot_seconds + field(22) as f64 / ticks_per_second;
         }
         self.virtual_bytes = field(23);
-        // SAFETY: `sysconf` takes no pointers.
-        let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-        self.resident_bytes = field(24) * u64::try_from(page_bytes).unwrap_or(4096);
+        self.resident_bytes = field(24) * page_size() as u64;
     }
 
     fn add_interfaces(&mut self, dev: &str) {
@@ -74,12 +75,6 @@ impl Process {
             self.transmitted_bytes += numbers.nth(7).unwrap_or(0);
         }
     }
-}
-
-fn ticks_per_second() -> f64 {
-    // SAFETY: `sysconf` takes no pointers.
-    let ticks = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
-    if ticks > 0 { ticks as f64 } else { 100.0 }
 }
 
 fn boot_seconds(read: impl Fn(&str) -> Option<String>) -> Option<f64> {
@@ -112,10 +107,7 @@ fn counted(entries: io::Result<usize>) -> u64 {
 }
 
 fn max_fds() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel writes into `limit`, which outlives the call.
-    let result = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    if result == 0 { limit.rlim_cur } else { 0 }
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -152,7 +144,7 @@ mod tests {
         assert!(before.start_time_seconds > 1e9 && before.resident_bytes > 0);
         process.update(|_| None);
         assert_eq!(process, before);
-        assert_eq!(counted(Err(io::Error::from_raw_os_error(libc::EMFILE))), max_fds());
+        assert_eq!(counted(Err(rustix::io::Errno::MFILE.into())), max_fds());
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub fn driver() -> Driver {
 /// The drivers that work on this machine, the preferred one first.
 pub fn drivers() -> Vec<Driver> {
     let uring = (cored_os::probe_uring().is_ok()
-        && cored_os::raise(libc::RLIMIT_MEMLOCK) >= MEMLOCK_BYTES)
+        && cored_os::raise(cored_os::Resource::Memlock) >= MEMLOCK_BYTES)
         .then_some(Driver::Uring);
     uring.into_iter().chain([Driver::Epoll]).collect()
 }

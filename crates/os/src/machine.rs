@@ -3,29 +3,23 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use io_uring::IoUring;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::system::{sysinfo, uname};
+use rustix::thread::{self, CpuSet};
+
 /// The CPUs that this process may run on, in ascending order.
 pub fn cpus() -> Vec<usize> {
-    // SAFETY: all zeros is an empty set, and the call writes at most its size.
-    let (set, status) = unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        let status = libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set);
-        (set, status)
-    };
-    // SAFETY: the set is initialised, and `cpu` is within its bounds.
-    let has = |cpu: usize| unsafe { libc::CPU_ISSET(cpu, &set) };
-    let bits = 8 * size_of::<libc::cpu_set_t>();
-    let cpus: Vec<usize> = (0..bits).filter(|cpu| status == 0 && has(*cpu)).collect();
+    let set = thread::sched_getaffinity(None).unwrap_or_default();
+    let cpus: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect();
     if cpus.is_empty() { vec![0] } else { cpus }
 }
 
 /// The memory available to this process: physical memory or the cgroup limit, whichever is less.
 pub fn memory_bytes() -> u64 {
-    // SAFETY: `sysconf` takes no pointers.
-    let (pages, size) =
-        unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
-    let machine = u64::try_from(pages).and_then(|pages| Ok(pages * u64::try_from(size)?));
+    let machine = sysinfo();
     let read = |path: &Path| std::fs::read_to_string(path).ok();
-    machine.unwrap_or(u64::MAX).min(cgroup_limit_bytes(read))
+    (machine.totalram * u64::from(machine.mem_unit)).min(cgroup_limit_bytes(read))
 }
 
 /// The lowest memory limit among the process's cgroups (v1 or v2), or `u64::MAX` if there is none.
@@ -60,61 +54,31 @@ fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
 /// memory. And in a VM that returns free memory to its host, getting huge pages back took three
 /// times as long as small ones.
 pub fn allow_huge_pages(allowed: bool) -> bool {
-    let disabled = libc::c_ulong::from(!allowed);
-    // SAFETY: these calls take only integers. If they fail, nothing changes.
-    unsafe {
-        let before = libc::prctl(libc::PR_GET_THP_DISABLE, 0_u64, 0_u64, 0_u64, 0_u64);
-        libc::prctl(libc::PR_SET_THP_DISABLE, disabled, 0_u64, 0_u64, 0_u64);
-        before == 0
-    }
+    let before = thread::transparent_huge_pages_are_disabled() == Ok(false);
+    // On failure, the setting is unchanged.
+    let _ = thread::disable_transparent_huge_pages(!allowed);
+    before
 }
 
 /// Creates and closes a ring to check for the io_uring features of Linux 5.11.
 pub fn probe_uring() -> io::Result<()> {
-    /// Exists since Linux 5.11.
-    const FEATURE_EXT_ARG: u32 = 1 << 8;
-    // `struct io_uring_params` is 30 `u32`s. The sixth holds the feature flags.
-    let mut params = [0_u32; 30];
-    // SAFETY: the kernel reads and writes exactly that structure, which outlives the call.
-    let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 1, params.as_mut_ptr()) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor is new, so nothing else uses it.
-    unsafe { libc::close(fd as libc::c_int) };
-    match params[5] & FEATURE_EXT_ARG {
-        0 => Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old")),
-        _ => Ok(()),
+    match IoUring::new(1)?.params().is_feature_ext_arg() {
+        true => Ok(()),
+        false => Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old")),
     }
 }
 
 /// Raises a limit of this process to its hard limit, and returns the new value.
-pub fn raise(resource: libc::__rlimit_resource_t) -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: it writes into `limit`, which outlives the call.
-    unsafe { libc::getrlimit(resource, &raw mut limit) };
-    if limit.rlim_cur < limit.rlim_max {
-        let wanted = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-        // SAFETY: it reads `wanted`, which outlives the call. On failure the old limit stays.
-        if unsafe { libc::setrlimit(resource, &raw const wanted) } == 0 {
-            limit = wanted;
-        }
-    }
-    limit.rlim_cur
+pub fn raise(resource: Resource) -> u64 {
+    let Rlimit { current, maximum } = getrlimit(resource);
+    let is_raised =
+        current != maximum && setrlimit(resource, Rlimit { current: maximum, maximum }).is_ok();
+    if is_raised { maximum } else { current }.unwrap_or(u64::MAX)
 }
 
 pub fn kernel() -> String {
-    // SAFETY: all zeros is a valid `utsname`, and the call writes terminated strings.
-    let name = unsafe {
-        let mut name: libc::utsname = std::mem::zeroed();
-        libc::uname(&raw mut name);
-        name
-    };
-    let text = |field: &[libc::c_char]| {
-        let bytes = field.iter().take_while(|byte| **byte != 0).map(|byte| *byte as u8);
-        String::from_utf8_lossy(&bytes.collect::<Vec<u8>>()).into_owned()
-    };
-    format!("{} {}", text(&name.sysname), text(&name.release))
+    let name = uname();
+    format!("{} {}", name.sysname().to_string_lossy(), name.release().to_string_lossy())
 }
 
 #[cfg(test)]

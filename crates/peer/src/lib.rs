@@ -28,6 +28,8 @@
 //! because any of them may be waiting for a lost response. Message contents are opaque to this
 //! module.
 
+#![forbid(unsafe_code)]
+
 mod checkpoint;
 mod connect;
 mod connection_limit;

@@ -15,8 +15,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd as _;
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -24,6 +23,7 @@ use std::time::Duration;
 
 use cored_net::fair_queue::Source;
 use cored_net::tls::{self, Handshakes, Priority, Session};
+use socket2::SockRef;
 
 use super::checkpoint::{self, CheckpointSource};
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
@@ -123,9 +123,8 @@ impl Acceptor {
     pub(super) fn close(&self) {
         if !self.is_closed.swap(true, SeqCst) {
             for socket in &self.sockets {
-                // SAFETY: the descriptor is open. On a listening socket, this also interrupts a
-                // blocked `accept`.
-                unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RD) };
+                // This also interrupts a blocked `accept`. It cannot fail on a listening socket.
+                let _ = SockRef::from(socket).shutdown(Shutdown::Read);
             }
         }
     }

@@ -3,21 +3,21 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_net::tls::{self, Session};
+use socket2::{SockRef, TcpKeepalive};
 
 use super::hello::{Error, HELLO_BYTES, HELLO_TIMEOUT, Hello};
 
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kernel closes a connection if data or keepalive probes go unacknowledged for this long.
-const USER_TIMEOUT_MS: libc::c_int = 5_000;
+const USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// TCP keepalive idle time and probe interval.
-const KEEPALIVE_S: libc::c_int = 5;
+const KEEPALIVE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -31,11 +31,12 @@ impl Connection {
     /// Prepares a socket for the exchange of hellos.
     pub(super) fn new(tcp: TcpStream, session: Option<Box<Session>>) -> io::Result<Connection> {
         tcp.set_nodelay(true)?;
-        set(&tcp, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
-        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, KEEPALIVE_S)?;
-        set(&tcp, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, KEEPALIVE_S)?;
+        let socket = SockRef::from(&tcp);
+        socket.set_tcp_keepalive(
+            &TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE),
+        )?;
         // This option overrides the limit for the number of probes.
-        set(&tcp, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS)?;
+        socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
         Ok(Connection { tcp, session, deadline: Some(Instant::now() + HELLO_TIMEOUT) })
     }
 
@@ -138,13 +139,4 @@ impl Write for DeadlineSocket<'_> {
 /// A blocking socket reports a timeout as `WouldBlock`.
 fn timed_out(error: io::Error) -> io::Error {
     if error.kind() == ErrorKind::WouldBlock { ErrorKind::TimedOut.into() } else { error }
-}
-
-fn set(socket: &TcpStream, level: i32, name: i32, value: libc::c_int) -> io::Result<()> {
-    let len = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the option's value is an integer that outlives the call.
-    let done = unsafe {
-        libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len)
-    };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

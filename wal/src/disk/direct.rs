@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::mem::{self, ManuallyDrop};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -164,7 +164,7 @@ impl DirectDisk {
             return Ok(());
         }
         let file = opened.map_err(|error| self.probe_error("a new file", error))?;
-        if !directory::make_direct(file.as_raw_fd()) && self.medium == Medium::Direct {
+        if !directory::make_direct(&file) && self.medium == Medium::Direct {
             self.medium = Medium::Buffered;
         }
         self.files.insert(0, SegmentHandle { file: file.into(), bytes: 0 });
@@ -425,12 +425,12 @@ impl DirectDisk {
     /// Opens a file left by a previous process, waiting for that process's I/O to complete.
     fn adopt(&self, name: &str) -> io::Result<SegmentHandle> {
         let file = self.directory.open_file(name, false)?;
-        if directory::lock(file.as_raw_fd(), libc::LOCK_NB).is_err() {
+        if directory::try_lock(&file).is_err() {
             tracing::info!(name, "waiting for the writes of a killed process to complete");
-            directory::lock(file.as_raw_fd(), 0)?;
+            directory::lock(&file)?;
         }
-        if !directory::make_direct(file.as_raw_fd()) {
-            directory::evict_clean_pages(file.as_raw_fd());
+        if !directory::make_direct(&file) {
+            directory::evict_clean_pages(&file);
         }
         Ok(SegmentHandle { bytes: file.metadata()?.len(), file: file.into() })
     }
@@ -509,12 +509,8 @@ impl Disk for DirectDisk {
 
     fn sync(&mut self, segment: u64) -> io::Result<()> {
         self.sync_names()?;
-        let fd = self.fd(segment)?;
-        // SAFETY: the call takes no pointers.
-        match unsafe { libc::fdatasync(fd) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        let handle = self.files.get(&segment).ok_or(io::ErrorKind::NotFound)?;
+        Ok(rustix::fs::fdatasync(&handle.file)?)
     }
 
     fn prepare(&mut self, segment: u64, bytes: u64, header: Buffer) -> io::Result<()> {
@@ -572,7 +568,7 @@ impl Disk for DirectDisk {
     }
 
     /// A blocking eventfd. The caller that waits for it must also read it; the disk never does.
-    fn wake_fd(&self) -> Option<RawFd> {
+    fn wake_fd(&self) -> Option<BorrowedFd<'_>> {
         Some(self.backend.wake_fd())
     }
 }

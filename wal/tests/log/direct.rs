@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -66,15 +65,7 @@ with_both_backends! {
 /// Whether io_uring is available. If not, says so directly on stderr, bypassing the test harness's
 /// output capture.
 fn may_use_io_uring() -> bool {
-    let mut parameters = [0_u8; 120];
-    // SAFETY: the kernel reads and fills the 120 bytes of `io_uring_params`.
-    let ring = unsafe { libc::syscall(libc::SYS_io_uring_setup, 1, parameters.as_mut_ptr()) };
-    if ring >= 0 {
-        // SAFETY: just opened, and no other code has it.
-        drop(unsafe { OwnedFd::from_raw_fd(ring as i32) });
-        return true;
-    }
-    let error = std::io::Error::last_os_error();
+    let Err(error) = io_uring::IoUring::new(1) else { return true };
     let rejected = matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES));
     assert!(rejected, "io_uring: {error}");
     let mut out = std::io::stderr();
@@ -386,16 +377,13 @@ fn the_eventfd_signals_completions(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
-    let wake = log.wake_fd().expect("real files have one");
     for number in 1..200 {
         let sequence = log.append(0, 1, &[&[7; 900]]);
         log.submit().unwrap();
         while log.durable() < sequence {
             // Blocks until the eventfd is signalled; polling would not test that.
-            let mut count = [0_u8; 8];
-            // SAFETY: eight bytes for an eventfd that the log keeps open.
-            let read = unsafe { libc::read(wake, count.as_mut_ptr().cast(), 8) };
-            assert_eq!(read, 8);
+            let wake = log.wake_fd().expect("real files have one");
+            assert_eq!(rustix::io::read(wake, &mut [0; 8]), Ok(8));
             log.complete().unwrap();
         }
         assert_eq!(log.durable().0, number);

@@ -6,8 +6,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::Path;
+
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::io::Errno;
 
 use super::Throttle;
 
@@ -36,13 +38,10 @@ pub(super) fn punch(path: &Path, used: &[(u64, u64)], pace: &mut Throttle) -> io
     for &(start, until) in used.iter().chain([&(end, end)]) {
         while let Some(at) = data(&file, from)?.filter(|at| *at < start) {
             from = start.min(at + STEP_BYTES);
-            let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-            let (offset, len) = (at as libc::off_t, (from - at) as libc::off_t);
-            // SAFETY: `fallocate` takes no pointers.
-            if unsafe { libc::fallocate(file.as_raw_fd(), mode, offset, len) } != 0 {
-                let error = io::Error::last_os_error();
-                let unable = error.raw_os_error() == Some(libc::EOPNOTSUPP);
-                return if unable { Ok(()) } else { Err(error) };
+            let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            match fallocate(&file, mode, at, from - at) {
+                Err(Errno::OPNOTSUPP) => return Ok(()),
+                punched => punched?,
             }
             step(&file, pace)?;
         }
@@ -53,14 +52,9 @@ pub(super) fn punch(path: &Path, used: &[(u64, u64)], pace: &mut Throttle) -> io
 
 /// The first offset at or after `from` that is not in a hole.
 fn data(file: &File, from: u64) -> io::Result<Option<u64>> {
-    // SAFETY: `lseek` takes no pointers.
-    let at = unsafe { libc::lseek(file.as_raw_fd(), from as libc::off_t, libc::SEEK_DATA) };
-    match u64::try_from(at) {
-        Ok(at) => Ok(Some(at)),
-        Err(_) => match io::Error::last_os_error() {
-            error if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
-            error => Err(error),
-        },
+    match seek(file, SeekFrom::Data(from)) {
+        Err(Errno::NXIO) => Ok(None),
+        at => Ok(Some(at?)),
     }
 }
 

@@ -1,11 +1,11 @@
 //! Conversion tests on data directories written by real etcd releases; see `fixtures/make`.
 
 use std::collections::BTreeMap;
-use std::os::fd::AsRawFd as _;
 use std::process::Command;
 
 use cored_store::types::Revision;
 use cored_wal::disk::direct::FileLock;
+use nix::fcntl::{FcntlArg, fcntl};
 
 use super::*;
 use crate::DB_PLACEHOLDER;
@@ -192,11 +192,7 @@ fn nothing_is_converted_while_etcd_holds_one_of_its_locks() {
     drop(lock);
 
     let segment = File::options().write(true).open(fixture.segment()).expect("a file");
-    // SAFETY: zeros are valid for the struct; the call only reads it.
-    unsafe {
-        let lock = libc::flock { l_type: libc::F_WRLCK as libc::c_short, ..std::mem::zeroed() };
-        assert_eq!(libc::fcntl(segment.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock), 0);
-    }
+    fcntl(&segment, FcntlArg::F_OFD_SETLK(&super::wal::WRITE_LOCK)).expect("free");
     fixture.assert_rejected(13, "locked");
 }
 

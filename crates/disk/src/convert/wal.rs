@@ -11,14 +11,18 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf as _, Bytes};
 use cored_proto::etcdserverpb as pb;
+use nix::fcntl::{FcntlArg, fcntl};
 use prost::Message;
 
 use crate::backup::etcd::parse_member;
+
+/// An exclusive lock on a whole file.
+pub(super) const WRITE_LOCK: libc::flock =
+    libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
 
 pub(super) struct Segment {
     path: PathBuf,
@@ -63,14 +67,8 @@ fn parse_name(name: &str) -> Option<(u64, u64)> {
 impl Segment {
     /// Whether a process holds etcd's lock (`F_OFD_SETLK`) on the file.
     pub(super) fn is_locked(&self) -> io::Result<bool> {
-        let file = File::open(&self.path)?;
-        // SAFETY: zeros are valid for the struct, and mean the whole file.
-        let mut lock: libc::flock = unsafe { std::mem::zeroed() };
-        lock.l_type = libc::F_WRLCK as libc::c_short;
-        // SAFETY: the call reads and writes only `lock`, and the descriptor is open.
-        if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_GETLK, &raw mut lock) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        let mut lock = WRITE_LOCK;
+        fcntl(File::open(&self.path)?, FcntlArg::F_OFD_GETLK(&mut lock))?;
         Ok(lock.l_type != libc::F_UNLCK as libc::c_short)
     }
 }

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::future::{pending, ready};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::RawFd;
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
@@ -21,6 +21,7 @@ use cored_net::tls;
 use cored_proto::Method;
 use futures_lite::stream;
 use http::{HeaderMap, Request};
+use rustix::event::{PollFd, PollFlags, poll};
 
 use super::raw;
 use crate::{
@@ -143,7 +144,7 @@ pub(super) fn accept(
 }
 
 /// Waits until a socket is readable; see [`Config::linger`].
-type Wait = Box<dyn Fn(RawFd) -> bool + Send>;
+type Wait = Box<dyn Fn(BorrowedFd) -> bool + Send>;
 
 /// A running test server.
 pub(super) struct TestServer {
@@ -275,11 +276,9 @@ impl TestServer {
 }
 
 /// Blocks for up to `timeout` until `fd` is readable.
-fn readable(fd: RawFd, timeout: Duration) -> bool {
-    let mut poll_fd = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    let timeout_ms = timeout.as_millis().try_into().expect("not that long");
-    // SAFETY: the kernel writes only into `poll_fd`.
-    unsafe { libc::poll(&raw mut poll_fd, 1, timeout_ms) == 1 }
+fn readable(fd: BorrowedFd, timeout: Duration) -> bool {
+    let timeout = timeout.try_into().expect("not that long");
+    poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout)) == Ok(1)
 }
 
 /// Waits until another thread makes the condition true.

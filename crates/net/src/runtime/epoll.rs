@@ -4,7 +4,7 @@ use std::fs;
 use std::future::Future;
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::pin::Pin;
@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, Interest, ReadBuf};
 use tokio::runtime::{Builder, LocalOptions};
@@ -26,7 +27,9 @@ const READERS_MAX: usize = 2;
 /// `Pending`. [`Timer::set`] polls only once and would miss that.
 pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Output> {
     if let Some(cpu) = cpu {
-        pin_to_cpu(cpu)?;
+        let mut cpus = CpuSet::new();
+        cpus.set(cpu);
+        sched_setaffinity(None, &cpus)?;
     }
     let runtime = Builder::new_current_thread()
         .enable_io()
@@ -34,20 +37,6 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Outpu
         .max_blocking_threads(READERS_MAX)
         .build_local(LocalOptions::default())?;
     Ok(runtime.block_on(task::unconstrained(main)))
-}
-
-fn pin_to_cpu(cpu: usize) -> io::Result<()> {
-    // SAFETY: all zeros is an empty set, and the number is checked against its size.
-    let set = unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(cpu, &mut set);
-        set
-    };
-    // SAFETY: the kernel only reads the set, which outlives the call. PID 0 is this thread.
-    match unsafe { libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
@@ -111,9 +100,9 @@ impl Stream {
     }
 }
 
-impl AsRawFd for Stream {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+impl AsFd for Stream {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }
 
@@ -153,8 +142,8 @@ impl File {
     }
 }
 
-impl AsRawFd for File {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+impl AsFd for File {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }

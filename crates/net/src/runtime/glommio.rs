@@ -4,7 +4,7 @@
 use std::future::Future;
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::path::Path;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -15,6 +15,7 @@ use bytes::BytesMut;
 use futures_lite::{AsyncRead, AsyncWrite};
 use glommio::io::BufferedFile;
 use glommio::{GlommioError, LocalExecutorBuilder, Placement};
+use rustix::thread::{MembarrierCommand, membarrier};
 
 /// The smallest RLIMIT_MEMLOCK under which glommio creates an executor. It suffices for any number
 /// of cores, because buffers that cannot be registered are used unregistered.
@@ -37,10 +38,8 @@ const COUNTER_BYTES: usize = 8;
 /// Registers for the expedited memory barriers that executors use before sleeping. Call this before
 /// spawning threads, when it is instant. Later it would delay the first sleep.
 pub fn prepare() {
-    const REGISTER_PRIVATE_EXPEDITED: libc::c_int = 1 << 4;
-    // SAFETY: the call takes only integers. An old kernel may reject it, but glommio works without
-    // it.
-    unsafe { libc::syscall(libc::SYS_membarrier, REGISTER_PRIVATE_EXPEDITED, 0, 0) };
+    // An old kernel may reject this, but glommio works without it.
+    let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
 }
 
 pub(super) fn run<F: Future>(cpu: Option<usize>, spin: Duration, main: F) -> io::Result<F::Output> {
@@ -92,8 +91,7 @@ pub(super) struct Stream(glommio::net::TcpStream);
 
 impl Stream {
     pub(super) fn new(stream: TcpStream) -> Stream {
-        // SAFETY: the descriptor is a connected socket, and nothing else owns it any more.
-        Stream(unsafe { glommio::net::TcpStream::from_raw_fd(stream.into_raw_fd()) })
+        Stream(socket2::Socket::from(stream).into())
     }
 
     pub(super) fn poll_read(
@@ -117,9 +115,9 @@ impl Stream {
     }
 }
 
-impl AsRawFd for Stream {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+impl AsFd for Stream {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        borrow_fd(&self.0)
     }
 }
 
@@ -174,9 +172,9 @@ impl File {
     }
 }
 
-impl AsRawFd for File {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+impl AsFd for File {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        borrow_fd(&self.0)
     }
 }
 
@@ -188,4 +186,10 @@ fn to_io_error(error: &GlommioError<()>) -> io::Error {
         }
         other => io::Error::other(other.to_string()),
     }
+}
+
+/// glommio's streams and files do not implement `AsFd`.
+fn borrow_fd(owner: &impl AsRawFd) -> BorrowedFd<'_> {
+    // SAFETY: both own their descriptor, and only close it when they are dropped or consumed.
+    unsafe { BorrowedFd::borrow_raw(owner.as_raw_fd()) }
 }

@@ -16,7 +16,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -156,11 +156,11 @@ impl Stream {
     }
 }
 
-impl AsRawFd for Stream {
-    fn as_raw_fd(&self) -> RawFd {
+impl AsFd for Stream {
+    fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.0 {
-            StreamOf::Uring(stream) => stream.as_raw_fd(),
-            StreamOf::Epoll(stream) => stream.as_raw_fd(),
+            StreamOf::Uring(stream) => stream.as_fd(),
+            StreamOf::Epoll(stream) => stream.as_fd(),
         }
     }
 }
@@ -176,12 +176,8 @@ enum EventFdOf {
 impl EventFd {
     /// Watches a duplicate of `fd`, which must be blocking and have no other reader. Panics if the
     /// process is out of file descriptors.
-    pub fn new(fd: RawFd) -> EventFd {
-        // SAFETY: the call takes no pointers, and a bad descriptor only yields an error.
-        let own = unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 0) };
-        assert!(own >= 0, "duplicate an eventfd: {}", io::Error::last_os_error());
-        // SAFETY: the descriptor is new, so nothing else closes it.
-        let own = unsafe { OwnedFd::from_raw_fd(own) };
+    pub fn new(fd: BorrowedFd) -> EventFd {
+        let own = fd.try_clone_to_owned().expect("duplicate an eventfd");
         EventFd(match current() {
             Driver::Uring => EventFdOf::Uring(glommio::EventFd::new(own)),
             Driver::Epoll => EventFdOf::Epoll(epoll::EventFd::new(own)),
@@ -223,11 +219,11 @@ impl File {
     }
 }
 
-impl AsRawFd for File {
-    fn as_raw_fd(&self) -> RawFd {
+impl AsFd for File {
+    fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.0 {
-            FileOf::Uring(file) => file.as_raw_fd(),
-            FileOf::Epoll(file) => file.as_raw_fd(),
+            FileOf::Uring(file) => file.as_fd(),
+            FileOf::Epoll(file) => file.as_fd(),
         }
     }
 }

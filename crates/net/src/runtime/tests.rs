@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Instant;
 
+use rustix::event::{EventfdFlags, eventfd};
+
 use super::*;
 use crate::testing::{drivers, task};
 
@@ -137,20 +139,14 @@ fn a_socket_carries_bytes_both_ways_and_closes() {
 #[test]
 fn every_event_from_another_thread_is_delivered() {
     on_each(|| async {
-        // SAFETY: the call takes no pointers.
-        let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
-        // SAFETY: the descriptor is new, so nothing else closes it.
-        let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-        let mut events = EventFd::new(fd.as_raw_fd());
+        let fd = eventfd(0, EventfdFlags::CLOEXEC).expect("an eventfd");
+        let mut events = EventFd::new(fd.as_fd());
         let idle = poll_fn(|cx| Poll::Ready(events.poll_event(cx).is_pending())).await;
         assert!(idle, "nothing has happened yet");
         let (hear, heard) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
             for _ in 0..1000 {
-                let one = 1_u64;
-                // SAFETY: the kernel reads the eight bytes of `one`.
-                let written = unsafe { libc::write(fd.as_raw_fd(), (&raw const one).cast(), 8) };
-                assert_eq!(written, 8);
+                assert_eq!(rustix::io::write(&fd, &1_u64.to_ne_bytes()), Ok(8));
                 heard.recv().expect("the test is running");
             }
         });
@@ -204,7 +200,7 @@ fn a_file_is_read_in_parts_and_not_beyond_its_end() {
 fn pending_tasks_are_dropped_with_their_executor() {
     on_each(|| async {
         let (client, mut stream) = sockets();
-        let mut events = EventFd::new(client.as_raw_fd());
+        let mut events = EventFd::new(client.as_fd());
         spawn(async move {
             let _client = client;
             let _ = poll_fn(|cx| stream.poll_read(cx, &mut [0; 8])).await;

@@ -35,8 +35,8 @@ const THREADS: usize = 2;
 
 /// The threads' nice values, for normal and low priority. Connected clients come first, but
 /// handshakes must still finish within a few seconds on a busy machine.
-const NICENESS: libc::c_int = 5;
-const LOW_NICENESS: libc::c_int = 10;
+const NICENESS: i32 = 5;
+const LOW_NICENESS: i32 = 10;
 
 /// The first byte of a TLS connection. No HTTP request starts with it.
 const HANDSHAKE_RECORD: u8 = 22;
@@ -121,7 +121,7 @@ impl Handshakes {
 impl Worker {
     fn start(
         server: Arc<Server>,
-        niceness: libc::c_int,
+        niceness: i32,
         timeout: Duration,
         waiting_max: usize,
     ) -> io::Result<Worker> {
@@ -129,9 +129,8 @@ impl Worker {
         let waker = Waker::new(poll.registry(), WAKE)?;
         let (inbox, received) = mpsc::sync_channel(waiting_max);
         let thread = std::thread::Builder::new().name("handshakes".into()).spawn(move || {
-            // SAFETY: the call takes no pointers. On Linux it affects only the calling thread. A
-            // failure merely slows other threads down.
-            unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
+            // On Linux this affects only the calling thread. A failure merely slows others down.
+            let _ = rustix::process::setpriority_process(None, niceness);
             let waiting = HandshakeQueues {
                 server: &server,
                 timeout,

@@ -2,11 +2,13 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use rustix::fs::{Advice, FlockOperation, OFlags, fadvise, fcntl_setfl, flock, fstatfs};
+use rustix::io::retry_on_intr;
 
 use super::operation::FILE_MODE;
 use crate::error::Error;
@@ -36,7 +38,7 @@ impl FileLock {
     /// Locks an open file or directory. Fails with [`io::ErrorKind::WouldBlock`] if it is already
     /// locked, even by this process.
     pub fn try_new(file: File) -> io::Result<FileLock> {
-        lock(file.as_raw_fd(), libc::LOCK_NB).map(|()| FileLock(file))
+        try_lock(&file).map(|()| FileLock(file))
     }
 
     pub fn file(&self) -> &File {
@@ -123,12 +125,7 @@ impl Directory {
     }
 
     pub(super) fn is_in_memory(&self) -> bool {
-        let mut found = MaybeUninit::<libc::statfs>::uninit();
-        // SAFETY: the call fills the memory that it is given, unless it fails.
-        unsafe {
-            libc::fstatfs(self.fd(), found.as_mut_ptr()) == 0
-                && found.assume_init().f_type == libc::TMPFS_MAGIC
-        }
+        fstatfs(&self.file).is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC)
     }
 
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
@@ -149,32 +146,26 @@ impl Directory {
     }
 }
 
-/// Takes the exclusive lock of an open file. `how` is 0 or [`libc::LOCK_NB`].
-pub(super) fn lock(file: RawFd, how: i32) -> io::Result<()> {
-    loop {
-        // SAFETY: flock takes no pointers; a bad descriptor is an error, not undefined behaviour.
-        if unsafe { libc::flock(file, libc::LOCK_EX | how) } == 0 {
-            return Ok(());
-        }
-        let error = io::Error::last_os_error();
-        if error.kind() != io::ErrorKind::Interrupted {
-            return Err(error);
-        }
-    }
+/// Takes the exclusive lock of an open file, blocking until it is free.
+pub(super) fn lock(file: &File) -> io::Result<()> {
+    Ok(retry_on_intr(|| flock(file, FlockOperation::LockExclusive))?)
+}
+
+pub(super) fn try_lock(file: &impl AsFd) -> io::Result<()> {
+    Ok(retry_on_intr(|| flock(file, FlockOperation::NonBlockingLockExclusive))?)
 }
 
 /// Sets `O_DIRECT` on an open file and returns whether the file system supports it. This is a
 /// separate step because creating a file with `O_DIRECT` can fail and still leave the file behind.
-pub(super) fn make_direct(file: RawFd) -> bool {
-    // SAFETY: the call takes no pointers; a bad descriptor is an error, not undefined behaviour.
-    unsafe { libc::fcntl(file, libc::F_SETFL, libc::O_DIRECT) == 0 }
+pub(super) fn make_direct(file: &impl AsFd) -> bool {
+    fcntl_setfl(file, OFlags::DIRECT).is_ok()
 }
 
 /// Drops the clean pages of a file from the page cache, so that the next read comes from the disk.
 /// After a failed sync, pages that are marked clean may contain bytes that are not on the disk.
-pub(super) fn evict_clean_pages(file: RawFd) {
-    // SAFETY: the call takes no pointers. It is only advice, so errors are ignored.
-    unsafe { libc::posix_fadvise(file, 0, 0, libc::POSIX_FADV_DONTNEED) };
+pub(super) fn evict_clean_pages(file: &File) {
+    // It is only advice, so errors are ignored.
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {

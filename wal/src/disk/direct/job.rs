@@ -240,8 +240,8 @@ impl RunningJob {
                 // SAFETY: the kernel just opened this descriptor for this request, so nothing else
                 // owns it.
                 let file = unsafe { OwnedFd::from_raw_fd(fd) };
-                directory::lock(file.as_raw_fd(), libc::LOCK_NB)?;
-                directory::make_direct(file.as_raw_fd());
+                directory::try_lock(&file)?;
+                directory::make_direct(&file);
                 self.file = Some(file);
                 Step::Allocate
             }

@@ -2,8 +2,10 @@
 
 use std::ffi::c_char;
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
+
+use rustix::event::EventfdFlags;
 
 /// Flags and mode for [`Operation::Create`]. Only the owner may read a log: it contains the
 /// clients' data.
@@ -78,7 +80,7 @@ pub(super) trait Backend: Send {
     fn in_flight(&self) -> usize;
 
     /// A blocking eventfd that is signalled on every completion.
-    fn wake_fd(&self) -> RawFd;
+    fn wake_fd(&self) -> BorrowedFd<'_>;
 }
 
 /// Whether the kernel or the file system does not support an operation.
@@ -88,11 +90,5 @@ pub(super) fn is_unsupported(error: &io::Error) -> bool {
 
 /// Creates a blocking eventfd, so that a read through another ring waits instead of failing.
 pub(super) fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes no pointers, and nothing else owns the returned descriptor.
-    unsafe {
-        match libc::eventfd(0, libc::EFD_CLOEXEC) {
-            -1 => Err(io::Error::last_os_error()),
-            fd => Ok(OwnedFd::from_raw_fd(fd)),
-        }
-    }
+    Ok(rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?)
 }

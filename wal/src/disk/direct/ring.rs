@@ -5,7 +5,7 @@
 //! used on another.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -133,8 +133,8 @@ impl Backend for Ring {
         self.in_flight
     }
 
-    fn wake_fd(&self) -> RawFd {
-        self.wake.as_raw_fd()
+    fn wake_fd(&self) -> BorrowedFd<'_> {
+        self.wake.as_fd()
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::ffi::c_void;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
@@ -86,8 +86,8 @@ impl Backend for Threads {
         self.workers.iter().map(|worker| worker.in_flight).sum()
     }
 
-    fn wake_fd(&self) -> RawFd {
-        self.wake.as_raw_fd()
+    fn wake_fd(&self) -> BorrowedFd<'_> {
+        self.wake.as_fd()
     }
 }
 
@@ -103,10 +103,8 @@ fn work(
         if completed.send(WorkerResult { worker, id, result }).is_err() {
             return;
         }
-        let one = 1_u64.to_ne_bytes();
-        // SAFETY: the buffer is eight bytes long, and this thread keeps the eventfd open. The call
-        // fails only if the counter is full, in which case the eventfd is already readable.
-        unsafe { libc::write(wake.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+        // This fails only if the counter is full, in which case the eventfd is already readable.
+        let _ = rustix::io::write(wake, &1_u64.to_ne_bytes());
     }
 }
 
