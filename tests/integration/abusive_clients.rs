@@ -9,6 +9,7 @@ use crate::common;
 use cored_proto::etcdserverpb as pb;
 use cored_wal::segment::parse_name;
 use prost::Message;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
 use crate::common::attack::{Attack, MIB, UnreadWatches, rejected_calls};
@@ -228,12 +229,9 @@ fn idle_connections_leave_descriptors_to_the_log() {
 fn allow_no_more_files(server: &Server) {
     let pid = server.process.child.id();
     let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count() as u64;
-    let limit = libc::rlimit { rlim_cur: open, rlim_max: open };
-    // SAFETY: the kernel reads the structure, and writes nothing.
-    let set = unsafe {
-        libc::prlimit(pid as i32, libc::RLIMIT_NOFILE, &raw const limit, std::ptr::null_mut())
-    };
-    assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
+    let limit = Rlimit { current: Some(open), maximum: Some(open) };
+    prlimit(Some(Pid::from_child(&server.process.child)), Resource::Nofile, limit)
+        .expect("it runs");
 }
 
 /// The highest segment number in this directory.

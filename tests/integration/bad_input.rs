@@ -9,6 +9,7 @@ use crate::common;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use prost::Message;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
 use crate::common::attack::{Attack, MIB};
@@ -299,14 +300,9 @@ fn ten_thousand_idle_connections_use_bounded_memory() {
 
 /// Raises the limit of open files to its maximum and returns it. The server inherits it.
 fn raise_nofile() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: plain system calls on a local struct.
-    unsafe {
-        assert_eq!(libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit), 0);
-        limit.rlim_cur = limit.rlim_max;
-        assert_eq!(libc::setrlimit(libc::RLIMIT_NOFILE, &limit), 0);
-    }
-    limit.rlim_cur
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("it is allowed");
+    maximum.unwrap_or(u64::MAX)
 }
 
 /// CVE-2023-44487: streams are opened and reset as fast as possible.

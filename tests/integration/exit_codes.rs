@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use rustix::process::Resource;
 use serde_json::json;
 
 use crate::common;
@@ -56,7 +57,7 @@ fn missing_system_resources_exit_with_10_or_11() {
     }
     let place = ServerSetup::new();
     let mut files = place.command();
-    seccomp::lower_limit(&mut files, libc::RLIMIT_NOFILE, 40);
+    seccomp::lower_limit(&mut files, Resource::Nofile, 40);
     assert_exits(&mut files, 11, "RLIMIT_NOFILE");
 
     let mut uring = place.command();
@@ -64,7 +65,7 @@ fn missing_system_resources_exit_with_10_or_11() {
     let rejected = "io_uring is not available: Operation not permitted";
     assert_exits(&mut uring, 10, rejected);
     let mut memory = place.command();
-    seccomp::lower_limit(memory.args(["--io", "uring"]), libc::RLIMIT_MEMLOCK, 64 << 10);
+    seccomp::lower_limit(memory.args(["--io", "uring"]), Resource::Memlock, 64 << 10);
     let (code, text) = run(&mut memory);
     // The machine on which the tests run may not allow io_uring at all.
     let is_reported =

@@ -3,6 +3,7 @@
 
 use std::process::Command;
 
+use rustix::process::Resource;
 use serde_json::json;
 
 use crate::common;
@@ -98,7 +99,7 @@ fn a_small_limit_of_locked_memory_is_accepted() {
         return;
     }
     let server = Server::start_with(|command| {
-        seccomp::lower_limit(command, libc::RLIMIT_MEMLOCK, 64 << 10);
+        seccomp::lower_limit(command, Resource::Memlock, 64 << 10);
     });
     assert_threads(&server);
     server.put("k", "v");

@@ -3,10 +3,11 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde_json::{Value, json};
 
 use crate::common;
@@ -16,15 +17,11 @@ use crate::common::{Http, Server, ServerSetup, TIMEOUT};
 /// A full 4 KiB pipe, so that writing to it blocks.
 fn full_pipe() -> (File, OwnedFd) {
     let (reader, writer) = std::io::pipe().expect("a pipe");
-    let set = |command: i32, value: i32| {
-        // SAFETY: plain system call on a descriptor that is open.
-        let done = unsafe { libc::fcntl(writer.as_raw_fd(), command, value) };
-        assert!(done >= 0, "{}", std::io::Error::last_os_error());
-    };
-    set(libc::F_SETPIPE_SZ, 4096);
-    set(libc::F_SETFL, libc::O_NONBLOCK);
+    let set = |argument| fcntl(&writer, argument).expect("a pipe");
+    set(FcntlArg::F_SETPIPE_SZ(4096));
+    set(FcntlArg::F_SETFL(OFlag::O_NONBLOCK));
     while let Ok(1..) = (&writer).write(b"full\n") {}
-    set(libc::F_SETFL, 0);
+    set(FcntlArg::F_SETFL(OFlag::empty()));
     (OwnedFd::from(reader).into(), writer.into())
 }
 
@@ -60,8 +57,7 @@ fn a_member_works_while_nobody_reads_its_log() {
     let mut lines = BufReader::new(reader).lines();
     let line = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains(common::READY)));
     assert!(line.is_some(), "no lines after the pipe was read");
-    // SAFETY: plain system call; the child has not been waited for.
-    assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
+    common::send(libc::SIGTERM, &child);
     assert!(lines.any(|line| line.is_ok_and(|line| line.contains("closed the member"))));
     assert_eq!(code(&mut child), Some(0));
 
@@ -73,8 +69,7 @@ fn a_member_works_while_nobody_reads_its_log() {
     });
     let (_second, mut rejected) = start(&mut place.command());
     assert_eq!(code(&mut rejected), Some(12));
-    // SAFETY: as above.
-    assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
+    common::send(libc::SIGTERM, &child);
     assert_eq!(code(&mut child), Some(0));
 }
 

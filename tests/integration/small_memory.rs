@@ -3,8 +3,7 @@
 //! usually has, and are skipped otherwise.
 
 use std::fs::{self, File};
-use std::io;
-use std::os::fd::AsRawFd as _;
+use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -51,13 +50,8 @@ impl Cgroup {
     fn add(&self, command: &mut Command) {
         let processes = File::options().write(true).open(self.0.join("cgroup.procs"));
         let processes = processes.expect("a list of processes");
-        let enter = move || {
-            // SAFETY: the call reads one byte. "0" is the calling process.
-            match unsafe { libc::write(processes.as_raw_fd(), c"0".as_ptr().cast(), 1) } {
-                1 => Ok(()),
-                _ => Err(io::Error::last_os_error()),
-            }
-        };
+        // "0" is the calling process.
+        let enter = move || (&processes).write_all(b"0");
         // SAFETY: between fork and exec the closure allocates nothing and takes no lock.
         unsafe { command.pre_exec(enter) };
     }

@@ -4,12 +4,13 @@
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
-use std::os::fd::{FromRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::json;
 
 use crate::common;
@@ -37,17 +38,11 @@ fn a_taken_port_is_reported() {
 
 /// Opens a pseudoterminal. The first end reads what a process writes to the second.
 fn terminal() -> (File, OwnedFd) {
-    let (mut ours, mut theirs) = (-1, -1);
-    let none = std::ptr::null_mut();
-    // SAFETY: the call writes two new descriptors that nothing else owns. The name and settings
-    // arguments may be null.
-    unsafe {
-        assert_eq!(
-            libc::openpty(&raw mut ours, &raw mut theirs, none, none.cast(), none.cast()),
-            0
-        );
-        (File::from_raw_fd(ours), OwnedFd::from_raw_fd(theirs))
-    }
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let ours = openpt(flags).expect("a terminal");
+    unlockpt(&ours).expect("a terminal");
+    let theirs = ioctl_tiocgptpeer(&ours, flags).expect("its other end");
+    (ours.into(), theirs)
 }
 
 #[test]

@@ -6,19 +6,24 @@
 //! operations cannot be intercepted, so the server must run without io_uring, except for
 //! [`Health::Busy`].
 
-use std::io;
+use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::{self, MaybeUninit};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
-use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_fprog};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
 
 use super::seccomp::{NUMBER, instruction};
 
@@ -84,10 +89,10 @@ impl Disk {
                 libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program)
             };
             if listener < 0 {
-                Err(io::Error::last_os_error())
-            } else {
-                send_descriptor(&far, listener as RawFd)
+                return Err(io::Error::last_os_error());
             }
+            // SAFETY: the kernel has just opened it, and it stays open until `exec`.
+            send_descriptor(&far, unsafe { BorrowedFd::borrow_raw(listener as RawFd) })
         };
         // SAFETY: between fork and exec the closure allocates nothing and takes no lock.
         unsafe { command.env("CORED_IO", "threads").pre_exec(install) };
@@ -108,10 +113,8 @@ impl Disk {
     fn supervise(&self, listener: &OwnedFd) {
         let fd = listener.as_raw_fd();
         loop {
-            let mut waits = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-            // SAFETY: the pointer refers to one valid `pollfd`.
-            unsafe { libc::poll(&raw mut waits, 1, -1) };
-            if waits.revents & libc::POLLIN == 0 {
+            let mut waits = [PollFd::new(listener, PollFlags::IN)];
+            if poll(&mut waits, None).is_err() || !waits[0].revents().contains(PollFlags::IN) {
                 return;
             }
             // SAFETY: all zeros is valid for this plain-data structure, and the kernel requires it.
@@ -174,56 +177,26 @@ impl Disk {
     }
 }
 
-/// Space for the header of a control message and one descriptor.
-type Control = [u64; 4];
-
-/// Calls `use_message` with a message of one byte and space for a descriptor.
-fn with_message(use_message: impl FnOnce(&mut libc::msghdr) -> isize) -> io::Result<()> {
-    let (mut byte, mut control) = (0_u8, Control::default());
-    let mut part = libc::iovec { iov_base: (&raw mut byte).cast(), iov_len: 1 };
-    // SAFETY: all zeros is valid for this structure.
-    let mut message: libc::msghdr = unsafe { MaybeUninit::zeroed().assume_init() };
-    message.msg_iov = &raw mut part;
-    message.msg_iovlen = 1;
-    message.msg_control = control.as_mut_ptr().cast();
-    // SAFETY: this only computes a size.
-    message.msg_controllen = unsafe { libc::CMSG_SPACE(size_of::<RawFd>() as u32) } as _;
-    match use_message(&mut message) {
-        -1 => Err(io::Error::last_os_error()),
-        _ => Ok(()),
-    }
-}
+/// Size of a control message with one descriptor.
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
 
 /// Sends a descriptor to the other process. Allocates nothing.
-fn send_descriptor(socket: &UnixDatagram, descriptor: RawFd) -> io::Result<()> {
-    with_message(|message| {
-        // SAFETY: the message has space for one control message with a descriptor.
-        unsafe {
-            let header = libc::CMSG_FIRSTHDR(message);
-            (*header).cmsg_level = libc::SOL_SOCKET;
-            (*header).cmsg_type = libc::SCM_RIGHTS;
-            (*header).cmsg_len = libc::CMSG_LEN(size_of::<RawFd>() as u32) as _;
-            libc::CMSG_DATA(header).cast::<RawFd>().write_unaligned(descriptor);
-            libc::sendmsg(socket.as_raw_fd(), message, 0)
-        }
-    })
+fn send_descriptor(socket: &UnixDatagram, descriptor: BorrowedFd) -> io::Result<()> {
+    let (mut space, descriptors) = ([MaybeUninit::uninit(); CONTROL_BYTES], [descriptor]);
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+    sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+    Ok(())
 }
 
 /// Receives a descriptor from the other process.
 fn receive_descriptor(socket: &UnixDatagram) -> io::Result<OwnedFd> {
-    let taken = OnceLock::new();
-    with_message(|message| {
-        // SAFETY: the kernel fills the message. If there is a control message, it has one
-        // descriptor, which nobody else owns.
-        unsafe {
-            let received = libc::recvmsg(socket.as_raw_fd(), message, libc::MSG_CMSG_CLOEXEC);
-            let header = libc::CMSG_FIRSTHDR(message);
-            if received == 1 && !header.is_null() {
-                let descriptor = libc::CMSG_DATA(header).cast::<RawFd>().read_unaligned();
-                let _ = taken.set(OwnedFd::from_raw_fd(descriptor));
-            }
-            received
-        }
-    })?;
-    taken.into_inner().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let taken = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    });
+    taken.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }

@@ -32,6 +32,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 pub use http::Http;
@@ -221,9 +222,8 @@ impl Drop for Process {
 
 /// Sends a signal to a child that has not been reaped.
 pub fn send(signal: i32, to: &Child) {
-    // SAFETY: a plain system call. The child has not been reaped, so its PID cannot have been
-    // reused.
-    assert_eq!(unsafe { libc::kill(to.id().cast_signed(), signal) }, 0, "signal {signal}");
+    let named = Signal::from_named_raw(signal).expect("a signal");
+    assert_eq!(kill_process(Pid::from_child(to), named), Ok(()), "signal {signal}");
 }
 
 /// A server's binary, directory and ports, which stay the same across restarts.

@@ -8,6 +8,7 @@ use std::process::Command;
 use libc::{
     BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter, sock_fprog,
 };
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 /// Offsets in the data of a seccomp filter: the number of the system call, and the lower halves of
 /// its first three arguments.
@@ -89,15 +90,9 @@ fn install(command: &mut Command, mut filter: Vec<sock_filter>) {
 }
 
 /// Lowers a resource limit of the command's process.
-pub fn lower_limit(command: &mut Command, resource: libc::__rlimit_resource_t, max: u64) {
-    let limit = libc::rlimit { rlim_cur: max, rlim_max: max };
-    let lower = move || {
-        // SAFETY: the call only reads a local struct, and is allowed between fork and exec.
-        match unsafe { libc::setrlimit(resource, &raw const limit) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
-    };
+pub fn lower_limit(command: &mut Command, resource: Resource, max: u64) {
+    let limit = Rlimit { current: Some(max), maximum: Some(max) };
+    let lower = move || Ok(setrlimit(resource, limit)?);
     // SAFETY: the closure allocates nothing and takes no lock.
     unsafe { command.env_remove("CORED_IO").pre_exec(lower) };
 }
