@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
+use procfs::process::{Process, Stat};
+use procfs::{CpuInfo, Current as _, FromRead as _, FromReadSI as _, KernelStats, Meminfo};
 
 /// The unit of times in /proc: 1/100 s on every architecture.
-const TICK: Duration = Duration::from_millis(10);
+const TICK_MS: u64 = 10;
 
 /// A snapshot of cumulative CPU times.
 #[derive(Clone, Copy, Debug)]
@@ -76,51 +78,36 @@ impl UsageDelta {
 /// A one-line description of this machine: CPU, cores, memory and kernel. Anything missing from
 /// /proc is omitted.
 pub fn machine() -> String {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let field = |text: &str, name: &str| {
-        let line = text.lines().find(|line| line.starts_with(name))?;
-        Some(line.split_once(':')?.1.trim().to_owned())
-    };
+    let cpu = CpuInfo::current().ok();
     let cores = std::thread::available_parallelism().ok();
-    let memory_kib = field(&read("/proc/meminfo"), "MemTotal")
-        .and_then(|text| text.trim_end_matches("kB").trim().parse::<u64>().ok());
-    let kernel = read("/proc/sys/kernel/osrelease");
+    let memory = Meminfo::current().ok();
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").ok();
     let parts = [
-        field(&read("/proc/cpuinfo"), "model name"),
+        cpu.and_then(|cpu| cpu.model_name(0).map(str::to_owned)),
         cores.map(|cores| format!("{cores} cores")),
-        memory_kib.map(|kib| format!("{:.1} GiB", kib as f64 / f64::from(1 << 20))),
-        (!kernel.is_empty()).then(|| format!("Linux {}", kernel.trim())),
+        memory.map(|memory| format!("{:.1} GiB", memory.mem_total as f64 / f64::from(1 << 30))),
+        kernel.map(|kernel| format!("Linux {}", kernel.trim())),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// The current and peak resident memory of a process, in KiB.
 pub fn resident_kib(pid: u32) -> Option<(u64, u64)> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let field = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim_end_matches("kB").trim().parse().ok()
-    };
-    Some((field("VmRSS:")?, field("VmHWM:")?))
+    let status = Process::new(pid.cast_signed()).ok()?.status().ok()?;
+    status.vmrss.zip(status.vmhwm)
 }
 
-/// User and system time from /proc/PID/stat. The process name in parentheses may contain anything,
-/// so fields are counted from the last parenthesis.
+/// User and system time from /proc/PID/stat.
 fn process_time(stat: &str) -> Option<Duration> {
-    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
-    let user: u32 = fields.next()?.parse().ok()?;
-    let system: u32 = fields.next()?.parse().ok()?;
-    Some(TICK * user + TICK * system)
+    let stat = Stat::from_read(stat.as_bytes()).ok()?;
+    Some(Duration::from_millis(TICK_MS * (stat.utime + stat.stime)))
 }
 
-/// All time in the first line of /proc/stat except idle and iowait.
+/// The time that all CPUs were busy, from /proc/stat. User time includes guest time.
 fn machine_time(stat: &str) -> Option<Duration> {
-    let line = stat.lines().next()?.strip_prefix("cpu ")?;
-    let ticks: Vec<u64> =
-        line.split_ascii_whitespace().map(|n| n.parse().ok()).collect::<Option<_>>()?;
-    // user nice system idle iowait irq softirq steal; guest time is already in user.
-    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks[..] else { return None };
-    Some(Duration::from_millis(10 * (user + nice + system + irq + softirq)))
+    let cpu = KernelStats::from_read(stat.as_bytes(), procfs::current_system_info()).ok()?.total;
+    let ticks = cpu.user + cpu.nice + cpu.system + cpu.irq? + cpu.softirq?;
+    Some(Duration::from_millis(TICK_MS * ticks))
 }
 
 #[cfg(test)]
@@ -129,10 +116,12 @@ mod tests {
 
     #[test]
     fn stat_lines_are_parsed_with_any_process_name() {
-        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 1 2 3 4 150 50 9 9 20 0 4 0 100 1 1";
+        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 1 2 3 4 150 50 9 9 20 0 4 0 100 1 1 \
+                    0 0 0 0 0 0 0 0 0 0 0 0 0";
         assert_eq!(process_time(stat), Some(Duration::from_secs(2)));
         assert_eq!(process_time("7 nonsense"), None);
-        let stat = "cpu  100 0 50 9999 77 10 40 5 0 0\ncpu0 1 1 1\n";
+        let stat =
+            "cpu  100 0 50 9999 77 10 40 5 0 0\ncpu0 1 1 1 1\nctxt 1\nbtime 1\nprocesses 1\n";
         assert_eq!(machine_time(stat), Some(Duration::from_secs(2)));
     }
 

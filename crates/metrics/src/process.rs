@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
+use procfs::FromRead as _;
+use procfs::process::Stat;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 
@@ -53,17 +55,14 @@ impl Process {
         }
     }
 
-    /// Parses the fields after the process name, which may contain spaces and parentheses.
     fn add_stat(&mut self, stat: &str, ticks_per_second: f64, boot_seconds: Option<f64>) {
-        let fields: Vec<&str> =
-            stat.rsplit_once(')').map_or(vec![], |(_, rest)| rest.split_whitespace().collect());
-        let field = |n: usize| fields.get(n - 3).and_then(|f| f.parse::<u64>().ok()).unwrap_or(0);
-        self.cpu_seconds = (field(14) + field(15)) as f64 / ticks_per_second;
+        let Ok(stat) = Stat::from_read(stat.as_bytes()) else { return };
+        self.cpu_seconds = (stat.utime + stat.stime) as f64 / ticks_per_second;
         if let Some(boot_seconds) = boot_seconds {
-            self.start_time_seconds = boot_seconds + field(22) as f64 / ticks_per_second;
+            self.start_time_seconds = boot_seconds + stat.starttime as f64 / ticks_per_second;
         }
-        self.virtual_bytes = field(23);
-        self.resident_bytes = field(24) * page_size() as u64;
+        self.virtual_bytes = stat.vsize;
+        self.resident_bytes = stat.rss * page_size() as u64;
     }
 
     fn add_interfaces(&mut self, dev: &str) {
@@ -117,7 +116,7 @@ mod tests {
     #[test]
     fn stat_is_parsed_despite_spaces_and_parentheses_in_the_name() {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194304 1 0 0 0 250 50 0 0 20 0 5 0 3000 8192 2 \
-                    18446744073709551615";
+                    18446744073709551615 0 0 0 0 0 0 0 0 0 0 0 0";
         let mut process = Process::default();
         process.add_stat(stat, 100.0, Some(1000.0));
         assert_eq!(process.cpu_seconds, 3.0);
