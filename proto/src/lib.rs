@@ -3,6 +3,8 @@
 //! **Invariant.** The types are generated at build time from the `.proto` files in `proto/`, so
 //! they have etcd's wire format. **It must not know** any other crate of cored, or do I/O.
 
+#![forbid(unsafe_code)]
+
 pub mod shape;
 
 #[allow(missing_docs, clippy::all)]

@@ -11,6 +11,8 @@
 //! - `flood_limit`: rate limits against frame floods
 //! - `client`: a gRPC client over a tokio socket, for tools and tests
 
+#![forbid(unsafe_code)]
+
 pub mod client;
 
 mod connection;
