@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
+use cored_os::timestamp;
 use serde_json::{Value, json};
 
 use crate::endpoint::endpoints;
@@ -139,11 +140,10 @@ fn slow_row(request: &Value) -> Vec<String> {
     if let Some(error) = request["error"].as_str() {
         places.push(error.to_owned());
     }
-    let seconds = request["time_ms"].as_u64().unwrap_or(0) / 1000;
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let moment = timestamp(request["time_ms"].as_u64().unwrap_or(0).saturating_mul(1000));
     let bytes = number(&request["request_bytes"]).max(number(&request["answer_bytes"]));
     vec![
-        format!("{hour:02}:{minute:02}:{second:02}"),
+        moment["0000-00-00T".len()..][.."00:00:00".len()].to_owned(),
         time(number(&request["took_ms"])),
         text("method"),
         if text("key").is_empty() { String::new() } else { span(request) },
