@@ -3,17 +3,20 @@
 
 use std::io::IsTerminal as _;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use cored_proto::mvccpb::{Event, KeyValue};
 use serde_json::Value;
+use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
 
 use crate::go;
 use crate::watch::is_delete;
 
 /// Unchanged lines of context around a change.
 const CONTEXT_LINES: usize = 2;
-/// Larger values are not diffed line by line, because the cost is quadratic.
-const LINES_MAX: usize = 2000;
+/// Limits the search for a short diff, which can take quadratic time. After it, the remaining lines
+/// are shown as replaced.
+const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// ANSI colour codes.
 #[derive(Clone, Copy)]
@@ -103,14 +106,15 @@ pub fn change(event: &Event) -> String {
 /// Formats a line diff with `-` and `+` markers and context.
 pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
     let (old, new) = (old.map(readable), new.map(readable));
-    let lines = |text: &Option<String>| -> Vec<String> {
-        text.iter().flat_map(|text| text.split('\n').map(str::to_owned)).collect()
-    };
-    let marked = differences(&lines(&old), &lines(&new));
-    let is_changed = |at: usize| marked.get(at).is_some_and(|(mark, _)| *mark != ' ');
+    let [old, new] =
+        [&old, &new].map(|text| text.iter().flat_map(|text| text.split('\n')).collect::<Vec<_>>());
+    let deadline = Some(Instant::now() + DIFF_TIMEOUT);
+    let diff = capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
+    let lines: Vec<_> = diff.iter().flat_map(|op| op.iter_changes(&old, &new)).collect();
+    let is_changed = |at: usize| lines.get(at).is_some_and(|line| line.tag() != ChangeTag::Equal);
     let mut out = String::new();
     let mut is_left_out = false;
-    for (at, (mark, line)) in marked.iter().enumerate() {
+    for (at, line) in lines.iter().enumerate() {
         let is_near = (at.saturating_sub(CONTEXT_LINES)..=at + CONTEXT_LINES).any(is_changed);
         if !is_near {
             if !std::mem::replace(&mut is_left_out, true) {
@@ -119,61 +123,15 @@ pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
             continue;
         }
         is_left_out = false;
-        let line = format!("{mark} {line}");
-        out += &match mark {
-            '-' => paint(Colour::Red, &line),
-            '+' => paint(Colour::Green, &line),
-            _ => line,
+        let text = format!("{} {}", line.tag(), line.value());
+        out += &match line.tag() {
+            ChangeTag::Delete => paint(Colour::Red, &text),
+            ChangeTag::Insert => paint(Colour::Green, &text),
+            ChangeTag::Equal => text,
         };
         out.push('\n');
     }
     out
-}
-
-/// Computes a minimal diff: `-` for lines only in `old`, `+` for lines only in `new`, and a space
-/// for common lines.
-fn differences(old: &[String], new: &[String]) -> Vec<(char, String)> {
-    let same = |(a, b): &(&String, &String)| a == b;
-    let before = old.iter().zip(new).take_while(same).count();
-    let (head, old, new) = (&old[..before], &old[before..], &new[before..]);
-    let behind = old.iter().rev().zip(new.iter().rev()).take_while(same).count();
-    let (old, tail) = old.split_at(old.len() - behind);
-    let new = &new[..new.len() - behind];
-    let mark = |mark: char, lines: &[String]| -> Vec<(char, String)> {
-        lines.iter().map(|line| (mark, line.clone())).collect()
-    };
-    let mut marked = mark(' ', head);
-    if old.len().max(new.len()) > LINES_MAX {
-        marked.extend(mark('-', old));
-        marked.extend(mark('+', new));
-    } else {
-        // `common[i][j]` is the length of the longest common subsequence of `old[i..]` and
-        // `new[j..]`.
-        let mut common = vec![vec![0_u16; new.len() + 1]; old.len() + 1];
-        for (i, a) in old.iter().enumerate().rev() {
-            for (j, b) in new.iter().enumerate().rev() {
-                common[i][j] = match a == b {
-                    true => common[i + 1][j + 1] + 1,
-                    false => common[i + 1][j].max(common[i][j + 1]),
-                };
-            }
-        }
-        let (mut i, mut j) = (0, 0);
-        while i < old.len() || j < new.len() {
-            if i < old.len() && j < new.len() && old[i] == new[j] {
-                marked.push((' ', old[i].clone()));
-                (i, j) = (i + 1, j + 1);
-            } else if j == new.len() || i < old.len() && common[i + 1][j] >= common[i][j + 1] {
-                marked.push(('-', old[i].clone()));
-                i += 1;
-            } else {
-                marked.push(('+', new[j].clone()));
-                j += 1;
-            }
-        }
-    }
-    marked.extend(mark(' ', tail));
-    marked
 }
 
 #[cfg(test)]
@@ -205,5 +163,16 @@ mod tests {
         assert_eq!(compared(Some(b"a\nb\nc"), Some(b"b\nc\nd")), "- a\n  b\n  c\n+ d\n");
         assert_eq!(compared(None, Some(b"{\"a\":1}")), "+ {\n+   \"a\": 1\n+ }\n");
         assert_eq!(compared(Some(b"a"), None), "- a\n");
+    }
+
+    #[test]
+    fn large_values_with_many_changes_are_compared_quickly() {
+        let value = |period: u32| -> Vec<u8> {
+            (0..200_000_u32).flat_map(|line| [b'a' + (line % period % 2) as u8, b'\n']).collect()
+        };
+        let started = Instant::now();
+        let diff = compared(Some(&value(3)), Some(&value(7)));
+        assert!(started.elapsed() < Duration::from_secs(30));
+        assert_eq!(diff.matches('-').count(), diff.matches('+').count());
     }
 }
