@@ -8,9 +8,10 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::permissions::{Keys, Permissions};
+use super::permissions::Permissions;
 use super::{AuthError, Principal, ROOT, Store};
 use crate::types::KeyRange;
+use crate::types::set::KeySet;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
@@ -87,7 +88,7 @@ impl Store {
         range_end: &[u8],
     ) -> CheckResult {
         match self.keys_for(who, access)? {
-            Some(keys) if !keys.cover(key, range_end) => Err(AuthError::PermissionDenied),
+            Some(keys) if !keys.covers(key, range_end) => Err(AuthError::PermissionDenied),
             _ => Ok(()),
         }
     }
@@ -97,7 +98,7 @@ impl Store {
         &self,
         who: Option<&Principal>,
         access: Access,
-    ) -> Result<Option<&Keys>, AuthError> {
+    ) -> Result<Option<&KeySet>, AuthError> {
         if !self.enabled {
             return Ok(None);
         }
@@ -165,7 +166,7 @@ impl Store {
         match self.keys_for(who, access) {
             _ if self.check_admin(who).is_ok() => ForbiddenKeys::default(),
             Ok(keys) => {
-                let ranges = keys.map_or_else(Vec::new, Keys::gaps);
+                let ranges = keys.map_or_else(Vec::new, KeySet::gaps);
                 ForbiddenKeys { ranges, ..ForbiddenKeys::default() }
             }
             Err(why) => ForbiddenKeys { ranges: vec![KeyRange::all()], why },

@@ -1,16 +1,14 @@
 //! A user's effective permissions: the union of its roles' readable and writable key ranges.
 
-use std::collections::BTreeMap;
-use std::ops::Bound::{Included, Unbounded};
-
 use cored_proto::authpb::{self, permission::Type};
 
 use crate::types::KeyRange;
+use crate::types::set::KeySet;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Permissions {
-    pub(super) read: Keys,
-    pub(super) write: Keys,
+    pub(super) read: KeySet,
+    pub(super) write: KeySet,
 }
 
 impl Permissions {
@@ -26,7 +24,7 @@ impl Permissions {
             };
             for (wanted, keys) in [(read, &mut merged.read), (write, &mut merged.write)] {
                 if wanted {
-                    keys.add(&permission.key, &permission.range_end);
+                    grant(keys, &permission.key, &permission.range_end);
                 }
             }
         }
@@ -34,75 +32,12 @@ impl Permissions {
     }
 }
 
-/// A key set, stored as disjoint, non-adjacent ranges. Maps start to end (`None` if unbounded).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Keys(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
-
-impl Keys {
-    /// Adds a permission's range. An empty `range_end` means a single key, a zero byte means
-    /// unbounded.
-    fn add(&mut self, key: &[u8], range_end: &[u8]) {
-        let mut start = key.to_vec();
-        let mut end = match range_end {
-            [] => Some([key, b"\0"].concat()),
-            [0] => None,
-            end => Some(end.to_vec()),
-        };
-        // Such permissions can no longer be granted, but very old stores may contain them.
-        if key.is_empty() || end.as_ref().is_some_and(|end| *end <= start) {
-            return;
-        }
-        // Merge every range that overlaps or is adjacent to this one.
-        while let Some((first, last)) = self.before_end(end.as_deref())
-            && last.as_ref().is_none_or(|last| *last >= start)
-        {
-            let first = first.clone();
-            let last = self.0.remove(&first).expect("the range was just found");
-            start = start.min(first);
-            end = match (end, last) {
-                (Some(a), Some(b)) => Some(a.max(b)),
-                _ => None,
-            };
-        }
-        self.0.insert(start, end);
-    }
-
-    fn before_end(&self, end: Option<&[u8]>) -> Option<(&Vec<u8>, &Option<Vec<u8>>)> {
-        match end {
-            Some(end) => self.up_to(end),
-            None => self.0.last_key_value(),
-        }
-    }
-
-    /// The last range that starts at or before `key`.
-    fn up_to(&self, key: &[u8]) -> Option<(&Vec<u8>, &Option<Vec<u8>>)> {
-        self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()
-    }
-
-    /// The complement of the set, in ascending order.
-    pub(super) fn gaps(&self) -> Vec<KeyRange> {
-        let mut gaps = Vec::with_capacity(self.0.len() + 1);
-        let mut start = Some(Vec::new());
-        for (first, last) in &self.0 {
-            let begin = start.take().expect("only the last range is unbounded");
-            gaps.push(KeyRange { start: begin, end: Some(first.clone()) });
-            start.clone_from(last);
-        }
-        gaps.extend(start.map(|start| KeyRange { start, end: None }));
-        gaps
-    }
-
-    /// Whether the set contains the whole range. For an inverted (empty) range, it must contain
-    /// `key`.
-    pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let Some((_, last)) = self.up_to(key) else { return false };
-        let Some(last) = last else { return true };
-        let whole = match range_end {
-            [] => true,
-            [0] => false,
-            end => end <= last.as_slice(),
-        };
-        whole && key < last.as_slice()
+/// Adds a permission's range to `keys`.
+fn grant(keys: &mut KeySet, key: &[u8], range_end: &[u8]) {
+    // An empty key can no longer be granted, but very old stores may contain such permissions.
+    if !key.is_empty() {
+        // Unlike a request's range, a permission from "\0" on does not include the empty key.
+        keys.add(KeyRange { start: key.to_vec(), ..KeyRange::from_request(key, range_end) });
     }
 }
 
@@ -110,20 +45,20 @@ impl Keys {
 mod tests {
     use super::*;
 
-    fn keys(ranges: &[(&str, &str)]) -> Keys {
-        let mut keys = Keys::default();
-        ranges.iter().for_each(|(key, end)| keys.add(key.as_bytes(), end.as_bytes()));
+    fn keys(ranges: &[(&str, &str)]) -> KeySet {
+        let mut keys = KeySet::default();
+        ranges.iter().for_each(|(key, end)| grant(&mut keys, key.as_bytes(), end.as_bytes()));
         keys
     }
 
     #[test]
     fn adjacent_ranges_are_merged() {
         let joined = keys(&[("a", "c"), ("x", ""), ("c", "e"), ("g", "m"), ("d", "h")]);
-        let ranges: Vec<_> = joined.0.into_iter().collect();
+        let ranges: Vec<_> = joined.ranges().map(|range| (range.start, range.end)).collect();
         let range = |start: &str, end: &str| (start.into(), Some(end.into()));
         assert_eq!(ranges, [range("a", "m"), range("x", "x\0")]);
         assert_eq!(keys(&[("c", "e"), ("x", ""), ("b", "\0")]), keys(&[("b", "\0")]));
-        assert_eq!(keys(&[("", ""), ("", "\0"), ("b", "a"), ("b", "b")]), Keys::default());
+        assert_eq!(keys(&[("", ""), ("", "\0"), ("b", "a"), ("b", "b")]), KeySet::default());
     }
 
     #[test]
@@ -159,8 +94,9 @@ mod tests {
             ("d", "b", true),
             ("f", "b", false),
         ] {
-            assert_eq!(some.cover(key.as_bytes(), end.as_bytes()), covered, "{key:?} {end:?}");
+            assert_eq!(some.covers(key.as_bytes(), end.as_bytes()), covered, "{key:?} {end:?}");
         }
-        assert!(keys(&[("\0", "m"), ("m", "\0")]).cover(b"\0", b"\0"));
+        assert!(keys(&[("\0", "m"), ("m", "\0")]).covers(b"\0", b"\0"));
+        assert!(!keys(&[("\0", "\0")]).covers(b"", b""));
     }
 }

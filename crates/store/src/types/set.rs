@@ -62,6 +62,11 @@ impl KeySet {
         parts
     }
 
+    /// The complement of the set, in ascending order.
+    pub fn gaps(&self) -> Vec<KeyRange> {
+        self.outside(&KeyRange::all())
+    }
+
     /// Whether any key of `range` is in the set. O(log ranges).
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         let next = self.0.range(range.start.clone()..).next();
@@ -71,9 +76,18 @@ impl KeySet {
 
     /// O(log ranges).
     pub fn contains(&self, key: &[u8]) -> bool {
+        self.covers(key, &[])
+    }
+
+    /// Whether the set contains all of a request's range (see [`KeyRange::from_request`]). For an
+    /// inverted range, it must contain `key`. O(log ranges).
+    pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
-        let mut before = self.0.range::<[u8], _>(up_to_key);
-        before.next_back().is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < &end[..]))
+        match self.0.range::<[u8], _>(up_to_key).next_back() {
+            Some((_, Some(end))) => key < &end[..] && range_end != [0] && range_end <= &end[..],
+            Some((_, None)) => true,
+            None => false,
+        }
     }
 }
 
