@@ -1,7 +1,7 @@
-//! Blocking DNS lookups of SRV records, which list the members' hosts and ports. Queries the
-//! nameservers in `/etc/resolv.conf`, or the one in `CORED_NAMESERVER`.
+//! Blocking lookups of DNS SRV records, which list the hosts and ports of a cluster's members.
 //!
-//! The C library's resolver cannot be pointed at another nameserver.
+//! Queries go to the nameservers in `/etc/resolv.conf`, or to the one in `CORED_NAMESERVER`. The C
+//! library's resolver is not used because it cannot be pointed at another nameserver.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -11,20 +11,19 @@ use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
 /// Overrides the nameserver, as `IP` or `IP:PORT`.
-const VARIABLE: &str = "CORED_NAMESERVER";
+const NAMESERVER_VARIABLE: &str = "CORED_NAMESERVER";
 
-/// The C library's limits: the response timeout, attempts per nameserver, and number of
-/// nameservers.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-const ROUNDS: usize = 2;
+/// The C library's defaults: the query timeout, attempts per nameserver, and number of nameservers.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const ATTEMPTS: usize = 2;
 const SERVERS_MAX: usize = 3;
 
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 
-/// A UDP response is at most 512 bytes, because the query does not use EDNS.
+/// Size of the receive buffer. Without EDNS, a conforming UDP response has at most 512 bytes.
 const UDP_BYTES_MAX: usize = 4096;
 
-/// The target of an SRV record.
+/// The host and port in an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     /// Without a trailing dot.
@@ -32,26 +31,26 @@ pub struct Target {
     pub port: u16,
 }
 
-/// Why a lookup failed. The texts match Go's.
+/// A failed lookup. The messages are Go's.
 #[derive(Debug, thiserror::Error)]
-#[error("lookup {name} on {server}: {why}")]
+#[error("lookup {name} on {server}: {cause}")]
 pub struct Error {
     name: String,
     server: SocketAddr,
-    why: Why,
+    cause: Cause,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Why {
+enum Cause {
     #[error("no such host")]
-    Missing,
+    NotFound,
     #[error("server misbehaving")]
-    Misbehaves,
+    BadResponse,
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Builds an etcd service name: `kind`, such as `etcd-client`, plus the suffixes for TLS and
+/// Builds etcd's SRV service name from `kind` (such as `etcd-client`), the suffix for TLS, and
 /// `--discovery-srv-name`.
 pub fn service(kind: &str, is_secure: bool, name: &str) -> String {
     let secure = if is_secure { "-ssl" } else { "" };
@@ -59,23 +58,23 @@ pub fn service(kind: &str, is_secure: bool, name: &str) -> String {
     format!("{kind}{secure}{name}")
 }
 
-/// Looks up the SRV targets of `service` in `domain`, sorted by priority. Targets of equal priority
-/// are shuffled by weight.
+/// Looks up the targets of `service` in `domain`. They are sorted by priority, and shuffled by
+/// weight within a priority (RFC 2782). If every query fails, returns the last error.
 pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
     let name = format!("_{service}._tcp.{domain}");
-    let system = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let servers = nameservers(&system);
+    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let servers = nameservers(&resolv_conf);
     let mut last = None;
-    for full_name in full_names(&name, &system) {
-        for server in std::iter::repeat_n(&servers, ROUNDS).flatten().copied() {
-            let why = match ask(server, &full_name) {
+    for full_name in full_names(&name, &resolv_conf) {
+        for server in std::iter::repeat_n(&servers, ATTEMPTS).flatten().copied() {
+            let cause = match query_server(server, &full_name) {
                 Ok(targets) => return Ok(targets),
-                Err(why) => why,
+                Err(cause) => cause,
             };
-            // Another nameserver would give the same response.
-            let is_missing = matches!(why, Why::Missing);
-            last = Some(Error { name: name.clone(), server, why });
-            if is_missing {
+            // Other nameservers would give the same response.
+            let is_not_found = matches!(cause, Cause::NotFound);
+            last = Some(Error { name: name.clone(), server, cause });
+            if is_not_found {
                 break;
             }
         }
@@ -83,14 +82,14 @@ pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
     Err(last.expect("there is a nameserver"))
 }
 
-/// Expands `name` as the C library does: with each `search` domain, and as is. The latter comes
-/// first if the name has enough dots. `system` is in `/etc/resolv.conf` format.
-fn full_names(name: &str, system: &str) -> Vec<String> {
+/// Expands `name` with each domain of the search list, like the C library. The name itself is tried
+/// first if it has at least `ndots` dots, and last otherwise.
+fn full_names(name: &str, resolv_conf: &str) -> Vec<String> {
     if let Some(full) = name.strip_suffix('.') {
         return vec![full.to_owned()];
     }
     let (mut domains, mut dots) = (Vec::new(), 1);
-    for line in system.lines() {
+    for line in resolv_conf.lines() {
         let mut words = line.split_whitespace();
         match words.next() {
             Some("search" | "domain") => domains = words.collect(),
@@ -103,24 +102,25 @@ fn full_names(name: &str, system: &str) -> Vec<String> {
     }
     let with = |domain: &str| format!("{name}.{}", domain.trim_end_matches('.'));
     let mut names: Vec<_> = domains.into_iter().map(with).collect();
-    let place = if name.matches('.').count() >= dots { 0 } else { names.len() };
-    names.insert(place, name.to_owned());
+    let position = if name.matches('.').count() >= dots { 0 } else { names.len() };
+    names.insert(position, name.to_owned());
     names
 }
 
-fn nameservers(system: &str) -> Vec<SocketAddr> {
-    if let Some(server) = std::env::var(VARIABLE).ok().and_then(|text| nameserver(&text)) {
+fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
+    if let Some(server) = std::env::var(NAMESERVER_VARIABLE).ok().and_then(|text| nameserver(&text))
+    {
         return vec![server];
     }
-    let mut servers = listed(system);
+    let mut servers = parse_nameservers(resolv_conf);
     if servers.is_empty() {
-        servers.push((Ipv4Addr::LOCALHOST, PORT).into());
+        servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
     }
     servers
 }
 
-/// Parses the nameservers from text in `/etc/resolv.conf` format.
-fn listed(text: &str) -> Vec<SocketAddr> {
+/// Parses the `nameserver` lines of `/etc/resolv.conf`.
+fn parse_nameservers(text: &str) -> Vec<SocketAddr> {
     let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let servers = words.filter_map(|words| match words[..] {
         ["nameserver", server, ..] => nameserver(server),
@@ -130,47 +130,50 @@ fn listed(text: &str) -> Vec<SocketAddr> {
 }
 
 fn nameserver(text: &str) -> Option<SocketAddr> {
-    let ip = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
+    let ip = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, DNS_PORT));
     ip.or_else(|_| text.parse()).ok()
 }
 
-fn ask(server: SocketAddr, name: &str) -> Result<Vec<Target>, Why> {
+fn query_server(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
     let mut id = [0; 2];
     getrandom::fill(&mut id).map_err(io::Error::other)?;
     let id = u16::from_ne_bytes(id);
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
-    let asked = Name::new(name).map_err(|_| Why::Missing)?;
-    query.questions.push(Question::new(asked, TYPE::SRV.into(), CLASS::IN.into(), false));
-    let query = query.build_bytes_vec().map_err(|_| Why::Missing)?;
-    let mut answer = over_udp(server, &query, id)?;
-    if parsed(&answer, id).is_some_and(|answer| answer.has_flags(PacketFlag::TRUNCATION)) {
-        answer = over_tcp(server, &query)?;
+    let name = Name::new(name).map_err(|_| Cause::NotFound)?;
+    query.questions.push(Question::new(name, TYPE::SRV.into(), CLASS::IN.into(), false));
+    let query = query.build_bytes_vec().map_err(|_| Cause::NotFound)?;
+    let mut response = over_udp(server, &query, id)?;
+    if parse_response(&response, id)
+        .is_some_and(|response| response.has_flags(PacketFlag::TRUNCATION))
+    {
+        response = over_tcp(server, &query)?;
     }
-    let answer = parsed(&answer, id).ok_or(Why::Misbehaves)?;
-    match answer.rcode() {
+    let response = parse_response(&response, id).ok_or(Cause::BadResponse)?;
+    match response.rcode() {
         RCODE::NoError => {}
-        RCODE::NameError => return Err(Why::Missing),
-        _ => return Err(Why::Misbehaves),
+        RCODE::NameError => return Err(Cause::NotFound),
+        _ => return Err(Cause::BadResponse),
     }
-    let records = answer.answers.iter().filter_map(|answer| match &answer.rdata {
+    let records = response.answers.iter().filter_map(|record| match &record.rdata {
         RData::SRV(found) => Some(found),
         _ => None,
     });
     let mut found = Vec::new();
     for record in records {
         let target = Target { host: record.target.to_string(), port: record.port };
-        found.push((record.priority, turn(record.weight)?, target));
+        found.push((record.priority, weighted_sort_key(record.weight)?, target));
     }
     if found.is_empty() {
-        return Err(Why::Missing);
+        return Err(Cause::NotFound);
     }
     found.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
     Ok(found.into_iter().map(|(_, _, target)| target).collect())
 }
 
-/// A random sort key. A record's chance of getting the lowest is proportional to its weight.
-fn turn(weight: u16) -> Result<f64, Why> {
+/// Draws a sort key. Among several records, each gets the lowest key with a probability
+/// proportional to its weight.
+fn weighted_sort_key(weight: u16) -> Result<f64, Cause> {
     let mut random = [0; 4];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
     let random = (f64::from(u32::from_ne_bytes(random)) + 1.0) / (f64::from(u32::MAX) + 1.0);
@@ -178,8 +181,8 @@ fn turn(weight: u16) -> Result<f64, Why> {
     Ok(-random.ln() / f64::from(weight).max(1e-6))
 }
 
-/// Returns `None` unless `bytes` is a response to query `id`.
-fn parsed(bytes: &[u8], id: u16) -> Option<Packet<'_>> {
+/// Parses a packet. Returns `None` unless it is a valid response to query `id`.
+fn parse_response(bytes: &[u8], id: u16) -> Option<Packet<'_>> {
     let packet = Packet::parse(bytes).ok()?;
     (packet.id() == id && packet.has_flags(PacketFlag::RESPONSE)).then_some(packet)
 }
@@ -190,37 +193,37 @@ fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0))?;
-    // The kernel then drops packets from other senders.
+    // A connected socket only receives packets from this server.
     socket.connect(server)?;
     socket.send(query)?;
-    let until = Instant::now() + ANSWER_WITHIN;
-    let mut answer = vec![0; UDP_BYTES_MAX];
+    let deadline = Instant::now() + QUERY_TIMEOUT;
+    let mut response = vec![0; UDP_BYTES_MAX];
     loop {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        socket.set_read_timeout(Some(left))?;
-        let len = socket.recv(&mut answer)?;
-        // A late response to another query may arrive first.
-        if parsed(&answer[..len], id).is_some() {
-            answer.truncate(len);
-            return Ok(answer);
+        socket.set_read_timeout(Some(remaining))?;
+        let len = socket.recv(&mut response)?;
+        // Skip malformed packets and late responses to other queries.
+        if parse_response(&response[..len], id).is_some() {
+            response.truncate(len);
+            return Ok(response);
         }
     }
 }
 
-/// Retries a query whose response is too large for UDP. Over TCP, messages are length-prefixed.
+/// Retries a query whose UDP response was truncated. Over TCP, messages have a length prefix.
 fn over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut socket = TcpStream::connect_timeout(&server, ANSWER_WITHIN)?;
-    socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+    let mut socket = TcpStream::connect_timeout(&server, QUERY_TIMEOUT)?;
+    socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
     let len = u16::try_from(query.len()).map_err(io::Error::other)?;
     socket.write_all(&[&len.to_be_bytes(), query].concat())?;
     let mut len = [0; 2];
     socket.read_exact(&mut len)?;
-    let mut answer = vec![0; u16::from_be_bytes(len).into()];
-    socket.read_exact(&mut answer)?;
-    Ok(answer)
+    let mut response = vec![0; u16::from_be_bytes(len).into()];
+    socket.read_exact(&mut response)?;
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -234,8 +237,8 @@ mod tests {
 
     const NAME: &str = "_etcd-server._tcp.example.test";
 
-    /// The response to `query` with these (priority, weight, port) records.
-    fn answer(query: &[u8], records: &[(u16, u16, u16)], rcode: RCODE) -> Packet<'static> {
+    /// Builds a response to `query`. Each record is a priority, a weight and a port.
+    fn response(query: &[u8], records: &[(u16, u16, u16)], rcode: RCODE) -> Packet<'static> {
         let query = Packet::parse(query).expect("a query");
         assert_eq!(query.questions[0].qname.to_string(), NAME);
         let mut reply = Packet::new_reply(query.id());
@@ -249,12 +252,12 @@ mod tests {
         reply
     }
 
-    /// Queries a nameserver that responds with `reply`. With `is_long`, the records arrive over
-    /// TCP.
-    fn asked(
+    /// Queries a fake nameserver and returns the ports. With `is_truncated`, the records are only
+    /// sent over TCP.
+    fn query_fake_server(
         records: &'static [(u16, u16, u16)],
         rcode: RCODE,
-        is_long: bool,
+        is_truncated: bool,
     ) -> Result<Vec<u16>, String> {
         let tcp = TcpListener::bind("127.0.0.1:0").expect("a port");
         let server = tcp.local_addr().expect("an address");
@@ -262,60 +265,63 @@ mod tests {
         let serving = std::thread::spawn(move || {
             let mut query = [0; 512];
             let (len, from) = udp.recv_from(&mut query).expect("a query");
-            udp.send_to(b"nonsense", from).expect("sent");
-            let first = if is_long { &[][..] } else { records };
-            let mut reply = answer(&query[..len], first, rcode);
-            if is_long {
+            udp.send_to(b"malformed", from).expect("sent");
+            let first = if is_truncated { &[][..] } else { records };
+            let mut reply = response(&query[..len], first, rcode);
+            if is_truncated {
                 reply.set_flags(PacketFlag::TRUNCATION);
             }
             udp.send_to(&reply.build_bytes_vec().expect("a packet"), from).expect("sent");
-            if is_long {
+            if is_truncated {
                 let (mut socket, _) = tcp.accept().expect("a connection");
                 let mut again = vec![0; len + 2];
                 socket.read_exact(&mut again).expect("the query");
-                let reply = answer(&again[2..], records, rcode).build_bytes_vec_compressed();
+                let reply = response(&again[2..], records, rcode).build_bytes_vec_compressed();
                 let reply = reply.expect("a packet");
                 let head = (reply.len() as u16).to_be_bytes();
                 socket.write_all(&[&head[..], &reply].concat()).expect("sent");
             }
         });
-        let found = ask(server, NAME);
-        serving.join().expect("it has answered");
-        let found = found.map_err(|why| why.to_string())?;
+        let found = query_server(server, NAME);
+        serving.join().expect("the server does not panic");
+        let found = found.map_err(|cause| cause.to_string())?;
         assert!(found.iter().all(|target| target.host == "a.example.test"));
         Ok(found.into_iter().map(|target| target.port).collect())
     }
 
     #[test]
-    fn records_come_in_the_order_of_their_priorities() {
+    fn records_are_sorted_by_priority() {
         let records = &[(2, 0, 7), (1, 1, 8), (3, 9, 9)];
-        for is_long in [false, true] {
-            assert_eq!(asked(records, RCODE::NoError, is_long), Ok(vec![8, 7, 9]));
+        for is_truncated in [false, true] {
+            assert_eq!(query_fake_server(records, RCODE::NoError, is_truncated), Ok(vec![8, 7, 9]));
         }
-        assert_eq!(asked(&[], RCODE::NoError, false), Err("no such host".to_owned()));
-        assert_eq!(asked(&[], RCODE::NameError, false), Err("no such host".to_owned()));
-        assert_eq!(asked(&[], RCODE::ServerFailure, false), Err("server misbehaving".to_owned()));
+        assert_eq!(query_fake_server(&[], RCODE::NoError, false), Err("no such host".to_owned()));
+        assert_eq!(query_fake_server(&[], RCODE::NameError, false), Err("no such host".to_owned()));
+        assert_eq!(
+            query_fake_server(&[], RCODE::ServerFailure, false),
+            Err("server misbehaving".to_owned())
+        );
     }
 
     #[test]
-    fn nameservers_are_those_of_the_system() {
+    fn nameservers_are_read_from_resolv_conf() {
         let text = "# nameserver 1.1.1.1\nsearch a b\nnameserver 10.0.0.1 x\nnameserver ::1\nnameserver a\n";
-        let servers = listed(text).iter().map(ToString::to_string).collect::<Vec<_>>();
+        let servers = parse_nameservers(text).iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(servers, ["10.0.0.1:53", "[::1]:53"]);
         assert_eq!(nameserver("127.0.0.1:5300").map(|server| server.port()), Some(5300));
     }
 
     #[test]
     fn domains_of_the_search_list_are_tried() {
-        let names = |name, system| full_names(name, system).join(" ");
+        let names = |name, resolv_conf| full_names(name, resolv_conf).join(" ");
         assert_eq!(names("_a._tcp.b", ""), "_a._tcp.b");
-        let system = "search x.test y.test.\noptions timeout:1 ndots:3\n";
-        assert_eq!(names("_a._tcp.b", system), "_a._tcp.b.x.test _a._tcp.b.y.test _a._tcp.b");
+        let resolv_conf = "search x.test y.test.\noptions timeout:1 ndots:3\n";
+        assert_eq!(names("_a._tcp.b", resolv_conf), "_a._tcp.b.x.test _a._tcp.b.y.test _a._tcp.b");
         assert_eq!(
-            names("_a._tcp.b.c", system),
+            names("_a._tcp.b.c", resolv_conf),
             "_a._tcp.b.c _a._tcp.b.c.x.test _a._tcp.b.c.y.test"
         );
-        assert_eq!(names("_a._tcp.b.", system), "_a._tcp.b");
+        assert_eq!(names("_a._tcp.b.", resolv_conf), "_a._tcp.b");
     }
 
     #[test]

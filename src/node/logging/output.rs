@@ -1,5 +1,5 @@
-//! A log output. A dedicated thread writes its lines, so that no other thread blocks on a stalled
-//! reader, such as a paused terminal or a stuck log driver.
+//! A log output: a bounded queue and the thread that writes it. No other thread blocks if the
+//! destination stalls, such as a paused terminal or a stuck log driver.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -9,74 +9,74 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
-/// Limit on buffered output. Further lines are dropped and counted.
-const WAITING_BYTES_MAX: usize = 1 << 20;
+/// Limit on queued bytes. Further lines are dropped and counted.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// Extra room for errors, because one of them explains why the process exits.
-const ERRORS_BYTES_MAX: usize = 64 << 10;
+/// Extra room for errors, because one of them may explain why the process exits.
+const ERROR_RESERVE_BYTES: usize = 64 << 10;
 
-/// Formats the notice of how many lines were dropped.
+/// Formats the line that reports how many lines were dropped.
 pub type DropNotice = Box<dyn Fn(u64) -> String + Send>;
 
 /// Writes lines to their destination. It may block.
 pub type Writer = Box<dyn FnMut(&[u8]) + Send>;
 
-/// A handle to an output.
+/// Clones share the queue and the thread.
 #[derive(Clone)]
 pub struct Output(Arc<Queue>);
 
 #[derive(Default)]
 struct Queue {
     lines: Mutex<Lines>,
-    /// Notified when lines are added or the queue is drained.
+    /// Notified when the queue becomes non-empty, and after each write.
     changed: Condvar,
 }
 
 #[derive(Default)]
 struct Lines {
-    waiting: Vec<u8>,
-    left_out: u64,
+    queued: Vec<u8>,
+    dropped: u64,
     is_writing: bool,
 }
 
 impl Lines {
     fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.left_out == 0
+        self.queued.is_empty() && self.dropped == 0
     }
 }
 
 impl Output {
-    /// Starts the thread that passes whole lines to `write`.
-    pub fn start(write: Writer, left_out: DropNotice) -> io::Result<Output> {
+    /// Spawns the thread that passes whole lines to `write`.
+    pub fn start(write: Writer, drop_notice: DropNotice) -> io::Result<Output> {
         let output = Output(Arc::default());
         let queue = Arc::clone(&output.0);
         thread::Builder::new()
             .name("log".into())
-            .spawn(move || queue.write_to(write, &left_out))?;
+            .spawn(move || queue.write_to(write, &drop_notice))?;
         Ok(output)
     }
 
-    /// Queues lines without blocking, or counts them as dropped.
+    /// Queues `text`, or drops it if the queue is full. Never blocks on the destination.
     pub fn add(&self, text: &str, is_error: bool) {
         let mut lines = self.0.lock();
-        let bytes_max = WAITING_BYTES_MAX + if is_error { ERRORS_BYTES_MAX } else { 0 };
-        if lines.waiting.len() + text.len() > bytes_max {
-            lines.left_out += 1;
+        let bytes_max = QUEUE_BYTES_MAX + if is_error { ERROR_RESERVE_BYTES } else { 0 };
+        if lines.queued.len() + text.len() > bytes_max {
+            lines.dropped += 1;
             return;
         }
         let was_empty = lines.is_empty();
-        lines.waiting.extend_from_slice(text.as_bytes());
+        lines.queued.extend_from_slice(text.as_bytes());
         drop(lines);
         if was_empty {
             self.0.changed.notify_all();
         }
     }
 
-    /// Waits until all lines are written or the deadline `until` passes.
-    pub fn finish(&self, until: Instant) {
+    /// Waits until all lines are written, or until `deadline`.
+    pub fn finish(&self, deadline: Instant) {
         let mut lines = self.0.lock();
         while !lines.is_empty() || lines.is_writing {
-            let left = until.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return;
             }
@@ -91,18 +91,18 @@ impl Queue {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write_to(&self, mut write: Writer, left_out: &DropNotice) {
+    fn write_to(&self, mut write: Writer, drop_notice: &DropNotice) {
         let mut lines = self.lock();
         loop {
             while lines.is_empty() {
                 lines = self.changed.wait(lines).unwrap_or_else(PoisonError::into_inner);
             }
-            let mut text = mem::take(&mut lines.waiting);
-            let count = mem::take(&mut lines.left_out);
+            let mut text = mem::take(&mut lines.queued);
+            let count = mem::take(&mut lines.dropped);
             lines.is_writing = true;
             drop(lines);
             if count > 0 {
-                text.extend_from_slice(left_out(count).as_bytes());
+                text.extend_from_slice(drop_notice(count).as_bytes());
             }
             write(&text);
             lines = self.lock();
@@ -142,13 +142,13 @@ mod tests {
     #[test]
     fn lines_that_do_not_fit_are_counted() {
         let (reader, writer) = io::pipe().expect("a pipe");
-        let left_out: DropNotice = Box::new(|count| format!("{count} left out\n"));
+        let drop_notice: DropNotice = Box::new(|count| format!("{count} left out\n"));
         let file = File::from(OwnedFd::from(writer));
         let output =
-            Output::start(Box::new(move |text| write(&file, text)), left_out).expect("a thread");
+            Output::start(Box::new(move |text| write(&file, text)), drop_notice).expect("a thread");
         let line = "x".repeat(1023) + "\n";
-        // The thread takes at most one full queue before the pipe fills up.
-        let lines = 3 * WAITING_BYTES_MAX / line.len();
+        // The thread takes at most one full queue before it blocks on the pipe.
+        let lines = 3 * QUEUE_BYTES_MAX / line.len();
         for _ in 0..lines {
             output.add(&line, false);
         }
@@ -165,7 +165,7 @@ mod tests {
                 break;
             }
         }
-        assert!(missing >= lines / 4, "{missing} of {lines} lines were left out");
+        assert!(missing >= lines / 4, "{missing} of {lines} lines were dropped");
         output.finish(Instant::now() + Duration::from_secs(30));
         assert!(output.0.lock().is_empty());
     }
