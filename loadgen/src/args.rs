@@ -399,27 +399,12 @@ fn shown(words: &[String]) -> String {
     out
 }
 
-/// Parses a duration such as 500ms, 10s, 2m or 1h.
+/// Parses a Go duration of at most a year, so that no clock overflows.
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text} is not a duration such as 500ms, 10s, 2m or 1h");
-    let unit_at = text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(wrong)?;
-    let (number, unit) = text.split_at(unit_at);
-    let number: f64 = number.parse().map_err(|_| wrong())?;
-    let unit_s = match unit {
-        "us" => 1e-6,
-        "ms" => 1e-3,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return Err(wrong()),
-    };
-    // At most a year, so that no clock overflows.
-    let seconds = number * unit_s;
-    if (0.0..=31_536_000.0).contains(&seconds) {
-        Ok(Duration::from_secs_f64(seconds))
-    } else {
-        Err(wrong())
-    }
+    let duration = cored_config::go::parse_duration(text).ok();
+    duration
+        .filter(|duration| *duration <= Duration::from_secs(365 * 24 * 3600))
+        .ok_or_else(|| format!("{text} is not a duration such as 500ms, 10s, 2m or 1h"))
 }
 
 #[cfg(test)]
@@ -549,7 +534,7 @@ mod tests {
         assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
-        for wrong in ["", "s", "5", "5x", "-1s", "1e99h", "infs"] {
+        for wrong in ["", "s", "5", "5x", "-1s", "1e99h", "infs", "9000h"] {
             assert!(parse_duration(wrong).is_err(), "{wrong}");
         }
     }
