@@ -128,12 +128,9 @@ impl Client {
         let body = sent_json(self.protocol, name, message).to_string();
         match http.request("POST", &path, body.as_bytes()) {
             Ok(response) => {
-                // Go writes `proto:` with a normal or a non-breaking space, depending on the build.
-                let text = response.text().replace('\u{a0}', " ");
-                let lines: Vec<Value> = text
-                    .lines()
-                    .map(|line| serde_json::from_str(line).unwrap_or_else(|_| json!(line)))
-                    .collect();
+                let text = response.text();
+                let parse = |line| serde_json::from_str(line).unwrap_or_else(|_| json!(line));
+                let lines: Vec<Value> = text.lines().map(parse).map(mask_parse_error).collect();
                 json!({"status": response.status, "messages": lines})
             }
             Err(error) => json!({"broken": error.to_string()}),
@@ -161,6 +158,15 @@ impl Client {
         stream.send(message);
         stream
     }
+}
+
+/// Replaces the message of a JSON parse error, whose wording differs. Its code is still compared.
+fn mask_parse_error(mut response: Value) -> Value {
+    let message = response["message"].as_str().unwrap_or_default();
+    if message.starts_with("proto:") || message.starts_with("invalid JSON request:") {
+        response["message"] = json!("(JSON parse error)");
+    }
+    response
 }
 
 fn http_request(port: u16, path: &str) -> ::http::Request<()> {

@@ -6,8 +6,7 @@ mod chunked;
 mod encoding;
 mod read;
 mod routes;
-mod scan;
-mod token;
+mod split;
 mod write;
 
 #[cfg(test)]
@@ -16,7 +15,7 @@ mod tests;
 use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use cored_api::memory;
 use cored_api::status::{Code, Status};
 use cored_api::stream::{self, Responses};
@@ -36,7 +35,7 @@ use super::clock::Sleep;
 use super::relay::{FirstEvent, Relay, StreamEncoder};
 use super::{Call, ConnectionInfo, Front, Service, deadline, grpc};
 use encoding::Encoding;
-use scan::{Found, Scanner};
+use split::Splitter;
 
 pub(super) use chunked::ChunkedJson;
 pub(super) use routes::table;
@@ -263,10 +262,9 @@ fn encoding_status(failure: write::Failure) -> Status {
 /// Splits a request body into its JSON values.
 struct ValueReader<B> {
     body: B,
-    /// Received bytes not yet returned. The scanner has seen the first `scanned` of them.
+    /// Received bytes not yet returned.
     have: BytesMut,
-    scanned: usize,
-    scanner: Scanner,
+    splitter: Splitter,
     held: RequestShare,
     message_bytes_max: usize,
 }
@@ -279,8 +277,7 @@ where
         ValueReader {
             body,
             have: BytesMut::new(),
-            scanned: 0,
-            scanner: Scanner::default(),
+            splitter: Splitter::default(),
             held: front.partial.of(origin.memory.number()).share(),
             message_bytes_max: front.config.limits.message_bytes_max,
         }
@@ -289,53 +286,26 @@ where
     /// Returns the next value without surrounding whitespace, or `None` at the end.
     async fn next(&mut self) -> Result<Option<BytesMut>, Status> {
         loop {
-            if let Some(value) = self.scan()? {
-                return Ok(Some(value));
+            let value = self.splitter.next(&mut self.have).map_err(invalid)?;
+            if self.have.is_empty() {
+                self.held.release();
             }
-            let bytes_max = JSON_PER_MESSAGE * self.message_bytes_max;
-            if self.have.len() > bytes_max {
+            if value.is_some() {
+                return Ok(value);
+            }
+            if self.have.len() > JSON_PER_MESSAGE * self.message_bytes_max {
+                split::validate_prefix(&self.have).map_err(invalid)?;
                 return Err(too_large(self.have.len(), self.message_bytes_max));
             }
-            if let Some(chunk) = self.chunk().await? {
-                self.held.add(chunk.len())?;
-                self.have.extend_from_slice(&chunk);
-                continue;
-            }
-            if self.scanner.is_number() {
-                self.scanner = Scanner::default();
-                return Ok(Some(self.take_front(self.scanned)));
-            }
-            if self.scanner.is_between() {
-                return Ok(None);
-            }
-            return Err(invalid("unexpected EOF".into()));
-        }
-    }
-
-    fn scan(&mut self) -> Result<Option<BytesMut>, Status> {
-        while let Some(&byte) = self.have.get(self.scanned) {
-            match self.scanner.take(byte).map_err(invalid)? {
-                Found::More => self.scanned += 1,
-                Found::End => return Ok(Some(self.take_front(self.scanned + 1))),
-                Found::EndBefore => return Ok(Some(self.take_front(self.scanned))),
+            match self.chunk().await? {
+                Some(chunk) => {
+                    self.held.add(chunk.len())?;
+                    self.have.extend_from_slice(&chunk);
+                }
+                None if self.have.is_empty() => return Ok(None),
+                None => return Err(invalid("unexpected EOF".into())),
             }
         }
-        if self.scanner.is_between() {
-            // Drop whitespace between values.
-            self.take_front(self.scanned);
-        }
-        Ok(None)
-    }
-
-    fn take_front(&mut self, at: usize) -> BytesMut {
-        let mut value = self.have.split_to(at);
-        self.scanned = 0;
-        if self.have.is_empty() {
-            self.held.release();
-        }
-        let space = value.iter().position(|byte| !byte.is_ascii_whitespace());
-        value.advance(space.unwrap_or(value.len()));
-        value
     }
 
     /// Discards the rest of the body. Otherwise hyper would close the connection after the

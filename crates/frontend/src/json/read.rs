@@ -1,209 +1,248 @@
-//! JSON to protobuf: reads a JSON value by the shape of its message and writes the encoded message. It accepts the
-//! same input as Go's `protojson` with unknown fields ignored, and has the same error texts.
+//! Converts JSON to protobuf, guided by the message's shape. It accepts the same input as Go's
+//! `protojson` with unknown fields ignored.
+//!
+//! `serde_json` parses, and each field is encoded as soon as it is read. No tree is built, so
+//! memory stays within a small multiple of the input size.
 
-use base64::Engine;
+use std::fmt;
+
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine, alphabet};
 use cored_proto::shape::{Field, Kind, Shape};
-use prost::encoding::encode_varint;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use serde_core::Deserialize;
+use serde_core::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+};
+use serde_json::value::RawValue;
 
 use super::encoding::Encoding;
-use super::token::{self, Token, Tokens};
+use super::split::malformed;
 
-/// Nesting depth of messages: prost decodes no more.
+/// Maximum nesting depth of messages, the same as prost's.
 const DEPTH_MAX: usize = 100;
 
-const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
-    .with_decode_allow_trailing_bits(true)
-    .with_decode_padding_mode(DecodePaddingMode::RequireCanonical);
+const PADDED: GeneralPurposeConfig =
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
 const UNPADDED: GeneralPurposeConfig =
-    LENIENT.with_decode_padding_mode(DecodePaddingMode::RequireNone);
+    PADDED.with_decode_padding_mode(DecodePaddingMode::RequireNone);
 
-/// Decoders for the standard and the URL-safe alphabet, each with and without padding.
+/// Indexed by whether the text is URL-safe, then by whether it is unpadded.
 static BASE64: [[GeneralPurpose; 2]; 2] = [
     [
-        GeneralPurpose::new(&base64::alphabet::STANDARD, LENIENT),
-        GeneralPurpose::new(&base64::alphabet::STANDARD, UNPADDED),
+        GeneralPurpose::new(&alphabet::STANDARD, PADDED),
+        GeneralPurpose::new(&alphabet::STANDARD, UNPADDED),
     ],
     [
-        GeneralPurpose::new(&base64::alphabet::URL_SAFE, LENIENT),
-        GeneralPurpose::new(&base64::alphabet::URL_SAFE, UNPADDED),
+        GeneralPurpose::new(&alphabet::URL_SAFE, PADDED),
+        GeneralPurpose::new(&alphabet::URL_SAFE, UNPADDED),
     ],
 ];
 
-/// Encodes a JSON value as a message of this shape. The scanner has checked the syntax of the value.
-///
-/// # Errors
-/// The text for the client.
+/// Encodes one JSON value as a message of this shape. The error is the text for the client.
 pub(super) fn message(
-    value: &[u8],
+    json: &[u8],
     shape: &'static Shape,
     encoding: Encoding,
 ) -> Result<Vec<u8>, String> {
-    let mut tokens = Tokens::new(value)?;
-    let mut out = Vec::with_capacity(value.len());
-    fields(&mut tokens, shape, encoding, 1, &mut out)?;
+    // Validated here because `serde_json` does not check the strings that it skips.
+    let json = std::str::from_utf8(json).map_err(|_| malformed("invalid UTF-8"))?;
+    let mut parser = serde_json::Deserializer::from_str(json);
+    // `DEPTH_MAX` bounds the recursion. It allows 150 levels of JSON, the parser's limit only 128.
+    parser.disable_recursion_limit();
+    let mut out = Vec::with_capacity(json.len());
+    let root = Transcoder { target: Target::Object(shape), encoding, depth: 1, out: &mut out };
+    root.deserialize(&mut parser).map_err(malformed)?;
     Ok(out)
 }
 
-fn fields(
-    tokens: &mut Tokens<'_>,
-    shape: &'static Shape,
+/// Reads one JSON value and appends its encoding to `out`. Yields `false` for a field set to `null`.
+struct Transcoder<'a> {
+    target: Target,
     encoding: Encoding,
+    /// Nesting depth of the message that `out` belongs to.
     depth: usize,
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
-    if depth > DEPTH_MAX {
-        return Err("proto: exceeded max recursion depth".into());
-    }
-    let open = tokens.next();
-    if open.kind != token::Kind::Open {
-        return Err(tokens.unexpected(open));
-    }
-    let (mut seen, mut seen_oneofs) = (0_u32, 0_u32);
-    loop {
-        let name = tokens.next();
-        if name.kind == token::Kind::Close {
-            return Ok(());
-        }
-        let text = name.string()?;
-        let found = shape.fields.iter().position(|field| field.json_name == text);
-        let found = found.or_else(|| shape.fields.iter().position(|field| field.name == text));
-        let Some(at) = found else {
-            tokens.skip();
-            continue;
-        };
-        let field = &shape.fields[at];
-        if seen & (1 << at) != 0 {
-            return Err(tokens.error(name.at, &format!("duplicate field {}", name.raw)));
-        }
-        seen |= 1 << at;
-        if tokens.peek().kind == token::Kind::Null {
-            tokens.next();
-            continue;
-        }
-        if field.repeated {
-            list(tokens, field, encoding, depth, out)?;
-            continue;
-        }
-        if let Some(oneof) = field.oneof {
-            if seen_oneofs & (1 << oneof) != 0 {
-                let of = shape.oneofs[oneof as usize];
-                let text = format!("error parsing {}, oneof {of} is already set", name.raw);
-                return Err(tokens.error(name.at, &text));
-            }
-            seen_oneofs |= 1 << oneof;
-        }
-        one(tokens, field, encoding, depth, out)?;
-    }
+    out: &'a mut Vec<u8>,
 }
 
-fn list(
-    tokens: &mut Tokens<'_>,
-    field: &'static Field,
-    encoding: Encoding,
-    depth: usize,
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
-    let open = tokens.next();
-    if open.kind != token::Kind::OpenList {
-        return Err(tokens.unexpected(open));
-    }
-    while tokens.peek().kind != token::Kind::CloseList {
-        one(tokens, field, encoding, depth, out)?;
-    }
-    tokens.next();
-    Ok(())
+/// What the next JSON value must be.
+#[derive(Clone, Copy)]
+enum Target {
+    /// The fields of a message.
+    Object(&'static Shape),
+    /// `null`, or else an `Array` or a `Value`.
+    Field(&'static Field),
+    /// The items of a repeated field.
+    Array(&'static Field),
+    /// One value of the field's type.
+    Value(&'static Field),
 }
 
-fn one(
-    tokens: &mut Tokens<'_>,
-    field: &'static Field,
-    encoding: Encoding,
-    depth: usize,
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
-    if let Kind::Message(shape) = field.kind {
-        let mut inner = Vec::new();
-        fields(tokens, shape, encoding, depth + 1, &mut inner)?;
-        put_bytes(field.number, &inner, out);
-        return Ok(());
+impl Transcoder<'_> {
+    fn child(&mut self, target: Target) -> Transcoder<'_> {
+        Transcoder { target, out: self.out, ..*self }
     }
-    let token = tokens.next();
-    match scalar(token, field, encoding, out) {
-        Some(result) => result,
-        None => {
-            let (kind, name, raw) = (field.kind.name(), field.json_name, token.raw);
-            let text = format!("invalid value for {kind} field {name}: {raw}");
-            Err(tokens.error(token.at, &text))
-        }
-    }
-}
 
-/// Writes a scalar. `None` if the token has another type.
-fn scalar(
-    token: Token<'_>,
-    field: &Field,
-    encoding: Encoding,
-    out: &mut Vec<u8>,
-) -> Option<Result<(), String>> {
-    // Zero is the default and is left out, except in lists and in a oneof.
-    let keep_zero = field.repeated || field.oneof.is_some();
-    let number = match field.kind {
-        Kind::Bool => match token.kind {
-            token::Kind::Bool(value) => u64::from(value),
-            _ => return None,
-        },
-        Kind::Int64 => token.int64()?.cast_unsigned(),
-        Kind::Uint64 => token.uint64()?,
-        Kind::Uint32 => u64::from(token.uint32()?),
-        Kind::Enum(names) => match token.kind {
-            token::Kind::String => {
-                let text = match token.string() {
-                    Ok(text) => text,
-                    Err(error) => return Some(Err(error)),
-                };
-                match names.values.iter().find(|value| value.0 == text) {
+    /// Appends a scalar, given as valid JSON text. Returns `None` if it does not fit the field.
+    fn scalar(&mut self, field: &Field, json: &str) -> Option<()> {
+        // Zero is the default and is omitted, except in a list or a oneof.
+        let keep_zero = field.repeated || field.oneof.is_some();
+        let string = || json.starts_with('"').then(|| serde_json::from_str::<String>(json).ok())?;
+        let number = match field.kind {
+            Kind::Bool => u64::from(json.parse::<bool>().ok()?),
+            Kind::Int64 => integer::<i64>(json)?.cast_unsigned(),
+            Kind::Uint64 => integer::<u64>(json)?,
+            Kind::Uint32 => integer::<u32>(json)?.into(),
+            Kind::Enum(names) if json.starts_with('"') => {
+                let name = string()?;
+                match names.values.iter().find(|value| value.0 == name) {
                     Some(value) => i64::from(value.1).cast_unsigned(),
                     // Unknown names are ignored, like unknown fields.
-                    None => return Some(Ok(())),
+                    None => return Some(()),
                 }
             }
-            _ => i64::from(token.int32()?).cast_unsigned(),
-        },
-        Kind::String | Kind::Bytes => {
-            if token.kind != token::Kind::String {
-                return None;
+            Kind::Enum(_) => i64::from(integer::<i32>(json)?).cast_unsigned(),
+            Kind::String | Kind::Bytes => {
+                let bytes = match (field.kind, self.encoding) {
+                    (Kind::Bytes, Encoding::Base64) => decode_base64(&string()?)?,
+                    _ => string()?.into_bytes(),
+                };
+                if keep_zero || !bytes.is_empty() {
+                    put_bytes(field, &bytes, self.out);
+                }
+                return Some(());
             }
-            let text = match token.string() {
-                Ok(text) => text,
-                Err(error) => return Some(Err(error)),
-            };
-            let bytes = match (field.kind, encoding) {
-                (Kind::Bytes, Encoding::Base64) => decoded(&text)?,
-                _ => text.into_owned().into_bytes(),
-            };
-            if keep_zero || !bytes.is_empty() {
-                put_bytes(field.number, &bytes, out);
-            }
-            return Some(Ok(()));
+            Kind::Message(_) => return None,
+        };
+        if keep_zero || number != 0 {
+            encode_key(field.number, WireType::Varint, self.out);
+            encode_varint(number, self.out);
         }
-        Kind::Message(_) => return None,
-    };
-    if keep_zero || number != 0 {
-        encode_varint(u64::from(field.number) << 3, out);
-        encode_varint(number, out);
+        Some(())
     }
-    Some(Ok(()))
 }
 
-fn decoded(text: &str) -> Option<Vec<u8>> {
+impl<'de> DeserializeSeed<'de> for Transcoder<'_> {
+    type Value = bool;
+
+    fn deserialize<D: Deserializer<'de>>(mut self, parser: D) -> Result<bool, D::Error> {
+        let field = match self.target {
+            Target::Object(_) | Target::Array(_) => return parser.deserialize_any(self),
+            Target::Field(_) => return parser.deserialize_option(self),
+            Target::Value(field) => field,
+        };
+        if let Kind::Message(shape) = field.kind {
+            if self.depth == DEPTH_MAX {
+                return Err(Error::custom("exceeded max recursion depth"));
+            }
+            let (target, mut inner) = (Target::Object(shape), Vec::new());
+            Transcoder { target, encoding: self.encoding, depth: self.depth + 1, out: &mut inner }
+                .deserialize(parser)?;
+            put_bytes(field, &inner, self.out);
+            return Ok(true);
+        }
+        // Taken as text because the parser would round `9007199254740993.0` to an `f64`.
+        let json = <&RawValue>::deserialize(parser)?.get();
+        self.scalar(field, json).map(|()| true).ok_or_else(|| {
+            let (kind, name) = (field.kind.name(), field.json_name);
+            Error::custom(format_args!("invalid value for {kind} field {name}: {json:.100}"))
+        })
+    }
+}
+
+impl<'de> Visitor<'de> for Transcoder<'_> {
+    type Value = bool;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if matches!(self.target, Target::Array(_)) { "an array" } else { "an object" })
+    }
+
+    fn visit_none<E>(self) -> Result<bool, E> {
+        Ok(false)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(mut self, parser: D) -> Result<bool, D::Error> {
+        let Target::Field(field) = self.target else { unreachable!("only fields are optional") };
+        let target = if field.repeated { Target::Array(field) } else { Target::Value(field) };
+        self.child(target).deserialize(parser)
+    }
+
+    /// The default would escape the whole string into the error, at up to six times its size.
+    fn visit_str<E: Error>(self, _: &str) -> Result<bool, E> {
+        Err(E::invalid_type(Unexpected::Other("string"), &self))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<bool, A::Error> {
+        let Target::Array(field) = self.target else {
+            return Err(Error::invalid_type(Unexpected::Other("array"), &self));
+        };
+        while items.next_element_seed(self.child(Target::Value(field)))?.is_some() {}
+        Ok(true)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<bool, A::Error> {
+        let Target::Object(shape) = self.target else {
+            return Err(Error::invalid_type(Unexpected::Other("object"), &self));
+        };
+        let (mut seen_fields, mut seen_oneofs) = (0_u32, 0_u32);
+        while let Some(name) = entries.next_key::<String>()? {
+            let is_named = |field: &Field| field.json_name == name || field.name == name;
+            let Some(at) = shape.fields.iter().position(is_named) else {
+                entries.next_value::<IgnoredAny>()?;
+                continue;
+            };
+            let field = &shape.fields[at];
+            if !insert(&mut seen_fields, at) {
+                return Err(Error::duplicate_field(field.name));
+            }
+            if entries.next_value_seed(self.child(Target::Field(field)))?
+                && let Some(oneof) = field.oneof
+                && !insert(&mut seen_oneofs, oneof as usize)
+            {
+                let oneof = shape.oneofs[oneof as usize];
+                return Err(Error::custom(format_args!("oneof {oneof} is already set")));
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Adds `index` to a bit set. Returns `false` if it was already present.
+fn insert(set: &mut u32, index: usize) -> bool {
+    let is_new = *set & (1 << index) == 0;
+    *set |= 1 << index;
+    is_new
+}
+
+/// Parses an integer exactly. It may be quoted and use any JSON number notation: `"1.5e1"` is 15.
+fn integer<T: TryFrom<i128>>(json: &str) -> Option<T> {
+    if json.starts_with('"') {
+        let content = serde_json::from_str::<String>(json).ok()?;
+        let number = serde_json::from_str::<&RawValue>(&content).ok()?.get();
+        return (number == content && !number.starts_with('"')).then(|| integer(number))?;
+    }
+    let (mantissa, exponent) = json.split_once(['e', 'E']).unwrap_or((json, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [whole, fraction].concat();
+    let digits = digits.trim_end_matches('0');
+    if matches!(digits, "" | "-") {
+        return T::try_from(0).ok();
+    }
+    // Go rejects larger exponents even if leading zeros make up for them.
+    let exponent = exponent.parse::<i32>().ok().filter(|exponent| *exponent <= 20)?;
+    let zeros = i64::from(exponent) + whole.len() as i64 - digits.len() as i64;
+    let scale = 10_i128.checked_pow(zeros.try_into().ok()?)?;
+    T::try_from(digits.parse::<i128>().ok()?.checked_mul(scale)?).ok()
+}
+
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let url_safe = usize::from(text.contains(['-', '_']));
     let unpadded = usize::from(!text.len().is_multiple_of(4));
     BASE64[url_safe][unpadded].decode(text).ok()
 }
 
-fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    encode_varint(u64::from(number) << 3 | 2, out);
+fn put_bytes(field: &Field, bytes: &[u8], out: &mut Vec<u8>) {
+    encode_key(field.number, WireType::LengthDelimited, out);
     encode_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }

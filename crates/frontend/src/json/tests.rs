@@ -1,4 +1,4 @@
-//! Checks the gateway's JSON against that of etcd 3.7.3.
+//! Checks the gateway's JSON against that of etcd 3.7.3. Only the wording of parse errors differs.
 
 use bytes::BytesMut;
 use cored_proto::shape::{self, Field, Kind, Shape};
@@ -7,24 +7,16 @@ use prost::Message;
 
 use super::encoding::Encoding;
 use super::routes::{ROUTES, table};
-use super::scan::{Found, Scanner};
+use super::split::Splitter;
 use super::{read, write};
 
 fn shape_of(name: &str) -> &'static Shape {
     shape::find(&format!("etcdserverpb.{name}")).expect("a message of the API")
 }
 
-/// Returns the first JSON value in `text`, or the scanner's error.
-fn first_value(text: &[u8]) -> Result<&[u8], String> {
-    let mut scanner = Scanner::default();
-    for (at, &byte) in text.iter().enumerate() {
-        match scanner.take(byte)? {
-            Found::More => {}
-            Found::End => return Ok(text[..=at].trim_ascii_start()),
-            Found::EndBefore => return Ok(text[..at].trim_ascii_start()),
-        }
-    }
-    if scanner.is_number() { Ok(text.trim_ascii()) } else { Err("unexpected EOF".into()) }
+/// Returns the first JSON value in `text`, or the splitter's error.
+fn first_value(text: &[u8]) -> Result<BytesMut, String> {
+    Splitter::default().next(&mut text.into())?.ok_or_else(|| "unexpected EOF".into())
 }
 
 fn decode(name: &str, text: &str) -> Result<Vec<u8>, String> {
@@ -32,7 +24,7 @@ fn decode(name: &str, text: &str) -> Result<Vec<u8>, String> {
 }
 
 fn decode_as(encoding: Encoding, name: &str, text: &str) -> Result<Vec<u8>, String> {
-    read::message(first_value(text.as_bytes())?, shape_of(name), encoding)
+    read::message(&first_value(text.as_bytes())?, shape_of(name), encoding)
 }
 
 fn json(bytes: &[u8], shape: &'static Shape) -> String {
@@ -62,6 +54,10 @@ fn requests_are_read_as_etcd_reads_them() {
         ("PutRequest", r#"{"lease":1.50E1}"#, r#"{"lease":"15"}"#),
         ("PutRequest", r#"{"lease":1200e-2}"#, r#"{"lease":"12"}"#),
         ("PutRequest", r#"{"lease":-0.0}"#, "{}"),
+        ("PutRequest", r#"{"lease":-0.050e2}"#, r#"{"lease":"-5"}"#),
+        ("PutRequest", r#"{"lease":9007199254740993.0}"#, r#"{"lease":"9007199254740993"}"#),
+        ("PutRequest", r#"{"a":1e999,"a":"\ud800","lease":"\u0031"}"#, r#"{"lease":"1"}"#),
+        ("Compare", r#"{"value":null,"version":1}"#, r#"{"version":"1"}"#),
         (
             "PutRequest",
             r#"{"lease":"-9223372036854775808"}"#,
@@ -106,107 +102,84 @@ fn requests_are_read_as_etcd_reads_them() {
 }
 
 #[test]
-fn invalid_requests_get_etcds_error_messages() {
-    for (name, text, expected) in [
+fn invalid_requests_are_rejected_with_a_reason() {
+    for (name, text, reason) in [
         ("PutRequest", "{", "unexpected EOF"),
-        ("PutRequest", "x", "invalid character 'x' looking for beginning of value"),
-        (
-            "PutRequest",
-            r#"{"key":"YQ==",}"#,
-            "invalid character '}' looking for beginning of object key string",
-        ),
-        (
-            "PutRequest",
-            r#"{"key":"YQ==" "a":1}"#,
-            "invalid character '\"' after object key:value pair",
-        ),
-        ("PutRequest", r#"{"key" 1}"#, "invalid character '1' after object key"),
-        ("PutRequest", "[1 2]", "invalid character '2' after array element"),
-        ("PutRequest", r#"{"a":tru}"#, "invalid character '}' in literal true (expecting 'e')"),
-        ("PutRequest", r#"{"a":01}"#, "invalid character '1' after object key:value pair"),
-        (
-            "PutRequest",
-            r#"{"a":1.}"#,
-            "invalid character '}' after decimal point in numeric literal",
-        ),
-        ("PutRequest", r#"{"a":1e}"#, "invalid character '}' in exponent of numeric literal"),
-        ("PutRequest", r#"{"a":"\x"}"#, "invalid character 'x' in string escape code"),
-        ("PutRequest", "{\"a\":\"\n\"}", "invalid character '\\n' in string literal"),
-        (
-            "PutRequest",
-            r#"{"a":"\u00g0"}"#,
-            "invalid character 'g' in \\u hexadecimal character escape",
-        ),
-        ("PutRequest", "[]", "proto: syntax error (line 1:1): unexpected token ["),
-        ("PutRequest", "null", "proto: syntax error (line 1:1): unexpected token null"),
-        ("PutRequest", "\"a\"", "proto: syntax error (line 1:1): unexpected token \"a\""),
-        ("PutRequest", " 12", "proto: syntax error (line 1:1): unexpected token 12"),
-        ("PutRequest", r#"{"key":1}"#, "proto: (line 1:8): invalid value for bytes field key: 1"),
-        (
-            "PutRequest",
-            r#"{"key":"a b"}"#,
-            "proto: (line 1:8): invalid value for bytes field key: \"a b\"",
-        ),
+        ("PutRequest", "x", "expected an object"),
+        ("PutRequest", r#"{"key":"YQ==",}"#, "trailing comma"),
+        ("PutRequest", r#"{"key":"YQ==" "a":1}"#, "expected `,` or `}`"),
+        ("PutRequest", r#"{"key" 1}"#, "expected `:`"),
+        ("PutRequest", "[1 2]", "expected an object"),
+        ("PutRequest", r#"{"a":tru}"#, "expected ident"),
+        ("PutRequest", r#"{"a":01}"#, "invalid number"),
+        ("PutRequest", r#"{"a":1.}"#, "invalid number"),
+        ("PutRequest", r#"{"a":1e}"#, "invalid number"),
+        ("PutRequest", r#"{"a":"\x"}"#, "invalid escape"),
+        ("PutRequest", "{\"a\":\"\n\"}", "control character"),
+        ("PutRequest", r#"{"a":"\u00g0"}"#, "invalid escape"),
+        ("PutRequest", "[]", "expected an object"),
+        ("PutRequest", "null", "expected an object"),
+        ("PutRequest", "\"a\"", "expected an object"),
+        ("PutRequest", " 12", "expected an object"),
+        ("PutRequest", r#"{"key":1}"#, "invalid value for bytes field key: 1 at line 1"),
+        ("PutRequest", r#"{"key":"a b"}"#, "invalid value for bytes field key: \"a b\""),
         ("PutRequest", r#"{"key":"YQ=="#, "unexpected EOF"),
-        (
-            "PutRequest",
-            "{\n \"lease\": 1.5}",
-            "proto: (line 2:11): invalid value for int64 field lease: 1.5",
-        ),
+        ("PutRequest", "{\n \"lease\": 1.5}", "invalid value for int64 field lease: 1.5 at line 2"),
         (
             "PutRequest",
             r#"{"key":"YQ==","lease":99999999999999999999}"#,
-            "proto: (line 1:23): invalid value for int64 field lease: 99999999999999999999",
+            "invalid value for int64 field lease: 99999999999999999999",
         ),
-        (
-            "PutRequest",
-            r#"{"key":"YQ==","prev_kv":"true"}"#,
-            "proto: (line 1:25): invalid value for bool field prevKv: \"true\"",
-        ),
-        (
-            "PutRequest",
-            r#"{"key":"YQ==","key":"Yg=="}"#,
-            "proto: (line 1:15): duplicate field \"key\"",
-        ),
+        ("PutRequest", r#"{"key":"YQ==","prev_kv":"true"}"#, "bool field prevKv: \"true\""),
+        ("PutRequest", r#"{"key":"YQ==","key":"Yg=="}"#, "duplicate field `key`"),
         (
             "PutRequest",
             r#"{"key":"YQ==","value":"Yg==","ke\u0079":"YQ=="}"#,
-            "proto: (line 1:30): duplicate field \"ke\\u0079\"",
+            "duplicate field `key`",
         ),
-        (
-            "RangeRequest",
-            r#"{"key":"YQ==","limit":" 1"}"#,
-            "proto: (line 1:23): invalid value for int64 field limit: \" 1\"",
-        ),
-        (
-            "RangeRequest",
-            r#"{"key":"YQ==","limit":"01"}"#,
-            "proto: (line 1:23): invalid value for int64 field limit: \"01\"",
-        ),
+        ("RangeRequest", r#"{"key":"YQ==","limit":" 1"}"#, "int64 field limit: \" 1\""),
+        ("RangeRequest", r#"{"key":"YQ==","limit":"01"}"#, "int64 field limit: \"01\""),
+        ("RangeRequest", r#"{"limit":"\"1\""}"#, "int64 field limit"),
+        ("RangeRequest", r#"{"limit":[0]}"#, "int64 field limit"),
         (
             "TxnRequest",
             r#"{"compare":[{"key":"YQ==","target":"VALUE","value":"Yg==","version":"1"}]}"#,
-            "proto: (line 1:59): error parsing \"version\", oneof \
-             etcdserverpb.Compare.target_union is already set",
+            "oneof etcdserverpb.Compare.target_union is already set",
         ),
-        (
-            "TxnRequest",
-            r#"{"compare":{"key":"YQ=="}}"#,
-            "proto: syntax error (line 1:12): unexpected token {",
-        ),
-        (
-            "TxnRequest",
-            r#"{"compare":[null]}"#,
-            "proto: syntax error (line 1:13): unexpected token null",
-        ),
-        (
-            "AuthUserAddRequest",
-            r#"{"name":5}"#,
-            "proto: (line 1:9): invalid value for string field name: 5",
-        ),
-        ("AuthUserAddRequest", r#"{"name":"\ud800"}"#, "proto: unexpected EOF"),
+        ("TxnRequest", r#"{"compare":{"key":"YQ=="}}"#, "object, expected an array"),
+        ("TxnRequest", r#"{"compare":"text"}"#, "string, expected an array"),
+        ("TxnRequest", r#"{"compare":[null]}"#, "null, expected an object"),
+        ("AuthUserAddRequest", r#"{"name":5}"#, "invalid value for string field name: 5"),
+        ("AuthUserAddRequest", r#"{"name":"\ud800"}"#, "invalid value for string field name"),
     ] {
-        assert_eq!(decode(name, text), Err(expected.into()), "{text}");
+        let error = decode(name, text).expect_err(text);
+        assert!(error.contains(reason), "{text}: {error}");
+    }
+}
+
+#[test]
+fn values_are_split_regardless_of_chunk_boundaries() {
+    let first = r#"{"a\\":"}\"\u00ee","b":[-1.5e+3,2E-1,true,false,null,{}]}"#;
+    let second = format!("{{\"a\":[{}0]}}", "-1.0e-1,".repeat(1_000));
+    let body = format!(" {first}\r\n{second}{first}\t");
+    for chunk_bytes in 1..100 {
+        let (mut splitter, mut buffer, mut values) = (Splitter::default(), BytesMut::new(), vec![]);
+        for chunk in body.as_bytes().chunks(chunk_bytes) {
+            buffer.extend_from_slice(chunk);
+            while let Some(value) = splitter.next(&mut buffer).expect("valid") {
+                values.push(value);
+            }
+        }
+        assert_eq!(values, [first, &second, first]);
+        assert!(buffer.is_empty());
+    }
+}
+
+#[test]
+fn a_syntax_error_is_reported_before_the_value_is_complete() {
+    for text in ["{not json\n", "{\"key\":\"YQ==}\n", "{\"a\":[1}", "{\"a\":-\n"] {
+        let error = first_value(text.as_bytes()).expect_err(text);
+        assert!(error.starts_with("invalid JSON request: "), "{text}: {error}");
     }
 }
 
@@ -214,19 +187,20 @@ fn invalid_requests_get_etcds_error_messages() {
 fn invalid_utf8_and_excessive_nesting_are_rejected() {
     let name = b"{\"name\":\"\xff\"}";
     let (value, shape) = (first_value(name).expect("a value"), shape_of("AuthUserAddRequest"));
-    let error = read::message(value, shape, Encoding::Base64);
+    let error = read::message(&value, shape, Encoding::Base64);
     assert!(error.expect_err("rejected").contains("invalid UTF-8"));
     let nested = |depth: usize| {
         let open = "{\"success\":[{\"request_txn\":".repeat(depth);
         format!("{open}{{}}{}", "}]}".repeat(depth))
     };
-    assert!(decode("TxnRequest", &nested(40)).is_ok());
+    assert!(decode("TxnRequest", &nested(49)).is_ok());
+    assert!(decode("TxnRequest", &nested(50)).is_err());
     let error = decode("TxnRequest", &nested(1000));
-    assert_eq!(error, Err("proto: exceeded max recursion depth".into()));
+    assert!(error.expect_err("rejected").contains("exceeded max recursion depth"));
     let unknown = |depth: usize| format!("{{\"a\":{}1{}}}", "[".repeat(depth), "]".repeat(depth));
     assert_eq!(decode("PutRequest", &unknown(9_999)), Ok(Vec::new()));
     let error = decode("PutRequest", &unknown(10_000));
-    assert_eq!(error, Err("invalid character '[' exceeded max depth".into()));
+    assert_eq!(error, Err("invalid JSON request: exceeded max depth".into()));
 }
 
 #[test]
@@ -421,7 +395,7 @@ fn corrupt_json_never_causes_a_panic() {
             }
         }
         if let Ok(value) = first_value(&bytes)
-            && let Ok(message) = read::message(value, shape_of("TxnRequest"), Encoding::Base64)
+            && let Ok(message) = read::message(&value, shape_of("TxnRequest"), Encoding::Base64)
         {
             json(&message, shape_of("TxnRequest"));
         }
