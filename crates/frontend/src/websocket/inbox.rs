@@ -1,4 +1,5 @@
-//! The receiving side of a WebSocket: reads frames from the socket, and is the body of the request for the gateway.
+//! The receiving side of a WebSocket. It reads frames from the socket and presents their data to
+//! the gateway as a request body.
 
 use std::cell::RefCell;
 use std::io;
@@ -8,14 +9,16 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame};
+use tungstenite::protocol::frame::coding::{CloseCode, Control};
 
-use super::frames::{Control, Decoder, Reason};
+use super::frames::Decoder;
 use crate::socket::{Owner, Socket};
 
-/// Nothing is received while this much data waits for the gateway.
+/// Reading pauses while this much decoded data is waiting for the gateway.
 const WAITING_BYTES_MAX: usize = 64 << 10;
 
-/// The frames of a client. Clones share them: one is the body of the request. The task of the connection polls both.
+/// A client's incoming frames. One clone is the request body and another listens for control
+/// frames. The connection's task polls both.
 pub(super) struct Inbox<O>(Rc<RefCell<State<O>>>);
 
 impl<O> Clone for Inbox<O> {
@@ -27,44 +30,44 @@ impl<O> Clone for Inbox<O> {
 struct State<O> {
     socket: Socket<O>,
     decoder: Decoder,
-    /// Received bytes that are not decoded.
-    have: BytesMut,
-    /// Decoded data that the gateway has not read.
+    /// Received bytes not yet decoded.
+    input: BytesMut,
+    /// Decoded data that the gateway has not read yet.
     payload: BytesMut,
-    /// The payload of the last ping, until it is answered.
+    /// The payload of the latest ping, until its pong is sent.
     ping: Option<Bytes>,
-    /// Something was received since the last call of [`Inbox::was_heard`].
-    heard: bool,
-    /// The client sends nothing more, or nothing that makes sense.
-    end: Option<Reason>,
+    /// Whether anything arrived since the last call to [`Inbox::take_activity`].
+    is_active: bool,
+    /// Set once the client has closed the connection or violated the protocol.
+    close_code: Option<CloseCode>,
 }
 
 impl<O: Owner> Inbox<O> {
-    /// `early` was received together with the request.
+    /// `early` holds the bytes that arrived along with the upgrade request.
     pub(super) fn new(socket: Socket<O>, early: &[u8]) -> Inbox<O> {
         Inbox(Rc::new(RefCell::new(State {
             socket,
             decoder: Decoder::default(),
-            have: early.into(),
+            input: early.into(),
             payload: BytesMut::new(),
             ping: None,
-            heard: false,
-            end: None,
+            is_active: false,
+            close_code: None,
         })))
     }
 
     /// Receives frames until the client closes the connection or violates the protocol.
-    pub(super) async fn listen(&self) -> io::Result<Reason> {
+    pub(super) async fn listen(&self) -> io::Result<CloseCode> {
         std::future::poll_fn(|cx| {
             let state = &mut *self.0.borrow_mut();
             loop {
-                if let Some(reason) = state.end {
-                    return Poll::Ready(Ok(reason));
+                if let Some(code) = state.close_code {
+                    return Poll::Ready(Ok(code));
                 }
                 let waiting = state.payload.len();
                 let received = state.poll_receive(cx)?;
                 if state.payload.len() > waiting {
-                    // The gateway was polled before.
+                    // The gateway has already been polled, so it needs another poll to see the data.
                     cx.waker().wake_by_ref();
                 }
                 if received.is_pending() {
@@ -75,52 +78,52 @@ impl<O: Owner> Inbox<O> {
         .await
     }
 
-    /// Why the client sends nothing more; `None` if it may still send.
-    pub(super) fn end(&self) -> Option<Reason> {
-        self.0.borrow().end
+    /// The code to close the connection with, or `None` if the client may still send.
+    pub(super) fn close_code(&self) -> Option<CloseCode> {
+        self.0.borrow().close_code
     }
 
-    /// Takes the payload of the last ping that was not answered.
+    /// Takes the payload of the latest ping that still needs a pong.
     pub(super) fn take_ping(&self) -> Option<Bytes> {
         self.0.borrow_mut().ping.take()
     }
 
-    /// Whether something was received since the last call.
-    pub(super) fn was_heard(&self) -> bool {
-        std::mem::take(&mut self.0.borrow_mut().heard)
+    /// Whether anything arrived since the last call.
+    pub(super) fn take_activity(&self) -> bool {
+        std::mem::take(&mut self.0.borrow_mut().is_active)
     }
 }
 
 impl<O: Owner> State<O> {
-    /// Decodes what was received, and receives more if that was nothing.
+    /// Decodes buffered input, or reads from the socket if there is nothing to decode.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.payload.len() >= WAITING_BYTES_MAX {
             return Poll::Pending;
         }
-        if self.have.is_empty() || !self.decode() {
-            if !ready!(self.socket.poll_receive(cx, &mut self.have))? {
-                self.end = Some(Reason::Normal);
+        if self.input.is_empty() || !self.decode() {
+            if !ready!(self.socket.poll_receive(cx, &mut self.input))? {
+                self.close_code = Some(CloseCode::Normal);
                 return Poll::Ready(Ok(()));
             }
-            self.heard = true;
+            self.is_active = true;
             self.decode();
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Returns whether anything was complete enough to be decoded.
+    /// Returns whether it made progress.
     fn decode(&mut self) -> bool {
-        let before = self.have.len();
-        while self.end.is_none() {
-            match self.decoder.decode(&mut self.have, &mut self.payload) {
+        let before = self.input.len();
+        while self.close_code.is_none() {
+            match self.decoder.decode(&mut self.input, &mut self.payload) {
                 Ok(None) => break,
-                Ok(Some(Control::Close)) => self.end = Some(Reason::Normal),
-                Ok(Some(Control::Ping(payload))) => self.ping = Some(payload),
-                Ok(Some(Control::Pong)) => {}
-                Err(_) => self.end = Some(Reason::Protocol),
+                Ok(Some((Control::Close, _))) => self.close_code = Some(CloseCode::Normal),
+                Ok(Some((Control::Ping, payload))) => self.ping = Some(payload),
+                Ok(Some(_)) => {}
+                Err(_) => self.close_code = Some(CloseCode::Protocol),
             }
         }
-        self.have.len() < before || self.end.is_some()
+        self.input.len() < before || self.close_code.is_some()
     }
 }
 
@@ -138,7 +141,7 @@ impl<O: Owner> HttpBody for Inbox<O> {
                 let data = std::mem::take(&mut state.payload).freeze();
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
-            if state.end.is_some() {
+            if state.close_code.is_some() {
                 return Poll::Ready(None);
             }
             ready!(state.poll_receive(cx))?;

@@ -1,6 +1,7 @@
-//! WebSocket for browsers, which cannot read a streaming answer while they send a request. A connection stands for one
-//! POST request to the JSON gateway: each message of the client is a piece of its body, and each line of the answer is a
-//! message. etcd does the same, with `grpc-websocket-proxy`.
+//! WebSocket for browsers, which cannot read a streaming response while they send a request. A
+//! connection represents one POST request to the JSON gateway: each client message is a chunk of
+//! the request body, and each line of the response is a message. etcd does the same with
+//! `grpc-websocket-proxy`.
 //!
 //! ```text
 //! GET /v3/watch                           POST /v3/watch
@@ -32,35 +33,36 @@ use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode, Version};
 use http_body::Body as _;
 use sha1::{Digest as _, Sha1};
+use tungstenite::protocol::frame::coding::{CloseCode, Control};
 
 use super::body::{Body, with_reservation};
 use super::shutdown::{Stage, Ticket};
 use super::socket::Socket;
 use super::{ConnectionInfo, Front, Service, endpoints, json};
-use frames::{Encoder, Reason};
+use frames::Encoder;
 use inbox::Inbox;
 
-/// Answers are sent in pieces of about this size. The next one waits until the client has received the last.
-const PIECE_BYTES: usize = 64 << 10;
+/// Responses are sent in chunks of about this size, each after the socket has accepted the last.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// Time for the client to answer the end of the connection.
+/// How long to wait for the client's close frame after sending ours.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Browsers let every page open a WebSocket to every host, and read what it sends.
-const FOREIGN: Status =
-    Status::fixed(Code::PermissionDenied, "pages of other sites must not open a WebSocket");
+/// Browsers do not apply the same-origin policy to WebSockets, so the server must.
+const CROSS_SITE: Status =
+    Status::fixed(Code::PermissionDenied, "cross-site requests must not open a WebSocket");
 
-/// A connection that becomes a WebSocket after the answer to this request.
+/// An accepted upgrade request. The connection becomes a WebSocket once the response is sent.
 pub(super) struct Upgrade {
-    /// The path of the gateway, below `/v3/`.
+    /// The gateway path below `/v3/`.
     path: String,
     parts: Parts,
 }
 
-/// Where [`accept`] leaves the request for the task of the connection.
+/// Passes the request from [`accept`] to the connection's task.
 pub(super) type Slot = Cell<Option<Box<Upgrade>>>;
 
-/// Whether the client wants a WebSocket.
+/// Whether the request asks for an upgrade to WebSocket.
 pub(super) fn is_wanted(parts: &Parts) -> bool {
     has_token(&parts.headers, &CONNECTION, "upgrade")
         && has_token(&parts.headers, &UPGRADE, "websocket")
@@ -71,7 +73,7 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     values.flat_map(|value| value.split(',')).any(|part| part.trim().eq_ignore_ascii_case(token))
 }
 
-/// Answers the request for a WebSocket.
+/// Validates an upgrade request and returns the handshake response.
 pub(super) fn accept<C>(
     front: &Front<C>,
     origin: &ConnectionInfo,
@@ -82,7 +84,7 @@ pub(super) fn accept<C>(
         return json::failed(&json::NOT_FOUND);
     }
     if front.config.access.is_cross_site(&parts) {
-        return json::failed(&FOREIGN);
+        return json::failed(&CROSS_SITE);
     }
     let key = parts.headers.get(SEC_WEBSOCKET_KEY).map_or(&b""[..], HeaderValue::as_bytes);
     let is_key = BASE64_STANDARD.decode(key).is_ok_and(|key| key.len() == 16);
@@ -98,7 +100,7 @@ pub(super) fn accept<C>(
     let headers = response.headers_mut();
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    headers.insert(SEC_WEBSOCKET_ACCEPT, answer_to(key));
+    headers.insert(SEC_WEBSOCKET_ACCEPT, accept_key(key));
     if let Some(token) = token(&parts.headers) {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
         parts.headers.insert(AUTHORIZATION, token);
@@ -108,20 +110,21 @@ pub(super) fn accept<C>(
     response
 }
 
-/// The proof that this server knows WebSocket (RFC 6455, 4.2.2).
-fn answer_to(key: &[u8]) -> HeaderValue {
+/// Computes `Sec-WebSocket-Accept` (RFC 6455, section 4.2.2).
+fn accept_key(key: &[u8]) -> HeaderValue {
     let hash = Sha1::new().chain_update(key).chain_update("258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
     HeaderValue::try_from(BASE64_STANDARD.encode(hash.finalize())).expect("ASCII")
 }
 
-/// The token that a browser sends as a protocol, because its pages cannot set other headers.
+/// Extracts the auth token. Browsers send it as a subprotocol, since scripts cannot set headers.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
     let (_, token) = protocols.split_once("Bearer,")?;
     HeaderValue::try_from(format!("Bearer {}", token.trim())).ok()
 }
 
-/// Serves a connection after the answer of [`accept`] was written. `early` was received together with the request.
+/// Serves a connection once the response from [`accept`] is written. `early` holds the bytes that
+/// arrived along with the upgrade request.
 pub(super) async fn serve<C: Service>(
     front: &Rc<Front<C>>,
     origin: &ConnectionInfo,
@@ -131,50 +134,50 @@ pub(super) async fn serve<C: Service>(
     ticket: &mut Ticket,
 ) -> io::Result<()> {
     let inbox = Inbox::new(socket.clone(), &early);
-    let talk = async {
+    let session = async {
         let Upgrade { path, parts } = upgrade;
         let request = inbox.clone();
-        let answers = async {
+        let respond = async {
             let response = json::respond(front, origin, &path, parts, request).await;
             send(&socket, with_reservation(response, &origin.memory).await.into_body()).await?;
-            Ok(inbox.end().unwrap_or(Reason::Normal))
+            Ok(inbox.close_code().unwrap_or(CloseCode::Normal))
         };
-        let reason = or(or(answers, inbox.listen()), watch(front, &inbox, &socket)).await?;
-        socket.push(|out| frames::close(reason, out));
-        let answered = async { inbox.listen().await.map(drop) };
-        let late = async {
+        let code = or(or(respond, inbox.listen()), keep_alive(front, &inbox, &socket)).await?;
+        socket.push(|out| frames::close(code, out));
+        let closed = async { inbox.listen().await.map(drop) };
+        let timeout = async {
             front.clock.sleep(CLOSE_TIMEOUT).await;
             Ok(())
         };
-        or(answered, late).await?;
+        or(closed, timeout).await?;
         let mut socket = socket.clone();
         poll_fn(|cx| hyper::rt::Write::poll_shutdown(Pin::new(&mut socket), cx)).await
     };
-    let mut talk = pin!(talk);
+    let mut session = pin!(session);
     poll_fn(|cx| {
         if ticket.stage(cx) == Stage::Closing {
             return Poll::Ready(Ok(()));
         }
         socket.reset_read_budget();
-        let polled = talk.as_mut().poll(cx);
-        // A client that does not read gets no further answers to its pings.
+        let polled = session.as_mut().poll(cx);
+        // A client that does not read gets no further pongs, which bounds the send buffer.
         while socket.poll_send(cx)?.is_ready()
             && let Some(ping) = inbox.take_ping()
         {
-            socket.push(|out| frames::pong(&ping, out));
+            socket.push(|out| frames::control(Control::Pong, &ping, out));
         }
         polled
     })
     .await
 }
 
-/// Sends an answer, and waits while the client does not read.
+/// Sends a response body, with backpressure from the client.
 async fn send<C>(socket: &Socket<Front<C>>, mut body: Body) -> io::Result<()> {
     let mut encoder = Encoder::default();
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         let Ok(mut data) = frame.map_err(io::Error::other)?.into_data() else { continue };
         while data.has_remaining() {
-            let part = &data.chunk()[..data.chunk().len().min(PIECE_BYTES)];
+            let part = &data.chunk()[..data.chunk().len().min(CHUNK_BYTES)];
             let is_end = part.len() == data.remaining() && body.is_end_stream();
             socket.push(|out| encoder.encode(part, is_end, out));
             data.advance(part.len());
@@ -185,12 +188,12 @@ async fn send<C>(socket: &Socket<Front<C>>, mut body: Body) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends a ping whenever the client was silent for some time. Fails when it does not answer.
-async fn watch<C>(
+/// Pings the client whenever it has been idle for an interval. Fails if it does not respond in time.
+async fn keep_alive<C>(
     front: &Front<C>,
     inbox: &Inbox<Front<C>>,
     socket: &Socket<Front<C>>,
-) -> io::Result<Reason> {
+) -> io::Result<CloseCode> {
     let (interval, timeout) =
         (front.config.limits.keepalive_interval, front.config.limits.keepalive_timeout);
     if interval.is_zero() {
@@ -198,12 +201,12 @@ async fn watch<C>(
     }
     loop {
         front.clock.sleep(interval).await;
-        if inbox.was_heard() {
+        if inbox.take_activity() {
             continue;
         }
-        socket.push(frames::ping);
+        socket.push(|out| frames::control(Control::Ping, b"", out));
         front.clock.sleep(timeout).await;
-        if !inbox.was_heard() {
+        if !inbox.take_activity() {
             return Err(io::ErrorKind::TimedOut.into());
         }
     }
