@@ -56,7 +56,7 @@ pub(super) fn message(
     Ok(out)
 }
 
-/// Reads one JSON value and appends its encoding to `out`. Yields `false` for a field set to `null`.
+/// Reads one JSON value and appends its encoding to `out`. Yields `false` for a `null` field.
 struct Transcoder<'a> {
     target: Target,
     encoding: Encoding,

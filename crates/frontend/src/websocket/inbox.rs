@@ -67,7 +67,7 @@ impl<O: Owner> Inbox<O> {
                 let waiting = state.payload.len();
                 let received = state.poll_receive(cx)?;
                 if state.payload.len() > waiting {
-                    // The gateway has already been polled, so it needs another poll to see the data.
+                    // The gateway was already polled, so it needs another poll to see the data.
                     cx.waker().wake_by_ref();
                 }
                 if received.is_pending() {

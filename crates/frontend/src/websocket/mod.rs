@@ -188,7 +188,7 @@ async fn send<C>(socket: &Socket<Front<C>>, mut body: Body) -> io::Result<()> {
     Ok(())
 }
 
-/// Pings the client whenever it has been idle for an interval. Fails if it does not respond in time.
+/// Pings the client whenever it has been idle for an interval. Fails if it does not respond.
 async fn keep_alive<C>(
     front: &Front<C>,
     inbox: &Inbox<Front<C>>,
