@@ -64,7 +64,7 @@ fn reads(c: &mut Criterion) {
         next = (next + 7_919) % KEYS;
         key(next)
     };
-    group.bench_function("newest", |b| {
+    group.bench_function("latest", |b| {
         b.iter(|| {
             let version = base.latest(&next_key()).expect("intact");
             black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
@@ -76,7 +76,7 @@ fn reads(c: &mut Criterion) {
             black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
         });
     });
-    group.bench_function("newest_absent", |b| {
+    group.bench_function("latest_absent", |b| {
         b.iter(|| {
             let mut key = next_key();
             key[7] ^= 1;

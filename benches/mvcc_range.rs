@@ -63,7 +63,7 @@ fn reads(c: &mut Criterion) {
     group.bench_function("scan_1000", |b| {
         b.iter(|| black_box(scan(&store, &next_key(), visible, 1_000)));
     });
-    group.bench_function("count_newest", |b| {
+    group.bench_function("count_latest", |b| {
         b.iter(|| {
             let range = KeyRange { start: next_key().to_vec(), end: None };
             black_box(store.count(&range, Some(latest)))

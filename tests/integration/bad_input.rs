@@ -166,9 +166,9 @@ fn invalid_requests_are_rejected() {
     };
     let unsupported = call(&|r| r.content_type = "application/grpcx");
     assert_eq!(unsupported.http_status, 415, "{unsupported:?}");
-    for good_type in ["application/grpc", "application/grpc+proto"] {
-        let reply = call(&|r| r.content_type = good_type);
-        assert_eq!((reply.code, reply.http_status), (0, 200), "{good_type}: {reply:?}");
+    for valid_type in ["application/grpc", "application/grpc+proto"] {
+        let reply = call(&|r| r.content_type = valid_type);
+        assert_eq!((reply.code, reply.http_status), (0, 200), "{valid_type}: {reply:?}");
     }
     let get = call(&|r| r.method = "GET");
     assert!(get.http_status == 405 && get.code != 0, "{get:?}");
