@@ -1,5 +1,5 @@
 //! Checks the rules that Cargo cannot enforce: the order of modules within `store` and `engine`, no
-//! I/O in those crates, no unfinished code, valid links, and the size of files and functions.
+//! I/O in those crates, no unfinished code, standard terms, valid links, and size limits.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -69,6 +69,40 @@ const EXECUTORS: &[(&str, &[&str])] = &[
             "crates/api/src/upstream.rs",
         ],
     ),
+];
+
+/// Words that hide the technical term, each with that term. `*` matches any suffix.
+const VAGUE_WORDS: &[(&str, &str)] = &[
+    ("answer*", "response, reply, respond"),
+    ("unanswered", "pending"),
+    ("refus*", "reject"),
+    ("newest", "latest"),
+    ("damag*", "corrupt"),
+    ("undamaged", "intact"),
+    ("for good", "permanently"),
+    ("stand still", "stall"),
+    ("stands still", "stalls"),
+    ("stood still", "stalled"),
+    ("at once", "immediately, concurrently, atomically"),
+];
+
+/// Established terms that contain one of those words: from sockets, HTTP/2 and DNS.
+const ESTABLISHED_TERMS: &[&str] = &[
+    "connection refused",
+    "connection was refused",
+    "refused connection",
+    "refused stream",
+    "answer section",
+];
+
+/// Names that others depend on: JSON keys, an alert, and a field of `simple_dns`.
+const FIXED_NAMES: &[&str] = &[
+    "\"answer_bytes\"",
+    "\"refusals\"",
+    "\"refused\"",
+    "\"unanswered\"",
+    "CoredDataDamaged",
+    ".answers.",
 ];
 
 fn root() -> &'static Path {
@@ -364,6 +398,39 @@ fn no_unfinished_code() {
         }
     }
     fail_if_any(&wrong);
+}
+
+#[test]
+fn code_and_documents_use_the_technical_terms() {
+    let mut wrong = Vec::new();
+    let all = files("rs").into_iter().chain(files("md"));
+    for (path, text) in all.filter(|(path, _)| path != file!()) {
+        for (number, line) in text.lines().enumerate() {
+            let remove = |text: String, allowed: &&str| text.replace(allowed, " ");
+            let line = FIXED_NAMES.iter().fold(line.to_owned(), remove);
+            let words = ESTABLISHED_TERMS.iter().fold(words(&line), remove);
+            for (vague, term) in VAGUE_WORDS {
+                let pattern = format!(" {vague} ");
+                if words.contains(pattern.trim_end_matches("* ")) {
+                    wrong.push(format!("{path}:{}: `{vague}`; write: {term}", number + 1));
+                }
+            }
+        }
+    }
+    fail_if_any(&wrong);
+}
+
+/// The line's words in lower case, with a space on both sides of each. Splits identifiers too.
+fn words(line: &str) -> String {
+    let (mut words, mut previous) = (String::from(" "), ' ');
+    for c in line.chars() {
+        if previous.is_lowercase() && c.is_uppercase() {
+            words.push(' ');
+        }
+        words.push(if c.is_alphabetic() { c.to_ascii_lowercase() } else { ' ' });
+        previous = c;
+    }
+    words + " "
 }
 
 #[test]
