@@ -4,10 +4,11 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::mem;
-use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
+
+use rustix::event::{PollFd, PollFlags, poll};
 
 /// Limit on queued bytes. Further lines are dropped and counted.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
@@ -121,10 +122,7 @@ pub fn write(mut file: &File, mut text: &[u8]) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             // Another process that shares this pipe or terminal can make it non-blocking.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let mut poll_fd =
-                    libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
-                // SAFETY: the structure is valid during the call.
-                unsafe { libc::poll(&raw mut poll_fd, 1, -1) };
+                let _ = poll(&mut [PollFd::new(file, PollFlags::OUT)], None);
             }
             Err(_) => return,
         }
