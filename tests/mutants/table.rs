@@ -40,7 +40,7 @@ pub const MUTANTS: &[Mutant] = &[
         file: "crates/engine/src/engine/dispatch/commits.rs",
         replace: "WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),",
         with: "WaitAction::Reply(origin, reply) => {
-                    let reply = reply.map(|a| Reply { revision: watermark, ..a });
+                    let reply = reply.map(|a| crate::request::Reply { revision: watermark, ..a });
                     self.core.respond(origin, reply, fx);
                 }",
     },
