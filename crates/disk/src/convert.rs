@@ -1,4 +1,4 @@
-//! Converts an etcd data directory in place, at startup. [`source`] decides whether that is safe.
+//! Converts an etcd data directory in place, at startup. `source` decides whether that is safe.
 //!
 //! ```text
 //! prepare   restore snap/db into member/converting/; link it as snap/etcd-original/db

@@ -118,7 +118,7 @@ pub struct DataDirectory {
 impl DataDirectory {
     /// Opens the data directory, creating it (mode 0700) if needed. Call after
     /// [`convert`](super::convert::convert). A new directory gets `--lanes` lanes; for a single
-    /// member the default is one per core, up to [`LANES_DEFAULT_MAX`].
+    /// member the default is one per core, up to `LANES_DEFAULT_MAX`.
     pub fn open<E: From<Error>>(
         config: &Config,
         bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,

@@ -1,5 +1,5 @@
 //! Reads cored backups. A backup is a checkpoint in the stream format that members send to each
-//! other; see [`checkpoint`] and [`mvcc`](cored_store::mvcc).
+//! other; see [`cored_engine::checkpoint_format`] and [`mvcc`](cored_store::mvcc).
 
 use std::collections::BTreeMap;
 

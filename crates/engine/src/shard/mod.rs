@@ -1,7 +1,7 @@
 //! A shard: one lane's keys on this member, with their leases and watchers.
 //!
 //! It evaluates requests against the latest versions (`evaluate`), applies redo records (`apply`)
-//! and serves reads (`reads`). The [engine](crate::engine) drives it, and handles revisions,
+//! and serves reads (`reads`). The [engine](crate::Engine) drives it, and handles revisions,
 //! commits and cross-shard operations.
 
 mod apply;
