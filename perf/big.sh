@@ -76,7 +76,7 @@ revision() { # server
 }
 
 checkpoints() { # directory: the number of checkpoints made so far
-  grep -c 'made a checkpoint' "$DIR/cored-$1.log" || true
+  grep -c 'created a checkpoint' "$DIR/cored-$1.log" || true
 }
 
 # Runs a command and prints how many seconds it took.

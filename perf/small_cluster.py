@@ -53,7 +53,7 @@ class SmallCluster(Cluster):
                 max(disk_mib(f"cored-{at}.data") for at in range(MEMBERS)))
 
     def checkpoints(self):
-        return sum(open(f"cored-{at}.log").read().count("made a checkpoint") for at in range(MEMBERS))
+        return sum(open(f"cored-{at}.log").read().count("created a checkpoint") for at in range(MEMBERS))
 
     def kill(self):
         super().kill()

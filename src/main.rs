@@ -62,7 +62,7 @@ fn run() -> ExitCode {
                 Err(failure) => {
                     let code = failure.code();
                     if !is_human_readable {
-                        tracing::error!(error = %failure, exit_code = code, "the member has to stop");
+                        tracing::error!(error = %failure, exit_code = code, "exiting after a fatal error");
                     }
                     if silent || is_human_readable {
                         print_stderr(&format!("cored: {failure}\n"));

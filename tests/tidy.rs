@@ -25,7 +25,8 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
     (
         "crates/store/src/",
         "crate::",
-        // `fields`, `variants` and `written_as` are `redo`'s macros, which Rust exports at the root.
+        // `fields`, `variants` and `written_as` are `redo`'s macros, which Rust exports at the
+        // root.
         "types limits sizes format_version fields variants written_as redo cluster auth lease mvcc \
          txn watch message_fields",
     ),

@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(seen, expected.map(|(tag, second, count)| (tag.to_owned(), second, count)));
     }
 
-    /// The standard alphabet with padding. Written here to save a dependency.
+    /// Decodes the standard alphabet with padding.
     fn base64_decode(text: &str) -> Vec<u8> {
         let sextet = |byte: u8| match byte {
             b'A'..=b'Z' => byte - b'A',

@@ -1,4 +1,5 @@
-//! `coredctl`. It is in this package so that `cargo install` and `cargo build` produce both binaries.
+//! `coredctl`. It is in this package so that `cargo install` and `cargo build` produce both
+//! binaries.
 
 fn main() -> std::process::ExitCode {
     cored_ctl::main()

@@ -16,16 +16,16 @@ pub enum Error {
     #[error("the copy of the source: {0}")]
     Io(#[from] io::Error),
     /// The source's snapshot is corrupt or not in etcd's format.
-    #[error("the snapshot of the source: {0}")]
+    #[error("the source's snapshot: {0}")]
     Snapshot(#[from] etcd::Error),
     /// The snapshot of a cored source is corrupt.
-    #[error("the snapshot of the source: {0}")]
+    #[error("the source's snapshot: {0}")]
     OwnSnapshot(#[from] native::Error),
     #[error(transparent)]
     Disk(#[from] cored_disk::Error),
     #[error(
-        "the source has compacted revisions that are missing here. Stop all members of this cluster, remove their data \
-         directories, and start them again"
+        "the source has compacted revisions that are missing here. Stop all members of this \
+         cluster, remove their data directories, and start them again"
     )]
     Compacted,
     /// The source sent unexpected revisions.

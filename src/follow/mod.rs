@@ -9,8 +9,8 @@
 //! take over  fence the source ─▶ import its last revision ─▶ compare hashes ─▶ serve
 //! ```
 //!
-//! All of this runs on one dedicated thread, using [`cored_net::client`]. The thread has no access to
-//! the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
+//! All of this runs on one dedicated thread, using [`cored_net::client`]. The thread has no access
+//! to the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
 //! revision gets the expected number. Standby mode is stored as an internal alarm
 //! ([`FOLLOWS`](cored_store::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
 //! control the thread through [`Source::command`].
@@ -117,8 +117,8 @@ type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 #[derive(Debug)]
 pub struct EngineRequests(mpsc::Receiver<EngineRequest>);
 
-/// Spawns the standby thread. `cluster_id` is this cluster's ID. Unnamed temporary files are created in
-/// `directory`.
+/// Spawns the standby thread. `cluster_id` is this cluster's ID. Unnamed temporary files are
+/// created in `directory`.
 pub fn start(
     settings: Settings,
     cluster_id: u64,

@@ -47,8 +47,8 @@ const TOKEN_BYTES_MAX: usize = 32 << 10;
 
 const CERTIFICATE_USER: Status = Status::fixed(
     Code::PermissionDenied,
-    "this cluster follows another one, and cannot forward the user of a client certificate: until it takes over, \
-     use a password or the endpoints of the other cluster",
+    "this cluster follows another one, and cannot forward the user of a client certificate: until \
+     it takes over, use a password or the endpoints of the other cluster",
 );
 
 /// Metadata that stops the source from identifying a call by the connection's certificate.
@@ -304,7 +304,7 @@ async fn exchange(
             RelayEvent::Response(Some(message)) => {
                 // The client may have disconnected.
                 if timeout(UNREAD_TIMEOUT, responses.send(Ok(message))).await.is_err() {
-                    let message = "the client does not read its messages".to_owned();
+                    let message = "the client is not reading its messages".to_owned();
                     return Err(Error::Status { code: UNAVAILABLE, message });
                 }
             }

@@ -117,7 +117,7 @@ impl Replicator {
             last = text;
             self.wait(&mut commands, &error, Instant::now() + delay).await;
         }
-        tracing::info!("this cluster does not follow another one any more; --follow has no effect");
+        tracing::info!("this cluster is no longer a standby; --follow has no effect");
         while let Some((_, response)) = commands.recv().await {
             let _ = response.send(json!({ "follows": false, "revision": self.revision.0 }));
         }

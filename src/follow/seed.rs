@@ -82,7 +82,7 @@ fn snapshot(
             snapshot::Error::Server(error) => Error::Source(error),
             snapshot::Error::File(error) => Error::Io(error),
             snapshot::Error::Corrupt(_) => {
-                Error::Rejected("the snapshot of the source has a wrong checksum".into())
+                Error::Rejected("the source's snapshot has an invalid checksum".into())
             }
         },
     )?;

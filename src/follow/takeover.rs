@@ -178,7 +178,8 @@ impl Replicator {
         let waited = began.elapsed().as_millis() as u64;
         if self.has_same_users().await.is_ok_and(|it| it == Some(false)) {
             tracing::warn!(
-                "users or roles of the source changed at the last moment: change them here, too"
+                "the source's users or roles changed just before the takeover: apply the same \
+                 changes here"
             );
         }
         tracing::info!(revision = self.revision.0, waited_ms = waited, "took over from the source");

@@ -38,7 +38,7 @@ pub(super) fn start_hashing(config: &Config) -> Result<Arc<Passwords>, Failure> 
             passwords.work()
         };
         let started = thread::Builder::new().name(format!("passwords-{number}")).spawn(work);
-        started.map_err(system("start a thread that hashes passwords"))?;
+        started.map_err(system("start a password hashing thread"))?;
     }
     Ok(passwords)
 }

@@ -23,21 +23,22 @@ pub enum Error {
     NoResponse(String),
     /// The other members belong to a cluster that these flags do not describe.
     #[error(
-        "the members in --initial-cluster already belong to cluster {0:016x}. To join it, add this member with \
-         `etcdctl member add`, and start it with --initial-cluster-state existing"
+        "the members in --initial-cluster already belong to cluster {0:016x}. To join it, add this \
+         member with `etcdctl member add`, and start it with --initial-cluster-state existing"
     )]
     OtherCluster(u64),
     /// This member has not been added to the existing cluster.
     #[error(
-        "the cluster has no member at {0}: add it first, with `etcdctl member add`, and give it the same URLs by \
-         --initial-advertise-peer-urls"
+        "the cluster has no member at {0}: add it first, with `etcdctl member add`, and pass the \
+         same URLs in --initial-advertise-peer-urls"
     )]
     NotAdded(String),
     /// This member has participated before with a different data directory. Entries that it
     /// acknowledged are missing now, so letting it vote could lose data.
     #[error(
-        "member {0:016x} has already been bootstrapped, with a data directory that is not here. If that is lost, remove \
-         the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`. Then start it again"
+        "member {0:016x} has already been bootstrapped, with a different data directory. If that \
+         directory is lost, remove the member and add it as a new one: `etcdctl member remove`, \
+         `etcdctl member add`. Then start it again"
     )]
     AlreadyBootstrapped(u64),
     #[error(transparent)]

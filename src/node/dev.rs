@@ -125,7 +125,7 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
                     print(&greeting(&members, path, options.data_dir.is_some()));
                 } else if has_greeted {
                     print(&format!(
-                        "{} serves again, process {}\n",
+                        "{} is serving again, process {}\n",
                         members[at].name,
                         members[at].process.id()
                     ));
@@ -247,12 +247,12 @@ fn signal_all(members: &mut [Member], signal: Signal) {
 }
 
 fn greeting(members: &[Member], path: &Path, is_persistent: bool) -> String {
-    let mut text = format!("cored {VERSION}: a cluster of {}, for trying out\n\n", members.len());
+    let mut text = format!("cored {VERSION}: a cluster of {}, for development\n\n", members.len());
     for Member { name, client, process, .. } in members {
         let url = format!("http://localhost:{client}");
         text += &format!("  {name}    {url:<24} process {}\n", process.id());
     }
-    let fate = if is_persistent { "" } else { ", removed at the end" };
+    let fate = if is_persistent { "" } else { ", removed on exit" };
     text += &format!("  data  {}{fate}\n\n", path.display());
     let endpoints = members.iter().map(|member| format!("localhost:{}", member.client));
     let endpoints = endpoints.collect::<Vec<_>>().join(",");

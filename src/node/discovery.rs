@@ -22,8 +22,8 @@ pub enum Error {
     NotInDns(String),
     /// The discovery service rejected this member.
     #[error(
-        "failed to join discovery cluster ({0}). A token serves for one cluster: write its number of members, and \
-         generate a new token for each cluster"
+        "failed to join discovery cluster ({0}). A token is valid for one cluster only: set its \
+         cluster size, and generate a new token for each cluster"
     )]
     Service(#[from] discovery::Error),
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! Logs the engine's notes and slow requests, using etcd's messages where they exist.
+//! Logs the engine's events and slow requests, using etcd's messages where they exist.
 
 use std::time::Duration;
 
@@ -29,16 +29,16 @@ pub(super) fn log(event: LogEvent) {
         }
         LogEvent::Election { term, why_lost } => {
             let reason = match why_lost {
-                Some(why) => format!("the last leader no longer leads: {why}"),
+                Some(why) => format!("the previous leader lost leadership: {why}"),
                 None => "this member has not heard from a leader since startup".to_owned(),
             };
             tracing::info!(term, reason, "starting an election");
         }
         LogEvent::Leads { leader, term } => {
-            tracing::info!(%leader, term, "a member leads the cluster")
+            tracing::info!(%leader, term, "a member became leader")
         }
         LogEvent::LeaderLost { leader, reason } => {
-            tracing::warn!(%leader, reason, "a member no longer leads the cluster");
+            tracing::warn!(%leader, reason, "a member lost leadership");
         }
         LogEvent::Version(ClusterVersion { release, downgrade }) => match downgrade {
             Downgrade::No => {

@@ -28,7 +28,7 @@ pub enum Failure {
     )]
     Uring { source: io::Error },
     /// A resource limit is too low.
-    #[error("{what} is {limit}, {needed} are needed: raise it with {remedy}")]
+    #[error("{what} is {limit}, but {needed} is required: raise it with {remedy}")]
     Limit { what: &'static str, limit: u64, needed: u64, remedy: &'static str },
     /// The port is in use, or the address is not local.
     #[error("cannot listen on {url}: {source}{}", user(.holder))]
@@ -54,14 +54,15 @@ pub enum Failure {
     Inconsistent { member: u64 },
     /// `--force-new-cluster` was given while another member is still running.
     #[error(
-        "--force-new-cluster: member {member:016x} of the same cluster is running. Omit the flag to continue with the \
-         others. Only if a majority of the members is permanently lost, stop those that still run, and use the flag on one"
+        "--force-new-cluster: member {member:016x} of the same cluster is running. Omit the flag \
+         to continue with the others. Only if a majority of the members is permanently lost, stop \
+         the remaining members and use the flag on one of them"
     )]
     OthersRun { member: u64 },
     /// A peer knows this member under a different directory ID.
     #[error(
-        "member {by:016x} rejected this member, which previously ran with a data directory other than \
-         {path}. Entries that it has acknowledged there are missing here.{advice}", advice = REPLACE_ADVICE
+        "member {by:016x} rejected this member, which previously ran with a data directory other \
+         than {path}. Entries that it has acknowledged there are missing here.{advice}", advice = REPLACE_ADVICE
     )]
     Replaced {
         /// The peer that rejected this member.
@@ -80,8 +81,9 @@ pub enum Failure {
 }
 
 /// Advice for a member whose data is replicated elsewhere.
-const REPLACE_ADVICE: &str = " If other members of the cluster run, replace this one: `etcdctl member remove`, `etcdctl member \
-     add`, then start it with an empty data directory and --initial-cluster-state existing";
+const REPLACE_ADVICE: &str = " If other members are running, replace this one: `etcdctl member \
+     remove`, `etcdctl member add`, then start it with an empty data directory and \
+     --initial-cluster-state existing";
 
 fn contradiction_advice(contradiction: &Contradiction) -> String {
     match contradiction {
@@ -94,7 +96,7 @@ fn contradiction_advice(contradiction: &Contradiction) -> String {
 }
 
 fn user(holder: &Option<String>) -> String {
-    holder.as_ref().map_or_else(String::new, |holder| format!(": {holder} has the port"))
+    holder.as_ref().map_or_else(String::new, |holder| format!(": {holder} is using the port"))
 }
 
 impl Failure {

@@ -30,7 +30,7 @@ impl IoMethods {
         };
         let (sockets, logs) = io.names();
         let why = uring_error.map(tracing::field::display);
-        tracing::info!(sockets, logs, why, "chose how to do I/O");
+        tracing::info!(sockets, logs, why, "selected the I/O methods");
         Ok(io)
     }
 

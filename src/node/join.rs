@@ -49,7 +49,7 @@ pub(super) fn copy_checkpoint(
                 let Some(mut socket) = found else { return Ok(None) };
                 tracing::info!(
                     from,
-                    "this member is new; copying the checkpoint of another member"
+                    "this member is new; copying a checkpoint from another member"
                 );
                 checkpoints.receive(&mut socket).map(Some).map_err(|error| error.to_string())
             });
@@ -60,7 +60,7 @@ pub(super) fn copy_checkpoint(
                     return Ok(());
                 }
                 Err(error) if last_errors.get(&member.id) != Some(&error) => {
-                    tracing::warn!(error, from, "cannot get a checkpoint of another member");
+                    tracing::warn!(error, from, "cannot fetch a checkpoint from another member");
                     last_errors.insert(member.id, error);
                 }
                 Err(_) => {}

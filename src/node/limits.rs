@@ -41,7 +41,7 @@ pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
             what: "the limit on open files (RLIMIT_NOFILE)",
             limit: nofile,
             needed,
-            remedy: "'ulimit -n', LimitNOFILE= of systemd, or --ulimit nofile= of docker",
+            remedy: "'ulimit -n', systemd's LimitNOFILE=, or Docker's --ulimit nofile=",
         });
     }
     Ok(Machine { kernel: kernel(), nofile })
@@ -77,7 +77,7 @@ pub(crate) fn uring() -> Result<(), Failure> {
             what: "the limit on locked memory (RLIMIT_MEMLOCK, bytes)",
             limit,
             needed: MEMLOCK_BYTES,
-            remedy: "'ulimit -l', LimitMEMLOCK= of systemd, or --ulimit memlock= of docker",
+            remedy: "'ulimit -l', systemd's LimitMEMLOCK=, or Docker's --ulimit memlock=",
         });
     }
     Ok(())

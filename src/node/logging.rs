@@ -122,8 +122,10 @@ impl Log {
         };
         let start = |name: &str| {
             let left_out = move |count| {
-                let mut line =
-                    Line::new(cored_config::Level::Warn, "nobody read the log for some time");
+                let mut line = Line::new(
+                    cored_config::Level::Warn,
+                    "dropped log lines because the output was blocked",
+                );
                 line.left_out(count);
                 line.text(form)
             };

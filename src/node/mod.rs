@@ -3,22 +3,25 @@
 //! all parts of the server together.
 //!
 //! ```text
-//! run               the main thread: starts everything, then waits for signals and for cores to exit
+//! run               the main thread: starts everything, then waits for signals and core exits
 //! executor          a core's thread                   core       a core's drive loop
 //! mesh              messages between cores            shutdown   the stages of a graceful shutdown
 //! linger            blocks on a lone client's socket  wakeup     interrupts that wait
 //! watchdog          wakes executors that sleep while tasks are runnable
-//! stored_state      loads the checkpoint and logs     join       copies the leader's checkpoint first
-//! bootstrap         the initial membership            discovery  finds it in DNS or another cluster
+//! stored_state      loads the checkpoint and logs     join       copies the leader's checkpoint
+//! bootstrap         the initial membership            discovery  finds it via DNS or etcd
 //! listen            listening sockets, certificates   limits     resource limits
 //! io_methods        io_uring, or epoll and threads    failure    errors and exit codes
-//! corruption_check  corruption checks across members  alarms     raises and clears this member's alarms
+//! corruption_check  corruption checks across members  alarms     this member's alarms
 //! dev               a local development cluster       banner     the startup banner on a terminal
 //! load              counts requests by key            profile    CPU profiles
 //! disk_watch        logs disk stalls                  standby    starts a standby
+//! logging           log formats and outputs           event_log  logs the engine's events
+//! metrics_sampler   the drive loop's sampled metrics  auth       shared authentication state
+//! systemd           readiness notifications           port       finds a port's process
 //! ```
 //!
-//! The data directory and its contents are handled by [`storage`](cored_disk).
+//! The data directory and its contents are handled by [`cored_disk`].
 
 mod alarms;
 mod auth;
@@ -141,9 +144,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
 
     let meshes = Mesh::new(config.cores, CoreMessage::peer_bytes);
     let bell = || meshes[0].bell();
-    reserve_thread
-        .start(ring(bell()))
-        .map_err(system("start the thread that manages the reserve on the disk"))?;
+    reserve_thread.start(ring(bell())).map_err(system("start the disk reserve thread"))?;
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
     let lanes = data_dir.identity().lanes;
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls));
@@ -197,7 +198,7 @@ fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
         logging::finish();
         signal_hook::low_level::exit(0)
     };
-    signals::watch(receive).map_err(system("start the thread that waits for signals"))?;
+    signals::watch(receive).map_err(system("start the signal thread"))?;
     Ok(has_started)
 }
 
@@ -219,7 +220,7 @@ fn start_background(
     let events = events.clone();
     let replaced = move |what| drop(events.send(Event::Replaced(what)));
     Background::start(checkpoints, reserve.clone(), peers, replaced, ring(bell))
-        .map_err(system("start the thread that builds checkpoints"))
+        .map_err(system("start the checkpoint thread"))
 }
 
 fn start_links(
@@ -240,7 +241,7 @@ fn start_links(
     }));
     let numbers = (shared.config.cores, shared.identity.lanes);
     cored_peer::start(&shared.members, numbers, logs::salt(), listeners, tls, outgoing)
-        .map_err(system("start the threads for connections to other members"))
+        .map_err(system("start the peer connection threads"))
 }
 
 fn start_acceptor(
@@ -363,7 +364,7 @@ fn greet(config: &Config, io: IoMethods) {
         !is_guarded && url.address().is_some_and(|address| !address.ip().is_loopback())
     };
     for url in config.listen_client_urls.iter().filter(is_open) {
-        tracing::warn!(%url, "anyone who can reach this address can read and write everything, unless users have been enabled");
+        tracing::warn!(%url, "anyone who can reach this address can read and write everything, unless authentication is enabled");
     }
 }
 

@@ -42,14 +42,12 @@ pub(super) fn start(
     let is_open = !config.client_tls.requires_certificate() || urls.any(|url| !url.is_secure());
     if service.pair.is_some() && is_open {
         tracing::warn!(
-            "clients without a certificate can reach the source through this member, which presents --follow-cert; \
-             use only https:// client URLs and --client-cert-auth to prevent that"
+            "clients without a certificate can reach the source through this member, which \
+             presents --follow-cert; use only https:// client URLs and --client-cert-auth to \
+             prevent that"
         );
     }
     let started = follow::start(discovery::settings(service)?, cluster, config.data_dir.clone())
-        .map_err(|source| Failure::System {
-            what: "start the thread that follows a cluster".into(),
-            source,
-        })?;
+        .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;
     Ok((Some(started.0), Some(started.1)))
 }

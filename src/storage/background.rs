@@ -259,7 +259,7 @@ fn copy(
 ) -> bool {
     let from = format!("{member:016x}");
     let failed = |error: &dyn Error| {
-        tracing::warn!(%error, from, "cannot get a checkpoint of another member");
+        tracing::warn!(%error, from, "cannot fetch a checkpoint from another member");
     };
     let mut socket = match peers.request(member, urls, needs, false) {
         Ok(Some(socket)) => socket,
@@ -271,7 +271,7 @@ fn copy(
             return false;
         }
     };
-    tracing::info!(from, "{why}; copying the checkpoint of another member");
+    tracing::info!(from, "{why}; copying a checkpoint from another member");
     match checkpoints.receive(&mut socket) {
         Ok(revision) => tracing::info!(revision, "copied the checkpoint"),
         Err(error) => {
@@ -325,12 +325,12 @@ fn run(
                 versions = found.base.versions(),
                 bytes = found.base.file_bytes(),
                 took = ?began.elapsed(),
-                "made a checkpoint"
+                "created a checkpoint"
             );
             Some(found.base)
         }
         Err(error) => {
-            tracing::error!(error = %error, "cannot make a checkpoint; keeping the logs and retrying later");
+            tracing::error!(error = %error, "cannot create a checkpoint; keeping the logs and retrying later");
             None
         }
     }

@@ -391,7 +391,7 @@ fn a_sole_survivor_can_force_a_new_cluster() {
     for at in [0, 2] {
         cluster.restart(at);
         let output = &cluster.members[at].process.output;
-        let is_logged = output.wait_for("data of different clusters with the same name", 0);
+        let is_logged = output.wait_for("data from different clusters with the same name", 0);
         assert!(is_logged, "{}", output.text());
     }
     cluster.wait_ready(0);

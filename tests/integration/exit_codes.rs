@@ -103,7 +103,7 @@ fn unusable_directories_exit_with_14_or_15() {
     assert_exits(&mut below, 14, "file/below");
     fs::create_dir_all(place.member().join("snap")).expect("created");
     fs::write(place.member().join("snap/db"), "of etcd").expect("written");
-    assert_exits(&mut place.command(), 15, "data of etcd");
+    assert_exits(&mut place.command(), 15, "contains etcd data");
 }
 
 #[test]

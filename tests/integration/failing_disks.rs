@@ -154,7 +154,7 @@ fn falsify(data: &Path, value: &[u8]) {
     let files = files.map(|entry| entry.expect("readable").path());
     let path = files.filter(|path| path.extension().is_some_and(|it| it == "manifest")).max();
     let path = path.expect("a checkpoint");
-    let mut manifest = Manifest::decode(&fs::read(&path).expect("readable")).expect("sound");
+    let mut manifest = Manifest::decode(&fs::read(&path).expect("readable")).expect("intact");
     let [block] = &mut manifest.blocks[..] else { panic!("not one block") };
     let blocks = path.with_file_name(format!("{:012}.blocks", block.file));
     let mut file = fs::read(&blocks).expect("readable");

@@ -295,7 +295,7 @@ fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space()
             println!("exited after {:?}", began.elapsed());
             assert_eq!(status.code(), Some(20), "{log}");
             assert!(log.contains("No space left on device"), "{log}");
-            assert!(log.contains("Make room on its file system"), "{log}");
+            assert!(log.contains("Free a few hundred MiB on its file system"), "{log}");
         };
         expect_exit_on_full_disk(&mut cluster);
         fs::remove_file(disk.other_file()).expect("removed");

@@ -151,7 +151,7 @@ fn a_member_with_data_does_not_join_a_new_cluster_of_the_others() {
     cluster.restart(2);
     for at in [2, 0] {
         let output = &cluster.members[at].process.output;
-        let is_logged = output.wait_for("data of different clusters with the same name", 0);
+        let is_logged = output.wait_for("data from different clusters with the same name", 0);
         assert!(is_logged, "{}", output.text());
     }
     put(&cluster, 1, "newer");

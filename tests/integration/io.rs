@@ -33,7 +33,7 @@ fn assert_succeeds(binary: &str, arguments: &[&str], reject: fn(&mut Command)) {
     assert!(status.success(), "{binary} {arguments:?}: {status}\n{text}");
 }
 
-const NO_DIRECT_WRITES: &str = "the file system has no direct writes";
+const NO_DIRECT_WRITES: &str = "the file system does not support direct I/O";
 
 /// Exercises writes, crashes, checkpoints, backup and restore under the restrictions. Returns the
 /// log of the first run.

@@ -277,7 +277,7 @@ fn wal_padding_counts_toward_the_checkpoint_threshold() {
     for n in 0..400 {
         server.put(&n.to_string(), "x");
     }
-    assert!(server.process.output.wait_for("made a checkpoint", 0));
+    assert!(server.process.output.wait_for("created a checkpoint", 0));
 }
 
 /// Kills the server during startup, which must not harm the next startup.

@@ -121,7 +121,7 @@ fn the_log_shows_who_leads_and_why() {
     let end = |cluster: &Cluster, at: usize| cluster.members[at].process.output.text().len();
 
     for at in [leader, next, last] {
-        expect_line(&cluster, at, 0, "a member leads the cluster", &[&names[leader]]);
+        expect_line(&cluster, at, 0, "a member became leader", &[&names[leader]]);
         for other in [leader, next, last].into_iter().filter(|other| *other != at) {
             expect_line(&cluster, at, 0, "connected to a member", &[&names[other]]);
         }
@@ -131,7 +131,7 @@ fn the_log_shows_who_leads_and_why() {
     let (status, response) =
         cluster.call(leader, "/v3/maintenance/transfer-leadership", &json!({ "targetID": id }));
     assert_eq!(status, 200, "{response}");
-    let lost = "a member no longer leads";
+    let lost = "a member lost leadership";
     expect_line(
         &cluster,
         leader,
@@ -139,9 +139,9 @@ fn the_log_shows_who_leads_and_why() {
         lost,
         &[&names[leader], "asked to transfer leadership"],
     );
-    expect_line(&cluster, next, from[next], "starting an election", &["term", "no longer leads: "]);
+    expect_line(&cluster, next, from[next], "starting an election", &["term", "lost leadership: "]);
     for at in [0, 1, 2] {
-        expect_line(&cluster, at, from[at], "a member leads the cluster", &[&names[next]]);
+        expect_line(&cluster, at, from[at], "a member became leader", &[&names[next]]);
     }
 
     let from = [0, 1, 2].map(|at| end(&cluster, at));

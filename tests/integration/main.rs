@@ -1,5 +1,5 @@
-//! Tests of the real binaries, through their flags, signals, files and ports. They are one test binary, so that
-//! [`common`] and the dependencies are compiled and linked once. To run one module:
+//! Tests of the real binaries, through their flags, signals, files and ports. They are one test
+//! binary, so that [`common`] and the dependencies are compiled and linked once. To run one module:
 //! `cargo test --test integration kill_nine::`.
 
 mod common;

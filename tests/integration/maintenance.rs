@@ -227,7 +227,7 @@ fn a_small_store_needs_little_disk_however_much_is_written() {
             let compact = json!({"revision": server.put("lease", &value), "physical": true});
             assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200);
         }
-        assert!(server.process.output.wait_for("made a checkpoint", from));
+        assert!(server.process.output.wait_for("created a checkpoint", from));
         let used = disk_bytes(&server.place.data());
         assert!(used < 100 << 20, "{used} bytes");
     }

@@ -106,7 +106,7 @@ fn startup_without_enough_memory_reports_how_much_it_needs() {
     cgroup.add(&mut command);
     let (status, text) = Process::spawn(&mut command).end();
     assert_eq!(status.code(), Some(11), "{text}");
-    assert!(text.contains("the memory for this process"), "{text}");
+    assert!(text.contains("the memory limit (bytes)"), "{text}");
     server.restart();
     assert_eq!(server.get("99").as_deref(), Some(&*value));
 }

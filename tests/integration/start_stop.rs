@@ -333,7 +333,7 @@ fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
     assert_eq!(server.call("/v3/lease/grant", &lease).0, 200);
     let hash = server.call("/v3/maintenance/hashkv", &json!({})).1["hash"].clone();
     let (status, text) = server.stop();
-    assert!(status.success() && text.contains("made a checkpoint"), "{status}:\n{text}");
+    assert!(status.success() && text.contains("created a checkpoint"), "{status}:\n{text}");
     server.restart();
     assert_eq!(server.call("/v3/maintenance/hashkv", &json!({})).1["hash"], hash);
     let (_, ttl) = server.call("/v3/lease/timetolive", &json!({"ID": "77"}));
@@ -341,7 +341,7 @@ fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
     assert_eq!(server.get("last/199"), Some(value));
     // Nothing was written, so no new checkpoint is needed.
     let (status, text) = server.stop();
-    assert!(status.success() && !text.contains("made a checkpoint"), "{status}:\n{text}");
+    assert!(status.success() && !text.contains("created a checkpoint"), "{status}:\n{text}");
 }
 
 /// The server must respond promptly after 300 ms pauses, such as virtual machines experience.

@@ -1,5 +1,6 @@
 //! Client-facing TLS: which clients are accepted, reloading certificates at run time, and the
-//! different URL schemes. Slow handshakes are tested in `crates/frontend/src`, with shorter timeouts.
+//! different URL schemes. Slow handshakes are tested in `crates/frontend/src`, with shorter
+//! timeouts.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};

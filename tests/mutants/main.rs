@@ -164,8 +164,8 @@ fn build() -> PathBuf {
     let mut files = changed_sources();
     files.insert("crates/store/src/lib.rs", changed_root(&read("crates/store/src/lib.rs")));
     files.insert("Cargo.lock", read("Cargo.lock"));
-    // The copy shares the target directory, to reuse the dependencies. Another version and binary name keep its own
-    // artifacts from replacing the real ones.
+    // The copy shares the target directory, to reuse the dependencies. Another version and binary
+    // name keep its own artifacts from replacing the real ones.
     let version = concat!("version = \"", env!("CARGO_PKG_VERSION"));
     files.insert(
         "Cargo.toml",

@@ -81,7 +81,7 @@ impl Options {
         let rules = [
             (
                 (SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes),
-                "segment_bytes must lie between 16 KiB and 1 GiB",
+                "segment_bytes must be between 16 KiB and 1 GiB",
             ),
             (
                 self.segment_bytes.is_multiple_of(block) && group.is_multiple_of(block),
@@ -89,7 +89,7 @@ impl Options {
             ),
             (
                 group >= block && group <= self.segment_bytes / 2,
-                "group_bytes_max must lie between 4 KiB and half a segment",
+                "group_bytes_max must be between 4 KiB and half a segment",
             ),
             (self.first_segment_groups >= 2, "first_segment_groups must be at least 2"),
             ((1..=2).contains(&self.in_flight_max), "in_flight_max must be 1 or 2"),

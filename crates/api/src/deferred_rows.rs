@@ -5,7 +5,7 @@
 //! rows. Once it has committed at revision R, the rows are streamed to the client from the history:
 //!
 //! ```text
-//! prev_kv                                          at R − 1, without the keys that earlier operations have deleted
+//! prev_kv                                          at R − 1, minus keys already deleted
 //! a range that no earlier operation overlaps       at R − 1
 //! a range that no later operation overlaps         at R
 //! ```

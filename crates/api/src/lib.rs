@@ -18,6 +18,9 @@
 //! memory         bounds memory for responses       endpoints  /health /version …
 //! key_queue      wait queue for locks, elections   debug      /debug/…
 //! timing         records slow requests             wire       scans protobuf fields
+//! sorted_range   sorts a range in bounded memory   upstream   the interface to a standby's source
+//! lazy_response  responses whose rows are read while they are sent
+//! deferred_rows  writes whose responses have too many rows for the engine
 //! proxy          proxies calls from a standby to its source
 //! ```
 #![forbid(unsafe_code)]

@@ -1,4 +1,5 @@
-//! What the API needs from the cluster that a standby replicates: it proxies client calls there until the takeover.
+//! What the API needs from the cluster that a standby replicates: it proxies client calls there
+//! until the takeover.
 
 use std::fmt::Debug;
 
@@ -13,8 +14,8 @@ use super::status::Status;
 
 /// The source cluster of `--follow`.
 pub trait Upstream: Debug + Send + Sync {
-    /// Makes a client's unary call at the source. With `is_read`, the call is idempotent and may be retried.
-    /// Fails with the source's status, or with one that lets the client retry.
+    /// Makes a client's unary call at the source. With `is_read`, the call is idempotent and may be
+    /// retried. Fails with the source's status, or with one that lets the client retry.
     fn call(
         &self,
         method: &'static Method,
@@ -23,8 +24,9 @@ pub trait Upstream: Debug + Send + Sync {
         is_read: bool,
     ) -> BoxFuture<'static, Result<Bytes, Status>>;
 
-    /// Starts a client's streaming call at the source. Returns the sender of requests and the receiver of responses,
-    /// whose last item is the error, if any. Dropping the receiver cancels the call.
+    /// Starts a client's streaming call at the source. Returns the sender of requests and the
+    /// receiver of responses, whose last item is the error, if any. Dropping the receiver cancels
+    /// the call.
     fn stream(
         &self,
         method: &'static Method,

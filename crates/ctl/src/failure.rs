@@ -171,7 +171,8 @@ fn advice(error: &Error) -> Option<String> {
             "Delete keys, remove their history with `compaction REVISION`, then `alarm disarm`."
         }
         "mvcc: required revision has been compacted" => {
-            "The history before the last compaction is gone. Omit --rev to read the current data."
+            "The history before the last compaction has been discarded. Omit --rev to read the \
+             current data."
         }
         "requested lease not found" => {
             "It has expired or was revoked. `lease list` shows the others."

@@ -55,7 +55,7 @@ impl Follow {
         }
         let rejections = report["refusals"].as_array().map_or(0, Vec::len);
         if rejections > 0 && !matches!(self, Follow::Status) {
-            return Err(Failure::new(Code::Error, "taking over is not possible now"));
+            return Err(Failure::new(Code::Error, "the cluster is not ready to take over"));
         }
         Ok(())
     }

@@ -11,11 +11,14 @@
 //! lease, lock        commands that hold a lease
 //! member, endpoint, cluster, users, mirror, check
 //! load, top, report  diagnostics
+//! space              storage use by key prefix
 //! follow             standby status and takeover
 //! archive            continuous backup
 //! snapshot           backup commands; only save needs a running member
 //!                    save, status, restore, verify
 //!                    file  shared handling of backup files
+//! failure            errors and exit codes
+//! terminal, process  password prompts; signals and child processes
 //! ```
 
 mod failure;

@@ -358,10 +358,10 @@ fn backups_and_data_directories_are_verified() {
     restore(&file, &flags(&data_dir), &without_auth()).expect("restored");
     let summary = verify(&data_dir, None).expect("valid");
     assert!(
-        summary.contains("checkpoint at revision 21: 13 keys in 1 blocks, sound\n"),
+        summary.contains("checkpoint at revision 21: 13 keys in 1 blocks, intact\n"),
         "{summary}"
     );
-    assert!(verify(&of_etcd(), None).expect("valid").ends_with("its checksum is right\n"));
+    assert!(verify(&of_etcd(), None).expect("valid").ends_with("its checksum is valid\n"));
 
     for (name, step, code) in [
         ("checkpoint/000000000001.blocks", 97, 19),

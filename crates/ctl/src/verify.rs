@@ -19,6 +19,6 @@ pub fn verify(path: &Path, wal_dir: Option<&Path>) -> Result<String, Failure> {
     let file = BackupFile::open(path)?;
     let summary =
         status(path)?.show(Format::Simple).expect("the simple format is always supported");
-    let checksum = if file.has_checksum() { "its checksum is right" } else { "it has no checksum" };
-    Ok(format!("{summary}sound, {checksum}\n"))
+    let checksum = if file.has_checksum() { "its checksum is valid" } else { "it has no checksum" };
+    Ok(format!("{summary}intact, {checksum}\n"))
 }

@@ -194,8 +194,8 @@ async fn interactive(context: Context, from_env: &EnvironmentRange) -> Outcome {
     }
 }
 
-/// Prints changes until the server cancels the watch. Each message on `progress_requests` triggers a progress
-/// request.
+/// Prints changes until the server cancels the watch. Each message on `progress_requests` triggers
+/// a progress request.
 async fn follow(
     out: &Printer,
     mut feed: Feed,

@@ -216,7 +216,7 @@ impl Checkpoints {
         if result.is_err()
             && let Err(error) = self.discard(number)
         {
-            tracing::warn!(%error, number, "cannot remove what is left of a checkpoint");
+            tracing::warn!(%error, number, "cannot remove an incomplete checkpoint");
         }
         let (manifest, files, base) = result?;
         self.record_in_identity()?;
@@ -299,7 +299,7 @@ impl Checkpoints {
     /// space.
     pub fn tidy_up(&mut self) {
         if let Err(error) = self.tidy() {
-            tracing::warn!(%error, path = %self.path.display(), "cannot tidy up checkpoints");
+            tracing::warn!(%error, path = %self.path.display(), "cannot clean up old checkpoints");
         }
     }
 

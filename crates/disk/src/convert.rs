@@ -61,7 +61,10 @@ pub fn convert(config: &Config) -> Result<(), Error> {
         Ok(())
     } else {
         let wal_dir = config.wal_dir.display();
-        Err(rejected(config, format!("{wal_dir} has a WAL of etcd, but {DB} is not its database")))
+        Err(rejected(
+            config,
+            format!("{wal_dir} contains an etcd WAL, but {DB} is not its database"),
+        ))
     }
 }
 
@@ -70,7 +73,7 @@ fn prepare(config: &Config, source: &Source) -> Result<(), Error> {
     let snapshot = Snapshot::open(source.db()).map_err(corrupt)?;
     let members = source.members(&snapshot, config)?;
     let (member, backup) = (config.member_dir(), &snapshot.backup);
-    tracing::info!(revision = backup.revision.0, "converting the data directory of etcd");
+    tracing::info!(revision = backup.revision.0, "converting the etcd data directory");
     let mut by_key = snapshot.by_key().map_err(corrupt)?;
 
     let staging = member.join(STAGING);
@@ -117,9 +120,10 @@ fn finish(config: &Config) -> Result<(), Error> {
         }
         tracing::warn!(
             go_back = rollback_commands(config),
-            "converted the data directory of etcd. Its files are kept in {} and {}; remove these when you no longer need \
-             them. To go back to etcd with the data of this moment, stop cored and run the commands in go-back. To keep \
-             later writes, restore a snapshot with etcdutl instead",
+            "converted the etcd data directory. Its files are kept in {} and {}; remove these when \
+             you no longer need them. To roll back to etcd with the data as of this conversion, \
+             stop cored and run the commands in go-back. To keep later writes, restore a snapshot \
+             with etcdutl instead",
             snap.join(ORIGINAL).display(),
             wal_dir.join(ORIGINAL).display(),
         );

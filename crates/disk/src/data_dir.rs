@@ -130,7 +130,7 @@ impl DataDirectory {
             }
             if identity.configuration.members.is_empty() && config.initial_cluster.len() > 1 {
                 let path = path.display();
-                tracing::warn!(%path, "this member was created without others; --initial-cluster is ignored");
+                tracing::warn!(%path, "this member was created as a single-member cluster; --initial-cluster is ignored");
             }
             if config.discovery.is_some() {
                 let path = path.display();
@@ -217,8 +217,8 @@ impl DataDirectory {
             tracing::warn!(
                 known,
                 advertised = urls,
-                "the other members look for this one at its old address. If it has moved, tell them: etcdctl member \
-                 update {id} --peer-urls={urls}"
+                "the membership lists different peer URLs for this member. If it has moved, run: \
+                 etcdctl member update {id} --peer-urls={urls}"
             );
         }
         own.name.clone_from(&config.name);
@@ -332,7 +332,7 @@ fn make(config: &Config) -> Result<(PathBuf, FileLock), Error> {
     let mode = fs::metadata(data_dir).map_or(0, |found| found.permissions().mode() & 0o777);
     if mode & 0o077 != 0 {
         let (path, mode) = (data_dir.display(), format!("{mode:o}"));
-        tracing::warn!(%path, mode, "other users may enter the data directory; mode 700 is recommended");
+        tracing::warn!(%path, mode, "the data directory is accessible to other users; mode 700 is recommended");
     }
     let failed = |source| Error::Directory { path: path.clone(), source };
     files::make_directory(&path.join(SNAP)).map_err(failed)?;

@@ -326,7 +326,9 @@ impl State {
             }
         }
         if missing && !self.short.load(SeqCst) {
-            tracing::warn!("no room for a reserve; it will be allocated when space is available");
+            tracing::warn!(
+                "not enough disk space for the reserve; it will be allocated when space is available"
+            );
         }
         self.short.store(missing, SeqCst);
         is_rejected

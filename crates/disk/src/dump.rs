@@ -125,7 +125,7 @@ impl<W: Write> Dump<W> {
         self.line(format_args!("identity: {lanes} lanes, {logs} logs"));
         for member in &configuration.members {
             let (id, name, urls) = (member.id, &member.name, member.peer_ur_ls.join(" "));
-            self.line(format_args!("identity: at first with member {id:x} {name:?} at {urls}"));
+            self.line(format_args!("identity: initial member {id:x} {name:?} at {urls}"));
         }
     }
 

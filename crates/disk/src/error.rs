@@ -1,4 +1,4 @@
-//! Errors of a data directory, and the exit code that each one gives the process.
+//! Data directory errors and their process exit codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,26 +16,26 @@ pub enum Error {
     InitialCluster(#[from] initial_cluster::Error),
     /// Replaying the logs needs more memory than the process may use. Both values are in bytes.
     #[error(
-        "the memory for this process (bytes) is {limit}, {needed} are needed: raise it with \
-         MemoryMax= of systemd, or --memory of docker, until a checkpoint has been written"
+        "the memory limit (bytes) is {limit}, but {needed} is required to replay the WAL: raise it \
+         with systemd's MemoryMax= or Docker's --memory until a checkpoint has been written"
     )]
     Memory { limit: u64, needed: u64 },
     #[error(
-        "this member was removed from its cluster. To take part again it has to be added as a new member: move {path} \
-         away, and see `etcdctl member add`"
+        "this member was removed from its cluster. To rejoin, it must be added as a new member: \
+         move {path} aside, and see `etcdctl member add`"
     )]
     Removed { path: PathBuf },
     #[error("{path} is locked by another process{}", holder(.pid))]
     Locked { path: PathBuf, pid: Option<u32> },
     #[error("{path}: {source}{}", remedy(is_full(.source)))]
     Directory { path: PathBuf, source: io::Error },
-    #[error("{path} is not a data directory of cored: {why}")]
+    #[error("{path} is not a cored data directory: {why}")]
     NotOurs { path: PathBuf, why: String },
     /// The directory contains etcd data that cannot be converted safely.
     #[error(
-        "{path} has data of etcd that cored cannot convert: {why}. Nothing was changed. To move the data: start etcd, stop \
-         its clients, run `etcdctl snapshot save etcd.snap` once, and stop all members. Then run on each, with its own \
-         name and URL: {commands}"
+        "{path} contains etcd data that cored cannot convert: {why}. Nothing was changed. To \
+         migrate the data: start etcd, stop its clients, run `etcdctl snapshot save etcd.snap` \
+         once, and stop all members. Then run on each, with its own name and URL: {commands}"
     )]
     Etcd {
         path: PathBuf,
@@ -44,11 +44,12 @@ pub enum Error {
         commands: String,
     },
     #[error(
-        "{path} has data of cored 0.1 or 0.2, which this release cannot open. Nothing was changed. Start the old release \
-         again, and move the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save FILE`, \
-         `coredctl snapshot restore FILE --data-dir NEW` of this release, `cored --data-dir NEW`. Without downtime, from \
-         0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, \
-         `coredctl follow take-over`. See docs/operations/upgrades.md"
+        "{path} contains data from cored 0.1 or 0.2, which this release cannot open. Nothing was \
+         changed. Start the old release again, and migrate the data in one of two ways. With \
+         downtime: stop all clients, `coredctl snapshot save FILE`, `coredctl snapshot restore \
+         FILE --data-dir NEW` with this release, `cored --data-dir NEW`. Without downtime, from \
+         0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move \
+         the clients, `coredctl follow take-over`. See docs/operations/upgrades.md"
     )]
     Preview { path: PathBuf },
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
@@ -59,8 +60,8 @@ pub enum Error {
         what: String,
     },
     #[error(
-        "--lanes {requested} differs from the {found} lanes of {path}: the number is fixed when the \
-         data directory is created; omit the flag"
+        "--lanes {requested} differs from the {found} lanes of {path}: the number is fixed when \
+         the data directory is created; omit the flag"
     )]
     Lanes { path: PathBuf, requested: u16, found: u16 },
     #[error("{path} lacks log {log}, which this member has written: is it the right --wal-dir?")]
@@ -71,14 +72,15 @@ pub enum Error {
     },
     /// The data directory is new, but the WAL directory already contains records.
     #[error(
-        "{path} has the logs of an earlier member with the same IDs, and the data directory is new. The earlier writes \
-         would reappear: remove {path} if nobody needs them, or give another --wal-dir"
+        "{path} has the logs of an earlier member with the same IDs, and the data directory is \
+         new. The earlier writes would reappear: remove {path} if they are no longer needed, or \
+         use a different --wal-dir"
     )]
     EarlierLogs { path: PathBuf },
     /// A log could not be opened, or failed later.
     #[error("log {log}: {source}{}", remedy(.source.is_full()))]
     Log { log: u16, source: LogError },
-    #[error("checkpoint {path}: {why}; the logs no longer hold what it holds")]
+    #[error("checkpoint {path}: {why}; its data cannot be recovered from the WAL")]
     Checkpoint { path: PathBuf, why: String },
     #[error("the logs contradict each other: {0}")]
     Recover(RecoverError),
@@ -112,15 +114,15 @@ impl Error {
 }
 
 /// Advice for a binary that is older than its data.
-const DOWNGRADE_ADVICE: &str = " Start the newer release. To go back to this one, let that release prepare it: `etcdctl \
-     downgrade enable`, see docs/operations/upgrades.md";
+const DOWNGRADE_ADVICE: &str = " Start the newer release. To return to this one, first run \
+     `etcdctl downgrade enable` against the newer release; see docs/operations/upgrades.md";
 
 fn remedy(is_full: bool) -> &'static str {
     if !is_full {
         return "";
     }
-    ". Make room on its file system, some hundred MiB, and start the member again; do not delete files of the \
-     member, it needs all of them"
+    ". Free a few hundred MiB on its file system and restart the member; do not delete any of the \
+     member's files"
 }
 
 fn holder(pid: &Option<u32>) -> String {

@@ -1,4 +1,5 @@
-//! Derives the first membership of a cluster from `--initial-cluster`, with the checks and error texts of etcd.
+//! Derives the first membership of a cluster from `--initial-cluster`, with etcd's checks and
+//! error messages.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs as _};

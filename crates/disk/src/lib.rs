@@ -15,6 +15,7 @@
 //! files            atomic, durable file updates    backup       our format and etcd's (bbolt)
 //! restore          creates it from a backup        convert      converts etcd's in place
 //! verify, dump     check and print the directory of a stopped member
+//! error            errors and their exit codes
 //! ```
 
 pub mod backup;

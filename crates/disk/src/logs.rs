@@ -439,10 +439,10 @@ fn warn_about_medium(medium: Medium, path: &Path) {
     match medium {
         Medium::Direct => {}
         Medium::Buffered => {
-            tracing::warn!(%path, "the file system has no direct writes; the logs are slower there");
+            tracing::warn!(%path, "the file system does not support direct I/O; WAL writes will be slower");
         }
         Medium::Memory => {
-            tracing::warn!(%path, "the logs are in memory; everything is lost when the machine stops");
+            tracing::warn!(%path, "the WAL is on an in-memory file system; all data is lost when the machine shuts down");
         }
     }
 }

@@ -201,7 +201,7 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
         path.to_bytes(),
         b": the disk cannot read the page at byte ",
         offset,
-        b" (SIGBUS); the member has to stop, acknowledged writes are safe unless the disk has lost them\n",
+        b" (SIGBUS); the member must exit; acknowledged writes are safe unless the disk has lost them\n",
     ]);
     signal_hook::low_level::exit(DISK_FAILED)
 }

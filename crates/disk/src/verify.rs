@@ -36,12 +36,12 @@ impl fmt::Display for DirectorySummary {
             Some(at) => {
                 writeln!(
                     out,
-                    "checkpoint at revision {at}: {keys} keys in {blocks} blocks, sound"
+                    "checkpoint at revision {at}: {keys} keys in {blocks} blocks, intact"
                 )?;
             }
             None => writeln!(out, "no checkpoint")?,
         }
-        writeln!(out, "logs: {records} records, {bytes} bytes, sound")
+        writeln!(out, "logs: {records} records, {bytes} bytes, intact")
     }
 }
 

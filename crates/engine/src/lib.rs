@@ -1,6 +1,6 @@
-//! The state machine of one core: its shards, their Raft groups (lanes), and the protocols that give
-//! all cores one order of revisions. [`Engine`] is the entry point, and `docs/design.md` has the
-//! safety rules that the comments cite as R1, R2, and so on.
+//! The state machine of one core: its shards, their Raft groups (lanes), and the protocols that
+//! give all cores one order of revisions. [`Engine`] is the entry point, and `docs/design.md` has
+//! the safety rules that the comments cite as R1, R2, and so on.
 //!
 //! **Invariants.** The engine never waits: [`Engine::step`] takes an [`Input`] and appends to
 //! [`Effects`], which the caller carries out. Nothing above the watermark leaves the member. The
@@ -15,7 +15,7 @@
 //! shard              the keys of one lane               route    the range map, latches, balancing
 //! request            requests, replies and errors       replay   merges lanes in revision order
 //! control_state      leases, users, alarms, range map   codec    encodes messages between members
-//! checkpoint_format  manifests and snapshots            engine   the protocols that use all of these
+//! checkpoint_format  manifests and snapshots            engine   the protocols built on these
 //! ```
 #![forbid(unsafe_code)]
 

@@ -124,8 +124,8 @@ pub(super) struct RequestShare {
 }
 
 impl RequestShare {
-    /// Grows the share by `bytes`. Fails with [`EXHAUSTED`] if the budget is exhausted or this share
-    /// was evicted.
+    /// Grows the share by `bytes`. Fails with [`EXHAUSTED`] if the budget is exhausted or this
+    /// share was evicted.
     pub(super) fn add(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes == 0 {
             return Ok(());

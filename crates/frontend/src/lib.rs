@@ -3,8 +3,8 @@
 //! protobuf messages to an implementation of [`Service`] and, except for `raw`, knows nothing about
 //! services, keys or revisions.
 //!
-//! **Invariants.** Everything that a client controls (sizes, counts, rates, silence) has a bound, and
-//! a connection that exceeds one harms only itself.
+//! **Invariants.** Everything that a client controls (sizes, counts, rates, silence) has a bound,
+//! and a connection that exceeds one harms only itself.
 //!
 //! **It must not know** about the engine or the data directory.
 //!

@@ -18,7 +18,8 @@ impl Clock {
     }
 }
 
-/// Formats a Unix time as RFC 3339 with microseconds, in UTC. Saturates at the end of the year 9999.
+/// Formats a Unix time as RFC 3339 with microseconds, in UTC. Saturates at the end of the year
+/// 9999.
 pub fn timestamp(since_1970_us: u64) -> String {
     let since_1970 = time::Duration::microseconds(since_1970_us.try_into().unwrap_or(i64::MAX));
     let time = UtcDateTime::UNIX_EPOCH.saturating_add(since_1970);

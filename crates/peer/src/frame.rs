@@ -135,8 +135,8 @@ mod tests {
         out
     }
 
-    /// Feeds `bytes` in chunks of at most `chunk_bytes` bytes, and collects each frame as soon as it is
-    /// complete.
+    /// Feeds `bytes` in chunks of at most `chunk_bytes` bytes, and collects each frame as soon as
+    /// it is complete.
     fn received(mut bytes: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<u8>>, CorruptFrame> {
         let (mut frames, mut payloads) = (FrameBuffer::new(), Vec::new());
         while !bytes.is_empty() {

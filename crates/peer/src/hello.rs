@@ -61,33 +61,47 @@ pub(super) struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error(
-        "one of the two members runs a release older than the cluster version. Upgrade it, or downgrade the cluster first: `etcdctl downgrade enable`. A member of 0.2 can never be in a cluster with a later release: restore a backup of its cluster, or follow it with --follow"
+        "one of the two members runs a release older than the cluster version. Upgrade it, or \
+         downgrade the cluster first: `etcdctl downgrade enable`. A member of 0.2 can never be in \
+         a cluster with a later release: restore a backup of its cluster, or follow it with \
+         --follow"
     )]
     Version = 1,
     #[error(
-        "the two members belong to different clusters; --initial-cluster and --initial-cluster-token must be the same on all members, and restored members need the same backup and the same restore options"
+        "the two members belong to different clusters; --initial-cluster and \
+         --initial-cluster-token must be the same on all members, and restored members need the \
+         same backup and the same restore options"
     )]
     Cluster = 2,
     #[error(
-        "another member listens at this address; check --initial-cluster and --initial-advertise-peer-urls"
+        "another member listens at this address; check --initial-cluster and \
+         --initial-advertise-peer-urls"
     )]
     WrongMember = 3,
     #[error("the connecting member is not part of the cluster")]
     UnknownMember = 4,
     #[error(
-        "the two members do not have the same number of lanes; --lanes must be the same on all members"
+        "the two members do not have the same number of lanes; --lanes must be the same on all \
+         members"
     )]
     Lanes = 5,
     #[error(
-        "the two members have data of different clusters with the same name: a majority of one lost their disks and started over, or a member was started with --force-new-cluster. Decide which data is right, and replace the members of the other cluster"
+        "the two members have data from different clusters with the same name: a majority of the \
+         members lost their disks and bootstrapped again, or a member was started with \
+         --force-new-cluster. Decide which data to keep, and replace the members of the other \
+         cluster"
     )]
     OtherIncarnation = 6,
     #[error(
-        "the connecting member previously used a different data directory, and its vote could lose data that was acknowledged there. If that directory is lost, remove the member and add it as a new one: `etcdctl member remove`, `etcdctl member add`, then start it with an empty data directory and --initial-cluster-state existing"
+        "the connecting member previously used a different data directory, and its vote could lose \
+         data that was acknowledged there. If that directory is lost, remove the member and add it \
+         as a new one: `etcdctl member remove`, `etcdctl member add`, then start it with an empty \
+         data directory and --initial-cluster-state existing"
     )]
     Replaced = 7,
     #[error(
-        "the connecting member has no data, and the cluster does not know it yet; it can connect once a majority of the other members is running"
+        "the connecting member has no data, and the cluster does not know it yet; it can connect \
+         once a majority of the other members is running"
     )]
     Unlisted = 8,
 }
@@ -123,7 +137,8 @@ pub(super) enum Error {
     #[error("the other side is not a member of a cored cluster")]
     NotAHello,
     #[error(
-        "the other side closed the connection before it identified itself; its log may have the reason, for example a URL with http:// for a member that expects https://"
+        "the other side closed the connection before it identified itself; its log may have the \
+         reason, for example a URL with http:// for a member that expects https://"
     )]
     Closed,
     #[error(transparent)]

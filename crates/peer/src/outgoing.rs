@@ -15,8 +15,8 @@
 //! more                     dropped        dropped    rejected    dropped
 //! ```
 //!
-//! The largest unsent message does not count against `REQUEST_BACKLOG_BYTES_MAX` and `STUCK_BYTES_MAX`,
-//! because it can exceed them by itself.
+//! The largest unsent message does not count against `REQUEST_BACKLOG_BYTES_MAX` and
+//! `STUCK_BYTES_MAX`, because it can exceed them by itself.
 //!
 //! The engine resends dropped messages.
 
@@ -334,7 +334,10 @@ impl Outgoing {
         }
         self.compact_buffer();
         if self.unsent_bytes() > STUCK_BYTES_MAX + self.largest_bytes {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the member does not read"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the member is not reading from its connection",
+            ));
         }
         Ok(())
     }

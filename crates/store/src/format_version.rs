@@ -58,16 +58,18 @@ impl Release {
     /// All releases that can be in a cluster, oldest first.
     const ALL: &'static [Release] = &[V0_3, V0_4];
 
-    /// A made-up successor whose grant record and manifest have one more field, for testing upgrades. A member
-    /// accepts these formats only if [`Release::own`] is this release.
+    /// A made-up successor whose grant record and manifest have one more field, for testing
+    /// upgrades. A member accepts these formats only if [`Release::own`] is this release.
     pub const NEXT: Release = V0_4;
 
-    /// The release whose formats this thread accepts: [`Release::OWN`], except inside [`Release::run`].
+    /// The release whose formats this thread accepts: [`Release::OWN`], except inside
+    /// [`Release::run`].
     pub fn own() -> Release {
         RUNNING.get()
     }
 
-    /// Runs `code` as a member of this release, so that one thread can run a cluster of mixed releases.
+    /// Runs `code` as a member of this release, so that one thread can run a cluster of mixed
+    /// releases.
     pub fn run<T>(self, code: impl FnOnce() -> T) -> T {
         let before = RUNNING.replace(self);
         let result = code();

@@ -3,8 +3,10 @@
 //!
 //! ```sh
 //! cargo test --test integration drop_in::                 # cored
-//! cargo test --test integration drop_in:: -- --ignored    # etcd 3.7: CORED_TEST_ETCD, or the one that tests/clients/run has built
+//! cargo test --test integration drop_in:: -- --ignored    # etcd 3.7
 //! ```
+//!
+//! The etcd binary is `CORED_TEST_ETCD`, or the one built by `tests/clients/run`.
 
 /// Turns each `fn name(subject: Subject)` into the tests `name::cored` and `name::etcd`.
 macro_rules! on_both {

@@ -12,8 +12,10 @@
 //!
 //! ```sh
 //! cargo test --test integration same_as_etcd:: -- --ignored --nocapture
-//! CORED_SAME_REQUESTS=1000000 cargo test --release --test integration same_as_etcd:: -- --ignored --nocapture
-//! CORED_SAME_STEPS=7:12,40,41 cargo test --test integration same_as_etcd:: -- --ignored grpc   # repeat these steps of seed 7
+//! CORED_SAME_REQUESTS=1000000 \
+//!     cargo test --release --test integration same_as_etcd:: -- --ignored --nocapture
+//! # Replay these steps of seed 7:
+//! CORED_SAME_STEPS=7:12,40,41 cargo test --test integration same_as_etcd:: -- --ignored grpc
 //! ```
 
 mod client;

@@ -20,7 +20,7 @@ fn flags() -> String {
         }
         row(&mut text, flag);
     }
-    text.push_str("\n### Without effect\n\nThese flags of etcd are accepted.\n\n");
+    text.push_str("\n### Without effect\n\nThese etcd flags are accepted.\n\n");
     text.push_str("| flag | default | why |\n|---|---|---|\n");
     let with = |support| FLAGS.iter().filter(move |flag| flag.support == support);
     with(Support::NoEffect).for_each(|flag| row(&mut text, flag));

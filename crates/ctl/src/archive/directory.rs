@@ -98,7 +98,7 @@ impl Directory {
         let lock = File::create(&lock_path).and_then(FileLock::try_new);
         let lock = lock.map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => {
-                Failure::Occupied(format!("another archiver uses {}", path.display()))
+                Failure::Occupied(format!("another archiver is using {}", path.display()))
             }
             _ => Failure::file(&lock_path)(error),
         })?;

@@ -119,7 +119,8 @@ impl Mirror {
         let latest = latest_revision(&mirror.options.source).await?.revision;
         if latest < revision {
             return Err(Failure::Rejected(format!(
-                "the other cluster is at revision {revision}, this one at {latest}: it is not a copy"
+                "the other cluster is at revision {revision}, this one at {latest}: it is not a \
+                 copy"
             )));
         }
         mirror.compare(latest).await?;
@@ -183,8 +184,8 @@ impl Mirror {
         let hash = self.compare(last).await?;
         self.leases.renew_all().await?;
         self.options.print_line(&format!(
-            "The other cluster has everything up to revision {last}, with HashKV {hash}. Clients can use it now. This cluster \
-             rejects all writes until `alarm disarm`"
+            "The other cluster has everything up to revision {last}, with HashKV {hash}. Clients \
+             can use it now. This cluster rejects all writes until `alarm disarm`"
         ))
     }
 
@@ -203,7 +204,8 @@ impl Mirror {
         let found = self.write(&write, changes.revision).await?;
         if found != changes.revision {
             return Err(Failure::Rejected(format!(
-                "the other cluster is at revision {found}, expected {}: something else writes to it",
+                "the other cluster is at revision {found}, expected {}: another client is writing \
+                 to it",
                 changes.revision
             )));
         }
@@ -264,7 +266,8 @@ impl Mirror {
         let operations = self.with_ranges(events, self.options.max_txn_ops).await?;
         operations.map(Write::Txn).ok_or_else(|| {
             Failure::Rejected(format!(
-                "revision {} has {} changes. --max-txn-ops must be at least that, here and on the other cluster",
+                "revision {} has {} changes. --max-txn-ops must be at least that, here and on the \
+                 other cluster",
                 changes.revision,
                 events.len()
             ))
@@ -378,7 +381,8 @@ impl Mirror {
                 Ordering::Less => {
                     let at = copy.compact_revision;
                     return Err(Failure::Rejected(format!(
-                        "the other cluster is compacted at {at}. Run `compaction {at}` here, so that both can be compared"
+                        "the other cluster is compacted at {at}. Run `compaction {at}` here, so \
+                         that both can be compared"
                     )));
                 }
                 Ordering::Equal if source.hash == copy.hash => return Ok(source.hash),

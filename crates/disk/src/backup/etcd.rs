@@ -62,7 +62,7 @@ const TTL_MAX: i64 = 9_000_000_000;
 pub enum Error {
     #[error(transparent)]
     File(#[from] bbolt::Error),
-    #[error("not a backup of etcd: no bucket {0:?}")]
+    #[error("not an etcd backup: no bucket {0:?}")]
     NoBucket(&'static str),
     #[error("bucket {bucket:?}, corrupt at byte {at}: {why}")]
     Entry {

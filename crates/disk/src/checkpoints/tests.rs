@@ -196,7 +196,7 @@ fn a_corrupt_manifest_is_never_skipped() {
     let whole = fs::read(disk.file(MANIFEST_1)).expect("readable");
     for len in (0..whole.len()).step_by(7) {
         disk.change(MANIFEST_1, |bytes| bytes.truncate(len));
-        disk.assert_open_fails(19, &[MANIFEST_1, "the logs no longer hold what it holds"]);
+        disk.assert_open_fails(19, &[MANIFEST_1, "its data cannot be recovered from the WAL"]);
         fs::write(disk.file(MANIFEST_1), &whole).expect("written");
     }
     for bit in 0..whole.len() * 8 {

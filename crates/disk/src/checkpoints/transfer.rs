@@ -85,8 +85,9 @@ impl fmt::Debug for OutgoingCheckpoint {
 }
 
 impl OutgoingCheckpoint {
-    /// Writes a 1 and a checkpoint that satisfies `needs` to `to`. Returns false, having written nothing, if there is none
-    /// within `build_timeout`, or if `must_lead` is set and this member does not lead.
+    /// Writes a 1 and a checkpoint that satisfies `needs` to `to`. Returns false, having written
+    /// nothing, if there is none within `build_timeout`, or if `must_lead` is set and this member
+    /// does not lead.
     pub fn send(
         &self,
         needs: &Needs,
@@ -133,7 +134,7 @@ impl Checkpoints {
         self.next += 1;
         let manifest = self.receive_as(number, from).inspect_err(|_| {
             if let Err(error) = self.discard(number) {
-                tracing::warn!(%error, number, "cannot remove what is left of a checkpoint");
+                tracing::warn!(%error, number, "cannot remove an incomplete checkpoint");
             }
         })?;
         self.record_in_identity()?;

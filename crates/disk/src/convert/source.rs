@@ -58,9 +58,9 @@ impl Source {
         let why = if config.follow.is_some() {
             "--follow needs a data directory of its own".to_owned()
         } else if [IDENTITY, checkpoints::DIRECTORY].iter().any(|name| member.join(name).exists()) {
-            "it has files of cored, too".to_owned()
+            "it also contains cored files".to_owned()
         } else if logs.iter().filter(|name| name.ends_with(".wal")).count() > segments.len() {
-            format!("{wal} has logs of cored")
+            format!("{wal} contains a cored WAL")
         } else if !names(&wal_dir.join(ORIGINAL)).map_err(failed(wal_dir))?.is_empty() {
             format!("{wal}/{ORIGINAL} has the WAL of an earlier conversion")
         } else if segments.is_empty() {
@@ -125,8 +125,8 @@ fn with_voters(config: &Config, members: &[pb::Member]) -> Config {
 fn check_applied(log: &wal::Log, applied: u64) -> Result<(), String> {
     if let Some(index) = log.first_unapplied {
         Err(format!(
-            "{DB} may lack entry {index} of the WAL, as after a crash. It is enough to start etcd again, write any \
-             key, and stop etcd with SIGTERM"
+            "{DB} may lack entry {index} of the WAL, as after a crash. To fix this, restart etcd, \
+             write any key, and stop etcd with SIGTERM"
         ))
     } else if applied > log.last_index {
         Err(format!("{DB} has applied entry {applied}, but the WAL ends at {}", log.last_index))

@@ -158,8 +158,8 @@ fn an_incomplete_or_mixed_directory_is_left_alone() {
     rejected("is not its database", |it| fs::remove_file(it.db()));
     rejected("snap/db: ", |it| fs::write(it.db(), [7; 20480]));
     rejected("names no member", |it| fs::write(it.segment(), []));
-    rejected("files of cored", |it| fs::write(it.config.member_dir().join(IDENTITY), ""));
-    rejected("logs of cored", |it| fs::write(it.config.wal_dir.join("00000-000000000001.wal"), ""));
+    rejected("cored files", |it| fs::write(it.config.member_dir().join(IDENTITY), ""));
+    rejected("a cored WAL", |it| fs::write(it.config.wal_dir.join("00000-000000000001.wal"), ""));
     rejected("are missing", |it| {
         fs::write(it.config.wal_dir.join("0000000000000002-0000000000000099.wal"), "")
     });

@@ -54,8 +54,8 @@ impl Manifest {
         let has_entries = cuts.all(|(has, needed)| has >= needed);
         let needs_only_cuts =
             self.at <= needs.at && needs.cuts.iter().skip(1).any(|&index| index > 0);
-        // The sender may be a new leader that cannot commit, and so cannot reach `needs.at`, until the other member has
-        // these entries of lane 0.
+        // The sender may be a new leader that cannot commit, and so cannot reach `needs.at`, until
+        // the other member has these entries of lane 0.
         let needs_only_control = needs.lacks_entries && watermark < needs.at;
         has_entries
             && (has_control && (self.at >= needs.at || needs_only_control) || needs_only_cuts)

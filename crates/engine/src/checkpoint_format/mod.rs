@@ -1,7 +1,7 @@
 //! The checkpoint manifest and the backup format.
 //!
-//! The block format is defined in [`mvcc::base`](cored_store::mvcc). The engine (`engine::checkpoint`)
-//! decides when to take a checkpoint, and `storage` writes the files.
+//! The block format is defined in [`mvcc::base`](cored_store::mvcc). The engine
+//! (`engine::checkpoint`) decides when to take a checkpoint, and `cored_disk` writes the files.
 
 mod coding;
 mod join;

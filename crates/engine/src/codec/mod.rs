@@ -1,7 +1,7 @@
 //! Encoding and decoding of peer messages, independent of framing and sockets.
 //!
-//! See [`fields`](cored_store::redo::fields) for how integers, strings and structs are encoded. To keep
-//! releases compatible, tags are never reused and a variant's fields never change.
+//! See [`fields`](cored_store::redo::fields) for how integers, strings and structs are encoded. To
+//! keep releases compatible, tags are never reused and a variant's fields never change.
 //!
 //! ```text
 //! message   tag (1), then its fields

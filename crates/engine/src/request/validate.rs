@@ -1,5 +1,6 @@
-//! The stateless checks that every request passes before it reaches the engine, whether it comes from a client or from
-//! another member. They run in etcd's order, so that a request with two mistakes gets the same error.
+//! The stateless checks that every request passes before it reaches the engine, whether it comes
+//! from a client or from another member. They run in etcd's order, so that a request with two
+//! mistakes gets the same error.
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::txn;
@@ -42,7 +43,8 @@ pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), InvalidReque
     reject_if(request.key.is_empty(), InvalidRequest::EmptyKey)
 }
 
-/// Checks a transaction: the number of operations and levels, each operation, and then whether a key is written twice.
+/// Checks a transaction: the number of operations and levels, each operation, and then whether a
+/// key is written twice.
 pub fn txn(request: &pb::TxnRequest, max_txn_ops: usize) -> Result<(), InvalidRequest> {
     operations(request, max_txn_ops, TXN_LEVELS_MAX)?;
     reject_if(txn::has_duplicates(request), InvalidRequest::DuplicateKey)

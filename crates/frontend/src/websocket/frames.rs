@@ -1,5 +1,5 @@
 //! Streams WebSocket messages (RFC 6455) in both directions. `tungstenite` parses and formats the
-//! frame headers. Payloads are passed on as they arrive, so neither a frame nor a message is ever
+//! frame headers. Payloads are forwarded as they arrive, so neither a frame nor a message is ever
 //! buffered whole, and the gateway's size limit and memory budget apply unchanged.
 
 use std::io::Cursor;

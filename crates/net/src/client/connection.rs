@@ -43,7 +43,7 @@ pub enum Error {
     #[error("the server sent a message of {len} bytes; at most {max} are accepted")]
     TooLarge { len: usize, max: usize },
     /// The server lacks this HTTP endpoint. The ones `coredctl` uses exist only in cored.
-    #[error("the server has no page {path} (HTTP status {status:?}); is it an etcd?")]
+    #[error("the server has no page {path} (HTTP status {status:?}); is it an etcd server?")]
     Page { path: String, status: String },
     /// The command timed out. The text matches etcdctl's.
     #[error("context deadline exceeded")]

@@ -56,7 +56,7 @@ pub enum Error {
     #[error("{path}: {why}")]
     File { path: PathBuf, why: String },
     /// A self-signed certificate cannot be generated or written.
-    #[error("cannot make a certificate in {path}: {why}")]
+    #[error("cannot generate a certificate in {path}: {why}")]
     SelfSigned { path: PathBuf, why: String },
     /// The files or flags are invalid in another way.
     #[error("tls: {0}")]

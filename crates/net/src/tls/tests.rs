@@ -1,5 +1,6 @@
 //! Tests of peer connections, and of certificates that webpki alone would reject. Client
-//! connections are tested in `crates/frontend/src` and, through the flags, in `tests/integration/tls.rs`.
+//! connections are tested in `crates/frontend/src` and, through the flags, in
+//! `tests/integration/tls.rs`.
 
 use std::fs;
 use std::io::Write as _;

@@ -1,5 +1,6 @@
 //! A simulated operator who does a rolling upgrade to the next release and then a downgrade, as in
-//! the "Upgrades" section of `docs/operations/upgrades.md`. Sometimes a member is downgraded too early.
+//! the "Upgrades" section of `docs/operations/upgrades.md`. Sometimes a member is downgraded too
+//! early.
 
 use cored_engine::Input;
 use cored_engine::request::Request;
@@ -45,7 +46,8 @@ impl Member {
 }
 
 impl World {
-    /// Takes the operator's next step. With `makes_mistake`, that may be a mistake or a change of mind.
+    /// Takes the operator's next step. With `makes_mistake`, that may be a mistake or a change of
+    /// mind.
     pub(super) fn operate(&mut self, makes_mistake: bool) {
         if self.correct_mistakes() {
             return;

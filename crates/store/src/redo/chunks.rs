@@ -6,7 +6,8 @@ use super::{PART, Write, Writes, begin_write};
 use crate::limits::Limits;
 use crate::types::Revision;
 
-/// A chunk is full at this size, or at [`Limits::chunk_writes`]. Its last write can exceed the limit.
+/// A chunk is full at this size, or at [`Limits::chunk_writes`]. Its last write can exceed the
+/// limit.
 pub const CHUNK_BYTES: usize = 1 << 20;
 
 /// A record's place in a large revision.

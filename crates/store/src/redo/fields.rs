@@ -69,8 +69,8 @@ macro_rules! fields {
 }
 
 /// Implements [`Tagged`] for an enum. Variants listed after `flat` wrap an enum with its own tags.
-/// Those after `never` are never encoded. A field of a foreign type, which cannot implement [`Field`],
-/// is written `name as module`, where the module has the functions `put` and `get`.
+/// Those after `never` are never encoded. A field of a foreign type, which cannot implement
+/// [`Field`], is written `name as module`, where the module has the functions `put` and `get`.
 #[macro_export]
 macro_rules! variants {
     ($name:ident {

@@ -10,7 +10,7 @@
 //! core 0   waits until W ≥ reach    this W is R, the revision of the checkpoint
 //! core 0   Freeze(R) ─▶ all cores   each shard freezes its versions up to R in a layer
 //! thread   `storage::background` builds the checkpoint from these layers and the previous checkpoint
-//! core 0   Swap ─▶ all cores        each shard replaces both with the new checkpoint, and each core recycles its log
+//! core 0   Swap ─▶ all cores        shards swap both for the new checkpoint; cores recycle logs
 //! ```
 //!
 //! If the epoch ends before `Freeze`, `CollectCuts` is resent. A range move in progress delays

@@ -25,7 +25,8 @@ const ALARM_RETRY_MS: u64 = 10_000;
 /// create a newer one first.
 const REPAIR_ATTEMPTS_PER_MEMBER: usize = 5;
 
-/// The interval between those requests: `REPAIR_RETRY_MS` for the first [`FAST_RETRIES_MAX`], then `REPAIR_BACKOFF_MS`.
+/// The interval between those requests: `REPAIR_RETRY_MS` for the first [`FAST_RETRIES_MAX`], then
+/// `REPAIR_BACKOFF_MS`.
 const REPAIR_RETRY_MS: u64 = 1000;
 
 const REPAIR_BACKOFF_MS: u64 = 30_000;

@@ -9,7 +9,7 @@
 //! ```text
 //! entry  logged     a quorum of the others   durable here
 //!    70    0 ms                       2 ms         330 ms   slow: another member should lead
-//!    71  400 ms                     740 ms         735 ms   all disks are slow: nobody is better
+//!    71  400 ms                     740 ms         735 ms   all disks are slow: none is faster
 //!    72  800 ms                     802 ms              -   after an election timeout: the disk has stalled
 //! ```
 
