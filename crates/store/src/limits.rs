@@ -35,6 +35,9 @@ pub struct Limits {
     pub log_backlog_bytes: usize,
     /// Versions that a shard adds to a digest in one step.
     pub digest_versions: usize,
+    /// Messages that a core may send to itself in one turn. Exceeding it fails an assertion, so
+    /// that the simulation reports the seed of a livelock instead of spinning.
+    pub turn_messages: u64,
 }
 
 impl Limits {
@@ -52,6 +55,7 @@ impl Limits {
         election_entries_bytes: 16 << 20,
         log_backlog_bytes: 32 << 20,
         digest_versions: 64,
+        turn_messages: u64::MAX,
     };
 
     /// Limits that a store with a handful of keys reaches.
@@ -68,6 +72,7 @@ impl Limits {
         election_entries_bytes: 4 << 10,
         log_backlog_bytes: 1 << 10,
         digest_versions: 8,
+        turn_messages: 1 << 20,
     };
 }
 

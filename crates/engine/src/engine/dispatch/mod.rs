@@ -27,8 +27,7 @@ impl Engine {
     pub(crate) fn run_local(&mut self, fx: &mut Effects) {
         for count in 0_u64.. {
             let Some(message) = self.core.next_local() else { return };
-            // Fail instead of looping forever, so that the simulation reports the seed.
-            assert!(count < 1 << 32, "the turn does not terminate");
+            assert!(count < self.core.limits.turn_messages, "the turn does not terminate");
             self.message(self.core.id, message, fx);
         }
     }
