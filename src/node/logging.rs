@@ -194,7 +194,8 @@ impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut line = Line::new(level(event.metadata().level()), "");
         event.record(&mut line);
-        line.caller = caller(event.metadata());
+        let metadata = event.metadata();
+        line.caller = caller(metadata.file().unwrap_or("?"), metadata.line().unwrap_or(0));
         self.0.add(line);
     }
 }
@@ -208,11 +209,12 @@ fn level(level: &Level) -> cored_config::Level {
     }
 }
 
-/// Directory, file and line of the event, in the form of zap (etcd's logger).
-fn caller(metadata: &Metadata<'_>) -> String {
-    let file = metadata.file().unwrap_or("?");
+/// Directory, file and line of an event, in the form of zap (etcd's logger). For a file directly in
+/// a crate's `src`, the directory is the crate's.
+fn caller(file: &str, line: u32) -> String {
+    let file = file.replace("/src/", "/");
     let directory = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
-    format!("{}:{}", &file[directory..], metadata.line().unwrap_or(0))
+    format!("{}:{line}", &file[directory..])
 }
 
 struct Line {
@@ -355,6 +357,13 @@ mod tests {
         let (since_1970_us, caller) = (1_795_534_069_136_753, "node/mod.rs:7".to_owned());
         let line = Line::new(cored_config::Level::Info, message);
         Line { since_1970_us, caller, fields: fields.clone(), ..line }
+    }
+
+    #[test]
+    fn the_caller_names_its_module_or_crate() {
+        assert_eq!(caller("src/node/mod.rs", 7), "node/mod.rs:7");
+        assert_eq!(caller("crates/disk/src/logs.rs", 7), "disk/logs.rs:7");
+        assert_eq!(caller("crates/net/src/tls/files.rs", 7), "tls/files.rs:7");
     }
 
     #[test]
