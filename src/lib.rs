@@ -7,7 +7,7 @@
 //! **Invariants.** The drive loop carries out the engine's effects in order and never blocks. After
 //! a failed write or sync, or a panic in any thread, the process exits.
 //!
-//! **It must not decide** anything about the content or order of data: that is the engine's job.
+//! **This crate must not decide** the content or order of data: that is the engine's job.
 
 pub mod follow;
 pub mod node;

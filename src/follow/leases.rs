@@ -1,4 +1,5 @@
-//! Replicates the state that a watch does not report: leases and compactions.
+//! Replicates the source's leases and compactions to this standby cluster. A watch does not report
+//! them, so they are polled.
 
 use std::collections::BTreeSet;
 

@@ -6,7 +6,7 @@
 //! follow     the leader watches all source keys and imports each revision under the same number;
 //!            users and roles are copied again when they change
 //! proxy      every member proxies client calls to the source
-//! take over  fence the source ─▶ import its last revision ─▶ compare hashes ─▶ serve
+//! take over  stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
 //! ```
 //!
 //! All of this runs on one dedicated thread, using [`cored_net::client`]. The thread has no access

@@ -1,9 +1,9 @@
-//! Proxies client calls to the source. Messages are forwarded in both directions without being
-//! decoded, along with the token and other metadata.
+//! Proxies client calls from this standby cluster to its source. Messages are forwarded in both
+//! directions without being decoded, along with the token and other metadata.
 //!
-//! A proxied call has only the permissions of its client's token. The source would run a call
-//! without a token as the user that `--follow-cert` names, so such a call is marked as
-//! [`Anonymization`].
+//! A proxied call must have only the permissions of its client's token. Without a token, the source
+//! would run it as the user named in this member's `--follow-cert`. Such a call therefore gets
+//! extra metadata that keeps it anonymous; see `Anonymization`.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -24,8 +24,8 @@ use tokio::time::timeout;
 /// Messages buffered per direction of a streaming call.
 pub(super) const MESSAGES_MAX: usize = 16;
 
-/// A write cannot be retried, so its response cannot wait for memory. Up to this size it needs no
-/// reservation.
+/// Write responses up to this size are accepted without a memory reservation. Unlike a read, a
+/// write cannot be cancelled and retried once memory is available.
 const WRITE_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Responses up to this size are covered by the caller's own memory reservation.
@@ -59,9 +59,9 @@ enum Anonymization {
     /// [`INVALID_TOKEN`]. A token has precedence over the certificate, and is ignored while
     /// authentication is disabled.
     InvalidToken,
-    /// The header of etcd's JSON gateway (CVE-2018-16886), for releases of etcd 3.4 and 3.5 that
-    /// reject an invalid token even while authentication is disabled. Not for others: cored 0.2
-    /// ignores it, and etcd logs a warning for each such call.
+    /// The header of etcd's JSON gateway, which makes etcd ignore the certificate (CVE-2018-16886).
+    /// Used only for those 3.4 and 3.5 releases that reject an invalid token even while
+    /// authentication is disabled, because cored 0.2 ignores it and etcd logs a warning per call.
     GatewayHeader,
 }
 

@@ -1,5 +1,6 @@
-//! The replicator: watches the source and imports its revisions. It runs on every member, but only
-//! the leader makes progress, because the engine rejects imports elsewhere.
+//! The replicator: watches the source cluster and imports its revisions into this standby. It runs
+//! on every member, but only the leader makes progress, because the engine rejects imports
+//! elsewhere. A *fence* is the alarm that stops the source's writes during a takeover (`takeover`).
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -43,9 +44,9 @@ pub(super) struct Replicator {
     engine_requests: mpsc::Sender<EngineRequest>,
     /// This cluster's ID, which tags the alarms that it raises at the source.
     pub(super) cluster_id: u64,
-    /// The epoch in the engine's last reply, and the epoch in which this member started
-    /// replicating. If they differ, another leader may have unfenced the source, so this member
-    /// must start over.
+    /// `reported_epoch` is from the engine's last reply; `epoch` is the one in which this member
+    /// started replicating. If they differ, another leader may have let the source accept writes
+    /// again, so this member must start over.
     reported_epoch: Epoch,
     pub(super) epoch: Epoch,
     /// The last imported revision.
@@ -169,7 +170,7 @@ impl Replicator {
                 LoopEvent::Poll => {
                     self.poll_source().await?;
                     self.copy_users(false).await?;
-                    // A former leader's fence may have reached the source late.
+                    // A fence requested by a former leader may have reached the source only now.
                     self.unfence().await?;
                     next_poll = Instant::now() + POLL_INTERVAL;
                 }
@@ -183,7 +184,7 @@ impl Replicator {
                     };
                     // The operator may have disconnected.
                     let _ = response.send(report);
-                    // After an error, an import may have been interrupted.
+                    // The failed command may have interrupted an import, so restart replication.
                     done?;
                 }
                 LoopEvent::Command(None) => return std::future::pending().await,
@@ -195,8 +196,8 @@ impl Replicator {
     /// Checks that this member leads a standby cluster, and loads its revision and leases.
     async fn begin(&mut self) -> Result<(), Error> {
         self.read_position().await?;
-        // An empty import is rejected unless this member is the leader and no earlier import is in
-        // flight.
+        // Send an empty import as a probe: it is rejected unless this member is the leader and no
+        // earlier import is in flight.
         self.write(Vec::new(), false).await?;
         let request::ReplyBody::Leases(leases) =
             self.request_engine(Request::LeaseLeases).await?.body

@@ -1,4 +1,4 @@
-//! Takes over from the source, or checks whether a takeover would succeed.
+//! Makes this standby cluster take over from its source, or checks whether it could. The steps:
 //!
 //! ```text
 //! check    the source is reachable, has no alarms, has the same users (else they are copied again),
@@ -8,11 +8,11 @@
 //! serve    send the final import, after which this cluster accepts writes
 //! ```
 //!
-//! The alarm goes through the source's log, so it is ordered with its writes, and leases do not
-//! expire while it is active. It is raised for a nonexistent member ID. The upper half of that ID
-//! comes from this cluster's ID, so any leader of this cluster can recognize the alarm and clear it
-//! if the cluster is still a standby. The lower half is random per attempt, so a delayed request to
-//! clear one attempt's alarm cannot clear the next one's.
+//! The alarm (the *fence*) goes through the source's log, so it is ordered with the source's
+//! writes, and leases do not expire while it is active. It is raised for a nonexistent member ID.
+//! The upper half of that ID comes from this cluster's ID, so any leader of this cluster can
+//! recognize the alarm and clear it if the cluster is still a standby. The lower half is random per
+//! attempt, so a delayed request to clear one attempt's alarm cannot clear the next one's.
 
 use std::time::Duration;
 
@@ -152,7 +152,7 @@ impl Replicator {
         if !reasons.is_empty() {
             return Ok(self.report(reasons));
         }
-        // The source has advanced during the comparison.
+        // The source has advanced during the check. Catch up first, so that the fence is brief.
         loop {
             let latest = self.source_revision().await?;
             if latest.0 <= self.revision.0 + LAG_MAX {
@@ -169,7 +169,8 @@ impl Replicator {
             Err(Error::Rejected("this cluster did not catch up with the source within 10 s".into()))
         });
         if let Err(error) = served {
-            // Once the final import has been sent, its outcome is unknown. `begin` resolves it.
+            // If the final import was sent, it may still commit, so the fence must stay.
+            // `Replicator::begin` clears it if this cluster turns out to be still a standby.
             if !self.sent_final_import {
                 self.unfence().await?;
             }
@@ -220,7 +221,7 @@ impl Replicator {
         if fences.is_empty() {
             return Ok(());
         }
-        // Rejected if another member has become the leader, in which case the fence may be its own.
+        // Confirm leadership with an empty import first: the fence may belong to a newer leader.
         self.write(Vec::new(), false).await?;
         for alarm in fences {
             self.change_fence(AlarmAction::Deactivate, alarm.member_id).await?;
@@ -245,7 +246,8 @@ impl Replicator {
         let response =
             timeout_at(Instant::now() + SOURCE_TIMEOUT, revisions::latest_revision(&self.source))
                 .await;
-        // A source without a quorum also counts as lost.
+        // The source is reachable if it responds or rejects the call. Other errors, such as a lost
+        // quorum, mean that it is lost.
         if response
             .is_ok_and(|response| response.map_or_else(|error| error.is_rejection(), |_| true))
         {

@@ -60,8 +60,8 @@ impl Replicator {
         }
     }
 
-    /// Starts copying users and roles if they differ, and imports a finished copy. If `waits`,
-    /// waits for a fresh copy, so they match afterwards unless they change again.
+    /// Starts copying users and roles if they differ from the source's, and imports the copy once
+    /// it is finished. If `waits` is set, starts a fresh copy and waits for it.
     pub(super) async fn copy_users(&mut self, waits: bool) -> Result<(), Error> {
         if waits {
             // A copy in progress may be missing the latest changes.

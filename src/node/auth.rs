@@ -12,9 +12,9 @@ use cored_config::{AuthToken, Config};
 
 use super::{Failure, system};
 
-/// Niceness of the hashing threads. Requests from authenticated clients have priority, but many
-/// clients time out authentication after five seconds. With twelve busy processes per CPU it takes
-/// 0.8 s; at niceness 10 it took 3 s.
+/// Niceness of the hashing threads. It gives other requests priority, but must stay low because
+/// many clients time out authentication after five seconds. With twelve busy processes per CPU,
+/// authentication took 0.8 s at this niceness and 3 s at niceness 10.
 const NICENESS: i32 = 5;
 
 const CORES_PER_THREAD: u16 = 4;

@@ -71,8 +71,9 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
                 .try_for_each(|found| reject_known(&found.configuration, members.own_id))?;
             return Ok((members, None));
         }
-        // This member was removed after losing its data directory. It joins as the member that was
-        // added to replace it.
+        // The running cluster no longer has this member's ID, so the member was removed after
+        // losing its data directory. Fall through and join under the ID that was added to replace
+        // it.
     }
     if members.others().next().is_none() {
         return Err(Error::NoOthers);

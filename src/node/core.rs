@@ -39,8 +39,8 @@ use super::shutdown::Shutdown;
 use super::watchdog::{BEAT_MS, Heartbeat};
 use crate::storage::background::Background;
 
-/// A turn stops taking requests after this long. Including the work at its end, it then lasts about
-/// a millisecond. Messages from other cores are always drained completely (R11).
+/// A turn stops taking requests after this long, so that with the remaining work it lasts about a
+/// millisecond. The budget does not apply to messages from other cores (R11).
 const TURN_BUDGET: Duration = Duration::from_micros(500);
 
 /// The turn's elapsed time is checked once per this many client inputs.
@@ -49,9 +49,9 @@ const INPUTS_PER_TIME_CHECK: usize = 8;
 /// After this much work, or this many turns, the loop calls [`runtime::pause`].
 ///
 /// An executor may poll its sockets, timers and completions only when no task is runnable, and busy
-/// connections could prevent that indefinitely. They all wait on this loop, so pausing it lets the
-/// executor poll. A pause costs a system call. Only time spent in turns counts, so a single client
-/// does not trigger a pause per request.
+/// connections could prevent that indefinitely. Connection tasks all wait for this loop, so pausing
+/// it lets the executor poll. A pause costs a system call, so only time spent in turns counts;
+/// otherwise a single client would trigger a pause on every request.
 const PAUSE_AFTER: Duration = Duration::from_micros(300);
 const PAUSE_AFTER_TURNS: u32 = 32;
 
@@ -322,8 +322,8 @@ impl<D: Disk> DriveLoop<D> {
     fn send_messages(&mut self) {
         let Parts { engine, mesh, links, queue, metrics, on_exit, .. } = &mut self.parts;
         let fx = &mut self.effects;
-        // Publish auth changes to this core's clients before other cores learn that they have taken
-        // effect here.
+        // Publish auth changes to this core's clients before telling other cores that this core has
+        // applied them.
         queue.set_auth(engine.auth());
         queue.set_version(engine.version());
         queue.set_follows(engine.follows());
@@ -354,8 +354,8 @@ impl<D: Disk> DriveLoop<D> {
         if log.next_tick_ms().is_some_and(|due_ms| due_ms <= now_ms) {
             log.tick(now_ms)?;
         }
-        // Must follow both calls that can start a write. A write first seen when it completes would
-        // be timed as zero.
+        // Must run after `submit` and `tick`, which can both start a write. A write whose start is
+        // missed here would be recorded with zero latency.
         self.writes.note(&log.stats(), metrics);
         if let Some(cuts) = self.effects.recycle.take()
             && let Some(first) = retained.first_needed(&cuts, log.durable().0)
@@ -429,7 +429,7 @@ impl<D: Disk> DriveLoop<D> {
             && finished.poll_event(cx).is_ready()
         {
             arrived = true;
-            // Receiving the event proves that the executor has polled its rings.
+            // The executor delivered this event, so it has just polled for I/O.
             self.parts.linger.note_ring_poll();
         }
         if self.parts.clock.now_ms() >= self.timer_due_ms {
@@ -443,7 +443,7 @@ impl<D: Disk> DriveLoop<D> {
         if arrived { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Arms the timer for the engine's next tick or the sealing of an idle log, whichever is first.
+    /// Arms the timer for the engine's or the log's next tick, whichever is first.
     fn arm_timer(&mut self, cx: &mut Context<'_>) {
         let seal_ms = self.parts.log.next_tick_ms().unwrap_or(u64::MAX);
         let due_ms = self.beat_due_ms.min(seal_ms);

@@ -8,9 +8,9 @@
 //!                  compaction revision                            for member 0 if there is no majority
 //! ```
 //!
-//! Members are compared by their HashKV at a revision. The hash is computed a little per turn, so
-//! it does not delay client requests. Two digests are only comparable if both members have
-//! compacted to the same revision; otherwise the comparison is left to the next round.
+//! Members are compared by their *digest*, the HashKV result at a revision. The hash is computed a
+//! little per turn, so it does not delay client requests. Two digests are only comparable if both
+//! members have compacted to the same revision; otherwise the comparison is left to the next round.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -33,8 +33,8 @@ const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 /// Per-peer timeout of later checks. Hashing a large store is slow.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// After a compaction check, the next one waits this many times as long as it took. This keeps the
-/// checks below 1% of a core, even for a large, frequently compacted store.
+/// The pause after a compaction check is at least this multiple of the check's duration. This keeps
+/// the checks below 1% of a core, even for a large, frequently compacted store.
 const PAUSE_FACTOR: u32 = 100;
 
 /// The member ID in the alarm when it is unknown which member is corrupt.
@@ -61,7 +61,7 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
     tracing::info!("local-member-id" = local, timeout, "starting initial corruption check");
     let own = match digest(queue, 0).await {
         Ok(own) => own,
-        // A corrupt block, which the member repairs while running.
+        // Hashing fails on a corrupt block. Start anyway: the running member repairs it.
         Err(error) => {
             tracing::warn!("local-member-id" = local, %error, "failed to fetch hash");
             return Ok(());

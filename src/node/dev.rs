@@ -225,7 +225,7 @@ fn start(
     let events = events.clone();
     let follow = move || {
         for line in lines.split(b'\n').map_while(Result::ok) {
-            // If the disk is full, the member reports it.
+            // Ignore write errors: if the disk is full, the member itself reports that.
             let _ = log.write_all(&[&line[..], b"\n"].concat());
             if String::from_utf8_lossy(&line).contains(READY) {
                 let _ = events.send(Event::Ready(at));

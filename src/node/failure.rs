@@ -87,7 +87,8 @@ const REPLACE_ADVICE: &str = " If other members are running, replace this one: `
 
 fn contradiction_advice(contradiction: &Contradiction) -> String {
     match contradiction {
-        // Every member receives that epoch's record, so a replacement would fail in the same way.
+        // The faulty epoch record is replicated, so a replacement member would fail in the same
+        // way.
         Contradiction::Epoch { .. } => {
             "Keep a copy of all data directories, and restore the cluster from a backup".to_owned()
         }
@@ -145,7 +146,7 @@ pub fn exit_on_panic() {
             thread::sleep(PANIC_EXIT_TIMEOUT);
             end()
         };
-        // If this thread fails to start, the process exits once its output has been read.
+        // Without this thread, the process still exits, but only once its output is unblocked.
         let _ = thread::Builder::new().name("exit".into()).spawn(exit_later);
         logging::finish();
         print(panicked);

@@ -28,7 +28,7 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
 /// Copies a peer's checkpoint. `follows` is set for the initial members of a standby cluster. Fails
-/// with [`Failure::Removed`] if this member is removed in the meantime.
+/// with `cored_disk::Error::Removed` if this member is removed in the meantime.
 pub(super) fn copy_checkpoint(
     checkpoints: &mut Checkpoints,
     (peers, tls): (&cored_peer::CheckpointClient, &Tls),

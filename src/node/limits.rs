@@ -47,10 +47,10 @@ pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
     Ok(Machine { kernel: kernel(), nofile })
 }
 
-/// The maximum number of client connections. Peers use up to `peer_files` descriptors, and each log
-/// segment uses one. A checkpoint is triggered at `logs_bytes`, and the logs can grow to about
-/// twice that. If the descriptor limit is low, clients get half of it. With a large checkpoint the
-/// logs need more, and client connections are closed to make room.
+/// The maximum number of client connections: the descriptor limit, minus what the rest of the
+/// process needs, but at least half of the limit. Peers use up to `peer_files` descriptors, and
+/// each log segment uses one. The logs are assumed to reach twice `logs_bytes`, the size that
+/// triggers a checkpoint. If they grow further, client connections are closed to make room.
 pub(super) fn client_connections(
     machine: &Machine,
     cores: u16,

@@ -1,9 +1,10 @@
 //! Briefly blocks an idle core on its only client's socket, in anticipation of the next request.
 //!
 //! A client often sends its next request within a few dozen microseconds of a response. Parking and
-//! waking the executor takes about ten system calls; blocking in `ppoll` on the socket takes one.
-//! Messages from other cores interrupt the wait. Everything else on the core is delayed, so the
-//! wait is short and backs off when it times out.
+//! waking the executor takes about ten system calls; blocking in `ppoll` on the socket
+//! (*lingering*) takes one. Messages from other cores interrupt the wait. The executor cannot poll
+//! for other I/O or timers meanwhile (a *ring poll*), so the wait is short and backs off when it
+//! times out.
 
 use std::cell::Cell;
 use std::os::fd::BorrowedFd;
@@ -18,8 +19,8 @@ use super::wakeup::WaitOutcome;
 /// Maximum duration of one wait.
 const LINGER: Duration = Duration::from_micros(100);
 
-/// No wait starts if the executor has not polled its rings for this long. This bounds the delay for
-/// timers and new connections.
+/// The core does not linger if the executor has not polled for I/O for this long. This bounds the
+/// delay for timers and new connections.
 const RING_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Cap on the backoff: each timeout doubles the number of waits that are skipped next.
@@ -32,7 +33,7 @@ pub(super) struct Linger<M> {
     ring_poll_interval: Duration,
     /// The drive loop is waiting for input, with no write or response pending.
     idle: Cell<bool>,
-    /// When the executor was last known to poll its rings.
+    /// When the executor was last known to poll for I/O and timers.
     last_ring_poll: Cell<Instant>,
     skips_left: Cell<u32>,
     /// Waits to skip after the next timeout.
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
     use crate::node::mesh::Mesh;
 
-    /// Creates a `Linger` for an idle core whose executor never needs to poll its rings.
+    /// Creates a `Linger` for an idle core, with the `RING_POLL_INTERVAL` limit disabled.
     fn linger(at_most: Duration) -> Linger<()> {
         let mesh = Mesh::new(1, |_| 0).remove(0);
         let (ring_poll_interval, idle) = (Duration::MAX, Cell::new(true));

@@ -91,7 +91,7 @@ impl Load {
         let counted = count_keys(&mut hot, request, f64::from(self.every));
         self.counted += counted;
         self.operations += counted * u64::from(self.every);
-        // The request rate has jumped since the last second.
+        // The request rate has jumped. Halve the sampling rate now, without waiting for `adapt`.
         if self.counted > 2 * SAMPLES {
             (self.every, self.counted) = ((2 * self.every).min(SAMPLE_INTERVAL_MAX), 0);
         }
@@ -143,7 +143,8 @@ fn count_keys(hot: &mut HotKeys, request: &Request, weight: f64) -> u64 {
         Request::DeleteRange(delete) => {
             hot.count(&delete.key, &delete.range_end, Access::Write, weight);
         }
-        // The branch is not known yet. The failure branch is usually empty or read-only.
+        // Count the success branch: the outcome is not known yet, and the failure branch is usually
+        // empty or read-only.
         Request::Txn(txn) => return count_operations(hot, &txn.success, weight),
         _ => return 0,
     }
@@ -204,8 +205,8 @@ mod tests {
                 let key = if number % 4 == 0 { "busy" } else { "busier" };
                 load.count(&metrics, &input(number, Request::Put(put(key))));
             }
-            // The interval doubles three times in the first second, and is right from the start of
-            // each later one.
+            // The interval doubles three times in the first second. In later seconds, `adapt` has
+            // already set it to about 20.
             let expected = if second == 0 { 8..9 } else { 17..24 };
             assert!(expected.contains(&load.every), "{second}: {load:?}");
             assert!((17_000..23_000).contains(&load.operations), "{second}: {load:?}");

@@ -1,5 +1,6 @@
-//! Message passing between cores: each core has a queue and a waker. The queues are unbounded,
-//! because every source of messages is bounded:
+//! The *mesh* passes messages between cores. Each core has a queue and a waker, and can also be
+//! *poked* to run a turn without a message. The queues are unbounded, because every source of
+//! messages is bounded:
 //!
 //! - Client requests, by `IN_FLIGHT_MAX` per core. A request causes a bounded number of messages,
 //!   each with one reply.
@@ -304,7 +305,7 @@ mod tests {
             std::thread::scope(|scope| {
                 let (other, bell) = (&mut other, &bell);
                 scope.spawn(move || {
-                    // Sometimes before the core begins to listen, sometimes after.
+                    // Wake the core after it has blocked on even calls; race with it on odd ones.
                     while call % 2 == 0 && !listens(&other.posts) {
                         std::thread::yield_now();
                     }

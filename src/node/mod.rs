@@ -6,7 +6,7 @@
 //! run               the main thread: starts everything, then waits for signals and core exits
 //! executor          a core's thread                   core       a core's drive loop
 //! mesh              messages between cores            shutdown   the stages of a graceful shutdown
-//! linger            blocks on a lone client's socket  wakeup     interrupts that wait
+//! linger            blocks on a lone client's socket  wakeup     interrupts linger's wait
 //! watchdog          wakes executors that sleep while tasks are runnable
 //! stored_state      loads the checkpoint and logs     join       copies the leader's checkpoint
 //! bootstrap         the initial membership            discovery  finds it via DNS or etcd
@@ -95,8 +95,8 @@ pub use failure::{Failure, exit_on_panic};
 /// How long in-flight calls may continue during shutdown.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How long the cores then have to drain and close their logs: twice the time allowed for the final
-/// checkpoint.
+/// How long the cores have to drain and close their logs after `GRACE`: twice the time allowed for
+/// the final checkpoint.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2 * STOP_MS);
 
 /// Memory budget for a client connection with a few streams. An idle one without TLS needs 14 KiB.
@@ -254,7 +254,7 @@ fn start_acceptor(
         .map_err(system("start a thread that accepts connections"))
 }
 
-/// Starts the watchdog if needed. Only io_uring executors can oversleep.
+/// Starts the watchdog if needed. Only io_uring executors can sleep while tasks are runnable.
 fn start_watchdog(
     shared: &Shared,
     bell: CoreWaker<CoreMessage>,
@@ -452,7 +452,8 @@ fn begin_shutdown(shared: &Shared, event: &Event) {
     // Transfer leadership before stopping.
     shared.order.leader().hand_to(None);
     if matches!(event, Event::Replaced(ReplaceReason::Old)) {
-        // Without the missing entries, requests that wait for newer data can never complete.
+        // This member lacks log entries, so requests that wait for later revisions would never
+        // finish.
         shared.shutdown.fail_in_flight();
     }
     shared.shutdown.request();

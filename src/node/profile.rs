@@ -156,7 +156,7 @@ fn set_timer(period_us: libc::suseconds_t) {
 extern "C" fn on_sigprof(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut libc::c_void) {
     // SAFETY: the kernel passes a valid context.
     let registers = registers(unsafe { &*context.cast::<libc::ucontext_t>() });
-    // Restored below, because the interrupted code may be about to read it.
+    // Save `errno` and restore it below, because the interrupted code may be about to read it.
     let errno = Errno::last_raw();
     let start = registers[STACK] as usize;
     let mut end = (start + STACK_BYTES) & !(PAGE_BYTES - 1);
@@ -177,7 +177,7 @@ extern "C" fn on_sigprof(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut 
         if sent >= 0 || Errno::last() != Errno::EFAULT {
             break;
         }
-        // The stack is shorter than that: retry with one page less.
+        // The range extends past the mapped stack, so retry with one page less.
         end -= PAGE_BYTES;
     }
     Errno::set_raw(errno);

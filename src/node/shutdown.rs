@@ -2,7 +2,7 @@
 //! replies, so each stage starts only when all cores have completed the previous one:
 //!
 //! 1. requested: no new connections are accepted, and in-flight requests finish;
-//! 2. fronts closed: the engines stop and drain;
+//! 2. fronts closed: every core has closed its client connections, so the engines stop and drain;
 //! 3. drained: all cores are idle, so the logs can be closed.
 
 use std::sync::Arc;

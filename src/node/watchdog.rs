@@ -1,10 +1,10 @@
 //! Wakes cores that are asleep although they have runnable tasks.
 //!
 //! Only io_uring executors need this. If glommio's preempt timer fires at the wrong moment, the
-//! executor sleeps with runnable tasks until unrelated I/O arrives (glommio/glommio#53). With a
-//! one-hour preempt timer this is rare but possible, for example after the process was paused. The
-//! watchdog thread checks each core's heartbeat and wakes the core if it is late. A waker called
-//! from another thread always wakes an executor; its own timers may not.
+//! executor sleeps with runnable tasks until unrelated I/O arrives (glommio/glommio#53). With the
+//! preempt timer set to an hour this is rare but possible, for example after the process was
+//! paused. The watchdog thread checks each core's heartbeat and wakes (*kicks*) the core if it is
+//! late. A waker called from another thread always wakes an executor; its own timers may not.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,9 +25,9 @@ const LATE_MS: u64 = BEAT_MS + BEAT_MS / 2;
 /// If the watchdog itself oversleeps by this much, the whole process or its VM was paused.
 const PAUSE_THRESHOLD_MS: u64 = 60;
 
-/// After a pause, all cores are woken for this many checks, late or not. That is when executors are
-/// most likely to oversleep, and a heartbeat just before would delay detection. A spurious wake-up
-/// costs one turn.
+/// After the process was paused, all cores are woken for this many checks, even if they are not
+/// late. Executors are most likely to oversleep then, and one with a recent heartbeat would not
+/// count as late for a while. A spurious wake-up costs one turn.
 const CHECKS_AFTER_PAUSE: u32 = 10;
 
 /// Minimum time between log lines. Every kick is still counted.

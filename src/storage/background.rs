@@ -284,9 +284,9 @@ fn copy(
     true
 }
 
-/// Fails all builds until the process exits: they would carry the corrupt blocks into a checkpoint
-/// that supersedes the fetched one. No files are removed either, because this process does not know
-/// about the new ones.
+/// Fails all builds until the member restarts from the fetched checkpoint. A build would start from
+/// the old, possibly corrupt checkpoint, and supersede the fetched one. `Job::Drop` does not clean
+/// up either, because it would remove the fetched files as unreferenced.
 fn fail_builds(jobs: &Receiver<Job>, built: &ConcurrentQueue<BuildResult>, ring: &impl Fn()) {
     for job in jobs {
         if let Job::Build(_) = job {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! 1. identity file    lists only this member, with a version above every earlier membership
-//! 2. logs             get the records of `replay::new_cluster`
+//! 2. logs             get records that start the new cluster; see `replay::new_cluster`
 //! ```
 //!
 //! After a crash between the two steps, the next startup completes the second regardless of its
@@ -50,7 +50,7 @@ pub(crate) fn open(
     Ok(open(data_dir)?)
 }
 
-/// Step 1. Does nothing if this is already the only member.
+/// Step 1: rewrites the identity file. Does nothing if this is already the only member.
 fn force_new_cluster(
     data_dir: &mut DataDirectory,
     config: &Config,

@@ -7,9 +7,10 @@
 //! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced block files
 //! ```
 //!
-//! A block file is immutable once a manifest refers to it, except that holes are punched for blocks
-//! that no image needs. A file that the latest manifest does not refer to is removed once it is
-//! unmapped.
+//! A checkpoint's *image* (`Base`) is its key-value data, read from the mapped blocks. Readers may
+//! keep using an older image after a new checkpoint is built. A block file is immutable once a
+//! manifest refers to it, except that holes are punched for blocks that no image needs. A file that
+//! the latest manifest does not refer to is removed once it is unmapped.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -327,10 +328,13 @@ impl Checkpoints {
         Ok(rows)
     }
 
-    /// Reads back and validates the blocks of the new file `number`, so that no core has to. The
-    /// file was written with `O_DIRECT`, so this reads from the disk. It also warms the page cache:
-    /// when the cores switch to the new image, its new blocks are in memory, as most of the old
-    /// ones were. If the image exceeds memory, only the key lookup columns are cached.
+    /// Reads back and validates the blocks of the new file `number`, so that the cores need not
+    /// validate them on first use. The file was written with `O_DIRECT`, so this reads from the
+    /// disk.
+    ///
+    /// This also warms the page cache, so that reads do not slow down when the cores switch to the
+    /// new image. If the image exceeds memory, only the part of each block that key lookups need is
+    /// cached.
     fn read_back(&self, number: u64, base: &Base) -> Result<(), BuildError> {
         let is_new = |(_, row): &(usize, &BlockRef)| row.file == number;
         let mut new = base.blocks().iter().enumerate().filter(is_new).peekable();
@@ -359,9 +363,8 @@ impl Checkpoints {
     }
 
     /// Reads and verifies block `number` of the latest image, bypassing the page cache. Returns
-    /// `false` if there is no such block. A corrupt block is immediately reported as a fault of the
-    /// image, even if readers still have a good cached copy, because after a restart they would
-    /// not.
+    /// `false` if there is no such block. A corrupt block is reported to the image even if the page
+    /// cache still holds a good copy, because that copy may be gone after a restart.
     pub fn scrub(&self, number: usize) -> Result<bool, BuildError> {
         let Some(MappedCheckpoint { manifest, base }) = &self.latest else { return Ok(false) };
         let Some(row) = manifest.blocks.get(number) else { return Ok(false) };
@@ -456,7 +459,8 @@ impl Checkpoints {
         }
         let Some(latest) = latest else { return Ok(()) };
         self.older.retain(|base| base.strong_count() > 0);
-        // The image that was just replaced is always in use: its successor was built from it.
+        // Keep the blocks of older images that still have readers. Right after a build, these
+        // include the image from which the new one was built.
         let older: Vec<Arc<Base>> = self.older.iter().filter_map(Weak::upgrade).collect();
         let mut used: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
         for row in older.iter().flat_map(|base| base.blocks()).chain(&latest.blocks) {

@@ -1,4 +1,6 @@
-//! Converts an etcd data directory in place, at startup. `source` decides whether that is safe.
+//! Converts an etcd data directory in place, at startup. The `source` module decides whether that
+//! is safe. The *placeholder* is a file that takes the place of etcd's database, so that etcd
+//! cannot start on the converted directory. There are three steps:
 //!
 //! ```text
 //! prepare   restore snap/db into member/converting/; link it as snap/etcd-original/db
@@ -48,7 +50,7 @@ pub fn convert(config: &Config) -> Result<(), Error> {
     if data_dir::has_etcd_db(&member) {
         let source = Source::lock(config)?;
         prepare(config, &source).inspect_err(|_| {
-            // Only the first error is reported.
+            // Ignore a failed cleanup, so that the error from `prepare` is reported.
             let _ = fs::remove_dir_all(&staging);
         })?;
         let _lock = data_dir::lock(&member)?;
@@ -177,7 +179,8 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
 fn rollback_commands(config: &Config) -> String {
     let (member, wal) = (quoted(config.member_dir()), quoted(&config.wal_dir));
     let checkpoint = checkpoints::DIRECTORY;
-    // An earlier rollback may have left its own directory.
+    // Find an unused name for the directory that receives cored's files. An earlier rollback may
+    // have left one.
     let mut paths =
         (1u64..).map(|number| config.data_dir.join(format!("{MEMBER_DIR}.cored.{number}")));
     let aside = quoted(paths.find(|path| !path.exists()).expect("one is unused"));

@@ -242,7 +242,7 @@ impl DataDirectory {
         let own = pb::Member { is_learner: false, client_ur_ls: Vec::new(), ..own.clone() };
         let directory_ids = [(own.id, self.identity.directory_id)].into();
         let (members, joining) = (vec![own], Vec::new());
-        // The old members ignore their removal, because this membership has a new incarnation ID.
+        // The new incarnation ID makes the old members ignore this membership, which removes them.
         self.identity.configuration =
             Configuration { version, members, joining, directory_ids, incarnation: random() };
         self.write()
@@ -254,7 +254,8 @@ impl DataDirectory {
         &self,
         logged: Option<&Configuration>,
     ) -> Option<&Configuration> {
-        // A member created as a single member has an empty membership here, so it does not match.
+        // Only a forced membership has exactly one member here: a directory that was created for a
+        // single member stores an empty list.
         let own = Some(&self.identity.configuration).filter(|it| it.members.len() == 1);
         own.filter(|own| logged.is_none_or(|logged| logged.version < own.version))
     }
@@ -445,8 +446,8 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
     })
 }
 
-/// Builds a new member's identity. When joining an existing cluster, `joined` is that cluster's
-/// lane count.
+/// Builds a new member's identity. If the member joins an existing cluster, `joined` is that
+/// cluster's lane count.
 fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Result<Identity, Error> {
     let Members { cluster_id, own_id, mut configuration, .. } = members;
     // This member has no cluster data yet. The directory IDs arrive with the next membership in its

@@ -1,8 +1,9 @@
 //! The disk reserve: space that is set aside for when the disk fills up.
 //!
-//! It is a preallocated file named `reserve`. When a log or a checkpoint hits a full disk, the file
-//! is deleted so that both can continue, and core 0 reports the full disk to the engine. Once there
-//! is enough free space the file is recreated, and the disk no longer counts as full.
+//! The reserve is a preallocated file named `reserve`, managed by a dedicated thread. When a log or
+//! a checkpoint hits a full disk, the file is *released* (deleted) so that both can continue, and
+//! core 0 reports the full disk to the engine. Once there is enough free space the file is
+//! recreated, and the disk no longer counts as full.
 //!
 //! The reserve scales with the store, so a small store needs little:
 //!
@@ -51,9 +52,9 @@ const FREE_DIVISOR: u64 = 4;
 /// Enough to start and checkpoint a small store.
 const RESERVE_BYTES_MIN: u64 = 16 << 20;
 
-/// The thread is woken when a core's share of the store has grown by an eighth plus this much. It
-/// is also the step in which a reserve shrinks: on ext4 with `discard`, durable writes stall while
-/// space is freed.
+/// The step in which a reserve shrinks, because on ext4 with `discard`, durable writes stall while
+/// space is freed. Also, a core wakes the reserve thread when its share of the store has grown by
+/// an eighth plus this much.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// Interval for polling free space after the reserve was released.
@@ -87,8 +88,8 @@ struct State {
     short: AtomicBool,
     /// The logs or the store have grown, so the reserves may have to grow.
     grown: AtomicBool,
-    /// A checkpoint has completed, so the reserves may shrink. Before the first one, some cores may
-    /// not have reported their size.
+    /// A checkpoint has completed, so the reserves may shrink. They must not shrink before the
+    /// first checkpoint, because `store_bytes` may still lack the share of some cores.
     may_shrink: AtomicBool,
     /// The sum of the cores' latest [`LogReserve::set_store_bytes`] values.
     store_bytes: AtomicU64,
@@ -102,7 +103,7 @@ struct DiskUsage {
     store: u64,
 }
 
-/// The not yet started thread that manages the reserves.
+/// The thread that manages the reserves, before it is started.
 pub struct ReserveThread {
     state: Arc<State>,
     full: Receiver<()>,
@@ -198,8 +199,8 @@ impl ReserveThread {
             state.make();
         }
         let manage = move || {
-            // Use a deadline, because a growing store can wake this thread more often than it
-            // polls.
+            // Wait until a fixed deadline. A timeout that restarted at each wake-up might never
+            // expire while the store grows.
             let mut poll_at = None;
             loop {
                 let next = if state.short.load(SeqCst) {
@@ -270,8 +271,9 @@ impl State {
             });
             missing.collect()
         };
-        // Hysteresis: between the two thresholds nothing changes, so that writes do not flap
-        // between rejected and accepted.
+        // Hysteresis: the disk counts as full below one free segment, and stays so until
+        // `1 / FREE_DIVISOR` of it is free. Otherwise writes would flap between rejected and
+        // accepted.
         if is_rejected || spaces.iter().any(|space| space.free < segment_bytes()) {
             self.is_full.store(true, SeqCst);
         } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR)
@@ -477,8 +479,8 @@ impl LogReserve {
             state.grown.store(true, SeqCst);
             self.reserve.wake();
         }
-        // Read before `short`: if the reserves are released in between, the next turn sees the new
-        // value.
+        // Load this before `short`. If the reserves are released between the two loads, the next
+        // turn still sees the generation change and retries.
         let space_generation = state.space_generation.load(SeqCst);
         if self.keeps_spares == state.short.load(SeqCst) {
             self.keeps_spares = !self.keeps_spares;
@@ -492,8 +494,8 @@ impl LogReserve {
             (self.yield_descriptors)();
             log.retry_prepare_next()?;
         }
-        // While the next segment is being retried, the log is not stuck but its records are still
-        // waiting.
+        // The timeout runs while records are waiting for the next segment. It must not restart on
+        // each retry, during which `is_stuck` is false.
         if !log.is_prepare_blocked() || !log.pending() || log.in_flight() > 0 {
             self.stuck_since_ms = None;
             return Ok(());

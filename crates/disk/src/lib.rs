@@ -4,8 +4,8 @@
 //! before a rename makes it visible, so a crash leaves the old state or the new one. Corruption of
 //! acknowledged data is an [`Error`], never skipped.
 //!
-//! **It must not know** about executors, clients or connections to other members. Its calls block,
-//! so cores never make them.
+//! **This crate must not know** about executors, clients or connections to other members. Its
+//! functions block, so they must not be called on a core's thread.
 //!
 //! ```text
 //! data_dir         creates and locks it; the member's identity

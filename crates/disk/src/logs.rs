@@ -1,6 +1,10 @@
 //! Opens and recovers a member's logs. Every log that the member has ever written is read, because
 //! a lane's records are in its core's log and the core count may have changed. Logs that no longer
 //! have a core are read, closed and kept.
+//!
+//! To start faster, a single member applies each lane's writes to a *draft*, a provisional shard
+//! store, while the logs are still being read. If the drafts prove unusable, it reads the logs
+//! again.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -35,8 +39,8 @@ const RECOVERY_OVERHEAD_BYTES: u64 = 128 << 20;
 
 const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 
-/// The combined size of all logs' first segments, in groups (8 MiB). It is exceeded with more than
-/// 16 cores.
+/// The combined size of all logs' first segments (8 MiB), in units of the largest WAL write group.
+/// Each log gets at least two groups, so the total is larger with more than 16 cores.
 const FIRST_SEGMENT_GROUPS: u64 = 32;
 
 /// One open log per core, and the state recovered from all logs.
@@ -127,10 +131,10 @@ type OpenLog = (Log<DirectDisk>, RecoverySummary, SegmentRetention);
 /// The records read from a lane, and the draft to which its versions were applied.
 type DraftedLane = (LaneRead, Draft);
 
-/// The maximum segment size, chosen so that `wal/` is never much larger than the records it needs.
-/// Each log wastes up to three segments: its oldest, its latest, and the preallocated next one.
-/// Across all logs that is half the checkpoint threshold and at most 128 MiB, unless there are more
-/// than ten cores.
+/// The maximum segment size, chosen so that `wal/` is never much larger than its live records. Each
+/// log wastes up to three segments: its oldest, its latest, and the preallocated next one. The
+/// waste of all logs is limited to half of `checkpoint_wal_bytes` and to 128 MiB, unless
+/// `SEGMENT_BYTES_MIN` prevents that, as it does with more than ten cores.
 pub fn segment_bytes(cores: u16, checkpoint_wal_bytes: u64) -> u64 {
     let all = checkpoint_wal_bytes.min(256 << 20) / 6;
     (all / u64::from(cores)).next_multiple_of(1 << 20).max(SEGMENT_BYTES_MIN)
@@ -154,14 +158,15 @@ pub fn open(
     let (mut disks, found) = all(data_dir, &config.wal_dir, way)?;
     disks.segment_bytes = segment_bytes(cores, config.checkpoint_wal_bytes);
     disks.first_segment_groups = (FIRST_SEGMENT_GROUPS / u64::from(cores)).clamp(2, 16);
-    // The first startup records its logs in the identity file before it writes any records.
+    // A member records its logs in the identity file before it first writes to them. If none are
+    // recorded, any records in the logs are not this member's.
     if data_dir.identity().logs == 0 {
         reject_records(&disks, &found, data_dir.identity().owner())?;
     }
     let count = found.last().map_or(0, |latest| latest + 1).max(cores);
     let others = checkpoint.members.as_ref().map_or(0, |known| known.members.len() - 1);
     let is_alone = data_dir.was_created_single() && others == 0;
-    // Drafts apply everything in the logs, which is only known to be committed on a single member.
+    // Drafts apply every entry, and only a single member knows that all of them are committed.
     let drafted = if is_alone {
         let (opened, read) = read_drafting(&disks, data_dir, count, checkpoint, base)?;
         join_drafts(read, checkpoint)?.map(|recovery| (opened, recovery))
@@ -174,8 +179,8 @@ pub fn open(
             if is_alone {
                 tracing::info!("reading the logs again, in the order of their revisions");
             }
-            // If drafting was attempted, it dropped its logs without closing them, as a crash
-            // would, so they can be reopened.
+            // A failed drafting attempt has dropped its logs without closing them, as in a crash,
+            // so they can be opened again here.
             let (opened, read) = read_keeping(&disks, data_dir, count, checkpoint)?;
             let recovery = join(read, checkpoint)?;
             (
@@ -292,8 +297,8 @@ fn read_drafting(
     Ok((opened, drafted))
 }
 
-/// Tracks the memory needed for the versions in the logs. A member restarted with the same memory
-/// limit always has enough.
+/// Tracks the memory needed to replay the key versions in the logs. A member that restarts with an
+/// unchanged memory limit always has enough.
 struct VersionsMemory {
     limit: u64,
     /// Memory needed by the versions read so far.
@@ -372,8 +377,8 @@ struct DraftSender {
 }
 
 impl DraftSender {
-    /// Sends a batch, blocking if the draft is far behind. A batch must be sorted before it is
-    /// applied: the reader does that if the draft is behind, and otherwise leaves it to the draft.
+    /// Sends a batch, blocking if the draft's thread is far behind. Batches must be sorted before
+    /// they are applied. The calling thread sorts this one if the draft's thread has a backlog.
     fn send(&self, mut batch: Batch) {
         if self.waiting.fetch_add(1, Ordering::Relaxed) > 0 {
             batch.sort();
@@ -451,8 +456,8 @@ fn options(owner: Owner, log: u16) -> Options {
     Options { log, owner, salt: salt(), ..Options::default() }
 }
 
-/// An unpredictable value that is mixed into the checksums of new segments, so that clients cannot
-/// forge them.
+/// A random value that is mixed into the checksums of new segments, so that a client cannot write a
+/// value that looks like a valid WAL record.
 pub fn salt() -> u64 {
     getrandom::u64().expect("the operating system has random numbers")
 }

@@ -57,12 +57,12 @@ struct MappingSlot {
     path: AtomicPtr<libc::c_char>,
 }
 
-/// A sentinel length. No block file is this small.
+/// A sentinel for `len` while a slot is being filled. No block file is this small.
 const BEING_FILLED: usize = 1;
 
 /// A read-only memory-mapped file.
 pub(crate) struct MappedFile {
-    // Dropped before `map`, because another file may be mapped at the same address next.
+    // Declared first, so that the registry slot is freed before another file can reuse the address.
     _named: Option<Entry>,
     map: memmap2::Mmap,
 }

@@ -39,10 +39,10 @@ pub struct InitialState {
     pub compacted: Revision,
     /// Redo records of the control state.
     pub control: Vec<u8>,
-    /// A fingerprint of the keys: the first bytes of the backup's SHA-256. The new cluster ID is
-    /// derived from it and the other fields, so it differs from the original's, and members
-    /// restored from different states reject each other. If `None`, the ID depends only on the
-    /// flags.
+    /// A fingerprint of the keys: the first bytes of the backup's SHA-256. It is hashed into the
+    /// new cluster ID along with the other fields. The ID therefore differs from the original
+    /// cluster's, and members restored from different states reject each other. If `None`, the ID
+    /// depends only on the flags.
     pub fingerprint: Option<u64>,
 }
 
@@ -99,13 +99,13 @@ pub(super) fn restore_as<E: From<Error>>(
         return Err(Error::Directory { path, source }.into());
     }
     let done = write(&mut data_dir, &directory, initial, fill).and_then(|restored| {
-        // Create it as etcdutl does, because scripts move it into place or test for it.
+        // Create the WAL directory as etcdutl does, because scripts move it or test for it.
         let failed = |source| Error::Directory { path: config.wal_dir.clone(), source };
         make_directory(&config.wal_dir).map_err(failed)?;
         Ok(restored)
     });
     if done.is_err() {
-        // Only the first error is reported.
+        // Ignore a failed cleanup, so that the original error is reported.
         let _ = fs::remove_dir_all(&directory);
         data_dir.abandon();
         if !existed {
@@ -136,8 +136,8 @@ fn write<E: From<Error>>(
     let identity = data_dir.identity().clone();
     let InitialState { at, compacted, mut control, .. } = initial;
     let lanes = usize::from(identity.lanes);
-    // A cluster that started empty can have the same first entries, but its epochs contradict this
-    // one (R6).
+    // Record the restored state as epoch 1 (R6). A cluster that started empty can have first
+    // entries with the same index and term, and only its epoch records tell it apart.
     let barriers = vec![(CUT.index, CUT.term); lanes];
     let epoch = Record::Epoch { epoch: CUT.term, resume_revision: at, barriers };
     redo::encode(&mut control, &epoch, Release::OLDEST);

@@ -24,7 +24,7 @@ pub struct DirectorySummary {
     /// Number of live keys in the checkpoint.
     pub keys: u64,
     pub records: u64,
-    /// Total size of those records.
+    /// Total size of the log records.
     pub bytes: u64,
 }
 

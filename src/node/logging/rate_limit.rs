@@ -1,9 +1,9 @@
 //! Rate-limits repeated log lines. Failing clients and connections could otherwise produce
 //! thousands per second.
 //!
-//! Lines are of the same kind if they have the same message and name the same member. Each kind
-//! gets a burst of [`BURST`] lines, then one per [`INTERVAL_MS`]: the latest, with a count of
-//! those dropped before it.
+//! Lines are of the same *kind* if they have the same message and name the same member. Each kind
+//! may log [`BURST`] lines without delay, then one per [`INTERVAL_MS`]. In between, the latest line
+//! is *held*, and is later logged with a count of the lines dropped before it.
 
 use std::collections::HashMap;
 
@@ -25,7 +25,7 @@ pub struct RateLimiter(HashMap<String, Kind>);
 struct Kind {
     /// A leaky bucket: lines logged, minus one per elapsed interval.
     logged: u32,
-    /// When `logged` last leaked.
+    /// When `logged` was last decremented.
     since_ms: u64,
     held: Option<Line>,
     /// Lines dropped before `held`.
@@ -103,7 +103,7 @@ mod tests {
         let [last] = &due[..] else { panic!("{} lines", due.len()) };
         assert_eq!((&last.fields["number"], &last.fields["left-out"]), (&999.into(), &949.into()));
         assert!(!repeats.has_held());
-        // Exactly one more in the next second, without a count if it is the only one.
+        // The next second allows one more line. None were dropped, so it has no `left-out` count.
         assert!(repeats.pass(line("a", 1), 1500).is_none());
         let due = repeats.due(2000, false);
         assert!(due.len() == 1 && !due[0].fields.contains_key("left-out"));

@@ -66,8 +66,8 @@ impl RotatingFile {
             if self.len_bytes > 0
                 && self.len_bytes + len_bytes > self.backups.rotation.size_bytes_max
             {
-                // After a failure the old file stays in use, and the next attempt is one `maxsize`
-                // later.
+                // Reset the size first: if the rotation fails, the old file stays in use, and the
+                // next attempt comes after another `size_bytes_max` bytes.
                 self.len_bytes = 0;
                 if let Err(error) = self.rotate() {
                     tracing::warn!(%error, "cannot rotate the log file");

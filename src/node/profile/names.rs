@@ -121,8 +121,8 @@ fn module(file: &str) -> Option<String> {
         {
             format!("cored_{package}")
         }
-        // The checkout directory can have any name, and reproducible builds omit it from the
-        // binary.
+        // The root package. Its directory cannot identify it: a checkout can have any name, and
+        // reproducible builds omit the path.
         None => "cored".to_owned(),
     };
     let modules = modules.split('/').filter(|module| !["lib", "main", "mod"].contains(module));

@@ -44,7 +44,7 @@ pub(super) struct Conversion {
 impl Conversion {
     /// Spawns the thread and waits until it has validated the checkpoint and measured the output.
     pub(super) async fn start(found: MappedCheckpoint, slot: Slot) -> io::Result<Conversion> {
-        // The channel has one extra slot per sender.
+        // The channel's capacity is its argument plus one per sender.
         let (mut sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
         let (measured, len_bytes) = oneshot::channel();
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
@@ -106,7 +106,7 @@ fn versions(base: &Base) -> impl Iterator<Item = io::Result<VersionRef<'_>>> {
         if base.file_bytes() > cored_os::memory_bytes() / 2 {
             Box::new(ReadAhead::new(base))
         } else {
-            // The check has left all blocks in the page cache.
+            // The check pass has read all blocks, and they fit in the page cache.
             Box::new(base.history(&[KeyRange::all()], Revision::ZERO, base.at()))
         };
     all.map(|version| version.map_err(io::Error::other))

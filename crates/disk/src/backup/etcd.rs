@@ -25,8 +25,9 @@
 //!                      17     1  't'    tombstones only
 //! ```
 //!
-//! A restore with a revision bump leaves an entry with an empty value at the new revision. It is
-//! not a key version, but it determines the store revision.
+//! A version's *position* is its pair of `main` and `sub`. A restore with `--bump-revision` leaves
+//! a placeholder entry with an empty value at the new revision. The placeholder is not a key
+//! version, but it determines the store revision.
 
 mod keys;
 #[cfg(test)]

@@ -38,7 +38,8 @@ impl Backup {
         while let Some(record) = records.record()? {
             let RecordRef::Other(Record::Control { control, .. }) = record else { continue };
             match control {
-                // These belong to the old cluster.
+                // The range map, the membership and the cluster version describe the cluster that
+                // was backed up, not its data.
                 Control::Map { .. } | Control::Member(_) | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
                 // The control state may contain a compaction above the checkpoint's revision.

@@ -81,7 +81,8 @@ impl Snapshot {
     /// Computes the HashKV that the member would have returned at the backup's revision.
     pub fn hash_kv(&self) -> Result<u32, CorruptBlock> {
         let (revision, compacted) = (self.backup.revision, self.backup.control.compacted);
-        // Matches a quirk of etcd; see `Store::hash_records`.
+        // Decide which compacted versions count in the same way as `Store::hash_records`, which
+        // imitates a quirk of etcd.
         let kept_at = if self.base.live() == 0 { compacted } else { revision };
         let mut digest = Digest::new();
         let mut record = Vec::new();

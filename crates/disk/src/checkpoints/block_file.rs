@@ -46,15 +46,15 @@ impl Throttle {
     }
 }
 
-/// Overrides throttling: permanently at shutdown, while a build is behind its target progress, and
-/// while a peer is waiting for a checkpoint.
+/// A shared switch that turns off the throttling of checkpoint builds: at shutdown, while a build
+/// is behind its target progress, and while a peer is waiting for a checkpoint.
 #[derive(Clone, Debug, Default)]
 pub struct ThrottleOverride(Arc<Reasons>);
 
 #[derive(Debug, Default)]
 struct Reasons {
     stops: AtomicBool,
-    /// The build's target progress.
+    /// The target progress, in percent. A build is not throttled until it has reached it.
     percent: AtomicU8,
     waiting: AtomicUsize,
 }

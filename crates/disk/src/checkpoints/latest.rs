@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use super::MappedCheckpoint;
 
-/// Counts as a reader of the checkpoint until it is dropped.
+/// A token that counts its holder as a reader of the checkpoint until it is dropped.
 pub type Slot = Weak<(Mutex<Option<MappedCheckpoint>>, Condvar)>;
 
-/// The latest checkpoint, published by the background thread. Each backup in progress holds a weak
-/// reference, used only to count them.
+/// The latest checkpoint, published by the background thread. Each backup in progress holds a
+/// `Slot`, so the weak count of the `Arc` is the number of backups.
 #[derive(Clone, Debug, Default)]
 pub struct LatestCheckpoint(Arc<(Mutex<Option<MappedCheckpoint>>, Condvar)>);
 

@@ -1,7 +1,7 @@
 //! Marker files that track the repair of a corrupt checkpoint across restarts.
 //!
 //! ```text
-//! repaired     exists from the replacement until the CORRUPT alarm is cleared
+//! repaired     a corrupt checkpoint was replaced, but its CORRUPT alarm is not cleared yet
 //! unreadable   a page that the disk could not read: file and offset, as `mapped` writes them
 //! ```
 
@@ -43,8 +43,9 @@ impl Checkpoints {
         self.path.join(UNREADABLE)
     }
 
-    /// If the previous process died on an unreadable page, marks its block as corrupt up front.
-    /// Reading it again would kill this process too, before the checkpoint could be replaced.
+    /// If the previous process died on an unreadable page, marks that page's block as corrupt
+    /// without reading it. A read would kill this process too, before the checkpoint could be
+    /// replaced.
     pub fn avoid_unreadable(&self) {
         let Ok(text) = fs::read_to_string(self.unreadable()) else { return };
         let Some((offset, path)) = text.split_once(' ') else { return };

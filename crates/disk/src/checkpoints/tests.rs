@@ -328,7 +328,8 @@ fn a_verified_block_stays_verified_in_the_next_checkpoint() {
     let (disk, mut checkpoints) = TestDirectory::with(3_000);
     let before = latest(&checkpoints).clone();
     assert_eq!(before.base.touch(&KeyRange::all()), Ok(()));
-    // Only corruption reveals whether a block is checked. This byte is inside a value.
+    // Corrupt a byte of a value in a verified block. It is noticed only if the block is verified
+    // again.
     let last = before.manifest.blocks.last().expect("some").offset as usize;
     disk.change(BLOCKS_1, |bytes| bytes[last + 100] ^= 1);
     let found = write(&mut checkpoints, [0], 2).expect("the last block is reused");
@@ -447,7 +448,8 @@ fn merging_files_detects_a_corrupt_block() {
         write(&mut checkpoints, [round * 1_400], 2).expect("a checkpoint");
     }
     drop(checkpoints);
-    // The file with the fewest bytes is among these. Its blocks would be copied next.
+    // Corrupt every block file but the first. These include the smallest, whose blocks the next
+    // merge copies.
     let files: Vec<_> = disk.names().into_iter().filter(|name| name.ends_with(BLOCKS)).collect();
     for name in &files[1..] {
         disk.change(name, |bytes| bytes[100] ^= 1);

@@ -30,8 +30,8 @@ const MANIFEST_BYTES_MAX: usize = 1 << 30;
 /// How long a peer's request waits for a new checkpoint before the peer has to retry.
 pub const BUILD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After each block sent, the entries that follow the checkpoint are retained for this long, giving
-/// the peer time to receive the next block or to start up.
+/// How long the log entries that follow the checkpoint are retained after each block is sent. This
+/// gives the peer time to receive the next block, or to restart from the checkpoint.
 const ENTRY_RETENTION_MS: u64 = 30_000;
 
 /// Sends the latest checkpoint to peers.
@@ -48,8 +48,9 @@ pub struct OutgoingCheckpoint {
 }
 
 impl OutgoingCheckpoint {
-    /// Returns a checkpoint that satisfies `needs`, is readable by `release`, and whose subsequent
-    /// entries this member still has. Requests a new one if necessary.
+    /// Returns a checkpoint that satisfies `needs` and that a peer running `release` can read. This
+    /// member must also still have all log entries after it. Requests a new checkpoint if the
+    /// latest does not qualify.
     fn checkpoint(&self, needs: &Needs, release: Release) -> Option<MappedCheckpoint> {
         let awaited = self.hurry.await_checkpoint();
         let found = self.latest.wait_for(self.build_timeout, |found| {
@@ -85,9 +86,9 @@ impl fmt::Debug for OutgoingCheckpoint {
 }
 
 impl OutgoingCheckpoint {
-    /// Writes a 1 and a checkpoint that satisfies `needs` to `to`. Returns false, having written
-    /// nothing, if there is none within `build_timeout`, or if `must_lead` is set and this member
-    /// does not lead.
+    /// Writes the byte 1, followed by a checkpoint that satisfies `needs` to `to`. Returns false,
+    /// having written nothing, if there is none within `build_timeout`, or if `must_lead` is set
+    /// and this member does not lead.
     pub fn send(
         &self,
         needs: &Needs,
@@ -124,7 +125,7 @@ impl Checkpoints {
         self.latest().map_or_else(Needs::default, |found| found.manifest.needs())
     }
 
-    /// Receives a peer's checkpoint, joins it with the local one ([`Manifest::join`]), and
+    /// Receives a peer's checkpoint, merges it with the local one ([`Manifest::join`]), and
     /// publishes the result. Returns its revision.
     pub fn receive(&mut self, from: &mut impl Read) -> Result<i64, BuildError> {
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
@@ -160,7 +161,8 @@ impl Checkpoints {
         {
             return Err(corrupt("it belongs to another cluster".to_owned()));
         }
-        // `join` would silently drop all records after one that it cannot decode.
+        // Check that the control state decodes, because `Manifest::join` would silently drop all
+        // records after one that it cannot decode.
         CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
         let own = self.latest().map(|found| &*found.manifest);
         let (joined, is_theirs) = Manifest::join(own, manifest);

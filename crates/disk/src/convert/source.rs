@@ -135,9 +135,9 @@ fn check_applied(log: &wal::Log, applied: u64) -> Result<(), String> {
     }
 }
 
-/// etcdutl derives the cluster ID from its flags alone. Members that it restored from different
-/// snapshots, or with different options, would form one cluster and diverge. So the ID also covers
-/// the state.
+/// Derives the cluster ID of a restored cluster from etcd's cluster ID and the snapshot's contents.
+/// etcdutl derives its ID from flags alone, so members restored from different snapshots, or with
+/// different options, would otherwise form one cluster with diverging data.
 fn restored_cluster_id(of_etcd: u64, snapshot: &Snapshot<'_>) -> Result<u64, etcd::Error> {
     let mut hash = Sha256::new_with_prefix(of_etcd.to_be_bytes());
     hash.update(snapshot.backup.revision.0.to_be_bytes());

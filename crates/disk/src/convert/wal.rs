@@ -108,7 +108,8 @@ fn is_zeros(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
 }
 
-/// `crc` is the running checksum. Each segment starts with a record that carries only that.
+/// Decodes the next record and verifies it against `crc`, the running checksum. Each segment starts
+/// with a `CRC` record, which holds the checksum of everything before it.
 fn next_record(rest: &mut Bytes, crc: &mut Option<u32>) -> Option<Record> {
     let frame = rest.try_get_u64_le().ok()?;
     let (len, padding) = (((frame << 8) >> 8) as usize, ((frame >> 56) & 7) as usize);
@@ -157,7 +158,8 @@ impl Log {
         // An entry overwrites those with the same or a higher index.
         self.last_index = entry.index;
         self.first_unapplied.take_if(|first| *first >= entry.index);
-        // etcd 3.4 only saves its consistent index on writes, so some no-op entries may follow it.
+        // etcd 3.4 saves its consistent index only when it writes data, so even after a clean
+        // shutdown the WAL may have later entries that change nothing.
         let has_no_effect = if entry.kind == NORMAL {
             let is_internal = |it: V2Request| {
                 it.method == "QGET" || it.method == "PUT" && it.path.starts_with("/0/")

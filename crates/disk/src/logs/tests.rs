@@ -12,8 +12,8 @@ fn start(data_dir: &mut DataDirectory, config: &Config) -> Result<Logs, Error> {
     open(data_dir, config, IoBackend::Threads, &CheckpointState::default(), None)
 }
 
-/// A data directory that records no logs may come from an interrupted startup, or may be new next
-/// to an old WAL directory.
+/// If the identity file records no logs, empty logs are accepted as left by an interrupted first
+/// startup. Logs with records belong to an earlier member.
 #[test]
 fn a_new_member_rejects_an_earlier_members_records() {
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -70,8 +70,8 @@ fn every_member_serves_reads_and_writes() {
     });
 }
 
-/// On leader and followers alike: a range is pinned on one member, and only that member can read
-/// its slices.
+/// A large range is pinned on one member, which alone can read its slices. Followers must therefore
+/// serve it themselves, without forwarding.
 #[test]
 fn each_member_reads_large_ranges_locally() {
     let done = Arc::new(AtomicUsize::new(0));

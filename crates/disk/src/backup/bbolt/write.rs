@@ -18,7 +18,7 @@ const PAGE_BYTES: usize = 4096;
 /// The page ID of the free list, which is always empty.
 const FREE_LIST_AT: u64 = 2;
 
-/// bbolt panics when it rebalances the only child of a branch.
+/// Minimum number of children of a branch page. bbolt panics when it rebalances an only child.
 const CHILDREN_MIN: usize = 2;
 
 /// The root page and page count, as recorded in the meta pages.
@@ -195,8 +195,8 @@ impl Levels {
         }
         let branch = &mut self.branches[level];
         if branch.elements.len() > CHILDREN_MIN && !branch.has_room(first.len()) {
-            // Move the last child to the next branch, so that it has two even if only one more is
-            // added.
+            // Carry the last child over to the next branch page, which then has two children even
+            // if the one being added is the last.
             let (moved_key, moved) = branch.pop_child();
             let (key, id) = branch.flush(BRANCH, writer)?;
             branch.push(0, moved, &moved_key, &[])?;

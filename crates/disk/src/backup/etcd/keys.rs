@@ -65,8 +65,8 @@ impl<'a> ByKey<'a> {
 
     fn version(&self, row: &Row) -> VersionRef<'a> {
         let entry = &self.bytes[row.entry_at as usize..][..row.entry_bytes as usize];
-        // A tombstone's revision key has one extra byte, which cannot be the first byte of a
-        // `KeyValue`.
+        // A tombstone's revision key has an extra `t`. A `KeyValue` never starts with that byte, so
+        // the test is unambiguous.
         let is_tombstone = entry.get(REVISION_KEY_BYTES) == Some(&TOMBSTONE);
         let (place, value) = entry.split_at(REVISION_KEY_BYTES + usize::from(is_tombstone));
         let ((modified, sub), _) = position(place).expect("the same bytes were read before");
