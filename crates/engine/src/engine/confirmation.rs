@@ -1,9 +1,9 @@
 //! Leadership confirmation for linearizable reads (R4), like Raft's ReadIndex.
 //!
-//! A deposed leader may not know yet that it was replaced, so a reply that logged nothing could be
-//! stale. Such a reply is held until a quorum confirms this member's leadership. The confirmation
-//! is requested after the request arrives, and one round covers all pending requests. A
-//! single-member cluster needs no confirmation.
+//! A deposed leader may not know yet that it was replaced, so its reply to a request that wrote
+//! nothing could be stale. Such a reply is held until a quorum confirms this member's leadership.
+//! The confirmation is requested after the request arrives, and one round covers all pending
+//! requests. A single-member cluster needs no confirmation.
 //!
 //! ```text
 //! each core   Confirm ─▶ core 0       for its requests up to a sequence number

@@ -1,4 +1,5 @@
-//! Processes the output of this core's Raft groups: logs their records and sends their messages.
+//! Processes the output of this core's Raft groups (raft-rs *readies*): hands their records to the
+//! drive loop for logging, and sends their messages, holding back those that need durable records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -111,8 +112,8 @@ impl LogWriter {
         }
     }
 
-    /// Logs the commit indexes if nothing was logged since the last tick; under load they ride
-    /// along with the next entries. A single member does not need them.
+    /// Logs the commit indexes if nothing was logged since the last tick. Under load they are
+    /// logged with the next entries instead. A single-member cluster does not need them.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
         let is_quiet = self.turn == self.turn_at_tick && self.is_idle();
         self.turn_at_tick = self.turn;
@@ -145,9 +146,9 @@ impl LogWriter {
         }
     }
 
-    /// On the coordinator, notifies `member` if it has been removed. It then exits, so this member
-    /// must never need its vote again, even after a restart. The membership must therefore be in
-    /// this member's own log, and the message waits until this core's records are durable.
+    /// On the coordinator, tells `member` if it has been removed, which makes it exit. This member
+    /// must then never need its vote again, even after a restart, so the message is sent only once
+    /// the new membership is durable in this member's own log.
     pub fn notify_if_removed(&mut self, core: &Core, member: u64, fx: &mut Effects) {
         let is_logged = self.members_version >= core.members.configuration.version;
         if core.is_coordinator() && is_logged && core.members.voters.excludes(member) {
@@ -173,8 +174,8 @@ impl LogWriter {
             out.behind.drain(..).map(|to| (to, PeerMessage::NeedsCheckpoint { lane, kept }));
         fx.peers.extend(behind);
         let ready = out.ready?;
-        // A ready without records must still wait for earlier ones, because acknowledging it
-        // acknowledges them too.
+        // A ready without records must still wait until earlier readies are durable, because
+        // raft-rs treats its acknowledgement as covering them too.
         let is_durable = out.stored.is_empty() && self.unpersisted.is_empty();
         let to_peer = |message: RaftMessage| (message.to, PeerMessage::Raft(lane, message));
         fx.peers.extend(out.messages.drain(..).map(to_peer));

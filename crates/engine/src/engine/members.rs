@@ -6,10 +6,10 @@
 //! leader      logs an entry in each lane ─▶ all are committed ─▶ the next change starts
 //! ```
 //!
-//! A new member becomes a voter once it has caught up and the membership records its directory ID.
-//! The leader checks this every turn and then logs another configuration. Until then, the quorum
-//! must not depend on the new member: it may need a new checkpoint, which cannot be created without
-//! a quorum.
+//! A new member is *joining*: it becomes a voter only once it has caught up and the membership
+//! records its directory ID. The leader checks this every turn and then logs another configuration.
+//! Until then, the quorum must not depend on the new member: it may need a new checkpoint, which
+//! cannot be created without a quorum.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
 //! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
@@ -18,9 +18,8 @@
 //! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
 //! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.
 //!
-//! The client's response does not wait for the other lanes. When a single-member cluster grows,
-//! they commit only after the second member starts, and the operator starts it only after the
-//! response.
+//! The client's response waits only for lane 0. When a single-member cluster grows, the other lanes
+//! commit only after the second member starts, and the operator starts it only after the response.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -87,7 +86,7 @@ impl MemberChanges {
                 {
                     self.begin(core, origin, &change, changed, fx);
                 }
-                // A new leader serves as soon as it has a quorum, so the others may yet respond.
+                // A new leader may not have heard from all live members yet, so retry later.
                 Ok(changed) if has_live_quorum(core, &changed, may_reply) => {
                     return self.waiting.push_front((origin, change));
                 }
@@ -370,13 +369,13 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
         // The configuration belongs to another cluster.
         return;
     }
-    // A new member has no directory IDs, but its configuration is newer than that of members that
-    // do not know of it yet.
+    // `replaces` alone is not enough: it ranks a new member's configuration, which has no directory
+    // IDs yet, below even an older one from a peer that has not heard of the member.
     let own = &core.members.configuration;
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
     fx.removed |= is_new && theirs.members.iter().all(|it| it.id != core.members.id);
-    // A leader changes its quorum only through its own log: it counts acknowledgements given under
-    // the old voters, and the others may already have a new leader.
+    // A leader must not adopt a peer's configuration. It would apply the new quorum to
+    // acknowledgements given under the old one, while the others may already have a new leader.
     if !core.is_leading() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
         send_configuration(core, (**theirs).clone(), fx);
     }

@@ -14,8 +14,8 @@
 //!               └─▶ coordinator (lane 0's core): leases, compaction, members, alarms
 //! ```
 //!
-//! The modules, from bottom to top. Each uses only those before it; `tests/tidy.rs` checks that.
-//! A protocol's module describes it, and holds both the coordinator's side and the per-core side.
+//! The modules, from the lowest layer to the highest. Each may use only those listed before it
+//! (`tests/tidy.rs`). A protocol's module holds both its coordinator and its per-core side.
 //!
 //! ```text
 //! base        peer_message  messages between members   stats         sizes and counters
@@ -124,7 +124,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Creates a core's engine, which does not serve clients yet.
+    /// Creates a core's engine from recovered state. It serves clients only after
+    /// `Effects::serves`.
     pub fn new(setup: Setup) -> Engine {
         let InitialState { at, control, epochs, cuts, has_void, members: known, proven } =
             setup.start;
@@ -135,8 +136,8 @@ impl Engine {
         let lanes = setup.groups.into_iter().map(|(lane, LaneRecovery { group, draft })| {
             let mut shard = Shard::new(setup.limits);
             let owned = control.map.of_lane(lane).collect();
-            // The base records any corrupt block, and the leader raises the alarm from there. Every
-            // core reads all blocks with leased keys, so all cores compute the same value.
+            // Loading fails if a checkpoint block with leased keys is corrupt; the alarm is raised
+            // later. Every core reads all such blocks, so all cores compute the same value.
             are_keys_known &= match draft {
                 Some(draft) => {
                     assert!(draft.matches_map(&control.map), "the draft has a different range map");
@@ -259,8 +260,8 @@ impl Engine {
             let watermark = self.publish(fx);
             self.release(watermark, fx);
             self.run_local(fx);
-            // A checkpoint at this watermark needs the control records up to it, which have now
-            // taken effect.
+            // Freeze only after `release`: a checkpoint at this watermark must include the control
+            // records up to it, and `release` has just put them into effect.
             if let Some(coordinator) = &mut self.coordinator {
                 let epochs = self.follower.epochs();
                 coordinator.freeze_for_checkpoint(&mut self.core, epochs, watermark, fx);

@@ -58,7 +58,7 @@ pub enum PeerMessage {
     Disk {
         is_full: bool,
     },
-    /// A simple token issued by the sender. Handled outside the engine.
+    /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
     Token(IssuedToken),
     /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. Both
     /// are handled outside the engine.

@@ -11,8 +11,8 @@ use crate::route::balance::LaneLoad;
 /// Interval between load reports, and between balancing decisions.
 pub const REPORT_MS: u64 = 1000;
 
-/// What a lease counts toward the quota: roughly the memory for its timers. Otherwise clients could
-/// create unlimited leases.
+/// The bytes charged to the quota per lease, roughly the memory for its timers. Without this
+/// charge, clients could create unlimited leases.
 const LEASE_MEMORY_BYTES: usize = 256;
 
 /// Changes since the last reports.

@@ -1,4 +1,4 @@
-//! One core's sizes and counters.
+//! One core's sizes and counters, for the status response and the metrics.
 
 use cored_store::types::Revision;
 

@@ -395,7 +395,7 @@ fn compaction_hides_history_immediately_and_survives_a_restart() {
     assert_eq!(node.all(1), "a=4@6");
 }
 
-/// The next epoch starts while the log is still being applied.
+/// The log is long enough that the next epoch starts while it is still being applied.
 #[test]
 fn a_long_log_is_fully_recovered() {
     let mut node = Node::new(1, 1);

@@ -69,7 +69,8 @@ impl Watches {
             return self.early.push((stream, input));
         }
         let now = hub_now(core, core.order.watermark());
-        // A negative revision is rejected before the client is authenticated.
+        // Whether this input may create a watcher, whose permissions must then be rechecked. A
+        // negative start revision never does: it is rejected before authentication.
         let creates = matches!(
             &input,
             WatchInput::Request(pb::WatchRequest {

@@ -1,5 +1,5 @@
 //! The coordinator's side of checkpoints: decides when to start one and drives all cores through
-//! the steps.
+//! the steps. The parent module lists the steps and defines cuts, `reach`, R and W.
 
 use std::sync::Arc;
 
@@ -68,7 +68,8 @@ pub struct CheckpointDirector {
     stage: Stage,
     /// Clients waiting for the current checkpoint.
     waiting: Vec<Origin>,
-    /// Clients that arrived too late for it and are waiting for the next one.
+    /// Clients that asked after the current checkpoint's revision was chosen, and need the next
+    /// one.
     next: Vec<Origin>,
     /// The latest checkpoint.
     base: Option<Arc<Base>>,
@@ -81,10 +82,10 @@ pub struct CheckpointDirector {
     cuts: Vec<Cut>,
     /// Log and memory usage reported by the cores since cuts were last collected.
     grown: Growth,
-    /// Earlier usage that no finished checkpoint covers yet.
+    /// Usage from before cuts were last collected. Reset when the checkpoint has been built.
     frozen: Growth,
-    /// The logs contain void records, so a checkpoint is wanted before it is due. Once an epoch
-    /// record has voided them, recovery has to read the logs twice.
+    /// Set if the logs contain void records, which force recovery to read the logs twice. A
+    /// checkpoint is then created before it is due.
     wanted: bool,
     /// When the logs reached [`WRITING_LOG_BYTES`].
     writing_since_ms: Option<u64>,
@@ -160,8 +161,8 @@ impl CheckpointDirector {
         self.base.as_ref().map_or(0, |base| base.file_bytes())
     }
 
-    /// The target progress of the build. 100 if clients are waiting for this checkpoint or the
-    /// next, or if writes are throttled.
+    /// The progress, in percent, up to which the build runs unthrottled. 100 if clients are waiting
+    /// for this checkpoint or the next, or if their writes are throttled.
     fn build_percent(&self) -> u8 {
         if !self.waiting.is_empty() || !self.next.is_empty() || self.write_limit.is_some() {
             return 100;
@@ -251,8 +252,8 @@ impl CheckpointDirector {
         let watermark = core.order.watermark();
         let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
         let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
-        // These alarms need an operator to free space or investigate corruption. They postpone only
-        // checkpoints whose purpose is a faster startup.
+        // While these alarms wait for an operator, skip the checkpoint for void records, which
+        // would only speed up the next startup.
         let alarmed = core.control.alarms.is_raised(AlarmType::Nospace)
             || core.control.alarms.is_raised(AlarmType::Corrupt);
         let is_memory_due = self.grown.memory_bytes >= self.due.memory_bytes;
@@ -266,7 +267,7 @@ impl CheckpointDirector {
                 let kept = self.base.as_ref().map_or(0, |base| base.logical_bytes());
                 let more = compacted > self.compacted;
                 let garbage = kept >= GARBAGE_MIN_BYTES && more && in_use < kept / 2;
-                // Reading the logs twice is faster than writing a large checkpoint.
+                // For a large store, a checkpoint takes longer than reading the logs twice.
                 let wanted = self.wanted && self.is_quick() && !alarmed;
                 let reasons = [
                     (is_memory_due, "new versions use a lot of memory"),
@@ -337,9 +338,9 @@ impl CheckpointDirector {
     fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
         let cuts = vec![Cut::default(); usize::from(core.lane_count)];
         self.wanted = false;
-        // After a restart from a checkpoint, the control state can be ahead of the logs, which then
-        // still receive earlier entries, possibly in newer formats. Once this member can serve
-        // clients, it has them all.
+        // A member that restarted from a checkpoint may know of the downgrade while its logs still
+        // receive older entries, possibly in the newer formats. Once it serves clients (`is_open`),
+        // it has received all of those entries.
         self.is_older = core.is_open() && core.control.version.downgrade == Downgrade::Written;
         let (missing, reach) = (core.core_count, Revision::ZERO);
         self.stage = Stage::CollectingCuts { missing, cuts, reach, again: false };
@@ -395,7 +396,7 @@ impl CheckpointDirector {
             core.want_turn();
             return;
         };
-        // Keep the history that pinned reads still need. Later reads cannot need more.
+        // Keep the history that currently pinned reads need. Later reads never need older history.
         let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
         let Stage::AwaitingWatermark { mut cuts, .. } = std::mem::take(&mut self.stage) else {
             unreachable!("the caller has checked the stage")
@@ -460,8 +461,8 @@ impl CheckpointDirector {
         core.send_to_all(swap, fx);
     }
 
-    /// Records that one core has switched to the new checkpoint. Once all have, responds to the
-    /// waiting clients and returns whether others are waiting for the next checkpoint.
+    /// Records that one core has switched to the new checkpoint. Returns `None` until all have.
+    /// Then responds to the waiting clients, and returns whether any need another checkpoint.
     pub fn swapped(
         &mut self,
         core: &mut Core,

@@ -20,7 +20,7 @@ pub struct GrowthMeter {
 }
 
 impl GrowthMeter {
-    /// `found_bytes` is the size of the logs found after the checkpoint at startup.
+    /// `found_bytes` is the size of the logs that no checkpoint covered at startup.
     pub fn new(found_bytes: u64) -> GrowthMeter {
         let total = Growth { log_bytes: found_bytes, memory_bytes: 0 };
         GrowthMeter { total, reported: Growth::default() }

@@ -1,4 +1,5 @@
-//! Checkpoint creation (see "Checkpoints" in `docs/storage.md`).
+//! Checkpoint creation (see "Checkpoints" in `docs/storage.md`). A lane's *cut* is the last log
+//! entry that the checkpoint contains, and W is the watermark.
 //!
 //! [`director`] starts a checkpoint (see the callers of `decide`) when the logs or memory have
 //! grown, half of the last checkpoint is garbage, the logs contain void records, the disk is full,
@@ -6,7 +7,7 @@
 //! downgraded, or the member is shutting down.
 //!
 //! ```text
-//! core 0   CollectCuts ─▶ all cores  each reports the cuts of its lanes, and `reach` ≥ all revisions up to them
+//! core 0   CollectCuts ─▶ all cores  each reports its lanes' cuts, and `reach`, a bound on their revisions
 //! core 0   waits until W ≥ reach    this W is R, the revision of the checkpoint
 //! core 0   Freeze(R) ─▶ all cores   each shard freezes its versions up to R in a layer
 //! thread   `storage::background` builds the checkpoint from these layers and the previous checkpoint

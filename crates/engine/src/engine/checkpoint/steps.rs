@@ -1,4 +1,4 @@
-//! The per-core steps of a checkpoint.
+//! What each core does for a checkpoint (see the parent module), and the eviction of Raft entries.
 
 use std::sync::Arc;
 
@@ -56,9 +56,8 @@ pub fn freeze(core: &mut Core, from: CoreId, at: Revision, fx: &mut Effects) {
     core.send(from, Message::Frozen { layers }, fx);
 }
 
-/// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. Each lane
-/// retains at most `copied_bytes_max` in memory for a member that is copying an older checkpoint or
-/// lags behind early checkpoints.
+/// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. For the
+/// sake of other members, a lane may keep up to `copied_bytes_max` of older entries in memory.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
@@ -73,8 +72,9 @@ pub fn swap(
         dropped.push(state.shard.swap(Arc::clone(base)));
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
-        // Another member may be copying a checkpoint older than the last one. Early checkpoints are
-        // so frequent that, without this, a short pause would force a member to copy one.
+        // Advancing this index lets `evict_entries` drop more. Hold it back while a peer is copying
+        // a checkpoint, and after early checkpoints: these are so frequent that a briefly paused
+        // peer would otherwise have to copy one.
         if !(is_copied || is_early) || state.group.bytes() as u64 > copied_bytes_max {
             state.older_checkpoint_index = older;
         }
@@ -103,8 +103,8 @@ pub fn evict_entries(core: &mut Core, follower: &Follower, effective: u64) {
     }
 }
 
-/// Handles a notice that `member` has the lane's entries up to `kept` only in its checkpoint and
-/// believes that this member is missing them.
+/// Handles `PeerMessage::NeedsCheckpoint`: `member` has evicted the lane's entries up to `kept`,
+/// and believes that this member still needs them.
 pub fn on_truncation(core: &mut Core, member: u64, lane: LaneId, kept: u64, fx: &mut Effects) {
     let group = &core.lane(lane).group;
     if group.commit_index() < kept {

@@ -10,7 +10,7 @@ const LOG_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// The write rate is set so that the remaining memory and log space last this long. A higher value
 /// throttles earlier but more gently. With small values the space lasts about twice as long,
-/// because requests are charged by the quota's estimate.
+/// because the limit uses the quota's size estimate, which overstates them.
 const HEADROOM_MS: u64 = 2_000;
 
 /// Returns the per-core write limit during a build: the rate that would use up the remaining memory
@@ -36,9 +36,9 @@ pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Op
     Some((left * 1000 / HEADROOM_MS / u64::from(cores)).max(WRITE_BYTES_MIN))
 }
 
-/// Returns the progress a build needs in order to finish before writes are throttled, which usually
-/// starts at three quarters of `due` for memory or half of it for the log. Returns 0 until a
-/// quarter of either is used: most checkpoints reuse many blocks and are done by then.
+/// Returns how far, in percent, a build must be by now to finish before writes are throttled. That
+/// usually starts when `grown` reaches 3/4 of `due` in memory or 1/2 in log bytes. Returns 0 below
+/// 1/4 of `due`, because most builds reuse many blocks and have finished by then.
 pub fn build_percent(due: Growth, grown: Growth) -> u8 {
     let percent = |grown: u64, due: u64| grown.saturating_mul(100) / due.max(1);
     let memory = percent(grown.memory_bytes, due.memory_bytes);

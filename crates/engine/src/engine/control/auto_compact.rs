@@ -11,7 +11,8 @@ use cored_store::types::{Retention, Revision};
 /// Interval between checks in revision mode.
 const REVISIONS_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
-/// Maximum interval between periodic compactions. Only the first one waits for a longer period.
+/// Maximum interval between periodic compactions. If the period is longer, only the first
+/// compaction waits for all of it.
 const PERIOD_INTERVAL_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// Revision samples per period, or per hour if the period is longer.

@@ -1,4 +1,5 @@
-//! The leader's state machine for upgrading and downgrading the [`ClusterVersion`].
+//! The leader's state machine for upgrading and downgrading the [`ClusterVersion`]. In a downgrade,
+//! `begun` tells the cores to write only the older formats, and `written` means that they all do.
 //!
 //! ```text
 //! 0.3            all members are up and support 0.4     ─▶ 0.4

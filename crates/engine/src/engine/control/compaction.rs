@@ -1,4 +1,5 @@
-//! Client and automatic compactions, on the coordinator.
+//! Runs compactions on the coordinator, for clients and on the automatic schedule: validates the
+//! revision, logs a control record, and responds. `gc` then removes the old versions.
 
 use cored_store::redo::Control;
 use cored_store::txn::TxnError;

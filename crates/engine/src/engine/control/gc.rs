@@ -10,7 +10,6 @@ use crate::engine::{core::Core, turn::Effects};
 /// [`Shard::collect`](crate::shard::Shard::collect).
 const COLLECT_BUDGET: usize = 512;
 
-/// Garbage collection progress for this core's shards.
 pub struct GarbageCollection {
     /// Whether there may be garbage.
     pub is_due: bool,

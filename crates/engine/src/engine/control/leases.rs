@@ -86,8 +86,8 @@ impl Leases {
         if to_log.is_empty() {
             core.reply_state(origin, Ok(ReplyBody::Ttls(ttls_s)));
         } else {
-            // By the time the renewal takes effect, the lease may have been revoked at a later
-            // revision.
+            // Read the response's revision now, while the lease exists. By the time the renewal
+            // takes effect, the lease may have been revoked at a later revision.
             let revision = core.order.watermark();
             let then = OnEffect::Renewed(ttls_s, revision, origin);
             records.log(core, Control::Remaining(to_log), then);

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! ```text
-//! records      not in effect yet               proposed_state   alarms, users, published members
+//! records      queue of pending records        proposed_state   alarms, users, published members
 //! leases       grants and renewals             revocation       revokes leases, deletes keys (R9)
 //! compaction   client compactions              auto_compact     the automatic schedule
 //! gc           removes old versions            cluster_version  which formats may be written

@@ -1,5 +1,5 @@
-//! Changes to alarms, users and roles, and published member names and client URLs, on the
-//! coordinator.
+//! Changes to alarms, users and roles, and published member names and client URLs. The coordinator
+//! checks alarm and user changes against the *proposed* state, which includes pending records.
 
 use std::sync::Arc;
 
@@ -87,8 +87,8 @@ impl ProposedState {
         }
         let changes = self.alarms.set(alarm, member_id, on);
         let reported = (on || changes).then_some(pb::AlarmMember { member_id, alarm });
-        // The reply must wait for earlier changes to take effect, so in that case a record is
-        // logged even if it changes nothing.
+        // While earlier alarm changes are pending, log a record even if it changes nothing, so that
+        // the reply waits until they are in effect.
         if changes || self.alarms != core.control.alarms {
             let record = Control::Alarm { member: member_id, alarm, on };
             records.log(core, record, OnEffect::Alarm(reported, origin));

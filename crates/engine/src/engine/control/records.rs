@@ -1,4 +1,6 @@
-//! The coordinator's queue of control records that are not yet in effect on all cores.
+//! The coordinator's queue of control records that are not yet in effect on all cores (R13). A
+//! record's *stamp* is the revision counter when it was logged. It takes effect once it is
+//! committed and the watermark W has reached the stamp.
 
 use std::collections::BTreeMap;
 

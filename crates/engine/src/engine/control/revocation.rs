@@ -65,7 +65,7 @@ pub struct LeaseRevocations {
     /// The queue for the next operations. Each lease has its revoking client, or `None` if it
     /// expired.
     waiting: VecDeque<(LeaseId, Option<Revoker>)>,
-    /// Whether an operation exists, even if it is still waiting for a range move.
+    /// Whether an operation has been requested. It may still be queued behind a range move.
     is_under_way: bool,
     operation: Option<RevokeOperation>,
     pub expired: u64,
@@ -124,8 +124,8 @@ impl RevokeOperation {
 }
 
 impl PendingRevocation {
-    /// Truncates the keys to what one operation deletes. Each shard has returned at least its share
-    /// of those.
+    /// Truncates `keys` to the lowest ones that one operation may delete. Shards truncate their
+    /// lists by the same limits, so none of these lowest keys is missing.
     fn keep_first_keys(&mut self, limits: &Limits) {
         self.keys.sort_unstable();
         if let Some(count) = first_keys(self.keys.iter().map(AsRef::as_ref), limits) {
@@ -302,7 +302,7 @@ impl LeaseRevocations {
         rejection: auth::AuthError,
     ) {
         core.reply_state(origin, Err(rejection.into()));
-        // If it has expired meanwhile, the clock must return it again.
+        // If the lease has expired meanwhile, `Clock::expired` must report it again.
         self.clock.retry(lease);
         for by in self.ending.remove(&lease).unwrap_or_default() {
             self.revoke(core, by, lease);
@@ -356,8 +356,8 @@ impl LeaseRevocations {
             let partial = ending.leases.iter().filter(|lease| lease.has_more);
             let partial: Vec<_> = partial.map(|lease| (lease.id, 1)).collect();
             if !partial.is_empty() {
-                // Log a short TTL so that the next leader finishes revoking them. It would not
-                // otherwise know about a client's revocation.
+                // These leases will keep some keys for now. Log a TTL of 1 s for them, so that a
+                // new leader, which knows nothing of the client's request, expires them.
                 records.log(core, Control::Remaining(partial), OnEffect::Nothing);
             }
             let records = delete_keys(&mut ending.leases, &mut self.waiting, core);
@@ -391,8 +391,8 @@ impl LeaseRevocations {
         OperationProgress::Ended
     }
 
-    /// Called when a lease has been removed from the control state, which frees its ID. Responds to
-    /// the other clients that were revoking it.
+    /// Called when a lease has been removed from the control state, which frees its ID. Clients
+    /// whose revocation was queued behind the successful one get "lease not found".
     pub fn gone(&mut self, core: &mut Core, lease: LeaseId) {
         self.clock.revoke(lease);
         for by in self.ending.remove(&lease).unwrap_or_default() {

@@ -6,8 +6,8 @@
 //! if there are peers     the drive loop copies a peer's checkpoint and restarts this member
 //! ```
 //!
-//! Until then, requests that need the block are rejected. The logs are left untouched, so the
-//! member loses neither acknowledged entries nor its votes (R16).
+//! Until that restart, requests that need the block are rejected. The logs are left untouched, so
+//! the member loses neither acknowledged entries nor its votes (R16).
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::base::CorruptBlock;

@@ -8,7 +8,8 @@
 //!                                space are rejected. It clears the alarms when a quorum has space again
 //! ```
 //!
-//! A member with a full disk uses up its reserve. Then its log fails and the process exits.
+//! A member whose disk stays full keeps logging into its reserved space. Once that is used up, a
+//! log write fails and the process exits.
 
 use std::collections::BTreeMap;
 

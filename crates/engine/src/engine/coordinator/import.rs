@@ -56,7 +56,7 @@ impl Coordinator {
         } else if !is_next {
             Some(TxnError::FutureRevision.into())
         } else if self.imports.0.is_some()
-            // An import could attach keys to this lease.
+            // Wait for lease revocations: the import could attach keys to such a lease.
             || self.leases.ends.is_any_ending()
             || !core.lane(LaneId(0)).proposals.has_capacity()
         {

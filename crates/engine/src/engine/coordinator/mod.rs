@@ -1,4 +1,5 @@
-//! The coordinator: ties together the protocol state that exists only on lane 0's core.
+//! The coordinator: the state that exists only on lane 0's core, for work that involves all cores
+//! (leases, compactions, checkpoints, range moves, epochs). This file connects those protocols.
 //!
 //! A range move is mutually exclusive with operations over all shards and with checkpoints that
 //! have frozen the shards. Whichever has to wait starts when the other finishes.
@@ -53,7 +54,7 @@ pub(super) struct Leadership {
     pub(super) version: VersionChanges,
 }
 
-/// Unlike `leading`, the other fields keep some state across epochs.
+/// Core 0's extra state. `leading` is reset when an epoch ends; the other fields outlive it.
 pub(super) struct Coordinator {
     /// The member ID that clients see.
     pub(super) member_id: u64,
@@ -253,8 +254,8 @@ impl Coordinator {
 
     /// Starts an operation, or queues it behind a range move or a large revision.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
-        // A planned move must wait for a running digest, which can be slow. Other operations should
-        // not queue behind that.
+        // Queue behind a planned move only if that move can start soon. It cannot while a
+        // checkpoint or a digest (`HashKV`) is running, and both can be slow.
         let can_move = self.moves.has_move()
             && !self.checkpoint.excludes_moves()
             && !self.operations.has_digest();
@@ -405,8 +406,8 @@ impl Coordinator {
             return;
         }
         self.checkpoint.freeze(core, epochs, watermark, fx);
-        // No move can start before the swap, which may take long if the build fails, so stop
-        // holding operations back for it.
+        // Operations may be queued behind a planned move. That move now has to wait for the
+        // checkpoint, possibly for long, so let them run first.
         self.begin_waiting_operations(core, fx);
     }
 
@@ -458,9 +459,9 @@ impl Coordinator {
         self.break_deadlock(core, fx);
     }
 
-    /// Breaks this deadlock: a checkpoint waits for a move, the move for a quorum, and the quorum
-    /// for a member that needs the checkpoint. The range map may already be in the log, so only
-    /// ending the epoch can cancel the move.
+    /// Steps down to break a deadlock: a checkpoint waits for a range move, the move waits for a
+    /// quorum, and the quorum needs a member that is waiting for the checkpoint. The move's range
+    /// map may already be in the log, so only ending the epoch can cancel the move.
     fn break_deadlock(&self, core: &mut Core, fx: &mut Effects) {
         let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
         if self.checkpoint.awaits().is_some()
@@ -478,8 +479,8 @@ impl Coordinator {
     pub(super) fn stop(&mut self, core: &mut Core) {
         if core.is_leading() {
             self.leases.log_all_remaining(core, &mut self.leading.records);
-            // A leadership transfer was already requested, but this member may have been elected
-            // since.
+            // Shutdown requests a leadership transfer before this point, but that has no effect if
+            // this member was elected afterward. Request it again.
             core.order.leader().hand_to(None);
         }
     }

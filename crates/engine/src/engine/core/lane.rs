@@ -1,4 +1,5 @@
-//! The state of one lane and its shard.
+//! The state of one lane (a Raft group) and its shard: proposals in flight, latches, range moves,
+//! and how many log entries to keep in memory for other members.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +16,16 @@ use crate::request::Request;
 use crate::route::{Claim, ClaimId, Latches};
 use crate::shard::Shard;
 
-/// A member that has been unresponsive for this many ticks (five election timeouts) gets only
-/// limited entry retention.
+/// After this many Raft ticks (five election timeouts) without a response from a member, the leader
+/// limits the entries that it keeps in memory for that member.
 const UNRESPONSIVE_TICKS: u32 = 50;
 
-/// A request or claim that is waiting for latches.
+/// A write or a cross-shard operation that is waiting for latches.
 #[derive(Debug)]
 pub enum LatchWaiter {
     /// A single-shard write.
     Request(Origin, Request),
-    /// A claim by a cross-shard operation.
+    /// A cross-shard operation's request for latches.
     Claim(ClaimId, Claim, Want),
 }
 
@@ -56,7 +57,7 @@ pub struct LaneState {
     pub replicated_index: u64,
     /// The latest checkpoint contains the entries up to this index.
     pub checkpoint_index: u64,
-    /// The same for the previous checkpoint.
+    /// The previous checkpoint contains the entries up to this index.
     pub older_checkpoint_index: u64,
     /// Leader only: the number of Raft ticks since each peer last responded.
     silent_ticks: BTreeMap<u64, u32>,
@@ -126,8 +127,8 @@ impl LaneState {
         }
     }
 
-    /// Whether `member` has responded in the last two election timeouts. raft-rs resets its own
-    /// activity flags after each one.
+    /// Whether `member` has responded in the last two election timeouts. raft-rs's activity flag is
+    /// not enough, because it is reset after every election timeout.
     pub fn has_responded(&self, member: u64) -> bool {
         self.group.has_heard_from(member)
             || self.group.matched(member) > 0 && !self.is_silent(member)
@@ -138,8 +139,9 @@ impl LaneState {
         self.silent_ticks.get(&member).is_some_and(|ticks| *ticks > ELECTION_TICKS as u32)
     }
 
-    /// The latest entry up to which `watermark` covers everything. In lane 0 it is capped at
-    /// `effective`, the index up to which all control records have taken effect.
+    /// The highest index up to which all entries are committed and have revisions up to
+    /// `watermark`. In lane 0 it is capped at `effective`, the index up to which control records
+    /// are in effect.
     pub fn covered(&mut self, watermark: Revision, effective: u64) -> u64 {
         let covered = self.proposals.cover(watermark);
         if self.lane() == LaneId(0) { covered.min(effective) } else { covered }

@@ -1,6 +1,6 @@
 //! How lane 0's leader wins the other lanes (R5). It first fetches any entries that it is missing
-//! from the other voters. Once a quorum is not ahead of it, it campaigns in the term that it won in
-//! lane 0.
+//! from the other voters. Once its log is as up to date as a quorum's, it campaigns in the term
+//! that it won in lane 0.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ impl LaneElection {
         if was_won || group.term() > take.term {
             self.won = if was_won { take.term } else { self.won };
             self.taking = None;
-            // If the lane is already lost, the next turn must notice.
+            // If the lane is already lost, request a turn, so that the epoch ends promptly.
             return was_won && !group.is_leader();
         }
         let quorum = members.quorum();

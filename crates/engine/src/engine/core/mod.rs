@@ -32,14 +32,14 @@ pub use membership::Membership;
 pub use proposals::TrackedRecord;
 pub use wait_queue::WaitAction;
 
-/// The core's role, which determines what it does with committed entries.
+/// The core's role in the current epoch, which determines what it does with committed entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EpochRole {
-    /// Applies them in revision order, as far as the leader allows (R8). The initial role.
+    /// Applies committed entries in revision order, as far as the leader allows (R8). Initial role.
     Following,
-    /// Nothing: the member leads this epoch and has already applied its own writes.
+    /// Leads this epoch. Writes are applied when they are evaluated, so commits apply nothing.
     Leading(u64),
-    /// Buffers them until all cores have left this epoch.
+    /// Has stopped leading this epoch. Buffers committed entries until all cores have left it.
     Leaving(u64),
 }
 
@@ -66,7 +66,7 @@ struct Mailbox {
     early: Vec<(CoreId, CoreMessage)>,
 }
 
-/// Fields with an invariant are private; their methods document it.
+/// The state that every protocol on this core uses. Fields with an invariant are private.
 pub(super) struct Core {
     pub(super) id: CoreId,
     pub(super) core_count: u16,
@@ -313,7 +313,7 @@ impl Core {
         }
     }
 
-    /// The release that must be able to read what this core writes and sends.
+    /// The cluster version: this core may write and send only formats that this release can read.
     pub(super) fn release(&self) -> Release {
         self.control.version.release
     }

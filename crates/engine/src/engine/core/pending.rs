@@ -1,4 +1,5 @@
-//! The per-core side of leadership confirmation: tracks requests and holds back their replies.
+//! The per-core side of leadership confirmation (R4). Numbers requests in arrival order, and holds
+//! each reply until a quorum has confirmed that this member led when the request arrived.
 
 use std::collections::{BTreeMap, HashMap};
 

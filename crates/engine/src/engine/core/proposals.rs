@@ -1,4 +1,5 @@
-//! A lane's in-flight work: this turn's batch, uncommitted entries, and unfinished revisions (R2).
+//! What the leader has appended to a lane but not finished: this turn's batch of records,
+//! uncommitted entries, and revisions that still hold back the watermark W (R2).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,8 +37,8 @@ struct InFlightRevision {
     is_applied: bool,
 }
 
-/// An entry that has an index but has not been passed to Raft yet: a part of a large revision, or
-/// an entry queued behind one.
+/// An entry that has an index but has not been passed to Raft yet: one part of a revision that is
+/// too large for a single entry (R12), or an entry queued behind such parts.
 struct QueuedEntry {
     index: u64,
     /// The records, or the part's header.
@@ -67,7 +68,7 @@ pub struct Proposals {
     committed: u64,
     /// Proposed entries that W does not cover yet, each with its highest revision or stamp.
     uncovered: VecDeque<(u64, Revision)>,
-    /// The latest entry up to which W covers everything.
+    /// The highest index up to which all entries are committed and have revisions up to W.
     covered: u64,
 }
 
@@ -79,7 +80,7 @@ impl Proposals {
     /// Called on becoming leader. The entries up to `applied` are applied or void.
     pub fn begin(&mut self, applied: u64) {
         self.covered = applied;
-        // These belong to the previous epoch.
+        // Entries proposed in the previous epoch no longer need tracking.
         self.uncovered.clear();
     }
 
@@ -97,7 +98,7 @@ impl Proposals {
         (self.queued_bytes, self.last_part) = (0, 0);
     }
 
-    /// Returns the latest entry up to which `watermark` covers everything.
+    /// Returns the highest index up to which all entries are committed and at or below `watermark`.
     pub fn cover(&mut self, watermark: Revision) -> u64 {
         while let Some((index, latest)) = self.uncovered.front()
             && *latest <= watermark
@@ -139,8 +140,8 @@ impl Proposals {
         self.propose_if_large(group);
     }
 
-    /// If this member has just lost the lane, the batch is kept: `Engine::check_leadership` ends
-    /// the epoch at the end of this turn.
+    /// Proposes an oversized batch early. If this member has just lost the lane, the batch is kept,
+    /// and `Engine::check_leadership` discards it by ending the epoch later in this turn.
     fn propose_if_large(&mut self, group: &mut Group) {
         if self.batch.len() > BATCH_BYTES_MAX && group.is_leader() {
             self.propose(group);

@@ -59,7 +59,7 @@ pub enum RequestStage {
     Waits,
     /// A response from the given member, which was the leader when the request was forwarded.
     Sent(u64),
-    /// A revision.
+    /// This member's watermark, which must reach the revision confirmed or written by the leader.
     Reads,
     /// Local execution, which has no timeout, as on the leader.
     Runs,
@@ -145,8 +145,8 @@ impl Replies {
     pub fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
         let has_failed = fx.failed.is_some_and(|(latest, _)| id <= latest);
         if has_failed && !self.as_follower.contains_key(&id) {
-            // The epoch ended earlier in this turn, so this member may no longer have been the
-            // leader.
+            // The epoch ended earlier in this turn, which failed this request. Drop the reply: it
+            // may have been computed after another member became leader.
             return;
         }
         if let Some(reply) = self.confirming.pass(id, reply) {

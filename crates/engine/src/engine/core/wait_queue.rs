@@ -1,8 +1,8 @@
 //! A single queue of everything that waits for the watermark to reach a revision. The actions form
 //! a closed enum, so that no kind of waiter can be overlooked.
 //!
-//! The watch hub and the followers' frontier are not in the queue, because they track every advance
-//! of the watermark. They get another turn instead.
+//! Two waiters are not in the queue, because they react to every advance of the watermark: the
+//! watch hub, and the leader's frontier messages to followers (R8).
 
 use std::collections::VecDeque;
 
@@ -26,8 +26,8 @@ pub enum WaitAction {
     TakeEffect(u64),
     /// Request a turn, to apply a large revision or resume work that waited for one (R12).
     Turn,
-    /// On the coordinator: the epoch can start, or the shards can be frozen for a checkpoint.
-    /// `Engine::flush` does both unless something else blocks them.
+    /// On the coordinator: does nothing but wake the core, so that `Engine::flush` can start the
+    /// epoch or freeze the shards for a checkpoint.
     Proceed,
 }
 
@@ -38,8 +38,8 @@ pub struct WaitQueue {
 }
 
 impl WaitQueue {
-    /// Nearly all revisions belong at the back or near the front, so an insertion moves few
-    /// entries.
+    /// Queues `then` for revision `at`. Nearly all revisions belong at the back or near the front,
+    /// so an insertion moves few entries.
     pub fn push(&mut self, at: Revision, then: WaitAction) {
         self.replies += usize::from(matches!(then, WaitAction::Reply(..)));
         match self.list.back() {
@@ -73,7 +73,7 @@ impl WaitQueue {
         self.list.iter().rev().find(is_reply).map(|(at, _)| *at)
     }
 
-    /// The follower requests in the queue.
+    /// The queued requests that this member received as a follower.
     pub fn as_follower(&self) -> impl Iterator<Item = RequestId> {
         self.list.iter().filter_map(|(_, then)| match then {
             WaitAction::Forwarded(id, _) | WaitAction::Read(id) => Some(*id),

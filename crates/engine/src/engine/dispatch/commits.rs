@@ -45,8 +45,8 @@ impl Engine {
         }
         if is_configured && let Some(configuration) = members::latest_configuration(&done.committed)
         {
-            // Without the commit index, a restarted member could request votes from removed
-            // members.
+            // Log the commit index now. Otherwise, after a restart, this member would not know that
+            // the membership is committed, and could request votes from removed members.
             self.log.log_members(&mut self.core, configuration.version, fx);
             members::send_configuration(&mut self.core, configuration, fx);
         }
@@ -98,7 +98,7 @@ impl Engine {
         let watermark = core.order.watermark();
         if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark())
         {
-            // The hub only sees the watermark from the start of a turn, so it needs another turn.
+            // The watch hub uses the watermark from the turn's start, so it needs another turn.
             core.want_turn();
         }
         core.want_turn_if(frontier.is_some_and(|revision| revision <= watermark));
@@ -106,8 +106,8 @@ impl Engine {
     }
 
     /// Whether this core is leaving an epoch, or has not yet learned that one started or ended.
-    /// Nothing is released until a message resolves that. Must be called after loading the
-    /// watermark, because a reply may only be sent while its epoch lasts (R1).
+    /// Waiting actions must not run in that state. Call this after loading the watermark, so that
+    /// the watermark is known to belong to this core's epoch (R1).
     fn is_between_epochs(&self) -> bool {
         self.core.is_leaving() || self.core.order.epoch() != self.core.epoch()
     }
@@ -133,7 +133,7 @@ impl Engine {
                 core.set_step_down_reason("it is no longer a voter");
             }
             for state in &mut core.lanes {
-                // The others could still elect it.
+                // A candidate must step down too, or the others could still elect it.
                 if state.group.is_leader() || state.group.campaign_term().is_some() {
                     state.group.step_down();
                 }

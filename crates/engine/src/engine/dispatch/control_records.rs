@@ -1,4 +1,5 @@
-//! Applies control records on each core.
+//! Applies control records (leases, users, alarms, compactions, range maps) to each core's copy of
+//! the control state, and updates what depends on it (R13).
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::{Control, Record};

@@ -1,4 +1,5 @@
-//! The per-core steps of starting and ending an epoch, and of a leadership transfer.
+//! The per-core steps of starting and ending an epoch, and of a leadership transfer. The `epoch`
+//! module lists them in order. W is the watermark.
 
 use cored_store::types::{CoreId, LaneId, Revision};
 
@@ -19,7 +20,8 @@ impl Engine {
             // This member can now serve some of the waiting requests itself.
             self.start_waiting(fx);
         }
-        // A single member resumes with more than its logs prove, but only once it leads.
+        // A single member skips this: it recovers more than its logged commit indexes show, but
+        // only once it has elected itself.
         if !self.core.is_restored()
             && !self.core.members.is_alone
             && self.follower.has_proven(watermark)
@@ -58,8 +60,8 @@ impl Engine {
         self.take_effect(fx);
         let core = &mut self.core;
         for state in &mut core.lanes {
-            // Not all committed entries: if this message was delayed, the lane may already have
-            // some from the next leader.
+            // Use the last applied entry, not the commit index: if `Serve` was delayed, the lane
+            // may already have committed entries from the next leader.
             let applied = self.follower.merge().passed(state.lane());
             state.proposals.begin(applied.index);
         }

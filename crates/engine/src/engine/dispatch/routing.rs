@@ -39,7 +39,8 @@ impl Engine {
             return self.reads.begin_status(core, id, fx);
         }
         if !core.is_leading() || core.replies.holds_back(id) {
-            // On a standby, only the replicator writes, and it must learn that it has to stop.
+            // Writes to a standby come only from the task that replicates the source cluster. Fail
+            // them instead of forwarding, so that the task stops when leadership is lost.
             let changes = core.control.alarms.is_standby() && cost_bytes(&request).is_some();
             if changes || matches!(request, Request::Import(_)) {
                 return core.replies.deliver(id, Err(Error::NoLeader), fx);
@@ -88,8 +89,8 @@ impl Engine {
             return self.reads.begin_status(core, id, fx);
         }
         self.reports.requests += 1;
-        // The shard checks this again, but on a follower only this core is known to have the auth
-        // state that the read waited for.
+        // The shard checks permissions again, but on a follower its core may still have older users
+        // and roles. Only this core is known to be up to date for this read.
         if let (Request::Range(_), Err(rejection)) = (&request, core.control.auth.admit(id.permit))
         {
             return core.reply(id, Err(rejection.into()), fx);
@@ -120,8 +121,8 @@ impl Engine {
             RequestRoute::Here => {
                 let revision = self.core.order.watermark();
                 let auth = &self.core.control.auth;
-                // Another member uses this reply to serve reads and checks permissions itself, so
-                // reject it until that member has the same users and roles.
+                // A follower that asks for a confirmed revision checks its clients' permissions
+                // itself. Reject its request until it has the same users and roles as this member.
                 let admitted = match is_forwarded(id) && id.permit != auth.permit() {
                     true => Err(auth::AuthError::OldRevision.into()),
                     false => auth.admit(id.permit).map_err(Error::from),

@@ -1,4 +1,5 @@
-//! The coordinator's side of starting and ending an epoch.
+//! The coordinator's side of starting and ending an epoch. The parent module lists the steps and
+//! defines P, W and barriers.
 
 use std::sync::Arc;
 
@@ -18,7 +19,6 @@ use crate::replay::Merge;
 /// voter.
 const EPOCH_START_TIMEOUT_MS: u64 = 5000;
 
-/// The state of an epoch that is starting.
 #[derive(Default)]
 pub struct EpochStart {
     /// The term in which this member leads lane 0, and since when.
@@ -48,7 +48,7 @@ impl EpochStart {
             return;
         }
         if is_stopping && !core.members.is_alone {
-            // A stopping member transferred lane 0 to this one, which is also stopping.
+            // This member is shutting down, but received lane 0 from another stopping member.
             return core.step_down_as_leader(None, "it is stopping", fx);
         }
         let term = group.term();
@@ -62,7 +62,7 @@ impl EpochStart {
             core.lanes[0].election.won = term;
         }
         if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS && self.record.is_none() {
-            // Another voter may have entries that this one cannot get.
+            // Another voter may have entries that this member cannot fetch, so let it try.
             self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
             let others = group.followers().filter(|(member, _)| core.members.is_voter(*member));
@@ -73,7 +73,8 @@ impl EpochStart {
                 return core.step_down_as_leader(Some(member), reason, fx);
             }
         }
-        // Until this entry is committed, the latest membership may be unknown here (R5).
+        // Wait for lane 0's barrier to commit. Until then, this member may not know the latest
+        // membership, which the other lanes' elections need (R5).
         if self.opened[0].is_some() && !self.takes {
             self.takes = true;
             core.send_to_all(|| Message::Take { term }, fx);
@@ -160,7 +161,6 @@ impl EpochStart {
     }
 }
 
-/// The state of an epoch that is ending.
 #[derive(Default)]
 pub struct EpochEnd {
     /// Counts the cores that have left the epoch, and then those that have removed everything above

@@ -1,5 +1,6 @@
-//! Applies the committed records of all lanes in revision order, as far as the leader's frontier
-//! allows (R8). A new leader also does this before starting its epoch.
+//! Applies the committed records of all lanes in revision order (R8). The leader's *frontier*, its
+//! watermark W and commit indexes, says how far. A new leader also does this before starting its
+//! epoch. After a restart, a member first applies what its own logs *prove* to be committed (R15).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,9 +35,9 @@ pub struct Follower {
     /// The W at which this member starts serving clients: the revision of the first frontier that
     /// covers everything it may have exposed before the restart.
     opens_at: Option<Revision>,
-    /// What the logs prove to be committed.
+    /// What this member's logs proved to be committed at startup.
     proven: CommittedState,
-    /// The revision up to which they prove it. Known once this core has received those entries.
+    /// The highest revision that `proven` covers. `None` until this core has received its entries.
     proven_at: Option<Revision>,
     /// Control records that take effect when W reaches their stamps.
     controls: VecDeque<Record>,
@@ -103,8 +104,9 @@ impl Follower {
     ) {
         let is_after_gap = chunk.first().is_some_and(|it| it.index > self.merge.latest(lane) + 1);
         match core.role() {
-            // The sender started serving the last epoch later than this core, and sent these before
-            // it did. It resends all entries when it starts following.
+            // These entries are stale: the sending core sent them before it started serving the
+            // last epoch, later than this core did. It resends all entries when it starts
+            // following.
             EpochRole::Following if is_after_gap => {}
             EpochRole::Following => {
                 if lane == LaneId(0) {
@@ -120,7 +122,7 @@ impl Follower {
                 self.merge.push(lane, chunk);
                 core.want_turn();
             }
-            // This core applied them before the epoch started.
+            // This core already applied these entries before it started leading.
             EpochRole::Leading(_) => {}
             EpochRole::Leaving(_) => self.early.push((lane, chunk)),
         }
@@ -128,9 +130,9 @@ impl Follower {
 
     /// Receives a frontier from the leader, or from this member if it is about to start an epoch.
     pub fn receive_frontier(&mut self, core: &mut Core, next: Frontier) {
-        // A delayed frontier from an earlier leader must not replace the latest one, which may not
-        // be resent. Also, before the last restart, clients may have seen more than that leader
-        // knows.
+        // Ignore frontiers of older epochs. A delayed one must not replace the latest, which may
+        // never be resent. And after a restart, clients may already have seen data here that an
+        // older epoch's leader does not have.
         let latest = self.frontiers.back().map_or(self.proven.epoch, |latest| latest.epoch);
         if next.epoch < latest {
             return;
@@ -160,8 +162,8 @@ impl Follower {
             self.proven_at = Some(self.upto);
         }
         while let Some(frontier @ Frontier { at, commits, .. }) = self.frontiers.front() {
-            // Before serving clients, the member also needs the control records at its current
-            // revision.
+            // Until the member serves clients, wait for the frontier's entries even if they add no
+            // revision, because they may contain control records.
             let needs_entries = *at > self.merge.at() || self.opens_at.is_none();
             if needs_entries && !self.has_received(commits) {
                 break;
@@ -188,9 +190,9 @@ impl Follower {
     }
 
     /// Whether a frontier covers everything that clients may have seen here before the last
-    /// restart. Even a fresh frontier may not: it includes only entries on the leader's own disk,
-    /// whereas this member applies control records as soon as they are committed. A later epoch
-    /// includes everything committed in earlier ones.
+    /// restart. A frontier of a later epoch does. One of the same epoch may not, even if it is
+    /// fresh: it covers only entries on the leader's own disk, whereas this member applies control
+    /// records as soon as any quorum has committed them.
     fn has_all_exposed(&self, Frontier { epoch, at, commits, .. }: &Frontier) -> bool {
         let logged = &self.proven;
         let has_logged = *at >= logged.revision && commits[0] >= logged.control_index;

@@ -1,15 +1,15 @@
-//! Tells followers how far they may apply entries (R8). Runs on the leader's coordinator.
+//! Sends followers the *frontier*: the leader's watermark W and each lane's commit index, which
+//! tell them how far they may apply entries (R8). Runs on the leader's coordinator.
 
 use cored_store::types::Revision;
 
 use crate::engine::peer_message::{Frontier, PeerMessage};
 use crate::engine::{core::Core, turn::Effects};
 
-/// Tracks the last frontier sent.
 #[derive(Default)]
 pub struct FrontierSender {
     at: Revision,
-    /// Whether to resend it, because messages can be lost.
+    /// Whether to resend the last frontier, because messages can be lost.
     must_resend: bool,
 }
 

@@ -1,7 +1,8 @@
 //! Elections and epoch changes (R5 to R8).
 //!
-//! An epoch is the period in which one member leads all lanes. Its number is lane 0's term. A
-//! member's cores exchange these messages when an epoch starts and ends (R6, R7):
+//! An epoch is the period in which one member leads all lanes. Its number is lane 0's term. W is
+//! the watermark, and P is the revision from which the epoch resumes: all revisions up to P are
+//! committed. A member's cores exchange these messages when an epoch starts and ends (R6, R7):
 //!
 //! ```text
 //! message    sender     when

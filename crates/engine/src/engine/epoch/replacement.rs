@@ -39,8 +39,8 @@ struct PlannedCampaigns {
 }
 
 impl LeaderReplacement {
-    /// Plans the attempts after startup. The first voters retry, because the others may not be
-    /// connected yet. Voters whose slot falls after the election timeout make no attempt.
+    /// Plans the campaigns after startup. Each voter waits for its staggered delay, then retries
+    /// every tick until the election timeout, because its peers may not be connected yet.
     pub fn new(core: &Core) -> LeaderReplacement {
         let wait_ticks = LISTEN_TICKS + steps_to_wait(core, None);
         let left = ELECTION_TICKS.saturating_sub(wait_ticks);
@@ -49,7 +49,7 @@ impl LeaderReplacement {
     }
 
     /// Handles a member that has exited or is unreachable. Called repeatedly while that lasts, so
-    /// each voter campaigns when its slot comes and retries if it is not elected.
+    /// each voter campaigns after its staggered delay and retries if it is not elected.
     pub fn member_gone(&mut self, core: &mut Core, gone: u64) {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();

@@ -1,5 +1,5 @@
-//! Requests other members' digests, to compare their data with this member's
-//! (`Request::PeerHash`).
+//! Requests other members' digests (the result of `HashKV`), to compare their data with this
+//! member's (`Request::PeerHash`).
 //!
 //! The query is sent like a forwarded request. Any member responds, not only the leader, once it
 //! has applied the requested revision.

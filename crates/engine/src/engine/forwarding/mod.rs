@@ -48,14 +48,13 @@ const STALLED_DISK_TIMEOUT_MS: u64 = 1000;
 const RETRY_MS: u64 = 500;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
-/// revision. The requests themselves are in
-/// [`Replies::as_follower`](crate::engine::core::replies::Replies::as_follower).
+/// revision. The requests themselves are in `Replies::as_follower`.
 #[derive(Default)]
 pub struct Forwarding {
     /// The leader and its epoch.
     leader: Option<(u64, u64)>,
-    /// The leader rejected a request because it is not serving yet, or no longer. Requests wait for
-    /// the next tick or another leader.
+    /// Set when the leader has rejected a request, for example because it is not serving. Nothing
+    /// is sent to it until the next tick or a leader change.
     has_rejected: bool,
     /// When `leader` changed. Set while earlier leaders may still respond to forwarded requests.
     replaced_ms: Option<u64>,
@@ -120,8 +119,8 @@ impl Forwarding {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
-            // Until this core is open, its W can be ahead of the leader's, so a later read on
-            // another member could return older data (R4).
+            // Until this core serves clients, its watermark can be ahead of the leader's, so a
+            // later read on another member could return older data (R4).
             (Responder::ThisConfirmed, Some(_)) if is_open => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);
@@ -306,7 +305,8 @@ impl Forwarding {
     pub fn take_over(&mut self, core: &mut Core, fx: &mut Effects) -> Vec<(RequestId, Request)> {
         self.set_leader(core, None);
         self.unconfirmed.clear();
-        // The epoch includes every acknowledged write, so these replies are valid.
+        // These are an earlier leader's replies. They stay valid, because the new epoch includes
+        // every acknowledged write.
         let replies = core.waiting.take_over();
         // Requests already sent to an earlier leader still get their response from it.
         let is_here = |_: &_, it: &mut FollowerRequest| !matches!(it.stage, RequestStage::Sent(_));
@@ -320,9 +320,9 @@ impl Forwarding {
         waiting.map(|(id, FollowerRequest { request, .. })| (id, request)).collect()
     }
 
-    /// Starts serving without a leader, if none has been known for a while and this member has
-    /// everything that it ever exposed. Returns true on that transition; the caller must then start
-    /// all waiting requests.
+    /// Starts serving serializable reads without a leader, if none has been known for a while and
+    /// this member has recovered everything that clients saw before its restart (`is_all_proven`).
+    /// Returns true on that transition; the caller must then start all waiting requests.
     pub fn start_serving_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
         if core.is_open() || core.order.leader().id().is_some() {
             (self.alone_since_ms, self.serves_alone) = (None, false);
@@ -335,9 +335,9 @@ impl Forwarding {
         is_new
     }
 
-    /// Times out requests and retries a possibly lost revision request. Returns true if the leader
-    /// has rejected requests, which the caller must restart. Timeouts count from no earlier than
-    /// `last_part_ms`, when a large revision last made progress.
+    /// Times out requests, and retries a request for a confirmed revision that may have been lost.
+    /// Returns true if the leader has rejected requests, which the caller must restart. Progress on
+    /// a large revision, last made at `last_part_ms`, restarts the timeouts.
     pub fn tick(
         &mut self,
         core: &mut Core,
@@ -392,7 +392,7 @@ impl Forwarding {
         fx: &mut Effects,
     ) -> Option<RequestId> {
         if is_stop_notice(requester.id) {
-            // Every core forwards requests to that member, so all must know.
+            // Each core forwards requests on its own, so all must learn of the stop notice.
             core.send_to_all(|| Message::StopNotice { from, requester }, fx);
             return None;
         }

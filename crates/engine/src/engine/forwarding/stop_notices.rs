@@ -23,7 +23,6 @@ pub fn is_stop_notice(id: RequestId) -> bool {
     id.number & STOP_NOTICE != 0
 }
 
-/// The stop notices sent by this core.
 pub struct StopNotices {
     open: BTreeMap<RequestId, StopNotice>,
     sent_ms: u64,

@@ -1,4 +1,4 @@
-//! Checkpoint protocol messages. They stay valid across epochs.
+//! Messages between cores for creating a checkpoint (see `engine::checkpoint`). Valid in any epoch.
 
 use std::sync::Arc;
 

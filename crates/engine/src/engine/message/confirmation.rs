@@ -1,4 +1,5 @@
-//! Both messages are valid only within their epoch.
+//! Messages between cores for confirming leadership before a read is served (R4; see
+//! `engine::confirmation`). Valid only within their epoch.
 
 #[derive(Debug)]
 pub enum Message {

@@ -1,4 +1,4 @@
-//! The messages of [`control`](crate::engine::control).
+//! Messages between cores that put control records into effect (R13; see `engine::control`).
 
 use std::sync::Arc;
 

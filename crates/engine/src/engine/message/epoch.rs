@@ -1,4 +1,5 @@
-//! Messages for epoch changes and for applying entries as a follower.
+//! Messages between cores for epoch changes and for applying entries as a follower (see
+//! `engine::epoch`). W is the watermark.
 
 use std::sync::Arc;
 
@@ -27,16 +28,16 @@ pub enum Message {
     Left { epoch: u64 },
     /// All cores have left the epoch. The receiver removes everything above W.
     DropAbove {
-        /// W.
+        /// The final watermark of the epoch.
         at: Revision,
     },
     Dropped {
-        /// For each lane, the latest entry up to which W covers everything.
+        /// For each lane, the last entry up to which all records are committed and at or below W.
         cuts: Vec<(LaneId, Cut)>,
     },
     /// All cores have removed what was above W. The receiver starts following from this state.
     Follow {
-        /// W.
+        /// The final watermark of the epoch.
         at: Revision,
         /// For each lane, the latest entry up to which everything is applied.
         cuts: Arc<[Cut]>,

@@ -1,4 +1,4 @@
-//! The messages of [`members`](crate::engine::members).
+//! Messages between cores for membership changes (R14; see `engine::members`).
 
 use std::sync::Arc;
 

@@ -49,7 +49,6 @@ impl CoreMessage {
     }
 }
 
-/// The payload of a [`CoreMessage`], by protocol.
 #[derive(Debug)]
 pub(super) enum Message {
     Requests(requests::Message),

@@ -1,4 +1,4 @@
-//! The messages of [`moves`](crate::engine::moves).
+//! Messages between cores for moving a key range to another shard (R10; see `engine::moves`).
 
 use cored_store::types::{KeyRange, LaneId};
 
@@ -20,7 +20,6 @@ pub enum Message {
     Load { requested: u64, loads: Vec<LaneLoad> },
 }
 
-/// A range move from one lane to another.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RangeMove {
     pub op: ClaimId,
@@ -30,7 +29,8 @@ pub struct RangeMove {
 }
 
 impl Message {
-    /// Keys that have left their shard must arrive even after the epoch ends.
+    /// Only the steps before any keys move are tied to an epoch. Keys that have left their shard
+    /// must arrive even after the epoch ends.
     pub fn is_epoch_scoped(&self) -> bool {
         matches!(self, Message::Settle { .. } | Message::Settled)
     }

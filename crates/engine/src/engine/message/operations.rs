@@ -1,4 +1,5 @@
-//! Cross-shard operation messages. All are valid only within their epoch.
+//! Messages between cores for cross-shard operations (see `engine::operations`). A *claim* asks one
+//! shard to latch keys for an operation. All are valid only within their epoch.
 
 use std::sync::Arc;
 

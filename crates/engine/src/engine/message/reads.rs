@@ -1,4 +1,4 @@
-//! Read messages between cores. Valid in every epoch.
+//! Messages between cores for reads that span shards (see `engine::reads`). Valid in every epoch.
 
 use std::sync::Arc;
 
@@ -100,7 +100,7 @@ pub enum ShardsQuery {
     /// List the keys that a lease had at a revision.
     KeysOf(LeaseId, Revision),
     Search(Arc<LeasedSearch>),
-    /// Return the next records of the digest at revision `at`.
+    /// Return the next versions to hash for the digest (`HashKV`) at revision `at`.
     Records {
         at: Revision,
         /// Selects which versions up to `compacted` are included; see `HashWalk::new`.

@@ -1,4 +1,4 @@
-//! The messages of [`transfer`](crate::engine::transfer).
+//! Messages between cores for transferring leadership to another member (see `engine::transfer`).
 
 use std::collections::BTreeSet;
 

@@ -16,12 +16,11 @@ use crate::route::{Claim, ClaimId};
 /// A healthy quorum commits a move's range map within this time.
 const QUORUM_TIMEOUT_MS: u64 = 1000;
 
-/// The load balancer and the current move.
 pub struct RangeMoves {
     current: Option<MoveProgress>,
     balancer: Balancer,
     due_ms: u64,
-    /// Whether the next moves have already waited for a checkpoint.
+    /// Whether `balance` has already requested a checkpoint for the current series of moves.
     has_waited: bool,
 }
 
@@ -90,9 +89,9 @@ impl RangeMoves {
     }
 
     /// Plans a move if one is due and the lanes' load is uneven. `sends_much` is set if a lot of
-    /// data is uncheckpointed. A move has to send that data while all requests for its range wait,
-    /// so it then asks for a checkpoint first. It does so only once, because clients may write as
-    /// fast as checkpoints complete.
+    /// data is uncheckpointed. Sending that data would block requests for the range, so a
+    /// checkpoint is requested first, but only once: clients may write as fast as checkpoints
+    /// complete.
     pub fn balance(&mut self, core: &mut Core, sends_much: bool) -> Balance {
         if core.now_ms() < self.due_ms || core.lane_count == 1 || self.has_move() {
             return Balance::Nothing;

@@ -1,4 +1,4 @@
-//! A cross-shard operation's latches and logged records (R9), tracked on the core that directs it.
+//! A cross-shard operation's *claims* (requests to latch keys in a shard) and logged records (R9).
 //!
 //! ```text
 //! in each shard, in ascending key order   latch the keys, and read what the operation needs
@@ -6,7 +6,7 @@
 //! in each shard                           apply the record, and release the latches
 //! ```
 //!
-//! The directing core is the one whose lane logs the record, so the revision is taken in the same
+//! These steps run on the core whose lane logs the record, so the revision is taken in the same
 //! turn that appends the record (R3).
 //!
 //! A large revision is logged in parts and applied one part per turn (R12). Applying starts only
@@ -148,8 +148,8 @@ impl Claims {
             return false;
         }
         let Some(next) = unapplied.pop_front() else {
-            // Not in the turn that applies the last part: W would advance before that turn's events
-            // are queued (R11).
+            // Finish the revision one turn after its last part was applied. Otherwise the watermark
+            // would advance before that part's events are queued (R11).
             core.lane(*lane).proposals.applied(first, last);
             return true;
         };

@@ -1,4 +1,5 @@
-//! The shard's side of cross-shard operations: grants latches, reads, and applies records (R9).
+//! The shard's side of cross-shard operations (R9): grants *claims* (requests to latch keys), reads
+//! what the operation asks for, and applies its records.
 
 use std::sync::Arc;
 
@@ -75,8 +76,8 @@ impl Core {
             if count >= self.limits.lease_batch_keys && ranges.is_empty() {
                 break;
             }
-            // Other keys belong to claims that are not granted yet, so they can still be deleted or
-            // attached to another lease.
+            // Skip keys outside this claim. They are not latched yet, so clients can still delete
+            // them or attach them to another lease.
             let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
             let keys_max = first_keys(keys(), &self.limits).unwrap_or(usize::MAX);
             let keys: Vec<Bytes> = keys().take(keys_max).map(Bytes::copy_from_slice).collect();

@@ -1,4 +1,5 @@
-//! Operations that write to several shards: transactions and lease revocations (R9).
+//! Operations that write to several shards: transactions and lease revocations (R9). The *directing
+//! core* runs the operation. It sends each shard a *claim*, a request to latch (lock) some keys.
 //!
 //! ```text
 //! client's core     CrossShard ─▶ core of the lowest lane whose shard has keys: it directs the operation

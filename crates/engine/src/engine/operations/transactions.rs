@@ -1,5 +1,7 @@
-//! Cross-shard transactions (R9), and transactions that delete too many keys for one turn (R12);
-//! see [`claims`](super::claims) and [`reads`](cored_store::txn::reads).
+//! Runs cross-shard transactions (R9), and transactions that delete too many keys for one turn
+//! (R12). Each shard in turn gets a *claim*, which latches the keys and returns what the
+//! transaction reads there (`txn::reads`). This core then evaluates the transaction and logs it
+//! (`claims`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::{Claim, ClaimId};
 
-/// The transactions that this core directs.
+/// The transactions that this core runs, because one of its lanes will log them.
 #[derive(Default)]
 pub struct CrossShardTransactions {
     running: BTreeMap<ClaimId, CrossShardTransaction>,
@@ -62,8 +64,8 @@ impl CrossShardTransactions {
     /// Starts a transaction, or forwards it if the range map says that another core's lane must log
     /// it.
     pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
-        // Imports take no latches, so this transaction would have read stale keys if the last
-        // import arrived before it was evaluated.
+        // On a standby, reject writes before reading anything. Imports ignore latches, so the last
+        // import could change the keys and promote the standby before this is evaluated.
         if core.control.alarms.is_standby()
             && let Some(error) = core.control.alarms.rejection(&request)
         {

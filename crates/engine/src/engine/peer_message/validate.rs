@@ -12,7 +12,6 @@ use crate::lane::{Cut, RaftMessage};
 /// overflow.
 const NUMBER_MAX: u64 = 1 << 60;
 
-/// Why a peer message is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
     #[error("a message for nonexistent lane {0}")]

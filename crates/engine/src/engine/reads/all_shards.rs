@@ -1,4 +1,5 @@
-//! Operations over all shards, run by the coordinator.
+//! Operations over all shards, run by the coordinator. This file implements those that only read:
+//! listing or searching a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
 //!
 //! While a range is moving, some of its keys are in no shard, so these operations and range moves
 //! are mutually exclusive; see [`Coordinator`](crate::engine::coordinator::Coordinator).
@@ -31,7 +32,6 @@ pub enum ShardsOperation {
     Hash { at: Revision, kept_at: Revision, origin: Origin },
 }
 
-/// The running and queued operations.
 #[derive(Default)]
 pub struct ShardsOperations {
     pub running: usize,
@@ -215,7 +215,7 @@ impl ShardsOperations {
         fx: &mut Effects,
     ) -> OperationProgress {
         let read = self.reads.get_mut(&op).expect("a read in progress");
-        // A core that knows of a compaction may remove versions that the digest needs.
+        // After a newer compaction, cores may remove versions that the digest needs, so restart it.
         let overtaken = read.overtaken || core.control.compacted > read.compacted;
         if read.corrupt || overtaken {
             let corrupt = read.corrupt;

@@ -1,4 +1,4 @@
-//! Merges the partial results of several shards.
+//! Merges the shards' partial results of a read: rows for a range, events for a watcher.
 
 use bytes::{Buf, BytesMut};
 use cored_proto::etcdserverpb as pb;
@@ -16,8 +16,8 @@ use crate::shard::{HistoryReply, Rows, encode_kvs};
 pub enum WatcherRead {
     /// The next part of the history, which is complete before the given position.
     History(Vec<Event>, Position),
-    /// The watcher is registered with all shards in its range. Contains the events from before
-    /// that.
+    /// The watcher is now registered with all shards in its range. Contains the events that
+    /// preceded the registration.
     Registered(Vec<Event>),
     /// The watcher was not registered, because the existing events do not fit in one reply.
     TooFar,

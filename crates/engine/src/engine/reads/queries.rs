@@ -1,4 +1,5 @@
-//! Serves the queries from [`all_shards`](super::all_shards) on each core's shards.
+//! Serves the coordinator's queries (see `all_shards`) on this core's shards: a lease's keys, and
+//! the versions to hash for a *digest* (`HashKV`), which are read in batches over many turns.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -113,7 +114,7 @@ impl ShardsQueries {
         if next < end {
             self.digests.insert(op, walks);
         }
-        // Only needed after a compaction; see `ShardsOperations::continue_digest`.
+        // The coordinator uses `live` only in the last reply, and only after a compaction.
         let live = next >= end
             && (Revision::FIRST..at).contains(&compacted)
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));

@@ -225,8 +225,8 @@ impl ShardedReads {
                     rows.extend(part);
                 }
                 ShardReadReply::Compacted(_) if request.revision <= 0 => {
-                    // A newer revision was compacted meanwhile. The client wants the current
-                    // revision, so retry at that one.
+                    // A compaction has overtaken the revision being read. The client asked for the
+                    // current revision, so retry at the new watermark.
                     return self.begin_range(core, id, request.as_ref().clone(), fx);
                 }
                 ShardReadReply::Corrupt => return core.reply(id, Err(Error::Corrupt), fx),

@@ -40,7 +40,8 @@ pub struct Backpressure {
     shares: [TokenBucket; 2],
 }
 
-/// A token bucket with a queue. If both have waiting requests, each gets half the rate.
+/// One of two token buckets, for small and large writes. If both have a queue, each gets half the
+/// rate.
 #[derive(Default)]
 struct TokenBucket {
     /// Bytes that may be written now. Negative after a large request.

@@ -137,7 +137,7 @@ impl ShardRequests {
                 let admitted = core.control.auth.admit(origin.id.permit).map_err(Error::from);
                 Some(admitted.and_then(|()| self.range(core, index, range)))
             }
-            // The permit was checked when the range was pinned.
+            // Permissions were checked when the large range that this slice belongs to started.
             Request::Slice(slice) => Some(self.slice(core, index, slice)),
             _ => None,
         };
@@ -192,8 +192,8 @@ impl ShardRequests {
         let index = core.lane_index(lane);
         let found = match core.locate(index, std::slice::from_ref(&range)) {
             KeyLocation::Here => {
-                // On a corrupt block, discard the result. The hub removes the watcher if it was
-                // registered.
+                // On a corrupt block, discard the result. If the read has registered a watcher, the
+                // watch hub unregisters it.
                 let found = core.unless_corrupt(|core| self.read(core, index, &range, read));
                 found.unwrap_or(ShardReadReply::Corrupt)
             }

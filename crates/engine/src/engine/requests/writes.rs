@@ -1,4 +1,5 @@
-//! Evaluates single-shard writes.
+//! Evaluates writes whose keys are all in one shard, and queues their replies until the watermark
+//! allows sending them (R1). Requests for keys that have moved are deferred or sent back.
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::txn::Footprint;
@@ -118,8 +119,8 @@ impl Core {
         );
     }
 
-    /// Queues the reply behind its gate (R1): its own revision, or the highest one that it may
-    /// depend on.
+    /// Queues the reply until the watermark reaches the write's revision (R1). If nothing was
+    /// written, it waits for `seen`, the highest revision that the result may depend on.
     fn respond_to_write(
         &mut self,
         index: usize,

@@ -129,7 +129,7 @@ fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
     node.call(1, check_keys(&forbidden)).expect("only x");
     node.put_leased(0, "a", "1", 7).expect("attached");
     assert_eq!(node.call(1, check_keys(&forbidden)).err(), denied);
-    // The second request waits for the first, which is rejected, and is then permitted.
+    // The second revocation queues behind the first, and succeeds once that is rejected.
     let ids = [node.send(0, revoke(&forbidden)), node.send(1, revoke(&Arc::default()))];
     node.settle();
     let [first, second] = ids.map(|id| node.replies.remove(&id).expect("a reply").err());
@@ -172,8 +172,8 @@ fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
     assert!(node.watch.last().is_some_and(|(_, response)| response.canceled));
 }
 
-/// A follower's cores apply a control record one after another, and a read may have waited for it
-/// only on the first.
+/// A follower's cores apply an auth change at different times. Here the client's core has it, but
+/// the core of the key's shard does not.
 #[test]
 fn a_read_is_rejected_even_if_the_shards_core_has_stale_users() {
     let mut node = node_with_auth();

@@ -1,4 +1,4 @@
-//! Scheduling of range moves.
+//! Tests when the load balancer starts a range move, and when it first asks for a checkpoint.
 
 use cored_store::types::CoreId;
 

@@ -1,4 +1,4 @@
-//! Nodes with a corrupt checkpoint.
+//! Tests how a member behaves after reading a corrupt checkpoint block: alarms, writes and leases.
 
 use cored_store::txn::TxnError;
 use pb::AlarmType;

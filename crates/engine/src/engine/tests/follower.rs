@@ -43,8 +43,8 @@ impl Node {
         self.settle();
     }
 
-    /// Makes both cores start serving an epoch that has already ended. Core 1 learns of the end
-    /// first.
+    /// Makes both cores start serving an epoch that has already ended. Core 0 receives `Serve`
+    /// before `Ended`, and core 1 receives them in the opposite order.
     fn lead_too_late(&mut self, epoch: u64) {
         let at = self.order.watermark();
         let mut epochs = Epochs::default();
@@ -97,8 +97,8 @@ fn a_serializable_read_completes_as_soon_as_a_starting_member_can_serve() {
     }
 }
 
-/// Without a leader, a member serves what its logs prove to be committed, but only if it cannot
-/// have exposed more before.
+/// Without a leader, a restarted member serves what its logs prove to be committed, but only if
+/// clients cannot have seen anything newer before the restart.
 #[test]
 fn a_member_without_a_leader_serves_all_its_earlier_data_or_nothing() {
     let mut before = two();
@@ -131,7 +131,7 @@ fn a_member_without_a_leader_serves_all_its_earlier_data_or_nothing() {
     assert_eq!(alone(&before.log), (Revision(1), None));
 }
 
-/// The frontier is delayed, or the leader's disk is lagging.
+/// A frontier can be older than what clients saw if it was delayed or the leader's disk lags.
 #[test]
 fn an_old_frontier_does_not_expose_stale_data_after_a_restart() {
     let serves_at = |log: &[Vec<(u8, Bytes)>], at, commits: [u64; 2]| {
@@ -209,7 +209,7 @@ fn a_follower_keeps_no_lease_timers() {
     assert_eq!(coordinator.leases.ends.clock.by_expiry().count(), 0, "nothing would remove them");
 }
 
-/// The leader resends them, or this member copies a checkpoint.
+/// Dropping entries is safe: the leader resends them, or this member copies a checkpoint.
 #[test]
 fn a_follower_drops_entries_when_it_is_out_of_memory() {
     let mut node = following(None);
@@ -251,7 +251,7 @@ fn requests_that_run_locally_on_a_follower_do_not_time_out() {
     assert!(node.replies.remove(&id).expect("a reply").is_ok());
 }
 
-/// Its control state shows a downgrade, but its log still receives entries from before that.
+/// A starting member may know of a downgrade while its log still receives entries in newer formats.
 #[test]
 fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     let mut node = starting(None);
@@ -278,7 +278,7 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     assert!(node.engines[0].stats().has_newer_formats);
 }
 
-/// Core 0 stalled just before telling core 1 to serve.
+/// Core 0 stalled just before telling core 1 to serve, and another member was elected meanwhile.
 #[test]
 fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
@@ -575,7 +575,8 @@ fn a_learner_that_lags_in_another_lane_is_not_promoted() {
     assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "the others do not respond");
 }
 
-/// A leader that is being removed forwards that request to its successor immediately.
+/// A leader that is being removed forwards the removal to its successor immediately, possibly
+/// before the successor has heard from all peers.
 #[test]
 fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
     let (ticks, error) = rejection(&mut starting(None), MemberChange::Remove(LEADER));

@@ -116,7 +116,7 @@ fn a_lease_with_very_many_keys_is_revoked_in_several_steps() {
     assert!(matches!(reply.body, ReplyBody::Leases(leases) if leases.is_empty()));
 }
 
-/// A transaction claims the lease only in the shard of its lowest key, here lane 1. The revocation
+/// A transaction latches the lease only in the shard of its lowest key, here lane 1. The revocation
 /// first queries lane 0, which has none of the lease's keys yet.
 #[test]
 fn a_key_attached_during_a_revocation_is_deleted_too() {
@@ -196,8 +196,8 @@ fn a_revocation_does_not_affect_a_new_lease_with_the_same_id() {
     assert!(matches!(&reply.body, ReplyBody::Ttls(ttls) if *ttls == [20]), "{reply:?}");
 }
 
-/// Lane 0 has two ranges with keys of the lease, which are claimed separately. Until the second is
-/// claimed, its key can still be detached.
+/// Lane 0 has two ranges with keys of the lease, which the revocation latches separately. Until the
+/// second range is latched, its key can still be detached.
 #[test]
 fn a_key_detached_during_a_revocation_is_kept() {
     let mut node = Node::new(2, 2);
@@ -209,11 +209,11 @@ fn a_key_detached_during_a_revocation_is_kept() {
     }
     node.send(0, revoke(7));
     for _ in 0..2 {
-        // Lane 1 is claimed, then queried for its keys.
+        // The revocation latches the lease in lane 1, then asks that lane for its keys.
         node.turn(1, Vec::new());
         node.turn(0, Vec::new());
     }
-    // Lane 1's key is now being claimed. Lane 0's key `y` sorts after it and is not claimed yet.
+    // Lane 1's key is now being latched. Lane 0's key `y` sorts after it and is not latched yet.
     assert_eq!(node.put(0, "y", "2"), 5);
     assert_eq!(node.all(0), "y=2@5");
 }

@@ -1,11 +1,11 @@
-//! Membership changes.
+//! Tests when a newly added member becomes a voter.
 
 use super::*;
 use crate::engine::message::members::Message;
 use crate::request::MemberChange;
 
-/// Otherwise two restarted members could reject each other, although neither can lead without the
-/// other.
+/// If a voter's directory ID were missing from the membership, two restarted members could reject
+/// each other, although neither can lead without the other.
 #[test]
 fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
     let mut node = Node::new(1, 1);

@@ -1,4 +1,5 @@
-//! The coordinator's side of a leadership transfer.
+//! The coordinator's side of a leadership transfer: waits for the cores to finish their requests
+//! (*drain*), picks a successor, and steps down.
 
 use crate::engine::core::Core;
 use crate::engine::message::transfer::Message;
@@ -11,7 +12,6 @@ const DRAIN_TIMEOUT_MS: u64 = 1000;
 /// when disks are intermittently slow.
 const MIN_TENURE_MS: u64 = 10_000;
 
-/// The leader's transfer state.
 #[derive(Default)]
 pub struct LeaderTransfer {
     progress: Option<TransferProgress>,

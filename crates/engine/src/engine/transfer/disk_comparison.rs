@@ -28,7 +28,7 @@ const SLOWER_MS: u64 = 50;
 
 const COMPARE_MS: u64 = 100;
 
-/// The disk counts as slow once recent slow entries outnumber the others by this many. A few slow
+/// The disk counts as slow once recent slow samples outnumber normal ones by this many. A few slow
 /// writes are just noise.
 const SLOW_ENTRIES: u32 = 10;
 
@@ -36,7 +36,7 @@ const SLOW_ENTRIES: u32 = 10;
 pub struct DiskComparison {
     compared: Option<ComparedEntry>,
     next_ms: u64,
-    /// Slow entries minus the others, between 0 and [`SLOW_ENTRIES`].
+    /// Slow samples minus normal ones, clamped to between 0 and [`SLOW_ENTRIES`].
     slow_entries: u32,
     /// The other voters that acknowledged the last slow entry first.
     faster: Vec<u64>,

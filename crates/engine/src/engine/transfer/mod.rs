@@ -11,11 +11,11 @@
 //! immediately and steps down. The epoch ends as usual (R7), and each core forwards its held
 //! requests to the new leader.
 //!
-//! A transfer is never cancelled: requests forwarded meanwhile were rejected, and their senders
-//! only retry in a new epoch.
+//! A transfer is never cancelled, because requests that followers forward meanwhile are rejected
+//! and must be retried with the next leader.
 //!
-//! If a disk write or [a core](silent_cores) has stalled, requests cannot complete, so core 0 steps
-//! down immediately without draining.
+//! If a disk write or a core (see `stall_detector`) has stalled, requests cannot complete, so core
+//! 0 steps down immediately without draining.
 
 pub mod director;
 pub mod disk_comparison;

@@ -14,7 +14,8 @@ use crate::engine::{core::Core, turn::Effects};
 const STALL_TICKS: u32 = 50;
 
 /// Minimum ticks between transfers of lane 0, since the peers' cores may be stalled too. Not a
-/// multiple of the election timeout, after which raft-rs resets its activity flags.
+/// multiple of the election timeout, or each attempt could come just after raft-rs has reset its
+/// record of which peers are active.
 const RETRY_TICKS: u32 = 7;
 
 /// For each core, the ticks since its last load report.

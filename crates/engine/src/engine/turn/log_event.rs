@@ -8,7 +8,6 @@ use cored_store::types::{KeyRange, LaneId, Retention, Revision};
 
 use crate::request::Error;
 
-/// An event for the server log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEvent {
     /// An alarm was raised or cleared.

@@ -66,7 +66,6 @@ pub struct Setup {
     pub limits: Limits,
 }
 
-/// An input to a core's engine.
 #[derive(Debug)]
 pub enum Input {
     Request(RequestId, Request),
@@ -119,8 +118,8 @@ pub struct Effects {
     /// Once all `records` are durable, the drive loop must send [`Input::Persisted`] with this
     /// number. `None` if there are no records.
     pub turn: Option<u64>,
-    /// Messages to other cores. They must be sent in this order, even across destinations: an event
-    /// must be in its queue before the following acknowledgement is in another (R11).
+    /// Messages to other cores. They must be sent in this order, even across destinations, so that
+    /// a write's watch events are queued before any core learns that the write was applied (R11).
     pub mesh: Vec<(CoreId, CoreMessage)>,
     /// Messages to other members, by Raft ID. They may be lost, but requests and responses must not
     /// be duplicated.
@@ -154,8 +153,8 @@ pub struct Effects {
     pub log_events: Vec<LogEvent>,
     /// A checkpoint to build in the background. The drive loop must then send [`Input::Built`].
     pub build: Option<Box<CheckpointBuild>>,
-    /// The build's target progress, up to which it runs unthrottled. 100 if clients are waiting for
-    /// it.
+    /// The progress, in percent, up to which the checkpoint build should run unthrottled. 100 if
+    /// clients are waiting for it.
     pub build_percent: u8,
     /// For each lane, the latest entry that this core's log no longer needs.
     pub recycle: Option<Arc<[Cut]>>,
