@@ -1,6 +1,6 @@
 //! `Maintenance.Snapshot`: streams a backup the way etcd does, so that `etcdctl snapshot save`
-//! works. Each blob holds at most 32 KiB and the number of remaining bytes. A final blob holds the
-//! SHA-256 of the others. The bytes come from a [`Source`].
+//! works. Each response carries a blob of at most 32 KiB and the number of remaining bytes. A final
+//! blob holds the SHA-256 of all earlier ones. The bytes come from a [`Source`].
 
 use std::io;
 use std::pin::Pin;
@@ -30,7 +30,6 @@ pub trait Source {
     fn open(&self, format: Format) -> BoxFuture<'_, io::Result<Box<dyn Backup>>>;
 }
 
-/// An open backup.
 pub trait Backup {
     /// A constant, nonzero multiple of 512: `etcdctl` and `etcdutl` look for a trailing checksum
     /// only if the file size is such a multiple plus 32.
@@ -55,8 +54,8 @@ impl Api {
         self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
         let mut backup = source.open(format).await.map_err(io_status)?;
-        // This reservation closes the connection if the client stalls for minutes. Take it only
-        // now, because opening the backup can take longer than that.
+        // From here on, the connection is closed if the client stops receiving for minutes. Start
+        // this stall timer only now, because opening the backup can take longer than the timeout.
         let held = caller.memory.reserve(1, 0).await?.start_sending_backup();
         let mut left_bytes = backup.len_bytes();
         let mut sha = Sha256::new();
@@ -84,7 +83,7 @@ impl Api {
 /// Sends a blob and waits for room in the queue. Returns false if the client has disconnected.
 async fn send(responses: &Responses, remaining_bytes: u64, blob: Bytes) -> bool {
     let version = ETCD_CLUSTER_VERSION.to_owned();
-    // etcd sends no header either.
+    // Like etcd, send no header.
     let response = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
     responses.push(encode(&response));
     responses.ready().await

@@ -61,7 +61,7 @@ impl Api {
         self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await
     }
 
-    /// The `prefix` parameter restricts the report to keys with that prefix.
+    /// Serves `/debug/hot`. The `prefix` parameter restricts the report to keys with that prefix.
     fn hot_page(&self, query: &str) -> Value {
         let cores = self.settings.cores.iter().map(|core| &core.hot);
         let prefix = decoded(query, "prefix").next().unwrap_or_default();
@@ -75,8 +75,8 @@ impl Api {
         })
     }
 
-    /// `since` and `until` (in seconds ago) select requests that were running in that window.
-    /// `limit` keeps only the slowest.
+    /// Serves `/debug/slow`. The `since` and `until` parameters (in seconds ago) select requests
+    /// that were running in that window. `limit` keeps only the slowest.
     fn slow_page(&self, query: &str) -> Value {
         let cores = self.settings.cores.iter().map(|core| &core.slow);
         let mut found =
@@ -113,7 +113,7 @@ fn follow_command(name: &str, query: &str) -> Option<Command> {
     }
 }
 
-/// As in Go, `seconds` sets the duration and `debug` selects the text format.
+/// Serves a CPU profile. As in Go, `seconds` sets the duration and `debug` selects the text format.
 async fn profile_page(take: fn(Duration, ProfileFormat) -> ProfileFuture, query: &str) -> Page {
     let seconds = values(query, "seconds").next().and_then(|text| text.parse().ok());
     let seconds = seconds.filter(|seconds| *seconds > 0).unwrap_or(PROFILE_S).min(PROFILE_MAX_S);
@@ -185,7 +185,6 @@ fn request(request: &SlowRequest) -> Value {
     fields
 }
 
-/// Rounds to two decimal places.
 fn rounded(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }

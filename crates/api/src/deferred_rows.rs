@@ -1,8 +1,9 @@
-//! Handles writes whose response has too many rows for the engine, which builds responses in memory
-//! within one turn.
+//! Handles writes whose response has too many rows (key-value pairs) for the engine, which builds
+//! responses in memory within one turn.
 //!
 //! The engine rejects such a request without side effects. We resend it without asking for the
-//! rows. Once it has committed at revision R, the rows are streamed to the client from the history:
+//! rows, which *defers* them. Once it has committed at revision R, the deferred rows are read from
+//! the history and streamed to the client:
 //!
 //! ```text
 //! prev_kv                                          at R − 1, minus keys already deleted
@@ -97,9 +98,9 @@ impl Api {
     }
 }
 
-/// Rewrites a branch's operations to omit the rows that can be read later. We don't know yet which
-/// nested branches will run, so assume all do. `pin` pins an old revision, or returns false if it
-/// is compacted.
+/// Rewrites a branch's operations so that they do not return rows that can be read from the history
+/// afterwards. We don't know yet which nested branches will run, so assume all do. `pin` pins the
+/// revision of a historical range, or returns false if that revision is compacted.
 fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> bool) {
     let mut operations = Vec::new();
     flatten(branch, &mut operations);
@@ -184,7 +185,8 @@ impl ResponseBuilder<'_> {
         api.settings.pins.pin(at).expect("this or an older revision is pinned")
     }
 
-    /// Builds the response to `original` from the engine's `response` to `sent`.
+    /// Builds the response to the client's `original` transaction. `sent` is that transaction as
+    /// rewritten by `defer_rows`, and `response` is the engine's response to `sent`.
     async fn txn(
         &mut self,
         original: &pb::TxnRequest,

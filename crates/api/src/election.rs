@@ -79,7 +79,8 @@ impl Api {
         }
         let elected = self.wait_until_first(caller, &keys, &leader.key, Revision(rev)).await?;
         on_disconnect.cancel();
-        // etcd would elect a candidate whose lease has expired, alongside the next one.
+        // The candidate's key is gone, e.g. because its lease expired. etcd would still report it
+        // as elected, together with the next candidate.
         elected.ok_or(Status::ELECTION_NOT_LEADER)?;
         Ok(electionpb::CampaignResponse { header: Some(header), leader: Some(leader) })
     }

@@ -129,8 +129,8 @@ impl Api {
     async fn checks_page(&self, root: &str, checks: &[Check], verbose: bool) -> Page {
         let (mut lines, mut status) = (String::new(), 200);
         for &check in checks {
-            // A member that crashed mid-write may need a leader to read. Restarting it would not
-            // help.
+            // Without a leader, a member that crashed mid-write may be unable to serve even
+            // serializable reads. `/livez` must still pass, because a restart would not help.
             let is_skipped = root == "livez" && self.has_no_leader().await;
             let result = if is_skipped { Ok(()) } else { self.run_check(check).await };
             if check == Check::DiskWrite && result.is_ok() {
@@ -146,8 +146,8 @@ impl Api {
             };
             line.expect("a String grows");
             if check == Check::DiskWrite {
-                // The other checks could block on the disk until the client times out, hiding the
-                // reason.
+                // The disk is stalled, so skip the other checks. They could block until the client
+                // times out, and it would never see this failure.
                 break;
             }
         }

@@ -90,7 +90,8 @@ impl Api {
         let has_arrived = future::or(arrival, timeout).await;
         match self.identify(caller) {
             Credential::Invalid if has_arrived => {
-                // This member does not know the token's user yet.
+                // The token has arrived, but this member may not have applied the creation of its
+                // user yet. Catch up with the leader and try again.
                 drop(self.read_index().await);
                 self.identify(caller)
             }
@@ -136,7 +137,8 @@ impl Api {
         let auth = self.queue.auth();
         match who {
             _ if auth.permit() == known => Err(rejected),
-            // Treat the user as if identified at the current auth revision.
+            // Users or roles have changed, but the caller's credential is still valid. Repeat the
+            // check as if the caller had been identified at the new auth revision.
             Credential::User(Principal { user, revision })
                 if auth.is_token_valid(user, *revision) =>
             {
@@ -197,10 +199,11 @@ impl Api {
         }
     }
 
-    /// Checks that the caller has `access` to all keys of `leases` (of all leases if `None`).
+    /// Checks that the caller has `access` to all keys of `leases` (of all leases if `None`). Also
+    /// returns the key ranges that the caller may not access.
     ///
-    /// Fails with [`Status::PERMISSION_DENIED`] if not. Other permission errors are reported only
-    /// if the leases have keys.
+    /// Fails with [`Status::PERMISSION_DENIED`] if a key is forbidden. Other permission errors are
+    /// reported only if the leases have keys.
     pub(super) async fn check_lease_keys(
         &self,
         who: &Credential,

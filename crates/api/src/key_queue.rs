@@ -1,7 +1,7 @@
 //! The wait queue behind locks and elections. Each client puts a key under a common prefix,
 //! attached to its lease. The oldest key holds the lock or leadership. Every other client watches
-//! its predecessor's key, so a deletion wakes only one client. The keys match those of etcd's
-//! client library, whose users therefore share the queue.
+//! its predecessor's key, so a deletion wakes only one client. The key format is that of etcd's
+//! client library, so clients that implement locks with that library wait in the same queue.
 
 use bytes::Bytes;
 use cored_engine::request::Request;
@@ -220,8 +220,8 @@ impl Changes {
     }
 }
 
-/// Removes the key of a caller that disconnects while waiting. Otherwise its successors would have
-/// to wait for its lease to expire.
+/// Sends a cleanup request on drop. Locks and elections use it to delete the key of a caller that
+/// disconnects while waiting, so that later waiters need not wait for its lease to expire.
 pub(super) struct SendOnDrop<'a> {
     queue: &'a RequestQueue,
     request: Option<Request>,

@@ -21,8 +21,9 @@ use super::status::Status;
 use super::stream::Responses;
 use super::{Api, Caller, decode, encode, precheck};
 
-/// For rows of at least this size, the header is appended to them instead of prepended, to avoid a
-/// copy that would dominate the cost of a large response. Protobuf allows any field order.
+/// If a range's encoded rows total at least this many bytes, the response header is appended to
+/// them instead of prepended. That avoids copying the rows, which would dominate the cost of a
+/// large response. Protobuf allows any field order.
 const APPEND_BYTES: usize = 16 << 10;
 
 /// Protobuf field keys: field number and wire type in one byte.

@@ -1,7 +1,8 @@
-//! Serves ranges that are too large to read in one turn. The range is read in slices at a pinned
-//! revision, in two passes: one to compute the response length for the gRPC frame header, and one
-//! while the client receives the rows. Even the largest response thus needs little memory, and
-//! other clients are served between slices. Rows not in key order come from [`Sorter`].
+//! Serves ranges that are too large to read in one turn. The range is read in *slices*, one engine
+//! request each, at a revision that is pinned against garbage collection. There are two passes over
+//! the *rows* (key-value pairs): one to compute the response length for the gRPC frame header, and
+//! one while the client receives them. Even the largest response thus needs little memory, and
+//! other clients are served between slices. [`Sorter`] handles sort orders other than key order.
 
 use std::fmt;
 use std::pin::Pin;
@@ -25,10 +26,11 @@ use super::request_queue::RequestQueue;
 use super::sorted_range::{Sorter, WINDOW_BYTES_MIN};
 use super::status::Status;
 
-/// Reservation for a range with a large row, sized so that a core sends at most five at a time.
+/// Memory reserved for a range once the engine reports an unusually large row in it. The size
+/// limits a core to sending five such ranges at a time.
 const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
 
-/// Deadline for receiving a response, whose pin holds back garbage collection until then.
+/// Time limit for receiving a large response, whose pinned revision blocks garbage collection.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The encoded response to a unary call.
@@ -136,8 +138,8 @@ impl Rows {
         self.reader.held
     }
 
-    /// Reads as much of the range as needed to measure it. `rows_bytes` is valid only if `lengths`
-    /// is set. Fails with [`Status::RESPONSE_TOO_LARGE`] if the rows do not fit in one message.
+    /// The first pass: computes the range's summary. `rows_bytes` is valid only if `lengths` is
+    /// set. Fails with [`Status::RESPONSE_TOO_LARGE`] if the rows do not fit in one message.
     pub(super) async fn measure(&mut self, lengths: bool) -> Result<RangeSummary, Status> {
         let (request, count) = (self.reader.request(), self.reader.range.count);
         if needs_sorting(request) {

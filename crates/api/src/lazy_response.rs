@@ -1,5 +1,6 @@
-//! Assembles a response from encoded bytes and from rows that are read lazily while it is sent. Its
-//! length is known in advance, and it needs little memory regardless of size.
+//! Assembles a response from *parts*: bytes that are already encoded, and ranges whose rows
+//! (key-value pairs) are read only while the response is sent. The response's length is known in
+//! advance, and it needs little memory regardless of size.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -33,7 +34,7 @@ pub(super) const RESPONSE_RANGE: u8 = field(1);
 pub(super) const RESPONSE_PUT: u8 = field(2);
 pub(super) const RESPONSE_DELETE: u8 = field(3);
 pub(super) const RESPONSE_TXN: u8 = field(4);
-/// `RangeResponse.kvs` and `PutResponse.prev_kv`. Shards encode rows with this key.
+/// The field key of `RangeResponse.kvs` and `PutResponse.prev_kv`. Shards encode all rows with it.
 pub(super) const KVS: u8 = field(2);
 /// `DeleteRangeResponse.prev_kvs`.
 pub(super) const PREV_KVS: u8 = field(3);
@@ -145,7 +146,7 @@ impl Parts {
 struct PartReader {
     queue: Rc<RequestQueue>,
     parts: VecDeque<Part>,
-    /// The rows being sent, and their field key. While set, they own the reservation.
+    /// The rows being sent, and their field key. `held` is moved into them until they are done.
     rows: Option<(u8, Rows)>,
     held: Reservation,
 }
@@ -174,7 +175,7 @@ impl PartReader {
     }
 }
 
-/// Replaces the key of each field.
+/// Replaces the protobuf field key of each length-delimited field in `fields`.
 fn with_key(fields: Bytes, key: u8) -> Bytes {
     let (mut fields, mut at) = (BytesMut::from(fields), 0);
     while at < fields.len() {

@@ -32,8 +32,8 @@ impl Api {
                 let id = LeaseId(revoke.id);
                 let who = self.identify(caller);
                 self.permit(&who, Store::check_authenticated)?;
-                // Check before the revocation starts, so that a rejected one leaves the lease
-                // untouched.
+                // Check the caller's access to the lease's keys before the revocation starts, so
+                // that a denied request leaves the lease untouched.
                 let (permit, forbidden) =
                     self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
                 let header =
@@ -112,7 +112,7 @@ impl Api {
                 if ids.len() == 1 {
                     return Err(rejected);
                 }
-                // One rejected lease must not prevent the others from being renewed.
+                // Retry one lease at a time, to still renew those before the rejected one.
                 for id in ids {
                     self.renew(caller, &[id], responses).await?;
                 }

@@ -4,7 +4,7 @@
 //! **Invariants.** A request is validated and authorized before it reaches the engine. Clients get
 //! etcd's status codes and texts. Memory for a response is reserved before it is built.
 //!
-//! **It must not know** about HTTP, connections, the data directory or other members.
+//! This crate knows nothing about HTTP, connections, the data directory or other members.
 //!
 //! ```text
 //! kv lease watch auth cluster maintenance lock election health   the services
@@ -108,7 +108,7 @@ pub struct Caller {
     /// The client certificate's common name, with `--client-cert-auth`. It identifies the user in
     /// gRPC calls, but is ignored in the JSON gateway.
     pub common_name: Option<Arc<str>>,
-    /// Response memory, shared by all calls on the connection.
+    /// The connection's share of the core's response memory, used by all its calls.
     pub memory: Account,
     /// `None` for a Unix socket.
     pub client: Option<SocketAddr>,
@@ -269,7 +269,8 @@ impl Api {
             return responses.end(Err(status));
         }
         let work = async {
-            // Wait for the token to reach this member, so that the methods can use `identify`.
+            // A token that another member just issued may not have arrived yet. Wait for it here,
+            // so that the methods below can call the synchronous `identify`.
             self.identify_first(&caller).await;
             match (method.service, method.name) {
                 ("etcdserverpb.Watch", "Watch") => {

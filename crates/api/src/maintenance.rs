@@ -74,14 +74,14 @@ impl Api {
                 self.permit(&who, Store::check_admin)?;
                 // The new checkpoint omits compacted versions.
                 self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
-                // etcd sends no header either.
+                // Like etcd, send no header.
                 Ok(encode(&pb::DefragmentResponse { header: None }))
             }
             "MoveLeader" => {
                 let pb::MoveLeaderRequest { target_id } = decode(request)?;
                 self.permit(&who, Store::check_admin)?;
                 self.move_leader(target_id).await?;
-                // etcd sends no header either.
+                // Like etcd, send no header.
                 Ok(encode(&pb::MoveLeaderResponse { header: None }))
             }
             "Downgrade" => {
@@ -108,7 +108,8 @@ impl Api {
             return Ok(());
         }
         leader.hand_to(Some(to));
-        // This request triggers a turn on every core, in which core 0 starts the transfer.
+        // `hand_to` only records the target. A status request triggers a turn on every core, so
+        // that core 0 notices it and starts the transfer.
         self.engine_status().await?;
         self.wait_for_leader(|leader| leader == to).await
     }
@@ -229,8 +230,8 @@ impl Api {
         Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision })
     }
 
-    /// Lists, raises or clears alarms. Rejects unknown actions, which make etcd 3.7 panic, again on
-    /// every restart.
+    /// Lists, raises or clears alarms. Rejects unknown actions; in etcd 3.7 they cause a panic that
+    /// recurs on every restart.
     async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
         if AlarmAction::try_from(request.action).is_err() {
             return Err(Status::fixed(Code::InvalidArgument, "unknown alarm action"));

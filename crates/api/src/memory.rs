@@ -6,8 +6,9 @@
 //! connections without a reservation, so that a new one finds room even after many others have
 //! taken their share. A request that needs more waits, which delays only its own connection.
 //!
-//! If slow clients keep others waiting for long, those that have reserved more than the waiters are
-//! disconnected; see [`Account::begin_round`].
+//! Stalls are measured in *rounds*, the ticks of a per-connection timer. A client that receives too
+//! slowly is disconnected, and sooner if it keeps other connections waiting for memory; see
+//! [`Account::begin_round`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -24,8 +25,8 @@ use super::status::Status;
 /// response before it is disconnected; see [`Account::begin_round`].
 const ROUNDS_MAX: u32 = 6;
 
-/// The same limit when nobody else is waiting. It always applies to watches, and to backups, whose
-/// clients may pause to store what they have received.
+/// Replaces `ROUNDS_MAX` when no other connection is waiting for memory. Watches and backups always
+/// get this longer limit, because their clients may pause to store what they have received.
 const STALL_ROUNDS_MAX: u32 = 10 * ROUNDS_MAX;
 
 /// Small requests may overtake a large waiting one for at most this many rounds.
@@ -38,8 +39,8 @@ const OVERTAKEN_MAX: usize = 100;
 /// KiB), even if none is free. Health checks and other small responses thus never wait.
 const SMALL_DIVISOR: usize = 1 << 16;
 
-/// A connection that holds more than `1 / LARGE_DIVISOR` of the memory is considered to be waiting
-/// for its own client, not for other connections.
+/// A connection that holds more than `1 / LARGE_DIVISOR` of the memory is assumed to be blocked by
+/// its own slow client. Its waiting requests therefore do not shorten other connections' timeouts.
 const LARGE_DIVISOR: usize = 16;
 
 /// One core's response memory.
@@ -52,10 +53,10 @@ struct Shared {
     /// Total size of the waiting requests.
     waiting_bytes: Cell<usize>,
     waiting_bytes_max: usize,
-    /// Bytes set aside for requests that may no longer be overtaken.
+    /// Bytes set aside for requests that have waited long, so that smaller ones cannot starve them.
     kept: Cell<usize>,
-    /// A lower bound on the free bytes that any waiting request needs. Below it, scanning the queue
-    /// is pointless.
+    /// A lower bound on the free bytes that any waiting request needs. While fewer bytes are free,
+    /// no request can be served, so the scan of the queue stops early.
     least: Cell<usize>,
     /// The connections with waiting requests.
     queue: RefCell<BTreeMap<QueuePosition, Rc<Client>>>,
@@ -111,11 +112,11 @@ struct Waiter {
 pub struct Reservation {
     client: Option<Rc<Client>>,
     bytes: usize,
-    /// Whether the client may always stall for [`STALL_ROUNDS_MAX`].
+    /// Set for backups and watch events, which always get the longer timeout, [`STALL_ROUNDS_MAX`].
     may_stall: bool,
     /// The round in which the response last made progress, or 0 before sending starts.
     round: Cell<u32>,
-    /// Bytes the client has received since then.
+    /// Bytes the client has received since it last completed a quarter of the response.
     received: Cell<u32>,
 }
 
@@ -123,8 +124,8 @@ impl Memory {
     /// Creates a pool of `bytes_max` bytes. While others wait for memory, a client must receive
     /// each quarter of a response within `timeout`.
     ///
-    /// Waiting requests may total `waiting_bytes_max`, and one connection's may not exceed what
-    /// remains of that. Further requests are rejected.
+    /// Requests that wait for memory may total `waiting_bytes_max` bytes, and no connection's may
+    /// exceed what that leaves free for the others. Further requests are rejected.
     pub fn new(bytes_max: usize, waiting_bytes_max: usize, timeout: Duration) -> Memory {
         Memory(Rc::new(Shared {
             bytes_max,
@@ -205,8 +206,8 @@ impl Account {
     }
 
     /// Reserves `bytes` for the response to a request of size `request_bytes`. Waits behind this
-    /// connection's earlier requests, and until the fairness rule allows it. Fails with
-    /// [`Status::TOO_MANY_REQUESTS`] if too many request bytes are already waiting.
+    /// connection's earlier requests, and until enough would remain free for other connections.
+    /// Fails with [`Status::TOO_MANY_REQUESTS`] if too many request bytes are already waiting.
     pub async fn reserve(&self, bytes: usize, request_bytes: usize) -> Result<Reservation, Status> {
         let Some(client) = self.0.as_ref().filter(|_| bytes > 0) else {
             return Ok(Reservation::default());
@@ -222,8 +223,8 @@ impl Account {
         Ok(held.await.expect("a request waits until it is served or dropped"))
     }
 
-    /// Tracks watch events in flight. They use a separate memory pool, but have the same stall
-    /// timeout as a backup.
+    /// Starts the stall timer for watch events that are being sent. It reserves nothing, because
+    /// events have a separate memory pool. The timeout is the same as for a backup.
     pub fn start_sending_events(&self) -> Reservation {
         self.0.as_ref().map_or_else(Reservation::default, |client| {
             Reservation::new(client, 0).start_sending_backup()
@@ -239,7 +240,7 @@ impl Account {
     /// taken too long to receive a quarter of some response. The limit is:
     ///
     /// - 1 round, if a connection that holds less memory has waited for a round;
-    /// - 6 rounds, if any other connection has;
+    /// - 6 rounds, if any other connection has waited for a round;
     /// - 60 rounds otherwise, and always for a backup, which holds no memory.
     pub fn begin_round(&self) -> bool {
         let Some(client) = &self.0 else { return false };
@@ -389,8 +390,8 @@ impl Reservation {
         }
     }
 
-    /// Grows the reservation to at least `bytes` if nobody is waiting and the fairness rule allows
-    /// it. Returns whether that much is now reserved.
+    /// Grows the reservation to at least `bytes` if nobody is waiting and enough memory remains
+    /// free for other connections. Returns whether that much is now reserved.
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
         let Some(client) = self.client.as_ref().filter(|_| bytes > self.bytes) else { return true };
         let memory = &client.memory;

@@ -24,7 +24,7 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// User names are truncated to this length for fair queueing.
 const USER_BYTES_MAX: usize = 64;
 
-/// Queue capacity. On overflow, the client with the most jobs loses one.
+/// Queue capacity. On overflow, one job of the client with the most queued jobs is rejected.
 const WAITING_MAX: usize = 10_000;
 
 /// The job queue between the cores and the hashing threads.
@@ -81,8 +81,8 @@ impl Passwords {
     }
 
     /// Returns a dummy hash to verify an unknown user's password against, so that timing does not
-    /// reveal which users exist. It differs by name, because jobs with the same password and hash
-    /// are coalesced.
+    /// reveal which users exist. Each name gets its own hash, as real users do. Otherwise attempts
+    /// for different unknown names would be coalesced and finish sooner.
     pub fn dummy_hash(&self, user: &str) -> Bytes {
         format!("$2a${:02}${:016x}{:.<37}", self.cost, self.salts.hash_one(user), "").into()
     }
@@ -176,8 +176,8 @@ impl Passwords {
     }
 }
 
-/// A job's fair-queueing groups, outermost first. The user name is client-controlled, so it is
-/// truncated.
+/// The groups that a job belongs to in the fair queue, outermost first: address, user, port. The
+/// user name is client-controlled, so it is truncated.
 fn owners(user: &str, client: Option<SocketAddr>) -> [String; 3] {
     let port = client.map(|client| client.port().to_string());
     [

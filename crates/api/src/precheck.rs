@@ -9,12 +9,12 @@ use pb::range_request::{SortOrder, SortTarget};
 use super::status::Status;
 use super::wire;
 
-/// etcd applies its size limit to the log entry, which is this much larger than a request near the
-/// limit.
+/// etcd applies `--max-request-bytes` to the log entry, not to the request. For a request near the
+/// limit, the entry is this many bytes larger.
 const ENVELOPE_BYTES: usize = 17;
 
-/// Up to this many operations are decoded even if `--max-txn-ops` is lower, so that the first error
-/// reported matches etcd's.
+/// A transaction with up to this many operations is decoded even if it exceeds `--max-txn-ops`, so
+/// that validation can report the same first error as etcd.
 const ENTRIES_MAX: usize = 1 << 16;
 
 /// Checks a write's encoded size against `--max-request-bytes`. Reads are exempt because they are
@@ -23,7 +23,7 @@ pub fn size(len_bytes: usize, max_request_bytes: usize) -> Result<(), Status> {
     reject_if(len_bytes + ENVELOPE_BYTES > max_request_bytes, Status::REQUEST_TOO_LARGE)
 }
 
-/// Like [`range`], but also rejects sorting and revision filters: a stream is always in key order.
+/// Validates a range, and also rejects sorting and revision filters, which `RangeStream` lacks.
 pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Status> {
     validate::range(request)?;
     // Like etcd, accept a sort target without an order. A single-chunk response is then sorted,
@@ -51,7 +51,8 @@ fn count_operations(mut message: &[u8], levels: usize, limit: usize) -> usize {
     let mut count = 0;
     while !message.is_empty() && count <= limit {
         let Some((number, field)) = wire::next(&mut message) else {
-            // No real client sends such fields, but the decoder skips them, so assume the worst.
+            // `wire::next` cannot parse this field, but the real decoder may skip it and continue.
+            // Assume the worst: one operation per two remaining bytes.
             return count + message.len() / 2;
         };
         count += usize::from(is_txn);

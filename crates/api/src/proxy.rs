@@ -1,5 +1,6 @@
 //! While this cluster is a standby, it proxies client calls to its source. Clients can therefore
-//! move here before the takeover, which is transparent to them:
+//! switch to the standby before the *takeover*, in which the source stops accepting writes and the
+//! standby starts serving them. Calls in progress at that time are handled as follows:
 //!
 //! ```text
 //! write rejected by the source during the takeover    waits, then runs here
@@ -28,10 +29,12 @@ use super::stream::{Requests, Responses};
 use super::{Api, Caller, Response};
 use crate::upstream::Upstream;
 
-/// Delay before retrying a write that the source rejected.
+/// Delay before retrying a write that the source rejected. During a takeover, an alarm makes the
+/// source reject all writes with `Status::CORRUPT`.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// After this many attempts the client gets the error. A takeover completes sooner.
+/// Maximum attempts for a write that the source rejects during a takeover, after which the client
+/// gets the error. A takeover completes in less time than these attempts take.
 const ATTEMPTS_MAX: usize = 2400;
 
 impl Api {
@@ -67,7 +70,8 @@ impl Api {
         may_be_stale && (!self.queue.auth().is_enabled() || is_known())
     }
 
-    /// Proxies a unary call. Returns `None` if this cluster must serve it after all.
+    /// Proxies a unary call. Returns `None` if the call must be served locally instead, e.g.
+    /// because this cluster has taken over in the meantime.
     pub(super) async fn proxy_unary(
         &self,
         source: &dyn Upstream,
@@ -111,7 +115,8 @@ impl Api {
                     return None;
                 }
                 response => {
-                    // The source still accepts user changes during a takeover.
+                    // After a takeover, the source still serves reads and accepts user changes.
+                    // Such a response is valid only if this cluster is still a standby.
                     let needs_confirmation = is_read || changes_users(method);
                     if needs_confirmation && response.is_ok() {
                         match self.confirm_standby().await {
@@ -127,8 +132,8 @@ impl Api {
         Some(Err(Status::CORRUPT))
     }
 
-    /// Whether this cluster was still a standby at the time of the call. Another member may have
-    /// completed a takeover without this one knowing, so the leader must confirm.
+    /// Whether this cluster is still a standby. Another member may have completed a takeover
+    /// without this one knowing, so this first catches up with the leader.
     async fn confirm_standby(&self) -> Result<bool, Status> {
         while self.queue.follows() && !self.queue.is_alone() {
             match self.queue.call(Permit::MEMBER, Request::ReadIndex).await {
@@ -153,7 +158,8 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let (input, mut output) = source.stream(method, caller);
-        // After a takeover, the source would keep renewing leases that have expired here.
+        // After a takeover, the source would still serve ranges and renew leases that have expired
+        // here. So check before each such response that this cluster is still a standby.
         let needs_confirmation = matches!(method.name, "LeaseKeepAlive" | "RangeStream");
         let call = async {
             while let Some(request) = requests.next().await {
@@ -204,10 +210,11 @@ impl Api {
         })
     }
 
-    /// Accepts a caller that this cluster rejects if the source lets it call the given method,
-    /// which must take an empty request. This is needed because tokens are issued by the source.
-    /// With `must_proxy`, the source also decides about callers permitted here, unless it is
-    /// unreachable.
+    /// Lets the source overrule a permission error in `permitted`, because a standby may not know
+    /// the tokens that the source has issued.
+    ///
+    /// The source is asked by calling `service`/`name` with an empty request as the caller. With
+    /// `must_proxy`, it is asked even if `permitted` is `Ok`. If it is down, `permitted` stands.
     pub(super) async fn or_permitted_at_source(
         &self,
         caller: &Caller,
@@ -224,9 +231,9 @@ impl Api {
         }
     }
 
-    /// [`Api::or_permitted_at_source`] for the root role, the only one allowed to list users. If
-    /// auth is disabled here, the source decides: it may have enabled auth since its users were
-    /// copied.
+    /// Lets the source decide whether the caller has the root role, by calling `UserList`, which
+    /// only root may call; see [`Api::or_permitted_at_source`]. If auth is disabled here, the
+    /// source is always asked, because it may have enabled auth since its users were copied.
     pub(super) async fn check_root_at_source(
         &self,
         caller: &Caller,

@@ -116,7 +116,7 @@ impl Api {
         range: &pb::RangeRequest,
     ) -> Result<Option<ReplyBody>, Status> {
         let revision = if range.revision == 0 { at.revision.0 } else { range.revision };
-        // The revision is already confirmed.
+        // A local read suffices: `read_txn` already did any read-index check for this revision.
         let request = pb::RangeRequest { revision, serializable: true, ..range.clone() };
         match self.queue.call(Permit::MEMBER, Request::Range(request)).await {
             Err(Error::Rejected(TxnError::Compacted)) if range.revision == 0 => Ok(None),

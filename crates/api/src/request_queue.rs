@@ -1,6 +1,6 @@
 //! Connects a core's client tasks to its engine. A task pushes a request onto the [`RequestQueue`]
-//! and waits. Once per turn, the drive loop takes all queued requests and delivers replies, waking
-//! the tasks. Each core has its own queue, which no other thread touches.
+//! and waits. Once per turn, the core's main loop (the *drive loop*) takes all queued requests and
+//! delivers replies, waking the tasks. Each core has its own queue, which no other thread touches.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -107,7 +107,8 @@ impl Drop for TakeoverFuture<'_> {
     }
 }
 
-/// See the [module documentation](self).
+/// One core's queue of requests to its engine. It also holds the engine state that handlers need
+/// (users, term, time), which the drive loop keeps up to date.
 #[derive(Debug)]
 pub struct RequestQueue {
     identity: Identity,
@@ -188,7 +189,7 @@ impl RequestQueue {
         self.now_ms.get()
     }
 
-    /// Whether this has been the only member ever since it started.
+    /// Whether this member has been the cluster's only member ever since it started.
     pub fn is_alone(&self) -> bool {
         self.is_alone.get()
     }
@@ -228,7 +229,7 @@ impl RequestQueue {
             return Err(Error::TooManyRequests);
         }
         let id = RequestId { number: self.number(), permit };
-        // A slice's timing says nothing about the large range it belongs to.
+        // Don't trace slices: one slice's timing says nothing about the whole large range.
         let is_slice = matches!(request, Request::Slice(_));
         if !is_slice {
             self.trace.set(Some(RequestTrace { number: id.number, revision: None }));
@@ -331,8 +332,8 @@ impl RequestQueue {
         self.turn_ended.get()
     }
 
-    /// Takes the engine request most recently sent or completed. Calling this after each poll of a
-    /// call reveals which request belongs to that call.
+    /// Takes the trace of the engine request that was most recently sent or completed. Call timers
+    /// take it right after polling their call, to learn which engine request that call made.
     pub fn take_trace(&self) -> Option<RequestTrace> {
         self.trace.take()
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use cored_store::auth::Store;
 
-/// Number of letters before the dot, giving 91 random bits.
+/// A token has the form `<letters>.<revision>`. This many letters give 91 random bits.
 const LETTERS: usize = 16;
 
 /// Maximum requests waiting for a token. Further ones are rejected immediately, which bounds the
@@ -23,7 +23,7 @@ const AWAITED_MAX: usize = 1000;
 /// Maximum tokens per user. Adding another evicts the oldest.
 const PER_USER_MAX: usize = 100_000;
 
-/// The valid tokens.
+/// The member's table of simple tokens.
 pub struct Sessions {
     ttl_ms: u64,
     open: Mutex<SessionTable>,
@@ -182,7 +182,7 @@ pub fn token(revision: i64) -> String {
     while token.len() < LETTERS {
         let mut bytes = [0; 2 * LETTERS];
         getrandom::fill(&mut bytes).expect("the OS random source works");
-        // Skip larger bytes to avoid modulo bias.
+        // Skip bytes above the largest multiple of 52, to avoid modulo bias.
         let unbiased = bytes.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < 4 * 52);
         let missing = LETTERS - token.len();
         token.extend(unbiased.take(missing).map(|byte| char::from(ALPHABET[byte % 52])));

@@ -1,8 +1,9 @@
 //! Sorts a range of any size in bounded memory by rereading it at its pinned revision.
 //!
 //! The first pass splits the range into chunks of about 1 MiB and records each chunk's first row in
-//! sort order. Each later pass fills a window with the next rows to return. It visits the chunks in
-//! order of their first rows, and stops at the first one that cannot contribute:
+//! sort order. Each later pass fills a bounded buffer, the *window*, with the next rows to return.
+//! It visits the chunks in order of their first rows, and stops at the first chunk that cannot
+//! contribute. Below, numbers are sort values and `x` is a visit:
 //!
 //! ```text
 //! chunks, in key order   [5 9]  [1 3]  [2 8]      a window of 2 rows
@@ -122,10 +123,10 @@ impl Sorter {
         Ok(Some(kvs))
     }
 
-    /// Runs one pass. The window gets at least one row, however large.
+    /// Runs one pass to refill the window. It gets at least one row, even an oversized one.
     async fn fill_window(&mut self, reader: &mut Reader) -> Result<(), Status> {
         let (mut bytes, mut bytes_max) = (0, WINDOW_BYTES_MIN);
-        // The first row that is known not to fit.
+        // The first row in sort order that did not fit in the window. Later rows are skipped.
         let mut excluded: Option<Row> = None;
         let mut finished = Vec::new();
         for (first, keys) in &self.chunks {

@@ -7,7 +7,6 @@ use cored_engine::request::{self, MemberError};
 use cored_store::auth;
 use cored_store::txn::TxnError;
 
-/// A gRPC status code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Code {
@@ -111,8 +110,8 @@ statuses! {
     VALUE_PROVIDED = InvalidArgument "etcdserver: value is provided";
     /// `ignore_lease` together with a lease.
     LEASE_PROVIDED = InvalidArgument "etcdserver: lease is provided";
-    /// A transaction list exceeds `--max-txn-ops`, or the transaction rereads the same keys too
-    /// often.
+    /// A transaction has more compares or operations than `--max-txn-ops`, or rereads the same keys
+    /// too often.
     TOO_MANY_OPS = InvalidArgument "etcdserver: too many operations in txn request";
     /// A transaction branch writes a key twice.
     DUPLICATE_KEY = InvalidArgument "etcdserver: duplicate key given in txn request";

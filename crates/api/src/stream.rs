@@ -94,7 +94,8 @@ impl Requests {
         Ok(messages)
     }
 
-    /// Whether the producer is waiting for its last message to be sent before it releases memory.
+    /// Whether the producer is waiting in `Responses::drained`, i.e. it has pushed its last message
+    /// and holds memory until that message is sent.
     pub fn is_last_awaited(&self) -> bool {
         self.0.borrow().waits_for_last
     }
@@ -162,15 +163,15 @@ impl Responses {
         self.0.borrow().queue.is_empty()
     }
 
-    /// Waits until the reader is dropped. There is only one waker, so another task must not await
-    /// [`Responses::ready`] concurrently.
+    /// Waits until the reader is dropped. The queue stores only one writer-side waker, so another
+    /// task must not await [`Responses::ready`] concurrently.
     pub async fn closed(&self) {
         self.until(|shared| shared.closed).await;
     }
 
     /// Waits until the reader has taken all messages or is dropped. Call this only after the last
-    /// message: the frontend does not resume this task until that message has been sent. Shares its
-    /// waker like [`Responses::closed`].
+    /// message: the frontend does not resume this task until that message has been sent. As with
+    /// [`Responses::closed`], no other task may wait on this writer concurrently.
     pub async fn drained(&self) {
         self.0.borrow_mut().waits_for_last = true;
         self.until(|shared| shared.closed || shared.queue.is_empty()).await;

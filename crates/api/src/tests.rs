@@ -89,7 +89,7 @@ fn engine_errors_have_etcds_codes_and_messages() {
     }
 }
 
-/// Pins the messages of the errors from `precheck`, whose own tests only compare constants.
+/// The tests in `precheck` only compare `Status` constants, so this one checks their texts.
 #[test]
 fn validation_errors_have_etcds_codes_and_messages() {
     let invalid = [

@@ -43,9 +43,9 @@ const CANCELLED: &str = "the client has cancelled the request, or its deadline h
 /// The current threshold for recording slow requests, and the log rate limiter.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SlowFilter {
-    /// The interval for which `least` is valid.
+    /// The interval (time divided by `slow_requests::INTERVAL_MS`) for which `least` is valid.
     interval: u64,
-    /// Faster requests are not recorded.
+    /// Requests that take less than this are not recorded.
     least: Duration,
     /// The second in which `lines` were logged.
     second: u64,
@@ -60,7 +60,7 @@ impl Default for SlowFilter {
 
 pub(super) struct CallTimer<'a> {
     api: &'a Rc<Api>,
-    /// Its index in [`METHODS`].
+    /// The method's index in [`METHODS`].
     method: usize,
     arrived: Instant,
     client: Option<SocketAddr>,
@@ -80,7 +80,7 @@ impl<'a> CallTimer<'a> {
         who: &Credential,
         request: &Bytes,
     ) -> CallTimer<'a> {
-        // This lookup is fast for KV methods, which come first.
+        // This lookup is fast for KV methods, which come first in `METHODS`.
         let index = cored_proto::index(method.service, method.name);
         let mut head = [0; HEAD_BYTES];
         let len = request.len().min(HEAD_BYTES);
@@ -105,7 +105,7 @@ impl<'a> CallTimer<'a> {
     ) -> Result<Response, Status> {
         let queue = &self.api.queue;
         let response = poll_fn(|cx| {
-            // Discard what other calls left behind.
+            // Discard another call's trace, so that one found after the poll is this call's.
             queue.take_trace();
             let polled = call.as_mut().poll(cx);
             self.trace = queue.take_trace().or(self.trace);
@@ -121,6 +121,7 @@ impl<'a> CallTimer<'a> {
         if BLOCKING_METHODS.contains(&(method.service, method.name)) {
             return response;
         }
+        // A KV response is ready when the engine's turn finishes, which saves reading the clock.
         // Other methods may do work after their last engine request, or make none.
         let turn = self.api.queue.turn_ended().filter(|_| method.service == "etcdserverpb.KV");
         let ended = turn.unwrap_or_else(Instant::now).max(self.arrived);
@@ -188,19 +189,19 @@ impl<'a> CallTimer<'a> {
             return Parts { queue: took, ..Parts::default() };
         };
         if self.api.disk_stall().is_some() {
-            // Everything that needs the latest revision is waiting for the disk.
+            // This member's disk is stalled, so attribute all time after queueing to the disk.
             let queue = taken.at.clamp(self.arrived, ended) - self.arrived;
             return Parts { queue, disk: took - queue, ..Parts::default() };
         }
         let method = &METHODS[self.method];
         let reads = matches!(method.name, "Range" | "Txn");
         let leads = settings.leader.id() == Some(queue.identity().member_id);
-        // Phase boundaries, in the order of the fields of `Parts`.
+        // When the request was processed, became durable and became visible.
         let mut times = [taken.at; 3];
         match trace.revision {
             Some(revision) if leads => {
-                // A write gets its revision when it is processed. A range waits for what it read to
-                // commit.
+                // A write is processed when the revision counter reaches its revision. A range is
+                // processed when it is dequeued, and then waits for what it read to commit.
                 let is_processed = |sample: &ProgressSample| {
                     method.name == "Range" || sample.counter >= revision.0
                 };

@@ -25,7 +25,7 @@ pub enum Issuer {
 }
 
 impl Issuer {
-    /// Issues a token for a user who authenticated at `auth_revision`. Also returns a
+    /// Issues a token for a user who authenticated at `auth_revision`. Also returns an
     /// [`IssuedToken`] if the token must be broadcast to the other members. Fails if tokens are
     /// disabled or there is no private key.
     pub fn issue(
@@ -75,7 +75,8 @@ impl Issuer {
             }
             Issuer::Jwt(jwt) => {
                 let (principal, left) = jwt.verify(token)?;
-                // A user who authenticated through another member may not be known here yet.
+                // A token from a later auth revision cannot be checked against this member's users
+                // yet, so only older tokens can be rejected here.
                 let Principal { user, revision } = &principal;
                 if *revision <= auth.revision() && !auth.is_token_valid(user, *revision) {
                     return None;

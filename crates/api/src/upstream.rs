@@ -1,5 +1,5 @@
-//! What the API needs from the cluster that a standby replicates: it proxies client calls there
-//! until the takeover.
+//! The API's interface to a standby's source, the cluster that it replicates. Client calls are
+//! proxied there until the standby takes over. Also defines the operator commands for the takeover.
 
 use std::fmt::Debug;
 

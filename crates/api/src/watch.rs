@@ -1,6 +1,6 @@
-//! The Watch service: relays messages between a client and its core's watch hub. The only check
-//! here is read permission for the watched keys, which the engine repeats whenever users or roles
-//! lose permissions.
+//! The Watch service: relays messages between a client and its core's *watch hub*, the part of the
+//! engine that manages watchers. The only check here is read permission for the watched keys, which
+//! the engine repeats whenever users or roles lose permissions.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
@@ -61,7 +61,7 @@ struct Relay<'a> {
     accepts_requests: bool,
     /// Bytes of responses that were queued but not yet received by the client.
     unread_bytes: usize,
-    /// The stall timer for those bytes. A client that stalls for minutes is disconnected.
+    /// The stall timer for `unread_bytes`. A client that stalls for minutes is disconnected.
     unread: Reservation,
 }
 
@@ -70,10 +70,11 @@ const REQUESTS_MAX: usize = 64;
 
 impl Relay<'_> {
     /// Relays messages in both directions until none are left. Stops reading requests while the
-    /// client is not receiving responses, because each request produces more of them.
+    /// client is not receiving responses, because each request produces more responses.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         if self.unread_bytes > 0 && self.responses.is_empty() {
-            // The frontend has sent them, or it would not have resumed this task.
+            // The frontend resumes this task only after sending what it took from the queue, so an
+            // empty queue means that all responses were sent.
             self.stream.received(std::mem::take(&mut self.unread_bytes));
             self.unread = Reservation::default();
         }

@@ -1,6 +1,5 @@
-//! Response bodies: empty, a single buffer, one framed message with trailers, a large response
-//! ([`ChunkedBody`]), or a stream ([`Relay`]). This module knows gRPC's framing, but not the
-//! messages inside.
+//! Response bodies: empty, a single buffer, a large response ([`ChunkedBody`]), or a stream
+//! ([`Relay`]). This module knows gRPC's framing, but not the messages inside.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -29,7 +28,7 @@ pub struct Chunk {
     rest: Bytes,
     /// Response memory that stays reserved until the chunk has been sent.
     held: Reservation,
-    /// Notifies the body, on drop, that the chunk has been sent.
+    /// Dropped with the chunk once it has been sent, which notifies the body.
     _unsent: Option<UnsentChunks>,
 }
 
@@ -123,10 +122,11 @@ pub(super) enum Body {
     Stream(Box<Relay>),
 }
 
-/// Reserves memory for a small response, such as an error, until the client has received it. Large
-/// responses reserve theirs before they are built.
+/// Reserves memory for a small response, such as an error, until the client has received it. A
+/// response that already has a reservation is left alone.
 ///
-/// If the wait queue is full, substitutes an error that leaves the request's outcome unknown.
+/// If too many requests are waiting for memory, the response is replaced by a timeout error, which
+/// does not claim that the request was not executed.
 pub(super) async fn with_reservation(
     mut response: Response<Body>,
     memory: &Account,

@@ -1,8 +1,9 @@
-//! Bounds the bytes of partially received requests across all connections of a core.
+//! Bounds the bytes of partially received requests across all connections of a core. Each such
+//! request holds a *share* of the budget, which grows as its bytes arrive.
 //!
-//! At the limit, a request that has made little progress for a while is rejected to make room for
-//! another. Otherwise a client that starts requests and never finishes them could prevent everyone
-//! else from sending large ones.
+//! At the limit, a request that has made little progress for a while is *evicted* (rejected) to
+//! make room for another. Otherwise a client that starts requests and never finishes them could
+//! prevent everyone else from sending large ones.
 //!
 //! One connection's requests together get no more than remains free for all others.
 
@@ -146,7 +147,7 @@ impl RequestShare {
         shared.change(connection, before, now);
         let slow = share.filter(|share| now < share.progress.1 + PROGRESS_BYTES);
         let progress = slow.map_or_else(|| (Instant::now(), now), |share| share.progress);
-        // Too little progress does not move a share back in the eviction order.
+        // Keep the share's position in the eviction order unless it has grown by `PROGRESS_BYTES`.
         let number = own.filter(|_| progress.1 < now);
         let number = number.unwrap_or_else(|| shared.next.replace(shared.next.get() + 1));
         let share = Share { connection, bytes: now, progress, waker: None };

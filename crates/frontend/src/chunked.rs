@@ -21,7 +21,8 @@ pub(super) struct AbortError;
 pub(super) struct ChunkedBody {
     chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
     form: Format,
-    /// Exhausting `chunks` releases the reservation, so the last chunk must be sent first.
+    /// Chunks not yet sent. Polling `chunks` to its end releases the response's memory reservation,
+    /// so that must wait until these are sent.
     unsent: UnsentChunks,
     call: Option<Call>,
 }
@@ -33,7 +34,7 @@ enum Format {
         left_bytes: usize,
     },
     Json(json::ChunkedJson),
-    /// Just the value of a single row that was already read.
+    /// The bare value of a single key, already read (see `raw`).
     Value(Option<Bytes>),
 }
 
@@ -76,8 +77,8 @@ impl ChunkedBody {
         {
             return Poll::Ready(Some(Ok(Frame::data(self.unsent.add(Chunk::plain(value))))));
         }
-        // With gRPC we know whether another chunk follows, and can produce it while the previous
-        // one is being sent.
+        // Wait for earlier chunks to be sent before a poll that could end `chunks`. With gRPC,
+        // `left_bytes` shows when more follows, in which case there is no need to wait.
         if !matches!(self.form, Format::Grpc { left_bytes: 1.., .. }) {
             ready!(self.unsent.poll_none(cx));
         }

@@ -129,8 +129,8 @@ fn http1_settings<C>(front: &Front<C>) -> http1::Builder {
     let mut settings = http1::Builder::new();
     settings
         .timer(front.clock.clone())
-        // Otherwise hyper copies the whole response, releasing its reservation before the client
-        // has received it.
+        // Without vectored writes, hyper copies the whole response into its own buffer, which
+        // releases the response's memory reservation before the client has received it.
         .writev(true)
         .header_read_timeout(front.config.limits.head_timeout)
         .max_buf_size(HEAD_BYTES_MAX);

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use cored_net::fair_queue::{FairQueue, Source};
 
-/// Eviction starts this far below the limit (or a sixteenth of the limit, if less), so that new
-/// connections need not wait for a core to close old ones.
+/// Eviction starts when this many connection slots remain (or a sixteenth of the limit, if less),
+/// so that new connections need not wait for a core to close old ones.
 const SPARE_MAX: usize = 64;
 
 /// How long a new connection waits for another to close.
@@ -28,7 +28,7 @@ const PRECISION: Duration = Duration::from_millis(100);
 /// lowered accordingly for [`SHORTAGE_DURATION`].
 const EVICTED_PER_SHORTAGE: usize = 4;
 
-/// After this long, whatever needed descriptors has probably got them or no longer needs them.
+/// How long the lowered limit lasts. By then, the descriptor shortage is probably over.
 const SHORTAGE_DURATION: Duration = Duration::from_secs(60);
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -57,7 +57,7 @@ struct Connections {
 #[derive(Debug)]
 struct ServedConnection {
     source: Source,
-    /// Its timestamp in `silent`.
+    /// The last known activity, which is part of this connection's key in `silent`.
     since: Instant,
     socket: RawFd,
 }
@@ -146,8 +146,8 @@ impl Connections {
                 self.silent.add(&[served.source], Reverse((last, number)), ());
                 continue;
             }
-            // SAFETY: the descriptor is open, because the admission is dropped before the socket is
-            // closed. The core will notice the shutdown.
+            // SAFETY: the descriptor is open, because a connection's `Admission` removes it from
+            // `served` before the socket is closed. The serving core will notice the shutdown.
             unsafe { libc::shutdown(served.socket, libc::SHUT_RDWR) };
             let (source, silent) = (served.source, last.elapsed());
             self.served.remove(&number);
@@ -229,7 +229,7 @@ mod tests {
         };
         let mut connections: Vec<_> = (0..40).map(|_| connect().expect("few")).collect();
         open.yield_descriptors();
-        // The serving core notices the shutdown and drops them.
+        // Do what the serving core would: notice the shutdown and drop the connections.
         for (mut client, admission, server) in connections.drain(..EVICTED_PER_SHORTAGE) {
             assert_eq!(client.read(&mut [0]).expect("closed"), 0);
             drop((admission, server));

@@ -1,9 +1,10 @@
 //! Detects cross-site requests: those that a browser makes on behalf of another site's page. That
-//! page may be hostile, and the browser can reach members that its author cannot: on the user's
-//! machine, behind a firewall, or with the user's certificate.
+//! page may be hostile, and the browser can reach members that the page's author cannot: on the
+//! user's machine, behind a firewall, or with the user's certificate.
 //!
 //! The JSON gateway allows these requests, as etcd does with its default `--cors=*`. They are
-//! rejected wherever they could do more than in etcd.
+//! rejected wherever they would give a page more power than it has against etcd, e.g. if they use
+//! the browser's client certificate.
 
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, Uri};

@@ -53,8 +53,8 @@ pub(super) fn is_monitoring(path: &str) -> bool {
     matches!(first, Some("metrics" | "health" | "livez" | "readyz"))
 }
 
-/// Memory to reserve before rendering a response. Health checks need so little that they get it
-/// immediately, even if none is free.
+/// Memory to reserve before rendering the response for `path`. For health checks, the amount is
+/// small enough to be granted immediately even if no memory is free.
 fn expected_bytes(path: &str) -> usize {
     if is_monitoring(path) && path != "/metrics" { 1 << 10 } else { 256 << 10 }
 }
@@ -89,7 +89,8 @@ pub(super) async fn respond<C: Service, B>(
         _ => {
             let query = request.uri().query().unwrap_or_default();
             let mut caller = grpc::caller(request.headers(), origin);
-            // A browser presents its certificate on behalf of any website.
+            // A browser presents the user's certificate even for requests that another website
+            // triggers, so don't let it authenticate those.
             caller
                 .common_name
                 .take_if(|_| cross_site::is_cross_site(request.headers(), request.uri()));
@@ -113,7 +114,7 @@ pub(super) async fn respond<C: Service, B>(
             if path == "/" {
                 response.headers_mut().insert(CONTENT_SECURITY_POLICY, INDEX_POLICY.clone());
             } else if !(path.starts_with("/livez") || path.starts_with("/readyz")) {
-                // etcd sends this header only with errors and for these two endpoints.
+                // etcd sends `nosniff` only with errors, `/livez` and `/readyz`.
                 response.headers_mut().remove(NOSNIFF);
             }
             if path.starts_with("/debug/pprof/") {

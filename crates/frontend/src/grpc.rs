@@ -35,7 +35,7 @@ const TEXT_BYTES_MAX: usize = 256;
 /// The header prefix for metadata in the JSON gateway.
 const GATEWAY_PREFIX: &[u8] = b"grpc-metadata-";
 
-/// Statics, because cloning these is free, whereas building one per response would allocate.
+/// Static, because cloning a header name is free, whereas building one would allocate.
 static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
@@ -106,8 +106,8 @@ pub(super) fn parse_headers<C>(
     Ok(CallHeaders { method, caller, is_gzip, timeout, opening })
 }
 
-/// Returns a truncated header value. Errors echo it, and HPACK lets a few bytes refer to a large
-/// one.
+/// Returns a header's value, truncated to `TEXT_BYTES_MAX`. Error responses echo the value, so with
+/// HPACK a tiny request could otherwise cause a large response.
 fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
     let value = head.get(name).unwrap_or_default();
     String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)])
@@ -289,8 +289,8 @@ fn metadata<'a>(
             b"authorization" => &mut authorization,
             b"client-api-version" => &mut caller.client_api_version,
             b"grpc-encoding" if text != "identity" => &mut encoding,
-            // As in etcd, a proxy sends this so that its own certificate is not used to identify
-            // its clients.
+            // A proxy sends this header so that the proxy's own certificate is not taken as the
+            // identity of its clients. etcd does the same.
             b"grpcgateway-accept" => {
                 caller.common_name = None;
                 continue;

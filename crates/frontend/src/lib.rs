@@ -6,7 +6,7 @@
 //! **Invariants.** Everything that a client controls (sizes, counts, rates, silence) has a bound,
 //! and a connection that exceeds one harms only itself.
 //!
-//! **It must not know** about the engine or the data directory.
+//! This crate knows nothing about the engine or the data directory.
 //!
 //! ```text
 //! listener          a listening socket
@@ -80,28 +80,29 @@ pub struct Limits {
     /// Open streams per connection (`--max-concurrent-streams`), or `u32::MAX` for no limit. It is
     /// advertised to clients, which wait rather than exceed it.
     pub streams_max: u32,
-    /// Open streams across all connections. A connection gets no more than it leaves for others;
-    /// further calls fail.
+    /// Open streams across all connections. No connection may have more than remain available to
+    /// all others; its further calls fail.
     pub all_streams_max: usize,
     /// Largest client message: `--max-request-bytes` plus 512 KiB, as in etcd.
     pub message_bytes_max: usize,
     /// Bytes of partially received requests per core. Requests waiting for memory have a separate
     /// budget of the same size.
     pub partial_bytes_max: usize,
-    /// At that limit, a request that has stalled for this long may be evicted.
+    /// At `partial_bytes_max`, a request that has stalled this long may be rejected to make room.
     pub partial_pause_max: Duration,
     /// Bytes of responses being built or sent, per core.
     pub response_bytes_max: usize,
-    /// While others wait for memory, a client has this long to receive each quarter of a response,
-    /// or a sixth of it if the others hold less memory. Otherwise, and always for a backup, it has
-    /// ten times as long. A slower client is disconnected.
+    /// How long a client may take to receive each quarter of a response while other connections
+    /// wait for memory. A slower client is disconnected. The limit is a sixth of this if a waiting
+    /// connection holds less memory than the client, and ten times this if none is waiting or the
+    /// response is a backup.
     pub response_timeout: Duration,
     /// `--grpc-keepalive-interval`: idle time before an HTTP/2 ping is sent. Zero disables pings.
     pub keepalive_interval: Duration,
     /// `--grpc-keepalive-timeout`: how long the client has to acknowledge a ping.
     pub keepalive_timeout: Duration,
-    /// `--grpc-keepalive-min-time`: minimum interval between client pings. Without an open call, it
-    /// is two hours.
+    /// `--grpc-keepalive-min-time`: minimum interval between client pings. On a connection with no
+    /// open call, the minimum is two hours instead.
     pub ping_interval_min: Duration,
     /// Concurrent TLS handshakes. Beyond this, one from the busiest address is aborted.
     pub handshakes_max: usize,
@@ -176,9 +177,9 @@ pub struct Config {
     pub vars: Box<dyn Fn() -> String>,
     pub on_event: Rc<dyn Fn(FrontEvent)>,
     pub measures_durations: bool,
-    /// Briefly blocks the core until the socket is readable, and returns whether it is. Called
-    /// after sending a response if the core has only one connection. May return `false`
-    /// immediately.
+    /// Blocks the core briefly, waiting for the socket to become readable, and returns whether it
+    /// did. Called after sending a response if the core has only one connection, whose next request
+    /// may follow within microseconds. May return `false` immediately.
     pub linger: Box<dyn Fn(BorrowedFd) -> bool>,
 }
 
@@ -265,7 +266,7 @@ struct ConnectionInfo {
     common_name: Option<Arc<str>>,
     /// `None` for a Unix socket.
     client: Option<SocketAddr>,
-    /// Whether the client presented a certificate. A browser does so on behalf of any website.
+    /// Whether the client presented a certificate. Browsers do so even for cross-site requests.
     has_certificate: bool,
     /// The request that upgrades the connection to a WebSocket.
     upgrade: websocket::Slot,
@@ -341,8 +342,8 @@ impl Call {
         Call { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }
     }
 
-    /// Sets the final status code. This must be a method: a closure or `async move` block that
-    /// assigned the field would capture only a copy of it, and the call would be dropped too early.
+    /// Sets the final status code. Assigning the field in a closure or `async move` block would
+    /// capture only a copy of `code`, not the `Call`, which would then be dropped too early.
     fn finish(&mut self, code: Code) {
         self.code = code;
     }

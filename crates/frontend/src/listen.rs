@@ -242,8 +242,8 @@ impl Incoming {
         self.core.open.load(Ordering::Relaxed) == 1
     }
 
-    /// Returns a callback that closes idle connections, for when the WAL has no descriptor for its
-    /// next segment.
+    /// Returns a callback that closes idle connections to free file descriptors. It is called when
+    /// the WAL cannot open its next segment for lack of one.
     pub fn yield_descriptors(&self) -> Box<dyn Fn()> {
         let open = Arc::clone(&self.open);
         Box::new(move || open.yield_descriptors())

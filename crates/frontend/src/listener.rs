@@ -39,12 +39,11 @@ pub enum Protocols {
     Monitoring,
 }
 
-/// Whether a listener uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Security {
     Plain,
     Tls,
-    /// Each client chooses.
+    /// Both TLS and plaintext connections are accepted.
     Either,
 }
 

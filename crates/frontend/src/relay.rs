@@ -1,5 +1,6 @@
-//! The body of a streaming call. Polling the body also runs the handler and reads the client's
-//! messages, so all three stop together when the client resets the stream or the call times out.
+//! The response body of a streaming call. Polling the body also drives two futures: the service's
+//! *handler*, and the *pump*, which passes the client's messages to the handler. All three
+//! therefore stop together when the client resets the stream or the call times out.
 //! [`StreamEncoder`] encodes the messages as gRPC frames or JSON lines.
 
 use std::pin::Pin;
@@ -28,9 +29,9 @@ pub(super) trait StreamEncoder {
     /// Appends the end of the stream and returns the trailers. No status means success.
     fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap>;
 
-    /// Whether messages are gRPC frames, which are batched, or sent without a copy if alone.
-    /// Otherwise each message gets its own HTTP chunk, as in etcd: clients such as etcd3gw parse
-    /// every chunk as one JSON document.
+    /// True for gRPC frames, which are batched into one chunk, or sent without a copy if there is
+    /// only one. False for JSON, where each message gets its own HTTP chunk, as in etcd: clients
+    /// such as etcd3gw parse every chunk as one JSON document.
     fn framed(&self) -> bool;
 }
 
@@ -70,7 +71,7 @@ pub(super) struct Relay {
     writing: Box<dyn StreamEncoder>,
     trailers: Option<HeaderMap>,
     ended: bool,
-    /// Set for bidirectional streams, which would not finish on their own during shutdown.
+    /// Signals shutdown. Set only for bidirectional streams, which would not finish on their own.
     stop: Option<Ticket>,
     timer: Option<Sleep>,
     call: Call,

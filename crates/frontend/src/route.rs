@@ -17,8 +17,8 @@ use super::http2::Exchange;
 use super::listener::Protocols;
 use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, websocket};
 
-/// Longer paths get a 404 instead of a redirect, because HPACK lets a few request bytes refer to a
-/// long path.
+/// Longer paths get a 404 instead of a redirect. A redirect echoes the path, so with HPACK a tiny
+/// request could otherwise cause a large response.
 const REDIRECT_BYTES_MAX: usize = 256;
 
 /// Starts serving an HTTP/2 request. If it is a valid gRPC call, returns its parsed headers.
@@ -184,8 +184,8 @@ fn cleaned(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-/// Redirects to a decoded path. It is re-escaped as in Go, because browsers treat `/\evil.example`
-/// as another site's address.
+/// Redirects to `path`, which is percent-decoded. It is re-escaped as in Go, because browsers would
+/// treat `/\evil.example` as another site's address.
 fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte);
     let mut location = grpc::percent_encoded(path, stays);

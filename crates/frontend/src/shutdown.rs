@@ -60,7 +60,7 @@ impl Shutdown {
     }
 }
 
-/// A connection's or stream's registration.
+/// A connection's or stream's registration. Shutdown waits until all tickets are dropped.
 #[derive(Debug)]
 pub(super) struct Ticket {
     shared: Rc<Shared>,

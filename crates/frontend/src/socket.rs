@@ -88,7 +88,7 @@ struct State {
     read: usize,
     /// The last read would have blocked.
     would_block: bool,
-    /// [`Socket::linger`] found the socket readable, which the executor does not know yet.
+    /// [`Socket::linger`] found the socket readable, but the executor has not seen that event yet.
     readable: bool,
     closed: bool,
 }
@@ -206,8 +206,8 @@ impl<O: Owner> Socket<O> {
         }
     }
 
-    /// Flushes and closes the connection. With `discards`, then discards input until the client
-    /// closes too.
+    /// Flushes and closes the connection. If `discards` is set, it then reads and drops input until
+    /// the client closes its side too.
     pub(super) fn poll_close(&self, discards: bool, cx: &mut Context<'_>) -> Poll<()> {
         if ready!(Pin::new(&mut self.clone()).poll_shutdown(cx)).is_err() || !discards {
             return Poll::Ready(());
@@ -314,8 +314,8 @@ impl State {
         Poll::Ready(Ok(count))
     }
 
-    /// Calls `recv` if [`Socket::linger`] found data. The executor would not try, because it is
-    /// still waiting for a readiness event. Returns `None` if there is nothing to read.
+    /// Calls `recv` directly if [`Socket::linger`] found data, which the executor would not read
+    /// until it sees the readiness event. Returns `None` if there is nothing to read.
     fn read_directly(&mut self, buffer: &mut [u8]) -> Option<io::Result<usize>> {
         if !std::mem::take(&mut self.readable) {
             return None;
@@ -408,7 +408,7 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
         let state = &mut *state;
         if !state.closed {
             if let Some(session) = &mut state.session {
-                // This is idempotent.
+                // `close` is idempotent, so this may run again if the send below is pending.
                 session.close(&mut state.out);
                 ready!(state.poll_send(cx, &*self.owner))?;
             }

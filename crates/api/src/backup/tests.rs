@@ -102,7 +102,7 @@ fn a_slow_client_applies_backpressure_to_reads() {
     assert!(chunks.read.get() <= 17);
 }
 
-/// The "sending" state is what closes the connection of a client that stalls.
+/// The stall timer, which disconnects a client that stops receiving, runs only while `is_sending`.
 #[test]
 fn a_backup_is_being_sent_until_its_client_has_received_it() {
     let mut world = World::with_source(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));

@@ -169,7 +169,8 @@ fn large_rows_are_sorted() {
     assert_eq!((keys.count, keys.more), (18, true));
 }
 
-/// With small values the engine builds the whole response. With large ones the rows are deferred.
+/// With small values the engine builds the whole response. With large ones the rows are read from
+/// the history after the write (see `deferred_rows`).
 #[test]
 fn a_write_returns_the_same_rows_whatever_their_size() {
     use pb::request_op::Request as Op;
@@ -295,7 +296,8 @@ fn only_rows_between_two_writes_must_fit_in_memory() {
     assert_eq!((response.succeeded, response.responses.len()), (true, 17));
 }
 
-/// Checks the compares of a read-only transaction against a nested one, which the engine evaluates.
+/// A read-only transaction's compares are evaluated outside the engine. The reference is the same
+/// transaction nested in another, which the engine evaluates.
 #[test]
 fn read_only_compares_match_engine_evaluation() {
     use pb::compare::TargetUnion;

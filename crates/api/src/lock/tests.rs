@@ -174,7 +174,6 @@ fn errors_pass_through_with_the_code_unknown() {
     world.model.rejects = Some(Error::NoLeader);
     let rejected = world.call::<lockpb::LockResponse>(LOCK, &named("l", 77));
     assert_eq!(rejected.err(), unknown("etcdserver: no leader"));
-    // A decoding error belongs to the call itself and keeps its code.
     let rejected = world.call_bytes(LOCK, Bytes::from_static(b"\xff"));
     assert!(rejected.is_err());
 }

@@ -129,7 +129,7 @@ fn invalid_requests_get_etcds_errors_in_etcds_order() {
     }
 }
 
-/// This matters because members forward responses to each other.
+/// Members forward responses to each other, so the nesting must stay within the decoder's limit.
 #[test]
 fn the_response_to_the_deepest_transaction_can_be_decoded() {
     let nested = |levels: usize| {

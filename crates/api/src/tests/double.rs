@@ -1,5 +1,6 @@
-//! Test doubles for the API. The executor polls only woken tasks, so a missed wakeup fails the
-//! test. The engine is a simple map with full history, but uses the real transaction code.
+//! Test doubles for the API. A `World` runs the real services on a minimal executor, against a fake
+//! engine (`Model`). The executor polls only woken tasks, so a missed wakeup fails the test. The
+//! fake engine is a simple map with full history, but uses the real transaction code.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -113,11 +113,11 @@ struct Driver<'a, C> {
     /// The last gRPC request headers and their parsed form. Most clients send the same ones again.
     last: Option<(Rc<Head>, CallHeaders)>,
     quiet: Option<Keepalive>,
-    /// While output is backed up: its size, and a timer since the client last made progress.
+    /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
-    /// How many more it may open before they are counted again.
+    /// How many more streams this connection may open before its limit is recomputed.
     spare_streams: usize,
     /// Whether a stream was rejected for lack of memory. Only the first rejection is logged.
     has_rejected: bool,
@@ -256,7 +256,8 @@ impl<C: Service> Driver<'_, C> {
         }
     }
 
-    /// Responds with an error rather than `REFUSED_STREAM`, which clients would silently retry.
+    /// Rejects a request that exceeds the stream limit. Sends an error response rather than
+    /// `REFUSED_STREAM`, which clients would silently retry.
     fn reject(&mut self, request: &Head, exchange: &Exchange) {
         if !std::mem::replace(&mut self.has_rejected, true) {
             tracing::warn!(

@@ -1,15 +1,15 @@
-//! Limits the member's total number of open streams, since even an idle stream needs memory. A
-//! connection may open more only while it leaves at least as many for all others.
+//! Limits the member's total number of open streams, since even an idle stream needs memory. No
+//! connection may have more streams than remain available to all others.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Every connection may have this many: enough for a watch, a lease and two requests.
+/// Streams that a connection may always have: enough for a watch, a keep-alive and two requests.
 const STREAMS_MIN: usize = 4;
 
-/// A core publishes its count only after it has changed by this much, so that short calls do not
-/// write to shared memory.
+/// A core updates the shared total only after its own count has changed by this much, so that short
+/// calls do not write to shared memory.
 const PUBLISH_STEP: usize = 256;
 
 /// One core's view of the open streams.

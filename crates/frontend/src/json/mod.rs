@@ -88,8 +88,8 @@ where
 /// The status for an unknown path.
 pub(super) const NOT_FOUND: Status = Status::fixed(Code::NotFound, "Not Found");
 
-/// Rejects a cross-site request if the browser presented the user's certificate. Without a
-/// certificate, a website can do no more than its author could.
+/// Rejects a cross-site request if the browser presented the user's certificate. Other cross-site
+/// requests are allowed, because they carry none of the user's credentials.
 fn check_access<C>(front: &Front<C>, origin: &ConnectionInfo, request: &Parts) -> Option<Status> {
     let text = "cross-site requests must not use the browser's certificate";
     let is_rejected = origin.has_certificate && front.config.access.is_cross_site(request);
@@ -246,7 +246,7 @@ pub(super) fn too_large(len: usize, bytes_max: usize) -> Status {
 pub(super) const MALFORMED: Status =
     Status::fixed(Code::Internal, "failed to marshal the response");
 
-/// The call itself succeeded.
+/// The error for a response that `?encoding=utf8` cannot represent. The call itself has succeeded.
 const NOT_UTF8: Status = Status::fixed(
     Code::FailedPrecondition,
     "the request was executed, but its response has bytes that are not UTF-8: use encoding=base64",

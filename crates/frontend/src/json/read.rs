@@ -1,5 +1,5 @@
-//! Converts JSON to protobuf, guided by the message's shape. It accepts the same input as Go's
-//! `protojson` with unknown fields ignored.
+//! Converts JSON to protobuf, guided by the message's `Shape`, a table of its fields. It accepts
+//! the same input as Go's `protojson` with unknown fields ignored.
 //!
 //! `serde_json` parses, and each field is encoded as soon as it is read. No tree is built, so
 //! memory stays within a small multiple of the input size.
@@ -27,7 +27,7 @@ const PADDED: GeneralPurposeConfig =
 const UNPADDED: GeneralPurposeConfig =
     PADDED.with_decode_padding_mode(DecodePaddingMode::RequireNone);
 
-/// Indexed by whether the text is URL-safe, then by whether it is unpadded.
+/// Decoders, indexed by whether the text is URL-safe, then by whether it is unpadded.
 static BASE64: [[GeneralPurpose; 2]; 2] = [
     [
         GeneralPurpose::new(&alphabet::STANDARD, PADDED),
@@ -48,7 +48,8 @@ pub(super) fn message(
     // Validated here because `serde_json` does not check the strings that it skips.
     let json = std::str::from_utf8(json).map_err(|_| malformed("invalid UTF-8"))?;
     let mut parser = serde_json::Deserializer::from_str(json);
-    // `DEPTH_MAX` bounds the recursion. It allows 150 levels of JSON, the parser's limit only 128.
+    // `DEPTH_MAX` bounds the recursion instead. Its 100 levels of messages can take 150 levels of
+    // JSON, more than `serde_json`'s own limit of 128.
     parser.disable_recursion_limit();
     let mut out = Vec::with_capacity(json.len());
     let root = Transcoder { target: Target::Object(shape), encoding, depth: 1, out: &mut out };
@@ -167,7 +168,7 @@ impl<'de> Visitor<'de> for Transcoder<'_> {
         self.child(target).deserialize(parser)
     }
 
-    /// The default would escape the whole string into the error, at up to six times its size.
+    /// The default error would quote the whole string, which escaping can make six times as large.
     fn visit_str<E: Error>(self, _: &str) -> Result<bool, E> {
         Err(E::invalid_type(Unexpected::Other("string"), &self))
     }

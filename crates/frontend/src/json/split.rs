@@ -1,5 +1,5 @@
 //! Splits a request body into JSON values as it arrives. `serde_json` cannot suspend in the middle
-//! of a value, so this module counts brackets to find the end and leaves the grammar to the crate.
+//! of a value, so this module counts brackets to find a value's end before it is parsed.
 
 use bytes::{Buf, BytesMut};
 use serde_core::de::IgnoredAny;
@@ -11,7 +11,7 @@ const DEPTH_MAX: usize = 10_000;
 /// validated whenever it has doubled, which keeps the total cost linear.
 const EAGER_BYTES_MAX: usize = 1 << 10;
 
-/// The progress through the value at the start of the buffer.
+/// Finds the end of the JSON value at the start of a buffer, keeping its scan state between chunks.
 #[derive(Debug, Default)]
 pub(super) struct Splitter {
     scanned_bytes: usize,
@@ -44,7 +44,8 @@ impl Splitter {
             }
         }
         self.scanned_bytes = buffer.len();
-        // The brackets of a malformed value may never balance, and its sender awaits a response.
+        // Check the incomplete value's syntax too. The brackets of a malformed value may never
+        // balance, and the client would wait forever for its error.
         if buffer.len() <= EAGER_BYTES_MAX || buffer.len() >= 2 * self.validated_bytes {
             self.validated_bytes = buffer.len();
             validate_prefix(buffer)?;

@@ -1,6 +1,6 @@
-//! Converts protobuf to JSON, guided by the message's shape. The output matches etcd's gateway:
-//! field names as declared, zero values omitted, 64-bit integers as strings, bytes as base64 or
-//! text, enums by name, and no whitespace.
+//! Converts protobuf to JSON, guided by the message's `Shape`, a table of its fields. The output
+//! matches etcd's gateway: field names as declared, zero values omitted, 64-bit integers as
+//! strings, bytes as base64 or text, enums by name, and no whitespace.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -156,8 +156,8 @@ fn a_json_stream_is_bidirectional_and_line_delimited() {
         )
         .expect("sent");
     let mut response = String::new();
-    // Send no ID: the echoed bytes are decoded as a response, whose field 1 is a header, not a
-    // number.
+    // The requests have no lease ID, because the service echoes them as responses, in which field 1
+    // is the header instead.
     for chunk in [&b"{}"[..], b" {\"x\":", b"1}\n{}"] {
         stream.write_all(format!("{:x}\r\n", chunk.len()).as_bytes()).expect("sent");
         stream.write_all(chunk).expect("sent");
@@ -194,8 +194,8 @@ fn json_is_served_over_http2_too() {
 #[test]
 fn each_message_of_a_stream_has_its_own_chunk() {
     let server = TestServer::open();
-    // The service echoes these requests, which are then decoded as responses. The last one is an
-    // error.
+    // The service echoes 100 empty requests as responses. The trailing `{` is invalid JSON and
+    // causes a final error.
     let body = format!("{}{{", "{}".repeat(100));
     let response = server.raw(
         format!(

@@ -151,7 +151,7 @@ fn unfinished_requests_do_not_block_others() {
     let message = [&b"\0\0\x03\x0d\x40"[..], &[7; 200_000]].concat();
     client(&server, async |client| {
         let mut opened = client.clone().ready().await.expect("open");
-        // Together more than `partial_bytes_max`.
+        // Start three requests that together exceed `partial_bytes_max`.
         let begun = [1, 2, 3].map(|_| {
             let head = request(PUT).body(()).expect("a request");
             let (response, mut sender) = opened.send_request(head, false).expect("open");

@@ -85,7 +85,7 @@ fn metadata_reaches_the_service() {
     assert!(heard[1].contains("Some(\"t2\"), requires_leader: false"), "{heard:?}");
 }
 
-/// Some clients send all member addresses, or a Unix socket path.
+/// Some clients put all member addresses, or a Unix socket path, in `:authority`.
 #[test]
 fn the_authority_of_a_request_can_be_anything() {
     let server = TestServer::open();
@@ -223,8 +223,8 @@ fn a_slow_reader_blocks_only_its_own_stream() {
     });
 }
 
-/// Lease renewals are such frames. The server leaves them unread while the client is not reading
-/// responses.
+/// Lease keep-alives produce many small frames like these. The server stops reading a stream's
+/// frames while the client is not reading its responses.
 #[test]
 fn unread_responses_to_small_frames_block_only_their_own_stream() {
     const FRAMES: usize = 40_000;

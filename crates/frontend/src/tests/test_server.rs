@@ -146,7 +146,6 @@ pub(super) fn accept(
 /// Waits until a socket is readable; see [`Config::linger`].
 type Wait = Box<dyn Fn(BorrowedFd) -> bool + Send>;
 
-/// A running test server.
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
     pub(super) heard: EventLog,
@@ -168,8 +167,8 @@ impl TestServer {
         TestServer::build(limits, None, Some(tls))
     }
 
-    /// A server that lingers up to `timeout` for a lone client's next request, and records each
-    /// wait.
+    /// A server that *lingers*: after a response, it blocks for up to `timeout` waiting for its
+    /// only client's next request (`Config::linger`). Each wait is recorded as a "lingers" event.
     pub(super) fn lingering(timeout: Duration) -> TestServer {
         TestServer::build(Limits::default(), Some(Box::new(move |fd| readable(fd, timeout))), None)
     }

@@ -78,7 +78,7 @@ fn a_client_is_identified_by_its_certificates_common_name() {
     assert_eq!(server.count_events("Put"), 1);
     let heard = server.heard.lock().expect("not poisoned").clone();
     assert!(heard[0].contains("common_name: Some(\"alice\")"), "{heard:?}");
-    // A browser presents the certificate on behalf of any website.
+    // A browser presents the certificate even for a cross-site request, which must be rejected.
     let foreign = "POST /v3/kv/put\nOrigin: https://evil\r\n";
     let response = request(&server, &trust, Some(&pair), foreign);
     assert!(response.starts_with("HTTP/1.1 403 "), "{response}");
@@ -117,7 +117,7 @@ fn a_handshake_flood_does_not_evict_other_addresses() {
 
     let early = connect_from("127.0.0.2", server.address);
     let many: Vec<TcpStream> = (0..60).map(|_| server.connect()).collect();
-    // Some are already closed.
+    // Start a handshake on every other connection. Writes may fail, since some are already closed.
     many.iter().step_by(2).for_each(|mut stream| drop(stream.write_all(&hello)));
     wait(|| server.open_connections() <= 10);
     let response = request_on(early, &trust, None, "GET /metrics");

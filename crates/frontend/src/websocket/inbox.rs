@@ -67,7 +67,7 @@ impl<O: Owner> Inbox<O> {
                 let waiting = state.payload.len();
                 let received = state.poll_receive(cx)?;
                 if state.payload.len() > waiting {
-                    // The gateway was already polled, so it needs another poll to see the data.
+                    // The gateway was polled before this data arrived, so poll it again.
                     cx.waker().wake_by_ref();
                 }
                 if received.is_pending() {
@@ -111,7 +111,7 @@ impl<O: Owner> State<O> {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns whether it made progress.
+    /// Decodes buffered input. Returns whether it consumed any, or the connection is closing.
     fn decode(&mut self) -> bool {
         let before = self.input.len();
         while self.close_code.is_none() {
