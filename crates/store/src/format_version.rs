@@ -20,8 +20,8 @@ const V0_3: Release = Release::new(0, 3);
 /// The next release, for tests.
 const V0_4: Release = Release::new(0, 4);
 
-/// For one kind of format: each release that extended it, with the highest number that release
-/// knows.
+/// The history of one kind of format: each release that extended it, paired with the highest tag or
+/// version number that the release can read.
 pub type Formats = &'static [(Release, u8)];
 
 /// Redo record tags (`redo`).
@@ -39,7 +39,7 @@ pub const REQUESTS: Formats = &[(V0_2, 24)];
 /// Reply tags in peer messages.
 pub const REPLIES: Formats = &[(V0_2, 13)];
 
-/// Error codes in those replies.
+/// Error codes in peer replies.
 pub const ERRORS: Formats = &[(V0_3, 37)];
 
 pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_4, 2)];

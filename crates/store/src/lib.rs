@@ -17,8 +17,8 @@
 //! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
 //! ```
 //!
-//! Two places in `mvcc` allow `unsafe`, both for measured costs that their comments give: a byte
-//! string behind a thin pointer, and reading a block that was validated when it was first used.
+//! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
+//! thin pointer, and `BlockView::trusted`, which reads a verified block without revalidating it.
 #![deny(unsafe_code)]
 
 pub mod auth;

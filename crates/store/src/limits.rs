@@ -1,27 +1,28 @@
-//! Bounds on the work and memory of one turn. They are a value, not constants, so that tests and
-//! the simulation can reach them with a few keys while running the same code as the server.
+//! Bounds on the work and memory of one turn. They are fields, not constants, so that tests and the
+//! simulation can lower them and hit them with a few keys, running the same code as the server.
 
 /// The bounds that an engine runs with. [`Default`] is [`Limits::SERVER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
     /// Writes in a full chunk of a large revision (R12). Applying them takes a few milliseconds.
     pub chunk_writes: usize,
-    /// The next part of a large revision is proposed only while fewer bytes are in flight, so that
-    /// heartbeats do not queue behind it.
+    /// The next part of a large revision (R12) is proposed only while fewer than this many bytes
+    /// are in flight, so that heartbeats do not queue behind the parts.
     pub parts_window_bytes: usize,
-    /// How long a partly applied large revision postpones a checkpoint. A follower can wait
-    /// indefinitely for the frontier of the last part, while the quorum needs its checkpoint.
+    /// How long a checkpoint waits for a partly applied large revision (R12). The wait must be
+    /// bounded: a follower applies the last part only once the leader allows it, which takes a
+    /// quorum, and the quorum may in turn need this follower's checkpoint.
     pub applying_ms: u64,
     /// Keys that the ranges of one transaction may read more than once. A transaction is evaluated
     /// in one turn, and reading a million keys takes about half a second.
     pub txn_repeated_keys: usize,
-    /// Bytes of rows that a cross-shard transaction may gather. It exceeds the largest response,
-    /// because rows of a later shard can displace those of a sorted range.
+    /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
+    /// because a sorted range may gather rows that a later shard's rows push out of the result.
     pub txn_read_bytes: usize,
     /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
     /// turn took 2.5 s, which caused an election.
     pub lease_keys: usize,
-    /// Soft limit on the total size of those keys.
+    /// Soft limit on the total size of the keys of one lease that one operation deletes.
     pub lease_key_bytes: usize,
     /// Soft limit on the keys per shard in one batch of lease revocations. A batch stops after the
     /// lease that reaches it.
@@ -30,10 +31,10 @@ pub struct Limits {
     pub apply_bytes: usize,
     /// Soft limit on the bytes of entries in one response to a candidate that is catching up.
     pub election_entries_bytes: usize,
-    /// A follower drops new entries while more bytes than this wait for its disk, and the leader
-    /// resends them. Otherwise they would fill its memory and delay its vote.
+    /// A follower drops new entries while more than this many bytes wait for its disk, and the
+    /// leader resends them. An unbounded backlog would fill its memory and delay its votes.
     pub log_backlog_bytes: usize,
-    /// Versions that a shard adds to a digest in one step.
+    /// Versions that a shard adds to a HashKV digest in one step.
     pub digest_versions: usize,
     /// Messages that a core may send to itself in one turn. Exceeding it fails an assertion, so
     /// that the simulation reports the seed of a livelock instead of spinning.
@@ -58,7 +59,7 @@ impl Limits {
         turn_messages: u64::MAX,
     };
 
-    /// Limits that a store with a handful of keys reaches.
+    /// Limits for tests, low enough that a store with a handful of keys hits them.
     pub const SMALL: Limits = Limits {
         chunk_writes: 2,
         parts_window_bytes: 32,

@@ -1,5 +1,5 @@
-//! The encodings of this crate's types that occur only in messages between members. The rest of
-//! that format is in the engine's `codec`; errors share one range of tags with those listed there.
+//! Wire encodings for this crate's types that are sent between members but never logged. The
+//! engine's `codec` defines the other messages. Error tags must be unique across both files.
 
 use crate::auth::{AuthError, Command, ForbiddenKeys, Hash, IssuedToken, Permit, Principal};
 use crate::format_version::Release;

@@ -8,8 +8,8 @@
 pub const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// Cap on `--max-request-bytes`: 512 MiB. etcd cannot replicate more either (`readBytesLimit` in
-/// `rafthttp/msg_codec.go`). The other half of a WAL record is reserved for the records that share
-/// the request's Raft entry.
+/// `rafthttp/msg_codec.go`). This is half the maximum size of a WAL record, which leaves room for
+/// the other redo records in the request's Raft entry.
 pub const REQUEST_BYTES_MAX: usize = 512 << 20;
 
 /// The largest message that the server accepts, and the size of watch fragments. As in etcd, it is

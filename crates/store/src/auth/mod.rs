@@ -1,8 +1,8 @@
 //! Users, roles and permissions: etcd's rules for changing them and for authorizing requests.
 //!
-//! Every decision depends only on the [`Store`], which is identical on all cores and members at a
-//! given auth revision. A decision therefore stays valid everywhere until the auth revision
-//! changes. Password hashing and authentication happen elsewhere.
+//! The *auth revision* counts the changes to users and roles. Every decision depends only on the
+//! [`Store`], which is identical on all cores and members at a given auth revision, so a decision
+//! holds everywhere until that revision changes. Password hashing and authentication are elsewhere.
 
 mod authorize;
 mod change;
@@ -33,7 +33,7 @@ pub struct Principal {
     pub revision: u64,
 }
 
-/// A simple token. The issuing member broadcasts it so that the other members accept it too.
+/// An etcd `simple` (non-JWT) token. Its issuer broadcasts it so that all members accept it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct IssuedToken {
     pub token: String,

@@ -32,11 +32,11 @@ impl Permissions {
     }
 }
 
-/// Adds a permission's range to `keys`.
 fn grant(keys: &mut KeySet, key: &[u8], range_end: &[u8]) {
     // An empty key can no longer be granted, but very old stores may contain such permissions.
     if !key.is_empty() {
-        // Unlike a request's range, a permission from "\0" on does not include the empty key.
+        // As a request, the range from "\0" to "\0" starts at the empty key. A permission starts at
+        // "\0" itself, so keep `key` as the start.
         keys.add(KeyRange { start: key.to_vec(), ..KeyRange::from_request(key, range_end) });
     }
 }

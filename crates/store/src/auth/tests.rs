@@ -212,7 +212,7 @@ fn checks_run_in_the_same_order_as_in_etcd() {
     assert_eq!(store.check_authenticated(None), Err(AuthError::UserEmpty));
     assert_eq!(store.check_authenticated(ann.as_ref()), Ok(()));
 
-    // Any change makes earlier principals stale, except for admin checks.
+    // After any auth change, an earlier principal is stale for key checks, but not admin checks.
     let root = principal(&store, "root");
     run(&mut store, role("new"));
     assert_eq!(check(&store, &ann), Err(AuthError::OldRevision));

@@ -3,6 +3,9 @@
 //! IDs are computed as in etcd: an initial member's ID is a hash of its peer URLs and the cluster
 //! token, and the cluster ID is a hash of the initial member IDs. All members therefore derive the
 //! same IDs from the same flags without communicating.
+//!
+//! Two random IDs detect a replaced disk or a recreated cluster (R14): each data directory has a
+//! *directory ID*, and one of the first directory IDs is the cluster's *incarnation ID*.
 
 use std::fmt;
 
@@ -123,9 +126,9 @@ pub fn check_data_identity(
     }
 }
 
-/// Whether `list` may be sent to `member`, whose membership is older. A member without data adopts
-/// the list's incarnation ID and is then treated as part of the cluster, so it must pass
-/// [`check_data_identity`] first.
+/// Whether the local membership `list` may be sent to `member`, whose membership is older. A member
+/// without data would adopt the incarnation ID in `list` and then be treated as part of the
+/// cluster, so it must pass [`check_data_identity`] first.
 pub fn may_share(list: &Configuration, member: u64, theirs: DataIdentity) -> bool {
     (list.incarnation != 0 || theirs.incarnation == 0)
         && check_data_identity(list, member, theirs).is_ok()
@@ -184,11 +187,11 @@ mod tests {
             (2, 21, 0, Err(IdentityError::Replaced)),
             (2, 21, 10, Err(IdentityError::Replaced)),
             (2, 20, 21, Err(IdentityError::OtherIncarnation)),
-            // Either it is new, or it lost its disk while this member was offline.
+            // Member 3 is either new, or lost its disk while the checking member was offline.
             (3, 30, 0, Err(IdentityError::Unlisted)),
             (3, 30, 10, Ok(())),
             (3, 30, 21, Err(IdentityError::OtherIncarnation)),
-            // It is not a voter yet.
+            // Member 4 is still joining, so it is not a voter yet.
             (4, 40, 0, Ok(())),
         ] {
             let theirs = DataIdentity { own, incarnation };

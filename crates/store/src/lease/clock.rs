@@ -16,8 +16,8 @@ const RELOG_TTL_DIVISOR: i64 = 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Renewal {
     pub ttl_s: i64,
-    /// The log holds a shorter remaining TTL. The caller must log a remaining TTL of 0, meaning the
-    /// full TTL, before it acknowledges the renewal.
+    /// Whether the log holds a remaining TTL shorter than the full TTL. If so, the caller must log
+    /// a remaining TTL of 0, meaning the full TTL, before it acknowledges the renewal.
     pub must_log: bool,
 }
 
@@ -48,7 +48,6 @@ impl Lease {
     }
 }
 
-/// The deadlines of all leases.
 #[derive(Debug, Default)]
 pub struct Clock {
     leases: BTreeMap<LeaseId, Lease>,
@@ -140,7 +139,7 @@ impl Clock {
 
     fn log_now(&mut self, id: LeaseId, now_ms: u64) -> Option<(LeaseId, i64)> {
         let mut lease = self.remove(id)?;
-        // 0 would mean the full TTL.
+        // Log at least 1 s, because a logged 0 means the full TTL.
         let left_s = lease.left_s(now_ms).max(1);
         // From now on a renewal must be logged, even if this record is not durable yet.
         lease.logging_s = Some(left_s);

@@ -1,8 +1,9 @@
 //! The base: the member's latest checkpoint, memory-mapped and read in place.
 //!
-//! It consists of sorted, immutable blocks shared by all shards; each shard reads only the keys it
-//! owns. The caller maps the files. A block is verified on first access. If it is corrupt, every
-//! read of it fails and the base records the fault.
+//! The base, also called an *image*, consists of sorted, immutable blocks shared by all shards;
+//! each shard reads only the keys it owns. A *descriptor* (`BlockRef`) locates and summarizes each
+//! block. The caller maps the files. A block is verified on first access. If it is corrupt, every
+//! read of it fails, and the base records the first such error as its *fault*.
 
 mod block;
 mod cursor;
@@ -56,7 +57,7 @@ impl Image for Vec<u8> {
     }
 }
 
-/// Block states. Values from [`BAD`] up encode a [`CorruptionKind`].
+/// A block's verification state. Values from [`BAD`] up encode a [`CorruptionKind`].
 const UNTOUCHED: u8 = 0;
 const GOOD: u8 = 1;
 const BAD: u8 = 2;
@@ -170,8 +171,8 @@ impl Base {
 
     /// Marks the blocks that were already verified in `before` as verified here. O(blocks).
     ///
-    /// This image must have been built from `before`. That guarantees that a reused block's keys
-    /// still sort before the next block.
+    /// This image must have been built from `before`. Verification also checks that a block's keys
+    /// sort before the next block's, and only then does that still hold for a reused block.
     pub fn inherit_checks(&mut self, before: &Base) {
         let checked = |number: &usize| before.states[*number].load(Ordering::Relaxed) == GOOD;
         // Files are mapped once, so a reused block is at the same address.
@@ -240,8 +241,8 @@ impl Base {
         self.fault.get().cloned()
     }
 
-    /// The number of reads that failed on a corrupt block. Callers compare it before and after
-    /// their reads to detect a possible failure.
+    /// The number of reads that failed on a corrupt block. If it is unchanged after a caller's
+    /// reads, none of them failed.
     pub fn bad_reads(&self) -> u64 {
         self.bad_reads.load(Ordering::Relaxed)
     }
@@ -446,7 +447,7 @@ impl Base {
         })
     }
 
-    /// Whether the block continues the previous block's key.
+    /// Whether the block holds newer versions of the key in the previous block.
     fn continues(&self, number: usize) -> bool {
         number.checked_sub(1).is_some_and(|before| self.blocks[before].keys == 0)
     }

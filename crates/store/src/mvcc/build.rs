@@ -106,7 +106,7 @@ impl<'s, S: Sink> Builder<'s, S> {
     }
 
     /// Adds a key with its versions, oldest first. If the last reused block holds older versions of
-    /// the key, `versions` continue them.
+    /// the same key, `versions` are the ones that follow them.
     ///
     /// # Panics
     /// If keys or versions are not ascending.
@@ -273,7 +273,7 @@ impl OpenBlock {
             }
             push_version(version, &mut self.heap);
         }
-        // The hint, and for each version its entries in `places` and `order`.
+        // The key's hint, each version's `places` and `order` elements, and the heap bytes.
         let size = 4 + versions.len() * (size_of::<VersionPlace>() + 4) + self.heap.len() - start;
         let tally = BlockStats::of(key, versions.iter().copied());
         self.keys.push(OpenKey { first, size, live: tally.live == 1, tally });

@@ -1,6 +1,6 @@
 //! Removes versions: incremental garbage collection after a compaction, and rollback at the end of
-//! an epoch. The caller sets the collection bound, since it knows which revisions are still being
-//! read.
+//! an epoch. Collection runs up to a revision, the *collection bound*. The caller chooses it,
+//! because only the caller knows which old revisions are still being read.
 
 use super::Store;
 use super::slots::SlotId;
@@ -9,8 +9,8 @@ use crate::types::Revision;
 
 /// The progress of garbage collection.
 ///
-/// Every key with a version before `next` has been collected. Of its versions below `upto`, only
-/// the latest remains, and only if it is live and the key has no version at `upto`.
+/// Every key with a version before position `next` has been collected: of its versions below
+/// `upto`, only the latest remains, and only if it is live and the key has no version at `upto`.
 #[derive(Default)]
 pub(super) struct GcProgress {
     upto: Revision,
@@ -51,7 +51,7 @@ impl Store {
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         let upto = upto.min(self.compacted);
         if upto > self.collected.upto {
-            // All versions at the old bound were kept, and some of them are garbage now.
+            // Revisit the old bound: all versions at it were kept, and some are garbage now.
             self.collected.next = self.collected.next.min((self.collected.upto, 0));
             self.collected.upto = upto;
             self.base.measure(upto);
@@ -84,8 +84,8 @@ impl Store {
         self.highest = self.highest.min(through);
     }
 
-    /// Removes up to `most` garbage versions of one key. Returns how many, and whether that was all
-    /// of them.
+    /// Removes up to `most` garbage versions of one key. Returns the number removed, and whether
+    /// the key has no garbage left.
     pub(super) fn prune(&mut self, slot: SlotId, most: usize) -> (usize, bool) {
         let upto = self.collected.upto;
         let versions = &self.active.slots.get(slot).versions;

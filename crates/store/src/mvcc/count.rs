@@ -1,6 +1,7 @@
 //! Counts live keys across all layers.
 //!
-//! Each layer contributes its live keys minus those of its keys that are live in the layers below.
+//! The total is a sum over the layers. Each layer adds its own live keys, and subtracts those of
+//! its keys that are live in the layers below, because those layers count them already.
 
 use super::Store;
 use super::layer::Layer;
@@ -115,8 +116,8 @@ impl Layer {
         Some(change)
     }
 
-    /// Whether `version` is live. `None` means before this layer's first version of `key`, and
-    /// defers to the layers below.
+    /// Whether `key` is live at `version`. If `version` is `None`, this layer had no version of the
+    /// key yet, so the layers below decide.
     fn is_live_at(&self, version: Option<&Version>, key: &[u8]) -> bool {
         version.map_or_else(|| self.is_below(key), Version::is_live)
     }

@@ -67,8 +67,8 @@ impl VersionRef<'_> {
         fields.put(out);
     }
 
-    /// Writes the value that etcd's backend stores for this version. A tombstone's has only the
-    /// key.
+    /// Writes the `KeyValue` that etcd's backend stores for this version. For a tombstone, it
+    /// contains only the key.
     pub fn put_value(&self, out: &mut impl BufMut) {
         self.as_stored().put_kv(out);
     }
@@ -90,8 +90,8 @@ struct FieldBuffer {
     len: usize,
 }
 
-/// At most three integer fields and one tag with length lie between two byte fields. Each takes at
-/// most 11 bytes.
+/// Between the key and the value, the buffer holds at most three integer fields and the value's tag
+/// and length. Each of the four takes at most 11 bytes.
 const FIELD_BUFFER_BYTES: usize = 4 * 11;
 
 impl Default for FieldBuffer {

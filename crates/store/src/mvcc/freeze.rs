@@ -64,7 +64,8 @@ impl Store {
     pub fn swap(&mut self, base: Arc<Base>) -> ReplacedLayers {
         let FrozenLayer { layer, at } = self.frozen.take().expect("a layer was frozen");
         assert_eq!(at, base.at(), "the checkpoint has the revision of the frozen layer");
-        // The store may later take ownership of keys that exist only in the checkpoint.
+        // Raise `highest` even if this store wrote nothing: it may later take ownership of keys
+        // whose versions exist only in the checkpoint.
         self.highest = self.highest.max(at);
         let before = self.base.set(base, self.collected.upto());
         ReplacedLayers { layer, base: before }

@@ -1,4 +1,6 @@
-//! Tracks, per slot, the size of the lower-layer value that a layer's key shadows.
+//! Size accounting for shadowed values. When a layer writes a key that has a value in a lower,
+//! immutable layer, that value stays stored but eventually becomes garbage. This table records its
+//! size under the key's slot ID, so that `Store::bytes_in_use` can exclude it.
 
 use super::slots::SlotId;
 use super::version::block_bytes;
@@ -15,7 +17,7 @@ pub(super) struct HiddenBytes {
 #[derive(Clone, Copy, Default)]
 struct HiddenValue {
     bytes: u32,
-    /// Every reader sees a newer version.
+    /// Whether the value is garbage: every reader sees a newer version of the key.
     is_garbage: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Reads the versions in a key range in write order, including tombstones.
+//! Reads the versions in a key range in write order, including tombstones. An in-memory layer
+//! either scans its revision index, skipping other keys, or merges the keys' version lists.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -9,8 +10,8 @@ use super::version::Position;
 use super::{Store, Version, VersionRef};
 use crate::types::{KeyRange, Revision};
 
-/// Above this many keys the revision index is always used, because a merge must first read every
-/// key.
+/// A range with more keys than this is always read through the revision index, because merging
+/// version lists must first read every key in the range.
 const MERGE_KEYS_MAX: usize = 1024;
 /// The cost of finding a key's first version, in units of one revision index step.
 const KEY_COST: usize = 4;

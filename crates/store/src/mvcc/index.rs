@@ -1,8 +1,8 @@
 //! A layer's key index: its slots in key order. Also supports rank queries, which count the keys
 //! and live keys before a given key.
 //!
-//! It is a B+ tree of four-byte slot IDs that stores only short key hints ([`node_keys`]). The keys
-//! themselves live in [`Slots`], which the caller passes to each method.
+//! It is a B+ tree of four-byte slot IDs. Nodes store only a *hint* of each key, four of its bytes
+//! ([`node_keys`]). The keys themselves live in [`Slots`], which the caller passes to each method.
 
 mod cursor;
 mod leaf;
@@ -18,9 +18,9 @@ pub(super) use node_keys::{common_prefix_len, hint};
 
 use super::slots::{SlotId, Slots};
 
-/// A node with fewer entries is merged with a sibling, if the result has at most [`JOINED_MAX`].
+/// A node smaller than this is merged with a sibling, if the result has at most [`JOINED_MAX`].
 const MERGE_THRESHOLD: usize = 32;
-/// Less than a full node, so that a merged node does not split on the next insert.
+/// Maximum size of a merged node. Less than full, so that the next insert does not split it again.
 const JOINED_MAX: usize = 96;
 
 /// Find, insert, remove and rank are O(log n). A key takes 8 bytes in a full leaf, and about 12
@@ -61,7 +61,7 @@ struct Inner {
     children: Vec<Node>,
 }
 
-/// Nodes are usually more than a quarter full, so 2^32 keys need about six levels.
+/// Maximum tree height. Nodes are usually over a quarter full, so 2^32 keys need about six levels.
 const HEIGHT_MAX: usize = 12;
 
 /// Where to insert a missing key: the child index at each level from the root, then the entry in
@@ -376,7 +376,6 @@ impl Node {
         }
     }
 
-    /// Appends the right sibling.
     fn append(&mut self, upper: Node, slots: &Slots) {
         match (self, upper) {
             (Node::Leaf(lower), Node::Leaf(upper)) => {

@@ -1,5 +1,5 @@
-//! Moves keys and their history between shards in bounded chunks. The keys are not read while they
-//! move.
+//! Moves keys and their in-memory history between shards in bounded chunks, for a range move (R10).
+//! The caller ensures that no request reads the keys while they move.
 
 use std::fmt;
 

@@ -6,8 +6,8 @@
 //! Slots       key, its versions      value, create …      ┘
 //! ```
 //!
-//! For each key, the layer also records whether the key was live in the layers below when it was
-//! first written here.
+//! For each key, the layer also records its *lower version*: whether the key was live in the layers
+//! below when it was first written here, and the size of that version.
 
 use std::fmt;
 
@@ -89,8 +89,9 @@ impl Layer {
         self.revisions.len()
     }
 
-    /// The layer's memory usage, including glibc's allocation rounding. A version removed from a
-    /// pack is no longer counted, although the pack is freed only with its last version.
+    /// The layer's memory usage, including glibc's allocation rounding. This can be an
+    /// underestimate: versions applied as a batch share one allocation (a `Pack`) that is freed
+    /// only with the last of them, but each stops counting when it is removed.
     pub fn bytes(&self) -> usize {
         self.heap_bytes
             + self.slots.bytes()
@@ -99,7 +100,6 @@ impl Layer {
             + self.hidden.bytes()
     }
 
-    /// Key and value bytes of all versions.
     pub fn logical_bytes(&self) -> usize {
         self.logical_bytes
     }
@@ -258,9 +258,9 @@ impl Layer {
         self.hidden.remove(slot);
     }
 
-    /// Removes from the key index every range in `owners` whose store index satisfies the
-    /// predicate. The caller must then remove each key with [`Layer::extract`], and its versions
-    /// from the revision index.
+    /// Removes from the key index every range in `owners` whose store index satisfies
+    /// `is_moving_to`, and returns the removed keys. The caller must then take each key out with
+    /// [`Layer::extract`], and remove its versions from the revision index.
     pub(super) fn unindex_ranges(
         &mut self,
         is_moving_to: impl Fn(u16) -> bool,
@@ -304,7 +304,7 @@ impl Layer {
             Ok(slot) => {
                 let oldest = |entry: &KeyEntry| entry.versions.get(0).map(Version::position);
                 let own = self.slots.get(slot);
-                // Keep the lower version of whichever entry has the oldest version.
+                // Of the two entries, keep the lower version of the one with the older history.
                 let lower = match oldest(&entry) < oldest(own) {
                     true => lower,
                     false => self.lower_version(slot),

@@ -53,7 +53,8 @@ impl<'a> LayerMerge<'a> {
                 Ordering::Greater => (frozen, None, Some(frozen)),
             },
         };
-        // The lowest in-memory layer that has the key knows whether it is live in the base.
+        // The lowest in-memory layer that has the key records whether it is live in the base. If it
+        // is, the base cursor can usually compare without reading a key.
         let is_ahead = match &self.frozen {
             Some(cursor) if frozen.is_some() => cursor.is_below(),
             _ => self.active.is_below(),

@@ -5,13 +5,18 @@
 //!
 //! ```text
 //! active   in memory, takes writes              revisions above R          ┐
-//! frozen   in memory, immutable                 up to R, above the base's  ├─ read top down
-//! base     a mapped checkpoint, immutable       up to its own              ┘
+//! frozen   in memory, immutable                 above B, up to R           ├─ read top down
+//! base     a mapped checkpoint, immutable       up to B                    ┘
 //! ```
 //!
-//! The frozen layer exists only while a checkpoint at R is being built from it. A read at a
-//! revision uses the topmost layer that has a version of the key at or below that revision. All of
-//! a member's stores share one base, and each reads only the keys it owns.
+//! B is the revision of the latest checkpoint. The frozen layer exists only while a new checkpoint
+//! at R is being built from it. A read at a revision uses the topmost layer that has a version of
+//! the key at or below that revision. All of a member's stores share one base, and each reads only
+//! the keys it owns.
+//!
+//! A version's *position* is its revision and its index within that revision. A deletion adds a
+//! *tombstone* version, and a key is *live* if its visible version is not a tombstone. *Garbage* is
+//! the versions that a compaction has made unreadable but that are still stored.
 
 mod layer;
 
@@ -168,7 +173,7 @@ impl Store {
         lease: LeaseId,
     ) {
         let found = self.active.locate(key);
-        // The version number tells whether the key was live, so replay need not read the base.
+        // A version number above 1 implies that the key was live, so the base need not be read.
         let lower = match found {
             Err(_) if version > 1 => self.estimate_lower_version(key),
             _ => LowerVersion::NOTHING,
@@ -332,7 +337,7 @@ impl Store {
         used.saturating_sub(hidden)
     }
 
-    /// The active layer's first key in `range`. Call [`Store::export`] until this returns `None`.
+    /// The active layer's first key in `range`. A range move exports keys until this is `None`.
     pub fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
         self.active.first_slot(range).map(|slot| self.active.slots.key(slot))
     }
@@ -378,16 +383,17 @@ impl Store {
         self.base.get_at(key, at)
     }
 
-    /// The version below the active layer that a replayed tombstone deletes. If its block is
-    /// corrupt, the size is estimated so that the key count stays correct.
+    /// The liveness and size of the version of `key` below the active layer, which a redo record is
+    /// about to delete. If that version's block is corrupt, the key is assumed to be live and its
+    /// size is estimated, so that the key count stays correct.
     fn deleted_lower_version(&self, key: &[u8]) -> LowerVersion {
         let before = self.bad_reads();
         let lower = LowerVersion::of(self.lower_version(key));
         if self.bad_reads() == before { lower } else { self.estimate_lower_version(key) }
     }
 
-    /// Like `lower_version`, for a key known to be live there. Estimates the size instead of
-    /// reading the base.
+    /// The size of the version of `key` below the active layer, for a key known to be live there.
+    /// Uses the base's average size instead of reading the base.
     fn estimate_lower_version(&self, key: &[u8]) -> LowerVersion {
         match self.frozen().and_then(|frozen| frozen.entry(key)) {
             Some(entry) => LowerVersion::of(entry.live()),

@@ -12,7 +12,8 @@ use super::layer::LowerVersion;
 use super::{Position, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 
-/// Up to this many changes are always counted individually, even if the range has fewer keys.
+/// `live_at` undoes the changes after its revision, or scans the keys if there are more changes
+/// than keys. It undoes at least this many changes before it switches to scanning.
 const CHANGES_MIN: usize = 1024;
 
 pub(super) struct OwnedBase {
@@ -232,8 +233,9 @@ impl OwnedBase {
 
 /// Estimates how many key and value bytes of a block are garbage after a compaction at `compacted`.
 ///
-/// A compaction above all revisions leaves one version per live key. The estimate assumes equally
-/// sized versions that became garbage at a constant rate between the first and the last revision.
+/// A compaction above all of the block's revisions leaves one version per live key. For an earlier
+/// compaction, the estimate interpolates linearly between `garbage_from` and the block's latest
+/// revision, and assumes that all versions have the same size.
 fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
     if row.garbage_from > compacted || row.versions == 0 {
         return 0;
@@ -261,7 +263,7 @@ impl<'a> OwnedKeys<'a> {
 
     #[inline]
     pub(super) fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
-        // If a corrupt block was skipped, `key` may have been in it.
+        // `is_ahead` does not hold once a corrupt block was skipped: `key` may have been in it.
         self.query(|cursor, whole| cursor.compare(key, is_ahead && whole))
     }
 

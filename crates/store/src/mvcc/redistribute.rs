@@ -1,5 +1,5 @@
-//! Bulk redistribution of keys at startup: moves the versions that each lane logged to the stores
-//! that own the keys.
+//! Bulk redistribution of keys at startup. Recovery replays each lane into its own store, which may
+//! not own all the keys that the lane logged. This module then moves every key to its owner.
 //!
 //! A [`KeyChunk`](super::KeyChunk) moves a few keys at a time out of a store that is in use. Here
 //! the stores are not in use yet, so whole ranges can be removed from the indexes and keys can move
@@ -12,7 +12,7 @@ use super::slots::SlotId;
 use super::version::Position;
 use crate::types::{KeyRange, Revision};
 
-/// Marks a slot whose key stays.
+/// In the `given` table of `redistribute`, marks a slot whose key stays in its store.
 const STAYS: u32 = u32::MAX;
 
 impl Store {

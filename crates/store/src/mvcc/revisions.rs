@@ -9,10 +9,10 @@ use crate::types::Revision;
 
 /// Maximum entries per chunk. Entries are 16 bytes, so a removal moves at most 2 KiB.
 const CHUNK_MAX: usize = 128;
-/// A chunk with fewer entries is merged with a neighbor, if the result has at most
+/// A chunk with fewer entries than this is merged with a neighbor, if the result has at most
 /// [`CHUNK_JOINED_MAX`].
 const CHUNK_MIN: usize = 32;
-/// Less than a full chunk, so that a merged chunk does not split on the next insert.
+/// Maximum size of a merged chunk. Less than full, so that the next insert does not split it again.
 const CHUNK_JOINED_MAX: usize = 96;
 
 /// A sorted list of positions, stored in chunks.
@@ -132,8 +132,8 @@ impl Revisions {
 
     /// The index's memory usage, assuming full chunks.
     pub(super) fn bytes(&self) -> usize {
-        // Besides the entries, a key and a `Vec` in the map, whose nodes are at least two thirds
-        // full.
+        // Each chunk also costs a key and a `Vec` in the map, whose nodes are assumed to be two
+        // thirds full.
         let per_chunk = CHUNK_MAX * size_of::<RevisionEntry>() + 16 + 60;
         self.chunks.len() * per_chunk
     }

@@ -228,7 +228,7 @@ impl Versions {
         after.checked_sub(1).and_then(|index| older.get(index))
     }
 
-    /// The number of versions before `position`: the index of the one at it, or of the next one.
+    /// The number of versions before `position`, which is the index of the first at or after it.
     pub(super) fn before(&self, position: Position) -> usize {
         if self.latest().is_some_and(|latest| latest.position() < position) {
             return self.len();
@@ -239,7 +239,7 @@ impl Versions {
     pub(super) fn push(&mut self, version: Version) {
         let before = std::mem::replace(&mut self.latest, version);
         if !matches!(before, Version::Absent) {
-            // Most keys with several versions have two.
+            // Start with capacity 1, because most keys with older versions have only one.
             let older = self.older.get_or_insert_with(|| Box::new(VecDeque::with_capacity(1)));
             older.push_back(before);
         }
@@ -264,7 +264,7 @@ impl Versions {
         self.pop_older(VecDeque::pop_front).or_else(|| self.pop_latest())
     }
 
-    /// Removes one of the older versions with `end`, if there are any.
+    /// Removes one of the older versions, if any. `end` pops the front or the back of their list.
     fn pop_older(
         &mut self,
         end: impl FnOnce(&mut VecDeque<Version>) -> Option<Version>,

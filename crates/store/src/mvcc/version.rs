@@ -24,9 +24,8 @@ const HEADER_BYTES_MAX: usize = FIXED_BYTES + 24;
 pub(super) enum Version {
     /// A placeholder, used only inside [`super::slots`].
     Absent,
-    /// The version has its own allocation.
     Alone(ThinBytes),
-    /// The version is in a pack, at this offset.
+    /// The version is in a `Pack` that it shares with others, at this offset.
     Shared(u32, Arc<Pack>),
 }
 

@@ -34,10 +34,10 @@ pub enum RecordRef<'a> {
 pub struct Writes<'a> {
     /// The first write, kept decoded because most records have only one.
     first: Option<WriteRef<'a>>,
-    /// The number of writes after that, and their encoding.
+    /// The number of writes after `first`. `bytes` holds their encoding.
     left: usize,
     bytes: &'a [u8],
-    /// Their place in a large revision; `None` if they are the whole revision.
+    /// The place of these writes in a large revision; `None` if they are the whole revision.
     pub part: Option<Part>,
 }
 
@@ -133,8 +133,8 @@ impl<'a> Iterator for Writes<'a> {
     }
 }
 
-/// Returns the part header if the log entry holds part of a large revision. A part never shares its
-/// entry. O(1).
+/// Returns the revision and part header if the log entry holds a part of a large revision. O(1),
+/// because a part is always the only record in its entry.
 pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
     Reader::new(entry.strip_prefix(&[PART])?).part().ok()
 }
@@ -201,7 +201,7 @@ impl<'a> Reader<'a> {
                     return Err(self.malformed());
                 }
             }
-            // Later records may use formats that this release does not know.
+            // After a newer cluster version, records may use formats unknown to this release.
             Control::Version(version) if version.release > Release::own() => {
                 return Err(DecodeError::Newer { tag });
             }

@@ -68,9 +68,9 @@ macro_rules! fields {
     )+ };
 }
 
-/// Implements [`Tagged`] for an enum. Variants listed after `flat` wrap an enum with its own tags.
-/// Those after `never` are never encoded. A field of a foreign type, which cannot implement
-/// [`Field`], is written `name as module`, where the module has the functions `put` and `get`.
+/// Implements [`Tagged`] for an enum. Variants listed after `flat` wrap another enum and use its
+/// tags. Variants after `never` are never encoded. A field whose type cannot implement [`Field`] is
+/// written `name as module`, where the module has the functions `put` and `get`.
 #[macro_export]
 macro_rules! variants {
     ($name:ident {
@@ -281,7 +281,7 @@ impl Field for u64 {
     }
 }
 
-/// Byte strings and text are copied, because they outlive the input buffer.
+/// Implements `Field` for byte strings and text. Decoding copies them out of the input buffer.
 #[macro_export]
 macro_rules! strings {
     ($($name:ty: $from:expr;)+) => { $(
@@ -349,8 +349,8 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
-/// A deleted user or role is encoded as an empty message. An existing one is never empty, since it
-/// has a name.
+/// Implements `Field` for an optional user or role. `None`, a deletion, is encoded as an empty
+/// message. An existing user or role is never empty, since it has a name.
 #[macro_export]
 macro_rules! deletable {
     ($($name:ty),+) => { $(

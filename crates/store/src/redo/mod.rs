@@ -69,8 +69,8 @@ pub enum Record {
         /// Tombstones for its keys.
         writes: Vec<Write>,
     },
-    /// A leader logs this in every lane after a membership change, because committing it proves
-    /// that the lane has a quorum under the new membership (R14).
+    /// A record with no effect. A leader logs it in every lane after a membership change, because
+    /// committing it proves that the lane has a quorum under the new membership (R14).
     NoOp { epoch: u64 },
     /// Starts an epoch. Records of earlier epochs with a revision above `resume_revision` are void
     /// (lane 0, R6).
@@ -86,7 +86,6 @@ pub enum Record {
     Members(Configuration),
 }
 
-/// The cluster membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configuration {
     /// Incremented by each change.
@@ -98,9 +97,9 @@ pub struct Configuration {
     pub joining: Vec<u64>,
     /// The known directory IDs, by member ID. Each data directory has its own random ID.
     pub directory_ids: BTreeMap<u64, u64>,
-    /// The incarnation ID: the ID of the directory in which the first membership with directory IDs
-    /// was created. It distinguishes clusters created with the same flags. 0 if `directory_ids` is
-    /// not in use yet.
+    /// The incarnation ID, which distinguishes clusters created with the same flags. It is the
+    /// directory ID of the member that created the first membership with directory IDs, or 0 if
+    /// `directory_ids` is not in use yet.
     pub incarnation: u64,
 }
 
@@ -121,8 +120,9 @@ impl Configuration {
 
     /// Whether this membership supersedes `known`.
     ///
-    /// A new member starts with a membership that has no directory IDs. Such a membership never
-    /// supersedes one that has them, and is superseded by the same version with them.
+    /// The higher version wins, with one exception for a membership without directory IDs, such as
+    /// the one that a new member starts with. It never supersedes a membership that has directory
+    /// IDs, and is superseded by one even at the same version.
     pub fn replaces(&self, known: &Configuration) -> bool {
         match (self.incarnation != 0, known.incarnation != 0) {
             (false, true) => false,
@@ -135,7 +135,7 @@ impl Configuration {
 /// Alarm type for a member's full disk, which has no etcd equivalent.
 pub const FULL_DISK: i32 = i32::MIN;
 
-/// Alarm type raised, for member 0, while this cluster is a standby.
+/// Alarm type that is raised, with member ID 0, while this cluster is a standby.
 pub const FOLLOWS: i32 = i32::MIN + 1;
 
 /// Whether alarms of this type may be raised and cleared only by the cluster itself, not by clients
@@ -158,7 +158,7 @@ pub enum Control {
     Alarm {
         /// The member ID, as given by the caller.
         member: u64,
-        /// etcd's alarm type, or [`FULL_DISK`].
+        /// etcd's alarm type, [`FULL_DISK`] or `FOLLOWS`.
         alarm: i32,
         on: bool,
     },
@@ -201,7 +201,7 @@ impl Auth {
 
 crate::fields! { Auth { enabled, revision, users, roles } }
 
-// These are record tags. The stamp follows the tag.
+// The numbers are record tags. `encode` writes the stamp between the tag and the fields.
 crate::variants! { Control {
     3 Grant { lease, ttl_s },
     4 Remaining(leases),
@@ -232,7 +232,8 @@ const EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
 const MEMBERS_WITH_IDS: u8 = 13;
 const PART: u8 = 15;
-/// The tag of a grant, and of the simulated next release's grant, which has an extra dummy field.
+/// The two tags of a lease grant: the real one, and the one used by `Release::NEXT`, a made-up
+/// release for upgrade tests whose grant has an extra dummy field.
 const GRANTS: [u8; 2] = [3, 20];
 
 const PUT: u8 = 0;

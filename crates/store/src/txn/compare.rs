@@ -1,5 +1,5 @@
-//! Evaluates compares incrementally, so that their rows can come from one shard, from several in
-//! sequence, or in slices.
+//! Evaluates a transaction's compares row by row, so that the rows can come from one shard, from
+//! several shards in sequence, or in slices. A compare's result so far is its *verdict*.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -48,7 +48,7 @@ impl Verdicts {
         self.0.entry(compare.clone()).or_default()
     }
 
-    /// Chooses the branches. Compares after a transaction's first failing one need no verdict.
+    /// Chooses the branches. A transaction's compares after the first failing one are ignored.
     pub fn choose(&self, txn: &pb::TxnRequest) -> Plan {
         let verdict = |compare: &pb::Compare| self.0.get(compare).copied().unwrap_or_default();
         super::choose(txn, &|compare| verdict(compare).holds(compare))

@@ -34,19 +34,20 @@ const UNKNOWN_ROW_BYTES: usize = 256 << 10;
 /// Assumed size of a range's rows inside a transaction.
 const RANGE_BYTES: usize = 4 << 20;
 
-/// Writes up to this size reserve no memory. Only their number is limited.
+/// Writes up to this size reserve no memory; only the number of such requests is limited.
 const SHORT_BYTES: usize = 1 << 10;
 
-/// A larger write reserves this multiple of its size. It is in memory about four times: as
-/// received, as a record, in the log entry, and in peer messages. It also delays all later writes,
-/// so a connection may have only two or three very large ones in flight.
+/// A write above `SHORT_BYTES` reserves this multiple of its size. A factor of about four covers
+/// its copies in memory: as received, as a record, in the log entry, and in peer messages. The
+/// factor is higher because a large write also delays all later writes; this way a connection can
+/// have only two or three very large writes in flight.
 const WEIGHT: usize = 8;
 
-/// Cap on the weighted reservation.
+/// Cap on a write's size multiplied by `WEIGHT`.
 const WEIGHTED_BYTES_MAX: usize = 16 << 20;
 
-/// A request above the weighted cap reserves its own size, up to this. That is more than half of a
-/// core's budget, so such requests are written one at a time and still leave room for smaller ones.
+/// A request above `WEIGHTED_BYTES_MAX` reserves its own size, up to this cap. The cap is over half
+/// of a core's budget, so the largest requests run one at a time, but leave room for small ones.
 const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
 /// The memory to reserve for a write request of this size until its response is sent.
@@ -57,12 +58,10 @@ pub fn write_reservation(request_bytes: usize) -> usize {
     }
 }
 
-/// Estimated memory for a put's response.
 pub fn put_response(put: &pb::PutRequest) -> usize {
     if put.prev_kv { UNKNOWN_ROW_BYTES } else { 0 }
 }
 
-/// Estimated memory for a delete's response.
 pub fn delete_response(delete: &pb::DeleteRangeRequest) -> usize {
     match delete.prev_kv {
         true if delete.range_end.is_empty() => UNKNOWN_ROW_BYTES,
@@ -96,8 +95,8 @@ pub fn is_read_only(txn: &pb::TxnRequest) -> bool {
 /// Whether any member may serve a transaction from its local data. That requires at least one
 /// operation, and all operations must be serializable ranges.
 ///
-/// etcd also serves a transaction without operations locally. Clients use those to check that they
-/// still hold a lock, and can get a stale result.
+/// etcd also serves a transaction without operations locally, but cored does not: clients use such
+/// transactions to check that they still hold a lock, and a local result can be stale.
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
     ops.peek().is_some()

@@ -15,8 +15,8 @@ pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
     writes_of(&txn.success).is_none() || writes_of(&txn.failure).is_none()
 }
 
-/// The keys that a branch writes. Nesting allows hundreds of thousands of operations per request,
-/// too many to compare pairwise.
+/// The keys that a branch writes. They are kept in sets because a request with nested transactions
+/// can have hundreds of thousands of operations, too many to compare pairwise.
 #[derive(Default)]
 struct BranchWrites<'a> {
     puts: BTreeSet<&'a [u8]>,

@@ -1,4 +1,4 @@
-//! A transaction's footprint: everything it may touch, whichever branches run.
+//! A transaction's footprint: all keys and leases that it may touch, whichever branches run.
 
 use std::cell::LazyCell;
 
@@ -19,8 +19,8 @@ pub struct Footprint {
     pub ranges: Vec<KeyRange>,
     /// Ranges that are only read at an old revision.
     pub past: Vec<(KeyRange, Revision)>,
-    /// Indexes of the `ranges` that are deletions. Their keys are visited once, however many
-    /// deletions overlap.
+    /// Indexes of the `ranges` that are range deletions. `repeated_keys` skips them, because a
+    /// deleted key is visited only once, however many deletions overlap.
     deleted: Vec<usize>,
     /// Leases referenced by puts.
     pub leases: Vec<LeaseId>,
@@ -33,9 +33,9 @@ impl Footprint {
         footprint
     }
 
-    /// A lower bound on redundant reads: the keys that the ranges read within `owned`, minus the
-    /// number of keys in `owned`. Single keys and deletions are not counted. `owned` must be sorted
-    /// and disjoint.
+    /// A lower bound on how many keys the transaction reads more than once within `owned`: the sum
+    /// of the keys that each range reads there, minus the number of keys in `owned`. Single keys
+    /// and deletions are not counted. `owned` must be sorted and disjoint.
     ///
     /// O(log n) per range, but O(n) for a range at an old revision. Stops counting above
     /// [`Limits::txn_repeated_keys`].

@@ -1,7 +1,8 @@
 //! The rows that a multi-shard transaction has [read](super::reads) under latches.
 //!
 //! They implement [`State`], so the same evaluation code runs on them as on a single shard. Writes
-//! are buffered, to be logged and applied later.
+//! are buffered, to be logged and applied later. For a range that is deleted without `prev_kv`, no
+//! rows are gathered: its keys are only *listed*, as encoded tombstones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -33,11 +34,11 @@ pub struct GatheredState {
     pub latest: BTreeMap<Bytes, OwnedRow>,
     /// The live rows at old revisions, by revision.
     pub past: BTreeMap<Revision, BTreeMap<Bytes, OwnedRow>>,
-    /// For each range operation, in execution order: how many of its keys are only counted, because
-    /// they are neither among these rows nor written by an earlier operation.
+    /// For each range operation, in execution order: how many keys to add to its `count` because
+    /// they were neither gathered (due to a limit, say) nor written by an earlier operation.
     pub omitted: VecDeque<i64>,
-    /// Tombstones for the keys in `listed_ranges`, indexed by each chunk's first key. A chunk
-    /// belongs to one deletion, and no earlier operation writes a key within it.
+    /// Tombstones for the keys in `listed_ranges`, in chunks indexed by their first key. A chunk
+    /// belongs to one delete operation, and no earlier operation writes a key in the chunk's span.
     pub listed: BTreeMap<Vec<u8>, Chunk>,
     /// Ranges that are deleted without reading their rows.
     pub listed_ranges: KeySet,
@@ -45,7 +46,7 @@ pub struct GatheredState {
     pub compacted: Revision,
     /// The latest revision that a client can have seen.
     pub current: Revision,
-    /// The highest revision applied in these shards, which is the response's gate.
+    /// The highest revision applied in the shards that were read. It is the response's gate (R1).
     pub highest: Revision,
     /// The transaction's writes, in sub-revision order.
     pub writes: Chunks,
@@ -100,7 +101,7 @@ pub(super) fn version<'a>((key, row): (&'a Bytes, &'a OwnedRow)) -> VersionRef<'
         value: &row.value,
         create: row.create,
         modified: row.modified,
-        // Unused.
+        // Transactions do not use the sub-revision.
         sub: 0,
         version: row.version,
         lease: row.lease,
@@ -173,7 +174,8 @@ impl State for GatheredState {
             }
             let Some(key) = key else { break };
             self.latest.remove(&key);
-            // Skip a listed key whose row another operation has read: its chunk already deletes it.
+            // A listed key can also have a row, if another operation read it. Its chunk already
+            // deletes it, so it needs no second tombstone.
             if !self.listed_ranges.contains(&key) || self.put_keys.contains(&key) {
                 deleted += 1;
                 self.writes.push(&Write { key, change: Change::Delete }, &self.limits);

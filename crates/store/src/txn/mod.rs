@@ -36,9 +36,9 @@ use crate::types::{KeyRange, LeaseId, Revision};
 /// The API reads larger responses from the history instead.
 pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Limit on the values that a transaction preserves with `ignore_value`. They are not in the
-/// request, but are copied into its record. The largest one is exempt, so that any value that could
-/// be written can be preserved.
+/// Limit on the total size of the existing values that a transaction's `ignore_value` puts
+/// preserve. The request size does not bound them, yet they are copied into the redo record. The
+/// largest value is not counted, so that a single value of any size can be preserved.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 
 /// Memory overhead per response row, excluding key and value.
@@ -252,8 +252,8 @@ fn check_operations(
                     return Err(TxnError::KeptValuesTooLarge);
                 }
             }
-            // As in etcd, the duplicate check ignores a `range_end` of "\0". A put can therefore
-            // follow a delete of its key, which leaves no value or lease to preserve.
+            // As in etcd, the duplicate check ignores a delete whose `range_end` is "\0". A put can
+            // therefore follow a delete of its key, and then has no value or lease to preserve.
             let keeps = put.ignore_value || put.ignore_lease;
             if keeps && deleted.contains(&put.key) { Err(TxnError::KeyNotFound) } else { Ok(()) }
         }
@@ -482,7 +482,7 @@ pub fn is_filtered(request: &pb::RangeRequest) -> bool {
 /// sorts only the first keys, so its limit does not return the first rows in sort order.
 pub fn read_max(request: &pb::RangeRequest) -> usize {
     match usize::try_from(request.limit) {
-        // One extra row determines `more`.
+        // Read one row beyond the limit, to determine the response's `more` flag.
         Ok(limit @ 1..) if !is_sorted_or_filtered(request) => limit.saturating_add(1),
         _ => usize::MAX,
     }

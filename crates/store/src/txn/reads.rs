@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Each shard receives the rows collected so far, so it knows how many more a limit allows and
-//! copies only rows that can end up in the response. For a deleted range a shard only lists the
-//! keys, one chunk per visit, and is visited again until it is done (R12).
+//! copies only rows that can end up in the response. For a range deleted without `prev_kv`, a shard
+//! only *lists* the keys, one chunk per visit, and is visited again until it is done (R12).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,11 +37,11 @@ pub struct TxnReads {
     reads: Vec<OperationRead>,
     bytes: usize,
     pub footprint: Footprint,
-    /// Redundant reads in the shards visited so far.
+    /// Keys read more than once in the shards visited so far.
     repeated_keys: usize,
     /// Deleted ranges whose keys the current shard has yet to list.
     unlisted: VecDeque<KeyRange>,
-    /// The shards' revisions and leases. The rows are added at the end.
+    /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
 }
 
@@ -61,7 +61,7 @@ struct OperationRead {
     bytes: usize,
 }
 
-/// Limits the keys listed in one step to about one chunk.
+/// Limits how many keys of a deleted range are listed in one step, to about one chunk.
 pub struct Budget {
     keys_left: usize,
     bytes: usize,
@@ -114,19 +114,20 @@ impl TxnReads {
         let plan = self.verdicts.choose(&self.txn);
         let operations = plan.operations(&self.txn);
         let mut reads: Vec<_> = operations.into_iter().map(OperationRead::of).collect();
-        // A row without its value would sort as if the value were empty.
+        // If any operation sorts by value, gather all values. The operations share their rows, and
+        // a row without its value would sort as if the value were empty.
         if reads.iter().any(|read| read.request.sort_target() == SortTarget::Value) {
             reads.iter_mut().for_each(|read| read.request.keys_only = false);
         }
         (self.plan, self.reads) = (Some(plan), reads);
-        // The second pass counts them again.
+        // The second pass counts the repeated keys again.
         self.repeated_keys = 0;
         true
     }
 
-    /// Reads from the next shard. `owned` is its latched key ranges, sorted and disjoint. While
-    /// [`TxnReads::has_unlisted`] is true, this must be the same shard again, and `owned` is
-    /// ignored.
+    /// Reads from the next shard, whose latched key ranges are `owned`, sorted and disjoint. While
+    /// [`TxnReads::has_unlisted`] is true, the caller must pass the same shard again, and `owned`
+    /// is ignored.
     pub fn visit_shard(&mut self, store: &Store, owned: &[KeyRange]) {
         if self.has_unlisted() {
             return self.list(store);
@@ -266,7 +267,7 @@ impl OperationRead {
         if self.request.count_only {
             return;
         }
-        // Keys without values have a separate limit.
+        // A write that needs no value reads a single key, which is exempt from the byte limit.
         let is_counted = !self.writes || !self.request.keys_only;
         // With a limit, this shard's rows can displace earlier ones.
         let mut before = Vec::new();

@@ -15,7 +15,7 @@ use crate::types::{LeaseId, Revision};
 pub struct Selection<'r, 'a> {
     request: &'r pb::RangeRequest,
     rows: Vec<VersionRef<'a>>,
-    /// The limit plus one. The extra row determines `more`.
+    /// The request's limit plus one. The extra row determines the response's `more` flag.
     rows_max: usize,
     /// Whether a later row can displace an earlier one, because the limit applies after sorting.
     replaces: bool,
@@ -28,7 +28,7 @@ impl<'r, 'a> Selection<'r, 'a> {
     pub fn new(request: &'r pb::RangeRequest, bytes_max: usize) -> Selection<'r, 'a> {
         let limit = usize::try_from(request.limit).unwrap_or(0);
         let rows_max = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
-        // This many rows exceed `bytes_max` even if they are empty.
+        // Every row costs at least `ROW_BYTES`, so this many rows already exceed `bytes_max`.
         let rows_max = rows_max.min(bytes_max / ROW_BYTES + 2);
         let replaces = limit > 0 && is_sorted(request);
         Selection { request, rows: Vec::new(), rows_max, replaces, bytes: 0, bytes_max }
@@ -56,7 +56,7 @@ impl<'r, 'a> Selection<'r, 'a> {
         self.rows.truncate(self.rows_max);
     }
 
-    /// The rows to carry over to a later selection: those of the response, plus one.
+    /// The rows to pass on to the next shard's selection: those of the response, plus one more.
     pub fn into_rows(mut self) -> Vec<VersionRef<'a>> {
         if self.replaces {
             self.sort_and_truncate();
@@ -95,7 +95,7 @@ pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
         value: &kv.value,
         create: Revision(kv.create_revision),
         modified: Revision(kv.mod_revision),
-        // Unused.
+        // Sorting and filtering do not use the sub-revision.
         sub: 0,
         version: kv.version,
         lease: LeaseId(kv.lease),

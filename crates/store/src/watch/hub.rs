@@ -5,8 +5,9 @@
 //! up from the history later (R11).
 //!
 //! A watcher reads [history](Action::History) in bounded chunks until it is near the watermark,
-//! then [registers](Action::Register) with the shards and becomes live. If its client has too many
-//! unread bytes, it is [unregistered](Action::Unregister) and resumes from the history after its
+//! then [registers](Action::Register) with the shards and becomes *live*: the shards send it each
+//! new event. If its client has too many *unread* bytes (responses not yet received), the watcher
+//! *stalls*: it is [unregistered](Action::Unregister), and later resumes from the history after its
 //! last event. The engine executes the hub's [actions](Action).
 
 mod assembly;
@@ -40,8 +41,8 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Limit on a stream's inputs that are deferred because of backpressure. They arrive a few at a
-/// time.
+/// Limit on a stream's inputs that are deferred while its client has too many unread bytes. Further
+/// inputs are dropped.
 const DEFERRED_MAX: usize = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +141,7 @@ pub struct Hub {
     config: HubConfig,
     memory: ResponseMemory,
     term: u64,
-    /// The watermark of the last [`Hub::advance`]. All events up to it have been released.
+    /// The watermark of the last [`Hub::advance`]. No event up to it is left in `pending`.
     w: Revision,
     compacted: Revision,
     streams: BTreeMap<StreamId, Stream>,
@@ -148,7 +149,7 @@ pub struct Hub {
     /// Events above the watermark, for live and registering watchers. Bounded by the number of
     /// writes in flight.
     pending: BTreeMap<Position, MatchedEvent>,
-    /// Holds the watchers in phase `Queued`.
+    /// Each client's share of the response memory, and the queue of watchers in phase `Queued`.
     shares: Shares,
     /// Watcher numbers of the in-flight reads that may return a lot of data.
     reads: BTreeSet<u64>,
@@ -163,7 +164,7 @@ pub struct Hub {
     awaiting_watermark: Vec<(Revision, u64)>,
     progress_requests: BTreeSet<StreamId>,
     progress_check_due_ms: u64,
-    /// The lowest watermark at which one of them can be served.
+    /// The lowest watermark at which one of the `progress_requests` can be served.
     progress_at: Option<Revision>,
     /// When each stream's next progress notifications are due.
     progress_due: BTreeSet<(u64, StreamId)>,
@@ -202,8 +203,8 @@ impl Hub {
         self.term = term;
     }
 
-    /// Keeps the history from `pin` on readable for live watchers of the large revision that
-    /// follows it. The caller must also add that revision's placeholder.
+    /// Keeps the history from `pin` on readable, so that live watchers can read the large revision
+    /// `pin + 1` from it (R12). The caller must also pass its placeholder event to `Hub::matched`.
     pub fn pin(&mut self, pin: Pin) {
         self.pins.add(pin);
     }
@@ -411,7 +412,6 @@ impl Hub {
         self.send_control(id, w, &canceled, out);
     }
 
-    /// Removes a watcher from its stream and from the hub.
     fn drop_watcher(&mut self, index: usize, out: &mut Vec<Action>) {
         let Watcher { stream, id, range, .. } = self.watchers.at(index);
         let stream = self.streams.get_mut(stream).expect("a watcher's stream is open");
@@ -425,8 +425,8 @@ impl Hub {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
         self.pins.release(index);
-        // A registering watcher is unregistered later by `registered`, because some shards may not
-        // have added it yet.
+        // Unregister only a live watcher. One that is still registering may not have reached every
+        // shard yet, so `registered` unregisters it later.
         if matches!(watcher.phase, Phase::Live) {
             out.push(Action::Unregister { watcher: self.watcher_id(number) });
         }

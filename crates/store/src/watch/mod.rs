@@ -28,8 +28,8 @@ use crate::types::CoreId;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct StreamId(pub u64);
 
-/// Identifies one shard registration or one history read of a watcher. The watcher gets a new
-/// number for each, so that stale messages are ignored.
+/// Identifies a watcher for the duration of one registration with the shards, or of one history
+/// read. The watcher gets a new number for each, so that messages about an earlier one are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WatcherId {
     /// The core that serves the client's connection.

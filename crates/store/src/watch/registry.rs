@@ -229,7 +229,8 @@ mod tests {
     fn two_shards_match_a_linear_scan() {
         let mut random = Random::new(5);
         let mut next = |below| random.below(below);
-        // Keys 0..24 belong to either shard. The model tracks only whole ranges.
+        // Each key in 0..24 belongs to one of the two shards. The model has each watcher's whole
+        // range, regardless of how it is split between the shards.
         let mut shards = [Registry::default(), Registry::default()];
         let mut owner = [0_usize; 24];
         let mut model: BTreeMap<u64, (KeyRange, bool)> = BTreeMap::new();

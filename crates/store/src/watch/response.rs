@@ -209,9 +209,9 @@ impl LargeResponse {
         fits
     }
 
-    /// Growing a buffer copies it within one turn, which took half a second at 128 MiB. A large
-    /// message therefore reserves address space for the maximum size, if the system allows it. Only
-    /// pages that are written use memory.
+    /// Makes room for `more` bytes. Growing a buffer copies it within one turn, which took half a
+    /// second at 128 MiB. A large message therefore reserves address space for the maximum size, if
+    /// the system allows it. Only pages that are written use memory.
     fn reserve(&mut self, more: usize) {
         let (len, mut largest) = (self.last.len() + more, Vec::new());
         if len > self.last.capacity().max(COPIED_BYTES_MAX)

@@ -1,5 +1,5 @@
 //! Fair sharing of a core's watch response memory among its clients. A client is a connection with
-//! all its streams.
+//! all its streams, and its *unread* bytes are the responses that it has not received yet.
 //!
 //! **No client may have more unread bytes than remain free for the others.** A client that does not
 //! read therefore gets at most half of the memory, and only its own watchers wait. An eighth is
@@ -15,8 +15,8 @@ use std::rc::Rc;
 use super::response::ResponseMemory;
 use crate::types::KeyRange;
 
-/// A client may always use `1 / SMALL_PARTS` of the memory (16 KiB), so small events never wait for
-/// other clients.
+/// A client may always use `1 / SMALL_PARTS` of the memory (16 KiB by default), so small events
+/// never wait for other clients.
 const SMALL_PARTS: usize = 1 << 13;
 
 /// How many clients one call to [`Shares::next`] examines.
@@ -28,13 +28,14 @@ pub(super) struct ClientAccount {
     client: u64,
     bytes: Cell<usize>,
     all_bytes: Rc<Cell<usize>>,
-    /// Weighted by [`weight`].
+    /// The client's watchers, each counted by its [`weight`].
     watchers: Cell<usize>,
     all_watchers: Rc<Cell<usize>>,
     watchers_max: usize,
 }
 
-/// How many watchers one with this range counts as. Its keys are stored about five times.
+/// How much a watcher of `keys` counts toward the watcher limit. A watcher takes about 1 KiB plus
+/// five copies of its range, so each further KiB counts as one more watcher.
 fn weight(keys: &KeyRange) -> usize {
     1 + 5 * (keys.start.len() + keys.end.as_ref().map_or(0, Vec::len)) / 1024
 }
@@ -130,8 +131,9 @@ impl Shares {
         used == 0 || own + more <= small || used + own + more + reserved <= self.bytes_max
     }
 
-    /// A partially received response may still sit in its connection's buffers. It no longer counts
-    /// as unread here, and must not be charged to other clients.
+    /// The memory charged to clients: the smaller of the allocated and the unread bytes. A
+    /// partially received response can stay allocated in its connection's buffers although it no
+    /// longer counts as unread, and other clients must not be charged for it.
     fn used(&self) -> usize {
         self.memory.used().min(self.unread_bytes.get())
     }

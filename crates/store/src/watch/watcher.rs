@@ -39,8 +39,8 @@ pub(super) enum Phase {
     Reading { until: Revision },
     /// Registering with the shards. Their events are buffered until all of them have replied.
     Registering { held: Vec<Event>, held_bytes: usize },
-    /// The shards have too many events above the watermark to register it. Resumes when the
-    /// watermark reaches its next revision.
+    /// Registration failed because the shards have too many events above the watermark. Resumes
+    /// when the watermark reaches the watcher's next revision.
     Ahead,
     /// Registered: the shards send it every event.
     Live,
@@ -81,7 +81,8 @@ impl Watcher {
         !matches!(self.phase, Phase::Live | Phase::Canceled)
     }
 
-    /// Whether it cannot be synced to `w`, because it was canceled or starts after `w`.
+    /// Whether the watcher cannot be synced to the watermark `w`, because it was canceled or starts
+    /// after `w`.
     pub(super) fn is_beyond(&self, w: Revision) -> bool {
         matches!(self.phase, Phase::Canceled) || self.start > w
     }

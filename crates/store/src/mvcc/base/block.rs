@@ -1,5 +1,6 @@
 //! The block format of the base, and how a block is searched and verified. A block is a columnar
-//! rkyv archive of sorted keys with all their versions.
+//! rkyv archive of sorted keys with all their versions. A search compares *hints*, the four bytes
+//! of each key after the block's common prefix, and reads full keys only to break ties.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -22,7 +23,7 @@ const LEASED: u8 = 4;
 /// three i64 fields.
 pub(in crate::mvcc) const VERSION_COST: usize = 16 + 4 + 1 + 24;
 
-/// Hints per entry of `tops`. A group fills two cache lines.
+/// `tops` holds the last hint of each group of this many hints. A group fills two cache lines.
 const GROUP: usize = 32;
 
 /// K sorted keys and their V versions. A key's versions are contiguous, oldest first.
@@ -77,7 +78,6 @@ pub(in crate::mvcc) struct VersionPlace {
 const _: () = assert!(size_of::<ArchivedVersionPlace>() == 16, "must match the documented layout");
 const _: () = assert!(size_of::<ArchivedBlock>() == 62, "must match the documented layout");
 
-/// The last hint of each group.
 pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
     hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
 }
@@ -174,8 +174,8 @@ impl<'a> BlockView<'a> {
 
     /// Compares key `k` with `key`, reading it only if the hints are equal.
     ///
-    /// `is_ahead` promises that `key` is in the base at index `k` or later. Equal hints then prove
-    /// equality without a read, provided that the next key's hint differs.
+    /// With `is_ahead`, the caller promises that `key` is in the base at index `k` or later. If key
+    /// `k` has the hint of `key` and key `k + 1` does not, they are equal, so no read is needed.
     #[inline]
     pub(super) fn compare(&self, k: usize, key: &[u8], is_ahead: bool) -> Ordering {
         let skip = match self.compare_shared(key) {
@@ -216,8 +216,8 @@ impl<'a> BlockView<'a> {
             Err(_) => return Err(0),
         };
         let wanted = hint(key, skip);
-        // Count rather than binary search: the loads are independent, so cache lines are fetched in
-        // parallel.
+        // Count the lower hints rather than binary search: the loads are independent, so the CPU
+        // fetches their cache lines in parallel.
         let below = |hints: &[ArchivedU32]| {
             hints.iter().map(|h| u32::from(h.to_native() < wanted)).sum::<u32>() as usize
         };

@@ -120,7 +120,7 @@ impl<'a> Cursor<'a> {
             self.block += 1;
         }
         let view = self.base.view(self.block)?;
-        // Only the first block can have keys before the range, and only the last one keys after it.
+        // Only the first and the last block of the range can have keys outside it.
         let next = if self.started { 0 } else { view.lower_bound(&self.range.start) };
         let end = match &self.range.end {
             Some(end) if self.block + 1 == self.end => view.lower_bound(end),

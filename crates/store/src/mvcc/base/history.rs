@@ -12,19 +12,19 @@ use super::block::BlockView;
 use super::{Base, CorruptBlock};
 use crate::types::{KeyRange, Revision};
 
-/// If the ranges cover less than 1/N of a block's versions, sorting those is preferred to scanning
-/// the block's revision order.
+/// If the requested ranges cover less than `1 / PICKED_SHARE` of a block's versions, those versions
+/// are collected and sorted, instead of scanning the block's whole revision index.
 const PICKED_SHARE: usize = 8;
 
-/// How far [`ReadAhead`] prefetches. Each version counts as at least a page, so this is at most
-/// 2,048 versions.
+/// How many bytes [`ReadAhead`] prefetches. Each version counts as at least a page, so at most
+/// 2,048 versions are prefetched.
 const READ_AHEAD_BYTES: usize = 8 << 20;
 const PAGE_BYTES: usize = 4096;
 
 /// Iterates over versions in position order. After an error it skips the corrupt block.
 ///
-/// O(log blocks) per version, and for each block a search in its order, or a sort of the versions
-/// in the ranges.
+/// O(log blocks) per version. Opening a block also costs a search in its revision index, or a sort
+/// of its versions that are in the ranges.
 pub struct History<'a> {
     base: &'a Base,
     merge: HistoryMerge,

@@ -53,7 +53,6 @@ pub struct CorruptBlock {
     pub why: CorruptionKind,
 }
 
-/// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CorruptionKind {
     #[error("the file is missing")]
@@ -158,7 +157,8 @@ impl BlockStats {
         tally
     }
 
-    /// Adjusts for a key that continues in the next block, and is counted there.
+    /// The statistics for a block whose only key continues in the next block. The key is counted in
+    /// its last block, so the key counts here are zero.
     pub(in crate::mvcc) fn part(self) -> BlockStats {
         BlockStats { keys: 0, live: 0, leased: 0, ..self }
     }

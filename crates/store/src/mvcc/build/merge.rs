@@ -49,9 +49,9 @@ pub enum Error<E: std::error::Error + 'static> {
 ///
 /// The layers must have disjoint keys, and their versions must be newer than the base's.
 ///
-/// A base block is reused unread if it has no garbage and no layer has a key in its range, unless
-/// it follows an undersized block and is merged with that. If a multi-block key gets new versions,
-/// only its last block is rewritten.
+/// A base block is reused without being read if it has no garbage and no layer has a key in its
+/// range. The exception is a block that follows an undersized one: the two are merged. If a key
+/// that spans several blocks gets new versions, only its last block is rewritten.
 ///
 /// # Errors
 /// Sink errors, and [`Error::Corrupt`] if a block that must be rewritten is corrupt. The blocks
@@ -83,7 +83,8 @@ pub(in crate::mvcc) fn feed<S: Sink, L: SortedVersions + ?Sized>(
             let changes = merge.key().is_some_and(|key| until.is_none_or(|until| key < until));
             let has_garbage = blocks.iter().any(|row| row.garbage_from <= compacted);
             if changes || has_garbage || builder.is_small() {
-                // Always verify again: corrupt bytes must not get a fresh checksum.
+                // Verify the blocks even if they were verified before. Otherwise bytes that have
+                // since become corrupt would be copied and get a valid checksum.
                 let copied = if has_garbage { next } else { next + whole - 1 };
                 (copied..next + whole).try_for_each(|number| base.check_block(number))?;
                 let start = blocks[0].first_key.clone();
@@ -132,7 +133,7 @@ fn rewrite<'a, S: Sink, L: SortedVersions + ?Sized>(
             if has_garbage {
                 versions.extend(below.versions());
             } else {
-                // A key's full history can far exceed the available memory.
+                // Reuse the key's older blocks: its full history may not fit in memory.
                 let (older, latest) = below.parts();
                 for block in older {
                     builder.reuse(block.clone()).map_err(Error::Sink)?;

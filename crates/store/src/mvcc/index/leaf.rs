@@ -1,4 +1,5 @@
-//! A leaf of the key index: sorted keys with two flag bits each.
+//! A leaf of the key index: sorted keys, each with two flags that say whether the key is live in
+//! this layer and whether it is live in the layers below.
 
 use super::super::slots::{SlotId, Slots};
 use super::node_keys::{self, FANOUT, NodeKeys};
@@ -116,7 +117,7 @@ impl Leaf {
         removed
     }
 
-    /// The first entry at or after `end`. In a large range, most leaves need only one comparison.
+    /// The index of the first entry at or after `end`. One comparison if all entries are before it.
     pub(super) fn stop(&self, end: Option<&[u8]>, slots: &Slots) -> usize {
         let len = self.keys.len();
         match end {

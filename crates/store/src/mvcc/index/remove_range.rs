@@ -25,7 +25,7 @@ impl Index {
 }
 
 impl Node {
-    /// Returns the number of removed keys.
+    /// Returns the counts of the removed keys.
     fn remove_range(
         &mut self,
         (start, end): Bounds<'_>,

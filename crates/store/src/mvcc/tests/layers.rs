@@ -62,7 +62,8 @@ fn a_tombstone_is_kept_while_it_shadows_a_value() {
     delete(&mut store, 10, "d");
     collect_all(&mut store, 11);
     assert_eq!(scan(&store, &KeyRange::all(), None), "a=3 2/7/3");
-    // `a` and `b`'s tombstone remain. `d`'s tombstone was collected, since no lower layer has `d`.
+    // Besides the 4 frozen versions, the latest `a` and the tombstone of `b` remain. The tombstone
+    // of `d` was collected, since no lower layer has `d`.
     assert_eq!(store.versions() - 4, 2);
     assert_eq!(put(&mut store, 12, "b", "2"), (12, 1));
     collect_all(&mut store, 12);

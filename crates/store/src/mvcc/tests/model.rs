@@ -347,7 +347,6 @@ impl World {
     }
 }
 
-/// The complement of `range`.
 fn complement(range: &KeyRange) -> Vec<KeyRange> {
     if range.is_empty() {
         return vec![KeyRange::all()];

@@ -54,7 +54,7 @@ fn run(seed: u64, keys: usize, writes: usize) {
     let base = Images::default().build(Revision(BASE_AT), &[&*frozen], Revision::ZERO);
 
     let owners = owners(&mut random, keys);
-    // Halfway through, keys change writers as if their range had moved.
+    // The first half of the writes uses different owners, as if ranges had moved halfway through.
     let before = self::owners(&mut random, keys);
     let owner_in = |map: &[(KeyRange, usize)], key: &str| {
         map.iter().find(|(range, _)| range.contains(key.as_bytes())).expect("all keys").1

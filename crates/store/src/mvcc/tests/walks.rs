@@ -1,4 +1,5 @@
-//! Scans over a multi-block image and a layer that shadows some of its keys.
+//! Tests how a store reads a base of several blocks: which blocks it verifies, prefetches and
+//! evicts, and what a corrupt block hides.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -48,7 +49,6 @@ fn image(keys: &[(&str, &str)], block: usize) -> (Vec<BlockRef>, Vec<u8>) {
     (rows, memory.bytes)
 }
 
-/// A store whose base is this image.
 fn store_with_base(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<RecordingFile>) {
     let file =
         Arc::new(RecordingFile { bytes, prefetched: Mutex::default(), evicted: Mutex::default() });
@@ -90,7 +90,7 @@ fn a_corrupt_block_hides_only_its_own_keys() {
     bytes[rows[0].offset as usize] ^= 1;
 
     let (mut store, _) = store_with_base(rows, bytes);
-    // The record implies that the key was live, so the block is not read before the scan.
+    // Version 2 implies that the key was live, so this put does not read the corrupt block.
     let (create, lease) = (Revision(AT), LeaseId::NONE);
     store.apply_put((Revision(AT + 1), 0), b"k/0001/long-a", b"new", create, 2, lease);
     assert_eq!(store.fault(), None);
@@ -132,7 +132,8 @@ fn only_blocks_that_will_be_read_are_prefetched() {
     assert_eq!(walk(&store, Some(AT)), (100, after_first), "old versions are in the image");
 }
 
-/// Every write searches a block's index columns, whereas any given key and value is rarely read.
+/// Every write searches a block's index columns, so they should stay in memory. Any given key and
+/// value is rarely read, so those can be evicted.
 #[test]
 fn a_low_memory_build_evicts_copied_entries_but_not_index_columns() {
     struct LowMemorySink(MemorySink);

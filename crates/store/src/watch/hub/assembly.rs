@@ -18,8 +18,9 @@ pub(super) struct Assembly {
 }
 
 impl Hub {
-    /// Handles a read that stopped at sub-revision `next_sub` of the revision it started in:
-    /// buffers the events and reads on.
+    /// Handles a history read that ended in the middle of the revision it started in, before
+    /// sub-revision `next_sub`. Buffers the events and requests the rest. If another watcher's
+    /// revision is being assembled, this watcher waits and starts over later.
     pub(super) fn assemble(
         &mut self,
         watcher: WatcherId,

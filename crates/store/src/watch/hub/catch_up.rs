@@ -1,5 +1,6 @@
 //! Watcher catch-up. A watcher reads history in chunks, then registers with the shards and becomes
-//! live. If its client is too slow, it is unregistered and starts over.
+//! live. If its client is too slow, it is unregistered and starts over. Each step gives the watcher
+//! a new number (`renumber`), so that replies to an earlier step are ignored.
 
 use super::super::watcher::{Phase, Watcher};
 use super::super::{Event, WatcherId};
@@ -7,8 +8,8 @@ use super::{Action, Hub, pb, send};
 use crate::mvcc::Position;
 use crate::types::Revision;
 
-/// Limit on concurrent large reads. Together with the read size, it bounds the memory used for
-/// history.
+/// Limit on concurrent reads that may return many events. Together with `HubConfig::history_bytes`,
+/// it bounds the memory used for history.
 const READS_MAX: usize = 16;
 
 /// A registering watcher that buffers more than this falls back to reading history.
@@ -82,9 +83,9 @@ impl Hub {
         if let Some(index) = self.watchers.find(watcher.number) {
             let next = self.watchers.at(index).next;
             if next > self.w {
-                // The history has nothing for it yet, so it would retry the registration
-                // immediately. The watermark does not move during a turn, so that would loop
-                // forever.
+                // The watcher starts above the watermark, so a history read would return nothing
+                // and it would register again immediately. The watermark does not move during a
+                // turn, so this would loop forever. Wait for the watermark instead.
                 let number = self.watchers.renumber(index);
                 self.watchers.at(index).phase = Phase::Ahead;
                 self.awaiting_watermark.push((next, number));
@@ -280,14 +281,13 @@ impl Hub {
         let entry = self.watchers.at(index);
         entry.phase = Phase::Canceled;
         self.pins.release(index);
-        // Progress requests get no response while the stream has this watcher.
+        // A stream with a canceled watcher gets no response to a progress request.
         self.progress_requests.remove(&entry.stream);
         let compact_revision = self.compacted.0;
         let why = pb::WatchResponse { compact_revision, ..pb::WatchResponse::default() };
         self.send_canceled(index, why, out);
     }
 
-    /// Sends the response that cancels a watcher.
     pub(super) fn send_canceled(
         &mut self,
         index: usize,

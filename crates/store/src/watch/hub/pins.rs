@@ -1,7 +1,8 @@
-//! Pins the history for live watchers that must read a large revision from it (R12).
+//! Pins the history for live watchers that must read a large revision from it. Shards send no
+//! events for a large revision, only a *placeholder* (R12).
 //!
-//! Such a watcher has not been slow, so a compaction must not cancel it, and compacting right after
-//! a large deletion is common. The history stays pinned until the watcher is live again.
+//! Such a watcher has not fallen behind, so a compaction, which often follows a large deletion,
+//! must not cancel it. The history therefore stays pinned until the watcher is live again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ const CHECK_INTERVAL_MS: u64 = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct HistoryPins {
-    /// The revision before each large revision whose placeholder is pending.
+    /// For each large revision still waiting for the watermark, a pin on the revision before it.
     pending: Vec<Pin>,
     /// Each watcher's pin and its expiry time, by watcher index.
     watchers: BTreeMap<usize, (Pin, u64)>,

@@ -16,8 +16,8 @@ use crate::types::Revision;
 /// revision may exceed that.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// Average rate limit on the watchers checked for progress requests. A client can have any number
-/// of watchers, and a single one can delay the response indefinitely.
+/// Average number of watchers checked per millisecond for progress requests. A stream can have any
+/// number of watchers, and all are checked repeatedly until every one is synced.
 const CHECKS_PER_MS: usize = 2048;
 
 /// The previous watcher's responses, kept for reuse. Many clients watch the same keys with the same
@@ -86,7 +86,7 @@ impl Hub {
     pub fn drop_above(&mut self, w: Revision) {
         self.pending.split_off(&(w.next(), 0));
         self.pins.retain(|revision| revision <= w);
-        // The shards have dropped theirs too, so these watchers can now register.
+        // The shards have dropped their void events too, so `Ahead` watchers can now register.
         self.awaiting_watermark.iter_mut().for_each(|(next, _)| *next = w);
     }
 
@@ -118,8 +118,8 @@ impl Hub {
             events.push(event);
         }
         self.send_batches(&events, &touched, out);
-        // These watchers were removed after the shard sent the event, or a shard still has them
-        // because their range was moving when they were unregistered.
+        // Unregister the watchers that the hub no longer knows. Either they were removed after the
+        // shard sent the event, or a shard missed their removal because their range was moving.
         unknown.sort_unstable();
         unknown.dedup();
         let ids = unknown.into_iter().map(|number| self.watcher_id(number));

@@ -30,7 +30,6 @@ pub(super) fn version<'a>(key: &'a str, revision: i64, value: &'a str) -> Versio
     }
 }
 
-/// A hub and the actions that it has emitted.
 struct Harness {
     hub: Hub,
     now: Now,

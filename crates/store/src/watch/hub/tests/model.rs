@@ -1,8 +1,8 @@
 //! Randomized test of one hub with three shards and several clients, some of which read slowly or
 //! not at all. The model is a list of all changes.
 //!
-//! A shard applies its part of a revision after a random delay, and its messages reach the hub
-//! after another. The watermark trails what all shards have applied, and keys move between shards.
+//! Shards apply their part of a revision after a random delay, and their messages to the hub are
+//! delayed too. The watermark trails what all shards have applied, and keys move between shards.
 //! Each watcher must always have received a prefix of its events: in order, exactly once, in whole
 //! revisions and with the right `prev_kv`. At the end it must have all of them.
 
@@ -211,7 +211,7 @@ impl World {
             let matched = MatchedEvent { event: event(&self.all, at, prev_kv), watchers };
             self.to_hub[shard].push_back(ToHub::Events(matched));
         }
-        // A key that moved here may have brought newer changes.
+        // Keep `applied` sorted: a key that moved to this shard may have brought newer changes.
         let applied = &mut self.shards[shard].applied;
         let place = applied.partition_point(|other| *other < at);
         applied.insert(place, at);
@@ -323,7 +323,7 @@ impl World {
 
     /// One turn of the hub's core.
     fn turn(&mut self, now_ms: u64) {
-        // Loaded before the queues are drained (R11). More writes can happen in between.
+        // Load the watermark before draining the queues (R11). Writes can happen in between.
         let w = self.w;
         if self.random.one_in(2) {
             self.write();
@@ -342,7 +342,6 @@ impl World {
         self.execute(&mut out, w);
     }
 
-    /// Delivers the shards' messages to the hub.
     fn deliver(&mut self, out: &mut Vec<Action>) {
         for shard in 0..SHARDS {
             while let Some(message) = self.to_hub[shard].pop_front() {
