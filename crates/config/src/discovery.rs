@@ -65,7 +65,7 @@ pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
     if endpoints.is_empty() {
         return Ok(None);
     }
-    // Only `--initial-cluster` determines which member copies the source.
+    // Reject discovery: `--initial-cluster` must determine which member copies the source.
     if !text("discovery-srv").is_empty() || !text("discovery-endpoints").is_empty() {
         return Err(Error::SeveralDiscoveries);
     }

@@ -1,6 +1,7 @@
-//! Reads `--config-file`, in YAML or JSON, as etcd does. Keys are case-insensitive flag names,
-//! except in nested sections, which use other names. `ignored` decides whether the member may start
-//! despite unrecognized keys.
+//! Reads `--config-file`, in YAML or JSON, as etcd does. Top-level keys are case-insensitive flag
+//! names. Keys in *sections* (nested maps such as `client-transport-security`) are translated to
+//! flag names. Unrecognized keys are collected for the `ignored` module, which decides whether the
+//! member may start despite them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +12,7 @@ use super::table::{self, Flag, Form};
 use super::value;
 use super::yaml::{self, Map, Node, Stream, Value};
 
-/// Terminates each list item, because items may contain commas.
+/// Terminates each item of a list stored as one string, since items may contain commas.
 pub(super) const ITEM_END: char = '\0';
 
 /// The file's nested sections. Any other map is a type error.
@@ -23,7 +24,7 @@ const SECTIONS: &[&str] = &[
     "discovery-config.client",
     "discovery-config.client.secure",
     "discovery-config.client.auth",
-    // Go field names: the only way to give etcd a revocation list in a file.
+    // Names of Go struct fields. In a file, etcd accepts a revocation list only through these.
     "clienttlsinfo",
     "peertlsinfo",
 ];
@@ -88,7 +89,8 @@ pub(super) struct Setting {
     priority: Priority,
 }
 
-/// Ranks two keys for the same flag, so that a key etcd ignores never overrides one it reads.
+/// Decides which key wins if several set the same flag; later variants win. The order ensures that
+/// a key that etcd ignores never overrides a key that it reads.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Priority {
     OldName,
@@ -162,10 +164,12 @@ impl Content {
         }
     }
 
-    /// Records every scalar in `node` as ignored. With `templates`, skips nodes referenced by
-    /// aliases, because `x-tls: &tls {…}` takes effect elsewhere. A map that names a side, such as
-    /// the misspelled `peer-transport-securty: &tls {…}`, is still recorded: it was meant to apply
-    /// too.
+    /// Records every scalar in `node` as ignored.
+    ///
+    /// If `templates` is given, nodes that a YAML alias refers to are skipped: `x-tls: &tls {…}` is
+    /// only a template, and takes effect where it is used. The exception is a map with `client` or
+    /// `peer` in its name, such as the misspelled `peer-transport-securty: &tls {…}`, which was
+    /// meant to take effect itself.
     fn ignore(&mut self, name: &str, node: &Node, cause: Cause, templates: Option<&Stream>) {
         let names_side = ["client", "peer"].iter().any(|side| name.to_lowercase().contains(side));
         let is_section = names_side && matches!(node.value, Value::Map(_));
@@ -202,7 +206,7 @@ fn find(section: &str, key: &str) -> Option<(&'static Flag, Priority)> {
     const CLIENT: &str = "client-transport-security";
     const PEER: &str = "peer-transport-security";
     let name = match (section, key) {
-        // etcd also reads this Go field. Its value is a map, which we reject.
+        // etcd also reads this Go field name, as a map. Match it so that the map is rejected.
         ("", "hostwhitelist") => "host-whitelist".to_owned(),
         ("", _) => {
             let flag = table::find(key)?;

@@ -36,8 +36,8 @@ pub fn quoted(bytes: &[u8]) -> String {
     out
 }
 
-/// Relies on `escape_debug`, which escapes unprintable characters. The leading `a` stops it from
-/// escaping combining marks.
+/// Whether `quoted` prints `c` unescaped. Relies on `escape_debug`, which escapes unprintable
+/// characters. It also escapes a combining mark at the start of a string, hence the leading `a`.
 fn is_printable(c: char) -> bool {
     matches!(c, '\'') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
 }
@@ -95,7 +95,7 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Pushes the byte of a digitless escape, and returns the number of digits consumed.
+/// Pushes the byte for an escape such as `\n`. Returns 0, the number of digits consumed.
 fn push(value: &mut Vec<u8>, byte: u8) -> usize {
     value.push(byte);
     0

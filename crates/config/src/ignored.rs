@@ -57,7 +57,8 @@ impl Cause {
 /// exempt, because images and scripts define their own under `ETCD_`.
 const SECURITY_WORDS: &[&str] = &["secur", "tls", "ssl", "cert", "auth", "trust", "allowed"];
 
-/// Security-related names that restrict nothing. An `https` URL without a certificate fails anyway.
+/// Security-related names that are safe to ignore, because these settings do not restrict access.
+/// If a certificate or key setting is ignored, an `https` URL fails to start anyway.
 const UNRESTRICTING: &[&str] = &["certfile", "keyfile", "autotls", "sanverification"];
 
 /// Adds a warning for each ignored setting. Fails with [`Error::Ignored`] on the first one whose
@@ -82,7 +83,7 @@ pub(super) fn check(
 }
 
 impl IgnoredSetting {
-    /// Whether this setting requests a protection that `config` lacks, or an unknown one.
+    /// Whether this setting requests a protection that `config` lacks or that cored does not know.
     fn is_needed_by(&self, config: &Config) -> bool {
         let key = self.name.rsplit('.').next().unwrap_or_default();
         let (path, name) = (letters(&self.name), letters(key));
@@ -105,7 +106,7 @@ impl IgnoredSetting {
         ];
         let clients = client_urls.iter().any(|urls| has_tls(urls)).then_some(&config.client_tls);
         let peers = has_tls(&config.listen_peer_urls).then_some(&config.peer_tls);
-        // The TLS settings that the name refers to, if a listener uses them.
+        // The client and peer TLS settings, each only if the name refers to it and it is in use.
         let sides = match (path.contains("peer"), path.contains("client")) {
             (true, _) => [None, peers],
             (false, false) if is_unknown_key || key != self.name => [clients, peers],
@@ -146,8 +147,8 @@ fn letters(name: &str) -> String {
     name.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect()
 }
 
-/// Whether `name` contains `known`, allowing one typo if `known` has 8 or more letters and two
-/// from 12. Computes the edit distance to the best-matching substring (Sellers, 1980).
+/// Whether `name` contains `known`, allowing one typo if `known` has at least 8 letters, and two if
+/// it has at least 12. Computes the edit distance to the best-matching substring (Sellers, 1980).
 fn resembles(name: &str, known: &str) -> bool {
     let typos_max = (known.len().saturating_sub(4) / 4).min(2);
     // `edits[i]` is the distance between the prefix of `known` seen so far and the best match

@@ -120,7 +120,7 @@ pub struct Config {
     pub log: LogConfig,
     /// At most the number of CPUs available to this process.
     pub cores: u16,
-    /// `None` leaves the lane count to the data directory.
+    /// `None` if `--lanes` is 0, which selects the data directory's count or the default.
     pub lanes: Option<u16>,
     pub checkpoint_wal_bytes: u64,
     /// `--checkpoint-wal-bytes` was not set, so the WAL limit scales with the store's size.
@@ -183,7 +183,7 @@ pub enum Error {
     NotAFlag(String),
     #[error("invalid value {value:?} for {variable}: {reason}")]
     Variable { variable: String, value: String, reason: String },
-    /// Otherwise the member would advertise the default URL, which it may not serve.
+    /// The member would otherwise advertise the default URL, on which it may not be listening.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseUnset,
     #[error("expected IP in URL for binding ({0})")]
@@ -205,13 +205,13 @@ pub enum Error {
     PeerCertificate(String),
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// Ordinary network delays would trigger elections.
+    /// With so short a timeout, ordinary network delays would trigger elections.
     #[error(
         "--election-timeout[{election_ms}ms] should be at least as 5 times as \
          --heartbeat-interval[{heartbeat_ms}ms]"
     )]
     ElectionTooShort { election_ms: u128, heartbeat_ms: u128 },
-    /// Detecting a failed leader would take too long.
+    /// With so long a timeout, detecting a failed leader would take too long.
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
     ElectionTooLong(u128),
     #[error("--{0} must be >0 (set to 0ms)")]

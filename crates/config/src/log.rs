@@ -8,7 +8,7 @@ use super::Error;
 use super::read::Values;
 use super::validate::flag;
 
-/// The meaning of `maxsize` 0.
+/// The size used when `maxsize` is 0 or absent.
 const ROTATION_SIZE_MIB: u64 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,7 +13,7 @@ use super::ignored::{self, Cause, IgnoredSetting};
 use super::table::{self, FLAGS, Flag, Form, Support};
 use super::{Config, Error, Level, file, validate, value, version_text};
 
-/// Variables that are not flags. etcd's container images set the first; `dns` reads the second.
+/// Variables that are not flags. etcd's images set the first; the DNS resolver reads the second.
 const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER"];
 
 /// etcd 0.4 flags that etcd still accepts and ignores. `--config` is left out, because anyone who
@@ -147,8 +147,8 @@ fn note_without_effect(values: &Values, notices: &mut Vec<Notice>) {
             continue;
         }
         notices.push(Notice {
-            // Most of these tune something cored lacks, but a user who enables tracing expects
-            // traces.
+            // Most of these flags tune something that cored lacks, which is harmless. The tracing
+            // flags get a warning, because their user expects traces.
             level: if flag.help == table::NO_TRACES { Level::Warn } else { Level::Info },
             text: "flag has no effect in cored",
             key: "flag",
@@ -327,8 +327,9 @@ fn usage(line: &str) -> EarlyExit {
     EarlyExit::Usage(format!("{line}\n{USAGE}"))
 }
 
-/// Reads the environment variables and returns those that have no effect. `CORED_…` is read first
-/// and so overrides `ETCD_…`; both override the old names, which etcd ignores.
+/// Reads the environment variables into `values`, and returns those that have no effect. The first
+/// variable for a flag wins. `CORED_…` is read first, then `ETCD_…`, and last the old
+/// `ETCD_EXPERIMENTAL_…` names, which etcd ignores.
 fn variables(
     environment: BTreeMap<String, String>,
     values: &mut Values,

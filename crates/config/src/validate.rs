@@ -15,7 +15,7 @@ use super::tls::{self, Tls};
 use super::url::{self, Url};
 use super::{AuthToken, Config, Error, Io, JwtOptions, Level, Retention, go, log, table, value};
 
-/// The meaning of `--quota-backend-bytes 0`.
+/// The quota used when `--quota-backend-bytes` is 0.
 const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
 
 /// etcd logs a warning above this.
@@ -30,16 +30,16 @@ const YEARS_MAX: u64 = 7900;
 /// Minimum `--checkpoint-wal-bytes`. Any lower, and every write would trigger a checkpoint.
 const CHECKPOINT_WAL_BYTES_MIN: u64 = 32 << 10;
 
-/// Maximum `--lanes`: the carried state of all lanes must fit in a segment header.
+/// Maximum `--lanes`. A WAL segment's header holds the state of every lane, and is limited in size.
 const LANES_MAX: u64 = 256;
 
 /// etcd's minimum interval between progress notifications.
 const PROGRESS_MIN: Duration = Duration::from_millis(100);
 
-/// The meaning of `--watch-progress-notify-interval 0`.
+/// The interval used when `--watch-progress-notify-interval` is 0.
 const PROGRESS: Duration = Duration::from_secs(600);
 
-/// The meaning of `--warning-unary-request-duration 0`.
+/// The threshold used when `--warning-unary-request-duration` is 0.
 const SLOW_REQUEST: Duration = Duration::from_millis(300);
 
 const AUTH_TOKEN_TTL: Duration = Duration::from_secs(300);
@@ -433,7 +433,7 @@ fn parse_allowlist(list: &str) -> Vec<String> {
     if items().any(|item| item == "*") { Vec::new() } else { items().map(str::to_owned).collect() }
 }
 
-/// For the flags where etcd takes an empty value as the default.
+/// Returns the flag's value, or its default if the value is empty, as etcd does for some flags.
 fn text_or_default<'a>(values: &'a Values, flag: &str) -> &'a str {
     let default = || table::find(flag).expect("it is in the table").default;
     Some(values.text(flag)).filter(|text| !text.is_empty()).unwrap_or_else(default)

@@ -65,8 +65,8 @@ pub(super) enum Value {
 pub(super) struct Map {
     /// Sorted by key, which is the order in which etcd applies them.
     pub entries: BTreeMap<String, Node>,
-    /// Entries written in this map and overridden by a later line. Excludes overridden merged
-    /// entries.
+    /// Entries that were written in this map and then overridden by a later line. Entries that came
+    /// from a `<<` merge are not listed when overridden.
     pub replaced: Vec<(String, Node)>,
 }
 
@@ -138,7 +138,7 @@ impl Loader<'_> {
 
     fn map(&mut self, depth: usize) -> Result<Map, String> {
         let mut map = Map::default();
-        // The keys whose current value was written in this map.
+        // The keys whose current value was written in this map, not merged in with `<<`.
         let mut own = BTreeSet::new();
         loop {
             let event = self.next()?;
@@ -228,7 +228,7 @@ fn key_text(key: Value) -> Result<String, String> {
     }
 }
 
-/// Errors omit the text, which may be a password.
+/// Converts a scalar to a value. Errors omit its text, which may be a password.
 fn scalar(text: String, style: ScalarStyle, tag: Option<String>) -> Result<Value, String> {
     let Some(tag) = tag else {
         return Ok(if style == ScalarStyle::Plain { plain(&text) } else { Value::Text(text) });

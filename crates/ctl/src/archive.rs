@@ -51,13 +51,14 @@ const IDLE_RECORD_INTERVAL: Duration = Duration::from_secs(10);
 /// A change file is rotated at this age or size.
 const FILE_AGE_MAX: Duration = Duration::from_secs(60);
 const FILE_BYTES: u64 = 64 << 20;
-/// A new snapshot is taken once the changes since the last one exceed both its size and this. A
-/// restore therefore never sorts many more changes than there are keys.
+/// A new snapshot is taken once the changes since the last snapshot are larger than both that
+/// snapshot and this limit. A restore, which sorts the changes, therefore never handles many more
+/// changes than there are keys.
 const CHANGES_BYTES: u64 = 1 << 30;
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum lease TTL lookups per tick. A restore gives other leases the default TTL in
-/// [`restore_point`].
+/// Maximum lease TTL lookups per tick. On restore, a lease whose TTL was not recorded gets the
+/// fallback TTL in [`restore_point`].
 const LEASE_LOOKUPS_MAX: usize = 1000;
 /// Maximum size of the set that prevents repeated lease lookups.
 const LEASES_KNOWN_MAX: usize = 100_000;
@@ -284,7 +285,8 @@ impl Archiver {
             chain.writer.bytes >= FILE_BYTES || chain.file_created.elapsed() >= FILE_AGE_MAX;
         if has_changes && is_full {
             let next = chain.writer.extent.last + 1;
-            // After a crash between these two steps, the next run creates the next file.
+            // If the process crashes after `end` and before `begin`, the next run creates the new
+            // file.
             self.directory.end(&mut chain.writer)?;
             chain.writer = self.directory.begin(chain.cluster, next, now_ms())?;
             chain.file_created = Instant::now();

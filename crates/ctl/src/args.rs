@@ -12,7 +12,7 @@ pub fn failure(error: &clap::Error) -> Failure {
         _ => String::new(),
     };
     let (argument, value) = (text(ContextKind::InvalidArg), text(ContextKind::InvalidValue));
-    // clap includes the flag's value.
+    // clap's text includes the flag's value. Keep only the name.
     let flag = argument.split([' ', '=', '[']).next().unwrap_or_default();
     let shown = match error.kind() {
         ErrorKind::UnknownArgument if flag.starts_with("--") => format!("unknown flag: {flag}"),

@@ -206,7 +206,7 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Outcome
 /// A member is healthy if it can serve a linearizable read and no alarm is active.
 async fn check(client: &Client) -> Result<(), String> {
     match client.call(&RangeRequest { key: "health".into(), ..<_>::default() }).await {
-        // This response also required a quorum.
+        // Being denied permission also required a quorum, so the member counts as healthy.
         Err(Error::Status { message, .. }) if message == "etcdserver: permission denied" => {}
         response => drop(response.map_err(|error| error.to_string())?),
     }

@@ -210,8 +210,8 @@ impl HistoryReader {
     }
 }
 
-/// Returns the next response. The server does not signal the end of the history, so this polls with
-/// progress requests.
+/// Returns the watch's next response. The server does not signal when a watch has caught up, so
+/// this sends progress requests while it waits.
 async fn first(feed: &mut Feed) -> Result<WatchResponse, Error> {
     loop {
         let next = async { feed.next().await.map(Some) };

@@ -20,7 +20,7 @@ use crate::flags::Context;
 use crate::go;
 use crate::print::{Format, Outcome, Printer};
 
-/// An open bound: the first key as a range start, or past the last key as a range end.
+/// An unbounded range limit: the first key as `key`, or no upper bound as `range_end`.
 pub const OPEN: &[u8] = b"\0";
 
 /// Gets a key or a range of keys.

@@ -195,8 +195,9 @@ fn time_to_live(out: &Printer, response: &LeaseTimeToLiveResponse, keys: bool) -
     }
 }
 
-/// Prints a response with an ID and TTL. etcd's client has its own lease structs, which flatten the
-/// header's fields in JSON and encode as just the header in protobuf.
+/// Prints a lease response with an ID and TTL. etcdctl prints its client library's structs instead
+/// of the API messages, so in JSON the header's fields are at the top level, and in protobuf only
+/// the header appears.
 fn show(
     out: &Printer,
     header: Option<ResponseHeader>,

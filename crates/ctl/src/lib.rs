@@ -211,7 +211,7 @@ async fn run(name: Name) -> Outcome {
 /// Parses the command line. Returns `None` after printing help or the version.
 fn parse(name: Name) -> Result<Option<CommandLine>, Failure> {
     let mut command = CommandLine::command().name(name.text()).bin_name(name.text());
-    // Only when needed, because it adds the values to the help output.
+    // Accept `--flag=false` only if an argument has a `=`, because it clutters the help output.
     if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
         command = flags::with_values(command);
     }

@@ -60,7 +60,7 @@ impl Lock {
             let mut child = Command::new(program);
             child.args(words).env("ETCD_LOCK_KEY", OsString::from_vec(lock.key.into()));
             child.env("ETCD_LOCK_REV", lock.header.unwrap_or_default().revision.to_string());
-            // Leave signals to the child command. It keeps running even if the lock is lost.
+            // Ignore signals and let the child handle them. It keeps running if the lock is lost.
             let _signals = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
             or(run(child), async {
                 session.keep().await;
@@ -69,7 +69,7 @@ impl Lock {
             .await
         };
         let held = held.await;
-        // This also deletes the lock's key.
+        // Revoking the lease also deletes the lock's key.
         let released = session.end().await;
         held.and(released.map_err(Failure::from))
     }

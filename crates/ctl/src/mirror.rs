@@ -104,7 +104,7 @@ impl MakeMirror {
             endpoints,
             credentials: credentials(self.dest_user.take(), self.dest_password.take(), prompt)?,
             token: None,
-            // The source accepted these values, so leave any size limit to the destination.
+            // No client-side limit, because the source has already accepted these values.
             send_bytes_max: cored_store::sizes::MESSAGE_BYTES_MAX,
             ..source.settings().clone()
         });

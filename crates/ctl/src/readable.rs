@@ -14,7 +14,7 @@ use crate::watch::is_delete;
 
 /// Unchanged lines of context around a change.
 const CONTEXT_LINES: usize = 2;
-/// Limits the search for a short diff, which can take quadratic time. After it, the remaining lines
+/// Time limit for finding a minimal diff, which can take quadratic time. Lines not compared by then
 /// are shown as replaced.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 

@@ -167,7 +167,7 @@ impl MemberReport {
         }
         if let Ok(variables) = client.json("/debug/vars").await {
             let words = variables["cmdline"].as_array().into_iter().flatten();
-            // etcd exposes its passwords here.
+            // etcd's command line includes any passwords, so redact them.
             found.command_line =
                 without_secrets(words.filter_map(Value::as_str).map(str::to_owned));
             found.pages.push(("flags.txt", format!("{}\n", found.command_line.join("\n"))));

@@ -19,8 +19,8 @@ use super::failure::Failure;
 use super::file::{BackupFile, Kind};
 use super::{etcd, native};
 
-/// Higher revisions are rejected. No real store reaches them, and one that started there could
-/// overflow.
+/// A restore to this revision or higher is rejected. No real store reaches it, and the revision of
+/// a store that started there could overflow.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
 #[derive(Clone, Debug, Default)]
@@ -53,7 +53,7 @@ pub fn restore(
         let text = "snapshot missing hash but --skip-hash-check=false";
         return Err(Failure::Rejected(text.into()));
     }
-    // Different restore points of one archive must yield different clusters.
+    // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
     let beginning = |backup: &Backup| {
         let (at, compacted) = (backup.revision, backup.control.compacted);
@@ -94,8 +94,9 @@ fn ensure_unoccupied(config: &Config, options: &Options) -> Result<(), Failure> 
     }
 }
 
-/// Applies the later changes and the options to the backup's state. Keyless leases that were
-/// revoked after the backup are restored, and expire again.
+/// Applies the later changes and the options to the backup's revision, leases and users. The
+/// archive does not record lease revocations, so a lease revoked after the backup is restored
+/// without keys, and then expires.
 fn changed(
     mut backup: Backup,
     later: &LaterChanges<'_>,

@@ -395,7 +395,7 @@ fn too_few_to_revoke() -> Failure {
     Failure::bad_args(text)
 }
 
-/// Returns a permission's range. An end of a single zero byte is unbounded.
+/// Returns a permission's `key` and `range_end`. `OPEN` as the end means no upper bound.
 fn range(words: &[String], keys: &Keys) -> Result<(Bytes, Bytes), Failure> {
     let key: Bytes = words[0].clone().into();
     if keys.prefix && keys.from_key {

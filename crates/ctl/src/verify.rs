@@ -10,8 +10,8 @@ use super::print::Format;
 use super::status::status;
 
 /// Verifies a backup or a stopped member's data directory, and returns a summary or the first
-/// error. `wal_dir` overrides the WAL location. Little of an etcd backup can be verified without
-/// its checksum.
+/// error. `wal_dir` overrides the WAL location. If an etcd backup has no checksum, little of it can
+/// be verified.
 pub fn verify(path: &Path, wal_dir: Option<&Path>) -> Result<String, Failure> {
     if path.is_dir() {
         return Ok(data_directory(path, wal_dir)?.to_string());

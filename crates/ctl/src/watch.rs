@@ -306,7 +306,7 @@ async fn execute(command: &[OsString], revision: i64, event: &Event) -> Outcome 
     })
 }
 
-/// A range's changes, in order and without gaps.
+/// A watch that delivers a key range's changes in order and without gaps, reconnecting as needed.
 pub struct Feed {
     client: Rc<Client>,
     /// The request that reopens the watch after the changes received so far.

@@ -151,7 +151,7 @@ pub struct HotKeys {
     /// The observation time in seconds. It decays like the counts, so dividing by it gives a rate.
     seconds: f64,
     faded: Option<Instant>,
-    /// The weight of the latest request.
+    /// The weight of the latest request: how many requests each sample currently represents.
     weight: f64,
 }
 
@@ -162,11 +162,12 @@ impl HotKeys {
         self.weight = weight;
         self.all.add(access, weight);
         let start = &key[..key.len().min(KEY_BYTES_MAX)];
-        // Skip a leading slash: either all keys have it or none.
+        // Skip a leading slash: the prefix `/` would usually just match every key.
         let slashes = start.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
         let mut is_rest_of_prefix = false;
         for (at, _) in slashes.take(PREFIXES_MAX) {
-            // The prefix's range end is the prefix with its final `/` replaced by the next byte.
+            // Stop at the first prefix that does not contain the whole range. A prefix's range ends
+            // at the prefix with its final `/` replaced by `AFTER_SLASH`.
             let beyond = range_end.strip_prefix(&start[..at]);
             if !range_end.is_empty() && beyond.is_none_or(|beyond| beyond > AFTER_SLASH) {
                 break;
@@ -177,7 +178,8 @@ impl HotKeys {
         match range_end {
             [] if key.len() > KEY_BYTES_MAX => self.ranges.add(Span::Prefix(start), access, weight),
             [] => self.keys.add(Span::Key(key), access, weight),
-            // Clients read a large prefix in pages that all share its range end.
+            // The range runs to the end of a prefix, which was counted above. Clients read a large
+            // prefix in such pages, so do not give each page its own entry.
             _ if is_rest_of_prefix => {}
             end if end.len().max(key.len()) > KEY_BYTES_MAX => {}
             end if end == prefix_end(key) => self.ranges.add(Span::Prefix(key), access, weight),
@@ -232,7 +234,7 @@ pub fn report<'a>(
         let each = 1.0 / hot.seconds.max(1.0);
         all.reads += hot.all.reads * each;
         all.writes += hot.all.writes * each;
-        // Without sampling, even a single request is exact.
+        // Hide entries with too few samples, unless every request is counted (weight 1).
         let least = if hot.weight > 1.0 { SAMPLES_MIN * hot.weight } else { 0.0 };
         for (summary, sums) in [(&hot.keys, &mut keys), (&hot.ranges, &mut ranges)] {
             let is_listed =

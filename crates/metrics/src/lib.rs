@@ -55,7 +55,7 @@ impl Number {
         self.0.store(self.0.load(Relaxed).saturating_sub(n), Relaxed);
     }
 
-    /// Updates a maximum, in nanoseconds.
+    /// Raises the value to `to`, in nanoseconds, if `to` is larger.
     pub fn raise(&self, to: Duration) {
         let ns = u64::try_from(to.as_nanos()).unwrap_or(u64::MAX);
         if ns > self.0.load(Relaxed) {
@@ -189,7 +189,7 @@ pub struct Core {
     pub put_bytes: Number,
     /// Memory and checkpoint bytes of this core's part of the store.
     pub allocated_bytes: Number,
-    /// Key and value bytes of that part, including garbage.
+    /// Key and value bytes in this core's part of the store, including garbage.
     pub db_bytes: Number,
     /// The part of `db_bytes` that is in use.
     pub db_in_use_bytes: Number,
@@ -218,7 +218,7 @@ pub struct Core {
     pub wal_bytes: Number,
     /// Write groups appended to the WAL.
     pub wal_groups: Number,
-    /// How often a group had to wait for a new segment.
+    /// How often a WAL write had to wait for a new segment file.
     pub wal_segment_waits: Number,
     /// When the oldest unfinished WAL write started, in milliseconds since startup; 0 if none.
     pub wal_unfinished_since_ms: Number,

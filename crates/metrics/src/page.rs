@@ -89,7 +89,7 @@ impl Page<'_> {
         );
     }
 
-    /// Omits methods that were never called, because each has many buckets.
+    /// Writes latency histograms. To save space, omits methods that were never called.
     fn responses(&mut self) {
         let name = "cored_request_duration_seconds";
         let help = "Latency of unary requests from arrival to response, fine buckets.";
@@ -256,7 +256,7 @@ impl Page<'_> {
         self.text.sample(name, &[("server_version", cored_config::ETCD_VERSION)], 1.0);
     }
 
-    /// Like etcd, omits results that never occurred.
+    /// Writes the health check counters. Like etcd, omits results that never occurred.
     fn checks(&mut self) {
         let name = "etcd_server_healthchecks_total";
         self.text.family(name, Type::Counter, "Checks of /livez and /readyz, by result.");

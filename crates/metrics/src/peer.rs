@@ -45,8 +45,8 @@ impl Peer {
     }
 }
 
-/// One metric's value per peer: the sum over all cores, or for connection counts just core 0's
-/// value.
+/// One metric's value for each peer, by hexadecimal member ID. It is the sum over all cores, except
+/// that metrics about the connection's state use only core 0.
 type Values = Vec<(String, u64)>;
 
 fn values(peers: &BTreeMap<u64, Vec<Arc<Peer>>>, all: bool, of: fn(&Peer) -> &Number) -> Values {

@@ -10,8 +10,8 @@ use procfs::process::Stat;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 
-/// The last values read. They are reused when a read fails, as all do once file descriptors are
-/// exhausted.
+/// The last values read. They are reused when a file cannot be opened, which happens once the
+/// process runs out of file descriptors.
 static LAST: Mutex<Option<Process>> = Mutex::new(None);
 
 /// The last result of [`count_descriptors`], and whether a recount is wanted.
@@ -80,8 +80,9 @@ fn boot_seconds(read: impl Fn(&str) -> Option<String>) -> Option<f64> {
     read("/proc/stat")?.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
-/// Since Linux 6.2, the directory's size is the descriptor count. Older kernels report 0; then this
-/// returns the last count and asks another thread to recount.
+/// Returns the number of open descriptors, which since Linux 6.2 is the size of `/proc/self/fd`.
+/// Older kernels report size 0. There, this returns the last result of `count_descriptors` and
+/// requests a recount.
 fn open_fds() -> u64 {
     match fs::metadata("/proc/self/fd").map_or(0, |directory| directory.len()) {
         0 => {
@@ -100,7 +101,8 @@ pub fn count_descriptors() {
     }
 }
 
-/// Excludes the directory's own descriptor. If it cannot be opened, all descriptors are in use.
+/// Converts the number of entries in `/proc/self/fd` to a descriptor count, excluding the
+/// descriptor used to list it. An error is taken to mean that all descriptors are in use.
 fn counted(entries: io::Result<usize>) -> u64 {
     entries.map_or_else(|_| max_fds(), |entries| entries.saturating_sub(1) as u64)
 }

@@ -39,7 +39,7 @@ pub struct ProgressSample {
 #[derive(Debug, Default)]
 pub struct Progress {
     samples: VecDeque<ProgressSample>,
-    /// When the last sample's interval started.
+    /// When the last entry of `samples` was added. It is overwritten for `SAMPLE_INTERVAL`.
     started: Option<Instant>,
 }
 

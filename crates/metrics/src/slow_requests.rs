@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cored_proto::Method;
 
-/// Short enough to find out what was slow during a latency spike.
+/// The length of an interval: short enough to show what was slow during a latency spike.
 pub const INTERVAL_MS: u64 = 10_000;
 
 /// Intervals kept: one hour.
@@ -23,12 +23,12 @@ pub const DURATION_MIN: Duration = Duration::from_millis(1);
 /// A breakdown of a request's latency.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Parts {
-    /// Waiting to be processed: behind other requests, write backpressure, or memory held by
-    /// responses being sent.
+    /// Time waiting to be processed: behind other requests, for write backpressure, or for memory
+    /// that other responses hold.
     pub queue: Duration,
-    /// Until its record was on this member's disk.
+    /// Time until the request's log record was on this member's disk.
     pub disk: Duration,
-    /// Until a majority had the record. On a follower, the whole time spent on the forwarded write.
+    /// Time until a majority had the record. On a follower, all time spent on the forwarded write.
     pub replication: Duration,
     /// Reading keys, including the read index check in a cluster.
     pub read: Duration,

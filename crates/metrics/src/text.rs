@@ -54,7 +54,7 @@ impl Text {
             self.0.push(if n == 0 { '{' } else { ',' });
             self.0.push_str(name);
             self.0.push_str("=\"");
-            // Fast path: a page has thousands of label values, and few come from clients.
+            // Skip escaping if possible: a page has thousands of label values, and few need it.
             match value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
                 false => self.0.push_str(value),
                 true => self.0.push_str(
@@ -70,7 +70,8 @@ impl Text {
 }
 
 /// Formats a number like Go's Prometheus client, so that etcd's and cored's output can be compared
-/// line by line: the shortest form, with an exponent below 1e-4 and from 1e+06.
+/// line by line. It uses the fewest digits, and exponent notation if the magnitude is below 1e-4 or
+/// at least 1e6.
 pub(super) fn number(value: f64) -> String {
     if !value.is_finite() {
         return match (value.is_nan(), value > 0.0) {

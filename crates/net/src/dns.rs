@@ -71,7 +71,7 @@ pub fn lookup(service: &str, domain: &str) -> Result<Vec<Target>, Error> {
                 Ok(targets) => return Ok(targets),
                 Err(cause) => cause,
             };
-            // Other nameservers would give the same response.
+            // If the name does not exist, skip the other nameservers, which would say the same.
             let is_not_found = matches!(cause, Cause::NotFound);
             last = Some(Error { name: name.clone(), server, cause });
             if is_not_found {
@@ -171,7 +171,7 @@ fn query_server(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
     Ok(found.into_iter().map(|(_, _, target)| target).collect())
 }
 
-/// Draws a sort key. Among several records, each gets the lowest key with a probability
+/// Returns a random sort key for a weighted shuffle: a record's chance of having the lowest key is
 /// proportional to its weight.
 fn weighted_sort_key(weight: u16) -> Result<f64, Cause> {
     let mut random = [0; 4];

@@ -1,8 +1,8 @@
 //! Networking that the server and the tools share: executors, TLS, DNS, fair queuing, and a gRPC
 //! client.
 //!
-//! **Invariants.** Only [`runtime`] names glommio, so the code above it runs unchanged on io_uring
-//! and on epoll. TLS handshakes of the server run on their own threads, never on a core.
+//! **Invariants.** Only [`runtime`] uses glommio directly, so all other code runs unchanged on
+//! io_uring and on epoll. The server's TLS handshakes run on their own threads, never on a core.
 //!
 //! **It must not know** about the engine or the data directory.
 

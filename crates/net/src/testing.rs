@@ -1,4 +1,4 @@
-//! Executors and certificates for the tests of this crate and of those above it.
+//! Test helpers for this crate and its dependents: executors, certificates and sockets.
 
 use std::cell::RefCell;
 use std::fs;
@@ -101,7 +101,7 @@ pub fn connect_from(from: &str, to: SocketAddr) -> TcpStream {
         socket.bind(from)?;
         socket.connect(to).await?.into_std()
     };
-    // The caller may have a runtime already.
+    // Use a new thread, because the caller's thread may already be running a tokio runtime.
     let thread = std::thread::spawn(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime?.block_on(connect)

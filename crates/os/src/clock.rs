@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use time::UtcDateTime;
 
-/// Copies share the same origin.
+/// A monotonic clock that counts from `Clock::start`. Copies share the same start time.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock(Instant);
 

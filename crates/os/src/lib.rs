@@ -1,7 +1,7 @@
 //! What the process learns from the operating system: CPUs, memory, resource limits and time.
 //!
-//! **Invariant.** The deterministic crates do not depend on it. **It must not know** any other
-//! crate of cored.
+//! **Invariant.** The deterministic crates, such as the engine, do not depend on this one.
+//! **It must not know** any other crate of cored.
 
 #![forbid(unsafe_code)]
 

@@ -22,9 +22,9 @@ pub fn memory_bytes() -> u64 {
     (machine.totalram * u64::from(machine.mem_unit)).min(cgroup_limit_bytes(read))
 }
 
-/// The lowest memory limit among the process's cgroups (v1 or v2), or `u64::MAX` if there is none.
-/// All ancestors are tried, because inside a container the path may be the host's, with only the
-/// root visible.
+/// The lowest memory limit among the process's cgroups (v1 or v2) and their ancestors, or
+/// `u64::MAX` if there is none. Missing directories are skipped: in a container,
+/// `/proc/self/cgroup` may show the host's path while only the root directory is visible.
 fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let mut least = u64::MAX;
@@ -50,9 +50,9 @@ fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
 
 /// Enables or disables transparent huge pages for this process. Returns the previous setting.
 ///
-/// They are disabled during log replay. Many would be only partly used, which cost up to 20% more
-/// memory. And in a VM that returns free memory to its host, getting huge pages back took three
-/// times as long as small ones.
+/// Huge pages are disabled during WAL replay, for two reasons. Many of them would be only partly
+/// used, which took up to 20% more memory. And in a VM that returns free memory to its host,
+/// faulting in huge pages took three times as long as small pages.
 pub fn allow_huge_pages(allowed: bool) -> bool {
     let before = thread::transparent_huge_pages_are_disabled() == Ok(false);
     // On failure, the setting is unchanged.
@@ -60,7 +60,7 @@ pub fn allow_huge_pages(allowed: bool) -> bool {
     before
 }
 
-/// Creates and closes a ring to check for the io_uring features of Linux 5.11.
+/// Creates a ring to check that io_uring is permitted and has the features of Linux 5.11.
 pub fn probe_uring() -> io::Result<()> {
     match IoUring::new(1)?.params().is_feature_ext_arg() {
         true => Ok(()),

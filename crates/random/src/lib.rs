@@ -19,7 +19,7 @@ impl Random {
 
     /// One of many independent generators for the same `seed`.
     pub fn stream(seed: u64, stream: u64) -> Random {
-        // Seed twice, or neighbouring streams would start with similar numbers.
+        // Seed with the first output, so that neighbouring streams do not start similarly.
         Random::new(Random::new(seed ^ stream.wrapping_mul(0xd134_2543_de82_ef95)).number())
     }
 

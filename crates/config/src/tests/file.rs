@@ -44,7 +44,7 @@ quota-backend-bytes: -1
     assert_eq!(file("", &[]).expect("valid").0.name, "default");
 }
 
-/// Unless this flag is set, a single member starts even if its peer port is in use.
+/// A single member tolerates its peer port being in use, unless the URLs were set explicitly.
 #[test]
 fn peer_urls_in_a_file_count_as_explicit() {
     let urls = "listen-peer-urls: http://127.0.0.1:1";

@@ -117,7 +117,7 @@ pub struct ChangeFile {
 }
 
 impl ChangeFile {
-    /// Maps a file. Scans an open file completely, but reads only the end record of a complete one.
+    /// Maps a file. Its extent comes from the end record if `is_complete`, else from a full scan.
     pub fn open(path: &Path, is_complete: bool) -> Result<ChangeFile, Failure> {
         // SAFETY: the archiver only appends, except at startup, when it truncates a torn final
         // record. If another process truncates the file, this one dies from a signal, with no other

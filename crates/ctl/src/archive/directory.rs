@@ -24,8 +24,8 @@ const SNAPSHOT: &str = ".snapshot";
 const CHANGES: &str = ".changes";
 const OPEN: &str = ".changes.open";
 
-/// Maximum old snapshots removed per new one. If a wrong clock makes them all look old, most of the
-/// archive survives until an operator notices.
+/// Maximum number of old snapshots removed each time a new one is saved. If a wrong clock makes
+/// them all look old, most of the archive survives until an operator notices.
 const REMOVED_MAX: usize = 2;
 
 /// An archive's files, by ascending revision.
@@ -150,8 +150,8 @@ impl Directory {
         sync_parent(path)
     }
 
-    /// Removes files needed only to restore to before `time`: all but the latest of the snapshots
-    /// saved before then, and their changes.
+    /// Removes the files that are not needed to restore to `time` or later. Of the snapshots saved
+    /// before `time`, only the latest is needed, along with the changes after it.
     pub fn remove_before(&self, time: SystemTime) -> Result<(), Failure> {
         let files = self.files()?;
         let mut old = 0_usize;

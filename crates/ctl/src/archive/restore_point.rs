@@ -129,7 +129,8 @@ fn revision_at(
     let shown = |ms: i64| timestamp(ms.max(0).cast_unsigned() * 1000);
     let time = shown(time_ms);
     let (mut begin_ms, mut end_ms) = (None, i64::MIN);
-    // The revision when the clock first passes `time_ms`, and when it was last at or before it.
+    // `first` is the current revision when the clock first passed `time_ms`. `last` is the revision
+    // when the clock was last at or before `time_ms`. They differ if the clock was set back.
     let (mut first, mut last) = (None, None);
     let mut revision = 0;
     for file in files {

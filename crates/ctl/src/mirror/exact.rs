@@ -1,5 +1,7 @@
-//! `make-mirror --exact`: replays every revision of a source on a copy of it. This lets an operator
-//! roll back to etcd, or move to another cluster, without downtime.
+//! `make-mirror --exact`: replays every revision of one cluster (the *source*) on another that
+//! started from its backup (the *copy*). This lets an operator roll back to etcd, or move to
+//! another cluster, without downtime. To *fence* the source is to block its writes by raising the
+//! CORRUPT alarm.
 //!
 //! Applying the same changes in the same order, in one transaction, yields the same revision as
 //! long as nothing else writes. The mirror checks the revision of every response and stops at the
@@ -48,7 +50,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Attempts per comparison, since the source may be compacted between the two hashes.
 const COMPARISONS_MAX: usize = 5;
-/// The TTL for a lease that no longer exists on the source, until its keys are deleted.
+/// TTL on the copy for a lease that is gone from the source but still has keys to replay.
 const FALLBACK_TTL_S: i64 = 60;
 
 /// The configuration of an exact mirror.
@@ -168,7 +170,7 @@ impl Mirror {
     async fn complete(&mut self) -> Outcome {
         let source = Rc::clone(&self.options.source);
         fence(&source, AlarmAction::Activate).await?;
-        // Counting all keys waits for every write accepted before the fence.
+        // Get the final revision. Counting all keys waits for writes accepted before the fence.
         let (key, range_end) = (ALL.into(), ALL.into());
         let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
         let last = retry(&source, &count).await?.header.unwrap_or_default().revision;
@@ -218,9 +220,10 @@ impl Mirror {
 
     /// Sends the write that should create `revision`, and returns the copy's resulting revision.
     ///
-    /// If the connection breaks, the copy's revision reveals whether the write was executed. If the
-    /// first attempt lands after that check, the retry is a no-op, unless the key has been deleted
-    /// again. In that case the next revision mismatches and the mirror stops.
+    /// If the connection breaks, the copy's current revision shows whether the write was executed,
+    /// and it is retried if not. The first attempt may still be executed after that check. The
+    /// comparison from `older` then makes the retry a no-op, unless the compared key has been
+    /// deleted. If the retry does create a revision, the mirror detects the mismatch and stops.
     async fn write(&self, write: &Write, revision: i64) -> Result<i64, Failure> {
         let copy = &self.options.copy;
         loop {
@@ -247,8 +250,9 @@ impl Mirror {
         }
     }
 
-    /// Builds the write for a revision with too many changes for one transaction, which must have
-    /// deleted ranges or revoked a lease.
+    /// Builds the write for a revision with more changes than fit in one transaction. On the
+    /// source, such a revision must have deleted key ranges or revoked a lease, so the write does
+    /// the same.
     async fn deletion(&self, changes: &Changes) -> Result<Write, Failure> {
         let (copy, events) = (&self.options.copy, &changes.events);
         if let Some(operations) = self.with_ranges(events, 1).await? {
@@ -303,7 +307,7 @@ impl Mirror {
         Ok(Some(operations))
     }
 
-    /// Counts the leading keys of the ascending `run` that are adjacent in the copy. At least 1.
+    /// Counts the leading keys of `run` (sorted) that are consecutive in the copy. At least 1.
     async fn count_adjacent(&self, run: &[Event]) -> Result<usize, Failure> {
         // A binary search that tries the whole run first.
         let (mut low, mut high, mut tried) = (1, run.len(), run.len());
@@ -368,8 +372,8 @@ impl Mirror {
     /// Compares both clusters' hashes at the copy's revision and returns the hash. `latest` is the
     /// source's latest revision.
     async fn compare(&mut self, latest: i64) -> Result<u32, Failure> {
-        // At its compacted revision, etcd returns the pre-compaction hash, unless asked for
-        // revision 0 (latest).
+        // When asked for the revision at which it was compacted, etcd returns the hash from before
+        // the compaction. Asking for revision 0 (the latest) avoids that.
         let at_source = if latest == self.revision { 0 } else { self.revision };
         for _ in 0..COMPARISONS_MAX {
             let request = HashKvRequest { revision: at_source };
@@ -462,7 +466,8 @@ fn span(events: &[Event]) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key(&events[0]), range_end, prev_kv: false }
 }
 
-/// A compare that the first changed key is older than `revision`, which makes retries safe.
+/// Builds a comparison that holds if the first key in `operations` was last modified before
+/// `revision`. It prevents a retried transaction from being applied twice.
 fn older(operations: &[RequestOp], revision: i64) -> Vec<Compare> {
     let key = operations.iter().find_map(|operation| match &operation.request {
         Some(Request::RequestPut(put)) => Some(put.key.clone()),

@@ -1,4 +1,4 @@
-//! Keeps a mirror's leases alive, since their clients renew them only on the source.
+//! Keeps leases alive on an exact mirror's destination, since clients renew only on the source.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -40,8 +40,8 @@ impl Leases {
         let renewing = Rc::downgrade(&leases);
         tokio::task::spawn_local(async move {
             while let Some(leases) = renewing.upgrade() {
-                // Retried on the next tick. If it keeps failing, leases expire and the mirror
-                // detects a revision mismatch.
+                // A failed renewal is retried on the next tick. If it keeps failing, leases expire
+                // and the mirror detects a revision mismatch.
                 let _ = leases.renew().await;
                 drop(leases);
                 sleep(TICK).await;

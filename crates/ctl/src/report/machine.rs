@@ -65,9 +65,9 @@ fn output(executable: &str, arguments: &[&str]) -> String {
     done.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Returns the log tails of local processes with these command lines (as redacted by
-/// [`without_secrets`]) and of the files in `more`, with request keys removed. Fails if a file in
-/// `more` cannot be read.
+/// Returns the name and tail of each log, with request keys redacted. The logs are those of local
+/// processes whose command line, as redacted by [`without_secrets`], is in `command_lines`, and the
+/// files in `more`. Fails if a file in `more` cannot be read.
 pub fn logs(
     command_lines: &[&[String]],
     more: &[PathBuf],
@@ -156,7 +156,7 @@ mod tests {
         let stderr = file.reopen().expect("the same file");
         let mut child =
             Command::new("sleep").args(["60.25"]).stderr(stderr).spawn().expect("sleep");
-        // The child may be running before its arguments are visible.
+        // `/proc/PID/cmdline` can be empty for a moment after the child has started.
         let arguments = format!("/proc/{}/cmdline", child.id());
         while fs::read(&arguments).expect("a process").is_empty() {
             std::thread::yield_now();

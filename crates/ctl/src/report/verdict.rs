@@ -9,19 +9,19 @@ use crate::top::{Sample, quantile, since};
 /// WAL writes slower than this are reported, following etcd's recommendation.
 const DISK_MS: f64 = 10.0;
 
-/// With fewer writes between the two samples, all writes since startup are used instead.
+/// With fewer WAL writes between the two samples, disk latency is based on all since startup.
 const WRITES_MIN: f64 = 10.0;
 
 /// A member this many revisions behind is reported as lagging.
 const LAG_MAX: f64 = 1000.0;
 
-/// A longer round trip makes elections likely with the default `--election-timeout`.
+/// Longer round trips are reported: they make elections likely with the default timeout.
 const ROUND_TRIP_MS: f64 = 50.0;
 
 /// Utilization at which the quota, CPUs or file descriptors are reported.
 const UTILIZATION_MAX: f64 = 0.8;
 
-/// Slower requests are reported.
+/// Requests that take at least this long are reported.
 const REQUEST_MS: f64 = 1000.0;
 
 #[derive(Clone, Default)]

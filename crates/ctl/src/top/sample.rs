@@ -10,7 +10,7 @@ pub type Buckets = Vec<(f64, f64)>;
 /// Call statistics for one method.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Calls {
-    /// Messages from clients, so each lease renewal counts even though they share a stream.
+    /// Messages from clients. Unlike a call count, this includes each lease renewal on a stream.
     pub received: f64,
     pub failed: f64,
     /// Call durations. etcd reports them only with `--metrics extensive`.

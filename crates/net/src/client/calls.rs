@@ -87,7 +87,7 @@ calls! {
     v3electionpb "Election/Resign" ResignRequest => ResignResponse;
 }
 
-/// Returns the shape of a method's response.
+/// Returns the `Shape` (field descriptions) of the response of the method at `path`.
 fn output(path: &str) -> &'static Shape {
     let names = path[1..].split_once('/');
     let index = names.and_then(|(service, name)| cored_proto::index(service, name));

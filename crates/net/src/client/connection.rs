@@ -16,8 +16,8 @@ use super::{Endpoint, Settings};
 /// The HTTP/2 flow-control window, sized for high-latency links.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// Members disconnect clients that ping more often, or with no call open. etcd's clients use the
-/// same minimum.
+/// Minimum interval between keepalive pings, as in etcd's clients. Members disconnect clients that
+/// ping too often, or that ping with no call open.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// Why a call failed.

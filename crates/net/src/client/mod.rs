@@ -163,8 +163,9 @@ impl Client {
         is_transient || is_token
     }
 
-    /// Moves on to the next endpoint if `stream` failed with a transient error and its connection
-    /// is still current. Concurrent calls that fail together therefore switch only once.
+    /// Moves on to the next endpoint if `stream` failed with a transient error and still belongs to
+    /// the current connection. If several calls on one connection fail together, the client
+    /// therefore switches endpoints only once.
     pub fn note_failure(&self, stream: &Stream, error: &Error) {
         let mut open = self.open.borrow_mut();
         if error.is_transient() && open.as_ref().is_some_and(|(it, _)| it.has(stream)) {
@@ -230,8 +231,8 @@ impl Client {
             None if is_secure => {
                 return Err(Error::Endpoint(format!("{endpoint:?}: TLS requires --cacert")));
             }
-            // Retried like a connection failure, because a certificate and its key are not rotated
-            // atomically.
+            // A failure to read the files is retried like a connection failure, because a
+            // certificate and its key are not replaced atomically.
             Some(files) if is_secure => Some(files.read().map_err(io::Error::other)?),
             _ => None,
         };
@@ -305,7 +306,7 @@ impl Client {
         let request = AuthenticateRequest { name, password };
         match unary(&mut stream, &request, settings.send_bytes_max).await {
             Ok(AuthenticateResponse { token, .. }) => Ok((connection, Some(token))),
-            // No token is needed.
+            // The cluster has authentication disabled, so no token is needed.
             Err(Error::Status { message, .. })
                 if message == "etcdserver: authentication is not enabled" =>
             {

@@ -13,8 +13,9 @@
 //! the caller has 7 ─▶ the source is at 7 or later ─▶ watch from 7 ─▶ 7 matches ─▶ 8, 9, …
 //! ```
 //!
-//! This also protects against compaction. Compacting at revision 8 removes only some of its events.
-//! A watch from 8 would silently start with the remaining ones, whereas a watch from 7 is rejected.
+//! Starting at the last known revision also protects against compaction. Compacting at revision 8
+//! removes only some of that revision's events. A watch from 8 would silently start with the
+//! remaining ones, whereas a watch from 7 is rejected.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -34,14 +35,15 @@ use super::{Call as _, Client, Error as CallError, Stream};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How long to wait for a watch from revision 1 to be cancelled.
+/// How long `compacted` waits for the server to cancel its watch from revision 1.
 const COMPACTED_WAIT: Duration = Duration::from_secs(1);
 
-/// The largest unfragmented response we accept. Fragments are only a fallback, because etcd takes
-/// quadratic time to build them: minutes for a deletion of about 100,000 keys.
+/// The largest unfragmented watch response accepted. Fragments are requested only after a response
+/// was too large, because etcd takes quadratic time to build them: minutes for a deletion of about
+/// 100,000 keys.
 const UNFRAGMENTED_BYTES_MAX: usize = 512 << 20;
 
-/// As both key and range end, selects all keys. On its own, a key that is not expected to exist.
+/// As both `key` and `range_end`, selects all keys. As `key` alone, a key not expected to exist.
 pub const ALL: &[u8] = &[0];
 
 /// Why the next revision cannot be read.
@@ -134,7 +136,7 @@ pub struct Revisions {
     arrived: VecDeque<Event>,
     /// Whether the last event in `arrived` completes its revision.
     is_complete: bool,
-    /// Set while the watch uses fragments: the last revision before the oversized response.
+    /// `Some` while fragments are requested: the last revision read before the oversized response.
     fragments_after: Option<i64>,
 }
 
@@ -218,8 +220,8 @@ impl Revisions {
         }
     }
 
-    /// Like [`Revisions::next`], but calls `tick` at `due` and then once per `every` while waiting.
-    /// The outer error is `tick`'s.
+    /// Like [`Revisions::next`], but while waiting calls `tick` at `due` and then at intervals of
+    /// `every`. The outer `Result` carries an error from `tick`.
     pub async fn next_ticking<E>(
         &mut self,
         (due, every): (&mut Instant, Duration),

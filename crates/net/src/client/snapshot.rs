@@ -19,8 +19,8 @@ pub enum Format {
 /// Length of the trailing checksum.
 pub const SHA256_BYTES: usize = 32;
 
-/// The file is synced at this interval. A single sync at the end would stall every durable write on
-/// that disk for a second, including a member's.
+/// The file is synced each time this many bytes have been written. A single large sync at the end
+/// would stall all other syncs on that disk for a second, including those of a member's WAL.
 const SYNC_BYTES: u64 = 1 << 20;
 
 /// Why a download failed.
@@ -33,8 +33,8 @@ pub enum Error {
     Corrupt(String),
 }
 
-/// Whether a file of this length ends with a checksum. Without one, the length is a multiple of
-/// 512.
+/// Whether a backup of this length ends with a checksum. The content before the checksum is always
+/// a multiple of 512 bytes.
 pub fn has_checksum(bytes: u64) -> bool {
     bytes % 512 == SHA256_BYTES as u64
 }

@@ -1,4 +1,4 @@
-//! Detects sources that connect unusually often.
+//! Detects sources (client IP addresses, see `Source`) that connect unusually often.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::Source;
 
 /// A source that connects more than [`USUAL_MAX`] times in one period counts as too frequent for
-/// the rest of it.
+/// the rest of that period.
 const PERIOD: Duration = Duration::from_secs(10);
 const USUAL_MAX: u32 = 300;
 

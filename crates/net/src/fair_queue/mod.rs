@@ -17,14 +17,14 @@ use std::ops::Bound::{Excluded, Unbounded};
 pub use connection_rate::ConnectionRate;
 pub use source::Source;
 
-/// Items with unique keys `K`, served round-robin by owner. Owners can be nested, and each level is
-/// served round-robin.
+/// A queue of items with unique keys `K`. Each item belongs to an *owner* `O`, such as a client,
+/// and owners are served round-robin. Owners can be nested, and each level is served round-robin.
 ///
 /// Every method but [`FairQueue::extract`] takes logarithmic time.
 #[derive(Debug)]
 pub struct FairQueue<O, K, T> {
     owners: BTreeMap<O, FairQueue<O, K, T>>,
-    /// The owners, ordered by weight.
+    /// The owners, ordered by `Weight`. Items are evicted from the last one.
     by_weight: BTreeSet<(Weight<K>, O)>,
     /// The owner served last.
     last: Option<O>,
@@ -34,7 +34,8 @@ pub struct FairQueue<O, K, T> {
     len: usize,
 }
 
-/// The item count, then the greatest key of the largest nested owner.
+/// Ranks an owner for eviction: by its item count, then by its greatest key. If its items belong to
+/// nested owners, the key comes from the highest-ranked of those.
 type Weight<K> = (usize, Option<K>);
 
 impl<O, K, T> Default for FairQueue<O, K, T> {
@@ -89,8 +90,8 @@ impl<O: Ord + Clone, K: Ord + Copy, T> FairQueue<O, K, T> {
         self.change(&next, FairQueue::take_next)
     }
 
-    /// Evicts the last item of the owner with the most items. Ties go to the owner with the
-    /// greatest key.
+    /// Evicts the last item of the owner with the most items. Among owners with equally many, picks
+    /// the one whose last item has the greatest key.
     pub fn take_excess(&mut self) -> Option<(K, T)> {
         let Some((_, owner)) = self.by_weight.last() else {
             let last = self.items.pop_last()?;

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// A connection's origin, at a granularity that one client cannot vary: an IPv4 address, or an IPv6
-/// /64, whose owner can use any address in it. All Unix socket clients count as one source.
+/// A connection's origin: an IPv4 address or an IPv6 /64 prefix. The prefix is used because a
+/// client can usually pick any address in its /64. All Unix socket clients count as one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source(Option<IpAddr>);
 

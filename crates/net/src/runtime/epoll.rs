@@ -23,8 +23,9 @@ use tokio::time::{Instant, Sleep};
 /// File-reading threads per executor. Only backups read files.
 const READERS_MAX: usize = 2;
 
-/// Exempts the main task from tokio's cooperative budget, under which a ready future can return
-/// `Pending`. [`Timer::set`] polls only once and would miss that.
+/// Runs `main` on a new runtime, exempt from tokio's cooperative budget. When that budget is used
+/// up, even a ready future returns `Pending`. [`Timer::set`] polls its timer only once, so it could
+/// miss an expiry.
 pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Output> {
     if let Some(cpu) = cpu {
         let mut cpus = CpuSet::new();
@@ -44,8 +45,8 @@ pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
     drop(task::spawn_local(task));
 }
 
-/// A yielding task resumes only after the runtime has polled its sockets. The shortest timer would
-/// take a millisecond.
+/// Yields, which suffices because tokio polls its sockets before it resumes a yielding task.
+/// Sleeping instead would take at least a millisecond.
 pub(super) async fn pause() {
     task::yield_now().await;
 }
@@ -106,8 +107,9 @@ impl AsFd for Stream {
     }
 }
 
-/// The counter is never read, which saves a system call per event. Edge-triggered epoll reports
-/// every increment, and the counter overflows only after 2⁶⁴ of them.
+/// An eventfd watched with edge-triggered epoll. Its counter is never read, which saves a system
+/// call per event. This works because epoll reports every increment, and the counter overflows only
+/// after 2⁶⁴ of them.
 pub(super) struct EventFd(AsyncFd<OwnedFd>);
 
 impl EventFd {

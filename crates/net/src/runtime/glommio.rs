@@ -1,5 +1,6 @@
-//! The io_uring executor, glommio, with workarounds for its bugs and limits. One more workaround is
-//! `node::watchdog`, which wakes executors that sleep despite runnable tasks.
+//! The io_uring executor: a wrapper around glommio, with workarounds for its bugs and limits. One
+//! more workaround is `node::watchdog`, which wakes executors that sleep despite runnable tasks.
+//! The *rings* are the io_uring queues, which an executor polls for completed I/O.
 
 use std::future::Future;
 use std::io;
@@ -18,25 +19,29 @@ use glommio::{GlommioError, LocalExecutorBuilder, Placement};
 use rustix::thread::{MembarrierCommand, membarrier};
 
 /// The smallest RLIMIT_MEMLOCK under which glommio creates an executor. It suffices for any number
-/// of cores, because buffers that cannot be registered are used unregistered.
+/// of cores: if the limit is too low to register an executor's I/O buffers with the kernel, glommio
+/// uses them unregistered.
 pub const MEMLOCK_BYTES: u64 = 512 << 10;
 
-/// If the preempt timer fires at the wrong moment, the executor sleeps despite runnable tasks
-/// (glommio/glommio#53). A one-hour timer makes that very rare, and the watchdog covers the rest.
+/// The interval at which glommio asks a busy task to yield. If this timer fires at the wrong
+/// moment, the executor sleeps despite runnable tasks (glommio/glommio#53). One hour makes that
+/// very rare, and the watchdog handles the remaining cases.
 const PREEMPT_TIMER: Duration = Duration::from_secs(3600);
 
-/// Registered buffer memory per executor. This is the minimum, because the log has its own buffers
-/// and sockets use none. The default would lock 30 MiB.
+/// Memory per executor for glommio's registered I/O buffers. It is set to the minimum, because the
+/// WAL has its own buffers and sockets do not use these. The default would lock 30 MiB.
 const IO_MEMORY_BYTES: usize = 1 << 20;
 
-/// With such a long preempt timer, the executor polls its rings only when no task is runnable.
-/// Sleeping for this long allows that, whereas a plain yield does not.
+/// How long `pause` sleeps. Because `PREEMPT_TIMER` is so long, the executor checks for completed
+/// I/O only when no task is runnable. A task that merely yields stays runnable, so it has to sleep
+/// instead.
 const PAUSE: Duration = Duration::from_micros(1);
 
 const COUNTER_BYTES: usize = 8;
 
-/// Registers for the expedited memory barriers that executors use before sleeping. Call this before
-/// spawning threads, when it is instant. Later it would delay the first sleep.
+/// Registers the process for expedited `membarrier` calls, which glommio makes before an executor
+/// sleeps. Call this before spawning threads: registration is instant then, but would later delay
+/// an executor's first sleep.
 pub fn prepare() {
     // An old kernel may reject this, but glommio works without it.
     let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
@@ -52,8 +57,8 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, spin: Duration, main: F) -> io:
     Ok(executor.run(main))
 }
 
-/// Avoids `spawn_local`, which runs the task immediately, so that each response would need its own
-/// system call.
+/// Queues a task. `spawn_local` is not used because it runs the task immediately, and each response
+/// would then be sent with its own system call.
 pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
     let queue = glommio::executor().current_task_queue();
     let task = glommio::spawn_local_into(task, queue);
@@ -75,12 +80,13 @@ impl Timer {
         Timer(glommio::timer::Timer::new(Duration::ZERO))
     }
 
-    /// Polls the timer only once. Every poll makes glommio register another timer, which stays
-    /// until it fires, slows down ring polling, and wakes the task.
+    /// Resets the timer and polls it exactly once. Each poll makes glommio register another timer,
+    /// which stays until it fires. Such extra timers slow down the executor and wake the task
+    /// needlessly.
     pub(super) fn set(&mut self, wait: Duration, cx: &mut Context<'_>) {
         self.0.reset(wait);
-        // If the thread was preempted for longer than `wait`, the timer has already expired and is
-        // not registered.
+        // If the thread was descheduled for longer than `wait`, the timer has already expired. No
+        // waker is registered then, so wake the task here.
         if Pin::new(&mut self.0).poll(cx).is_ready() {
             cx.waker().wake_by_ref();
         }

@@ -42,7 +42,8 @@ fn current() -> Driver {
 }
 
 /// Runs `main` to completion on a new executor on this thread, then drops all other tasks. Pins the
-/// thread to `cpu`, if given. Fails if the operating system denies either.
+/// thread to `cpu`, if given. Fails if the executor cannot be created or the thread cannot be
+/// pinned.
 ///
 /// An idle executor busy-polls for `spin` before it sleeps. [`Driver::Epoll`] ignores `spin`.
 pub fn run<F: Future>(
@@ -58,8 +59,8 @@ pub fn run<F: Future>(
     }
 }
 
-/// Spawns a task. It runs after the tasks that are already runnable, never inside this call, so
-/// that responses that become ready together go out in one system call.
+/// Spawns a task. It runs after the tasks that are already runnable, never inside this call.
+/// Responses that become ready together can thus be sent with one system call.
 pub fn spawn(task: impl Future<Output = ()> + 'static) {
     match current() {
         Driver::Uring => glommio::spawn(task),
@@ -67,8 +68,8 @@ pub fn spawn(task: impl Future<Output = ()> + 'static) {
     }
 }
 
-/// Yields so that the executor polls its sockets, timers and files. A task that is always busy must
-/// call this regularly, because an executor may poll only when no task is runnable.
+/// Yields so that the executor can check for socket, timer and file events. A task that is always
+/// busy must call this regularly, because an executor may check only when no task is runnable.
 pub async fn pause() {
     match current() {
         Driver::Uring => glommio::pause().await,
@@ -101,7 +102,7 @@ impl Timer {
         })
     }
 
-    /// Wakes `cx` after `wait`, and no sooner than a millisecond. Replaces any earlier deadline.
+    /// Wakes the task after `wait`, at least a millisecond from now. Replaces the old deadline.
     pub fn set(&mut self, wait: Duration, cx: &mut Context<'_>) {
         match &mut self.0 {
             TimerOf::Uring(timer) => timer.set(wait, cx),
@@ -184,8 +185,8 @@ impl EventFd {
         })
     }
 
-    /// Ready if there was an event since the last time it was ready. Otherwise the next event wakes
-    /// the task.
+    /// Returns `Ready` if the eventfd was signaled since this last returned `Ready`. Otherwise the
+    /// next signal wakes the task.
     pub fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.0 {
             EventFdOf::Uring(event) => event.poll_event(cx),

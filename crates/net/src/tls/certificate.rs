@@ -122,7 +122,7 @@ impl<'a> Certificate<'a> {
             }
             _ => {
                 return match extension.oid.as_bytes() {
-                    // The extensions handled above (under 2.5.29), which failed to parse.
+                    // The OID is one of those handled above (2.5.29.x), so parsing failed.
                     [0x55, 0x1d, 15 | 17 | 19 | 30 | 32 | 33 | 36 | 37 | 54] => None,
                     // CRL distribution points.
                     [0x55, 0x1d, 31] => Some(true),

@@ -1,10 +1,10 @@
 //! Validates certificate chains by the rules of Go's `crypto/x509` (`Certificate.Verify` in Go
 //! 1.26), so that cored accepts exactly the certificates that etcd accepts, except for weak keys.
 //!
-//! webpki implements the stricter browser rules. It rejects version 1 (`openssl x509 -req`), leaves
-//! with `CA:TRUE` (`openssl req -x509`), `anyExtendedKeyUsage`, critical policies, and a leaf that
-//! is itself in the trusted file. It also ignores a root's expiry and constraints, which Go
-//! enforces.
+//! The webpki crate is not used for this because it implements the stricter browser rules. It
+//! rejects version 1 certificates (`openssl x509 -req`), leaves with `CA:TRUE`
+//! (`openssl req -x509`), `anyExtendedKeyUsage`, critical policies, and a leaf that is itself in
+//! the trusted file. It also ignores a root's expiry and constraints, which Go enforces.
 
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -26,7 +26,7 @@ pub(super) enum Purpose {
 
 #[derive(Debug, Default)]
 pub(super) struct Roots {
-    /// Each certificate's subject, so that only candidates need parsing.
+    /// The subject of each entry in `certificates`, so that only matching roots need parsing.
     subjects: Vec<DistinguishedName>,
     certificates: Vec<CertificateDer<'static>>,
 }
@@ -113,7 +113,7 @@ impl Search<'_> {
             .and_then(|()| if is_root { check_chain(&longer, self.purpose) } else { Ok(()) });
         match checked {
             Ok(()) => is_root || self.completes(&longer),
-            // Another CA with the same name.
+            // A different CA with the issuer's name. This error is not worth reporting.
             Err(CertificateError::BadSignature) => false,
             Err(error) => {
                 self.error.get_or_insert(error);
@@ -151,7 +151,7 @@ fn check_issuer(
 ) -> Result<(), CertificateError> {
     let (is_ca, intermediates_max) = match &issuer.basic_constraints {
         Some(constraints) => (constraints.ca, constraints.path_len_constraint),
-        // Versions 1 and 2 have no extensions.
+        // Versions 1 and 2 have no extensions, so they count as a CA only if they are a root.
         None => (is_root && issuer.x509.version() != X509Version::V3, None),
     };
     if !is_ca || !issuer.may_sign_certificates {

@@ -48,9 +48,9 @@ pub(super) fn pair(pair: &Pair, provider: &CryptoProvider) -> Result<CertifiedKe
     Ok(CertifiedKey::new(chain, key))
 }
 
-/// Reads the first private key. As in Go, its label may be anything that ends in `PRIVATE KEY`
-/// (Talos writes `ED25519 PRIVATE KEY`), and does not determine the format: PKCS #8, PKCS #1 or SEC
-/// 1.
+/// Reads the first private key in a PEM file. As in Go, the PEM label may be anything that ends in
+/// `PRIVATE KEY` (Talos writes `ED25519 PRIVATE KEY`). The label does not determine the format:
+/// PKCS #8, PKCS #1 and SEC 1 are all tried.
 fn private_key(path: &Path, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, Error> {
     let bytes = read(path)?;
     let text = String::from_utf8_lossy(&bytes);
@@ -84,7 +84,8 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     let mut roots = Roots::default();
     match path {
         Some(path) => {
-            // etcd ignores the labels in this file. OpenSSL writes these two.
+            // etcd ignores the PEM labels in this file, so also accept these two, which OpenSSL
+            // writes.
             let pem = String::from_utf8_lossy(&read(path)?)
                 .replace(" TRUSTED CERTIFICATE-----", " CERTIFICATE-----")
                 .replace(" X509 CERTIFICATE-----", " CERTIFICATE-----");

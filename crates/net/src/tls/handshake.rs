@@ -7,10 +7,11 @@
 //! accepted ─▶ waiting for the client ◀──▶ waiting for the CPU ─▶ done
 //! ```
 //!
-//! Sources are served round-robin. When a queue is full, the source with the most handshakes loses
-//! one: its oldest among those waiting for the client, or its latest among those waiting for the
-//! CPU. A client that starts many handshakes therefore delays only itself. Sources that connect too
-//! often go to a separate low-priority thread.
+//! Handshakes are grouped by *source* (the client's IP address), and sources get the CPU
+//! round-robin. When either queue is full, the source with the most handshakes in it has one
+//! aborted: the oldest if they are waiting for the client, the latest if for the CPU. A client that
+//! starts many handshakes therefore delays only itself. Sources that connect too often go to a
+//! separate low-priority thread.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -47,7 +48,7 @@ const TIMED_OUT: &str = "the handshake timed out";
 const TOO_MANY: &str = "too many pending handshakes";
 
 /// Receives the connection with its TLS session (`None` for plaintext) or the handshake error. It
-/// is dropped uncalled if the threads stop first.
+/// is never called if the threads stop before the handshake finishes.
 pub type HandshakeCallback = Box<dyn FnOnce(TcpStream, io::Result<Option<Box<Session>>>) + Send>;
 
 /// A handshake's priority when CPU time is scarce.
@@ -79,7 +80,7 @@ impl Handshakes {
     /// pending, each with up to 64 KiB of received data.
     pub fn start(server: Server, timeout: Duration, max: usize) -> io::Result<Handshakes> {
         let server = Arc::new(server);
-        // A thread has three queues: the inbox, and the two in the diagram above.
+        // Divide `max` among all queues. A thread has three: its inbox, `silent` and `ready`.
         let waiting_max = max.div_ceil(3 * (THREADS + 1));
         let worker = |number| {
             let niceness = if number < THREADS { NICENESS } else { LOW_NICENESS };
@@ -107,7 +108,7 @@ impl Handshakes {
         let inbox = worker.inbox.as_ref().expect("`None` only when dropped");
         let sent = match priority {
             Priority::Normal => inbox.send(accepted).map_err(TrySendError::from),
-            // This thread may be starved of CPU, which must not block the next connection.
+            // Do not block on the low-priority thread's inbox: it may be starved of CPU.
             Priority::Low => inbox.try_send(accepted),
         };
         match sent {
@@ -129,7 +130,7 @@ impl Worker {
         let waker = Waker::new(poll.registry(), WAKE)?;
         let (inbox, received) = mpsc::sync_channel(waiting_max);
         let thread = std::thread::Builder::new().name("handshakes".into()).spawn(move || {
-            // On Linux this affects only the calling thread. A failure merely slows others down.
+            // On Linux this affects only this thread. On failure it just keeps normal priority.
             let _ = rustix::process::setpriority_process(None, niceness);
             let waiting = HandshakeQueues {
                 server: &server,
@@ -223,7 +224,7 @@ impl HandshakeQueues<'_> {
         Some(oldest.deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// Registers the socket.
+    /// Registers the socket with epoll, and queues the handshake to wait for the client.
     fn add(&mut self, accepted: AcceptedConnection, registry: &Registry) {
         let (key, deadline) = (self.next, Instant::now() + self.timeout);
         self.next += 1;
@@ -251,7 +252,7 @@ impl HandshakeQueues<'_> {
         }
     }
 
-    /// Handles a socket event: the client can receive more, or `has_sent` something.
+    /// Queues a handshake for the CPU after its socket became writable or readable (`has_sent`).
     fn client_is_ready(&mut self, key: usize, has_sent: bool) {
         // The handshake may have finished since the event, or already be queued for the CPU.
         let Entry::Occupied(handshake) = self.silent.entry(key) else { return };

@@ -185,8 +185,8 @@ impl<'a> Constraints<'a> {
     }
 }
 
-/// Whether a constraint covers a name of the same kind. With `partly`, covering one host of a
-/// wildcard is enough.
+/// Whether a constraint covers a name of the same kind. With `partly`, a wildcard name counts as
+/// covered if the constraint covers any one host that it matches.
 fn covers(constraint: &Name<'_>, name: &Name<'_>, partly: bool) -> bool {
     let domain = name.domain().unwrap_or_default().to_ascii_lowercase();
     match (*constraint, *name) {

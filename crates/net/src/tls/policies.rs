@@ -1,6 +1,7 @@
-//! Certificate policies (RFC 5280, 6.1). etcd requires no particular policy, so they matter only if
-//! an intermediate CA requires an explicit one. That depends only on the deepest level of the RFC's
-//! policy tree, so only that level is kept.
+//! Validates certificate policies (RFC 5280, 6.1). etcd requires no particular policy, so policies
+//! matter only if an intermediate CA requires an explicit one. The RFC builds a policy tree with
+//! one level per certificate. Only the deepest level affects the result, so this module keeps just
+//! that level, as a set.
 
 use std::collections::HashSet;
 
@@ -12,8 +13,8 @@ use super::certificate::Certificate;
 /// `anyPolicy`, 2.5.29.32.0.
 const ANY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
-/// A certificate's policy extensions. Each number is how many more certificates may follow before
-/// its rule applies.
+/// A certificate's policy extensions. Each `u32` is the number of further certificates that may
+/// follow in the chain before that constraint takes effect.
 #[derive(Debug, Default)]
 pub(super) struct Policies<'a> {
     pub(super) asserted: Vec<Oid<'a>>,

@@ -24,7 +24,7 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 #[derive(Debug)]
 pub struct Server {
     tls: Tls,
-    /// Kept across reloads, so that clients can resume their sessions.
+    /// Encrypts session tickets. Kept across reloads, so that clients can resume their sessions.
     tickets: Arc<dyn ProducesTickets>,
     loaded: Mutex<LoadedConfig>,
 }
@@ -70,8 +70,8 @@ impl Server {
     }
 
     /// Checks the client at `address` after the handshake, and returns its common name if
-    /// `--client-cert-auth` is set. A resumed session skips certificate verification, so that is
-    /// repeated here against the current files.
+    /// `--client-cert-auth` is set. rustls does not verify the certificate of a resumed session, so
+    /// this function does, against the current CA and revocation files.
     pub(super) fn identify(
         &self,
         connection: &ServerConnection,

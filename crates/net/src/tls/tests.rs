@@ -167,7 +167,7 @@ fn pass<A, B>(from: &mut ConnectionCommon<A>, to: &mut ConnectionCommon<B>) {
     }
 }
 
-/// AES-GCM is safe for 2²⁴ records. Here the limit is ten.
+/// An AES-GCM key is safe for only 2²⁴ records. This test lowers the limit to ten.
 #[test]
 fn a_session_fails_at_its_keys_record_limit() {
     let directory = tempfile::tempdir().expect("a directory");
