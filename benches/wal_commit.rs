@@ -53,7 +53,7 @@ fn write(log: &mut Log<DirectDisk>, writers: u64, records: u64) -> Duration {
     began.elapsed()
 }
 
-// The macro creates a public function, which only the next line uses.
+// `criterion_group!` creates a public function. The module keeps it private to this file.
 mod group {
     criterion::criterion_group!(benches, super::commit);
 }

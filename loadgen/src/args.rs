@@ -213,8 +213,8 @@ impl Args {
     }
 
     /// The arguments for one --sweep step at this rate. Unless --duration is given, a step lasts
-    /// long enough for 2,000 requests (at most two minutes), and for a 5 % overload to build up a
-    /// delay of --slo.
+    /// long enough for 2,000 requests (between 5 s and two minutes). It also lasts at least 20
+    /// times --slo, so that a server that is overloaded by 5 % falls behind by --slo.
     pub fn step(&self, rate_per_s: u64) -> Args {
         let rate_per_s = rate_per_s as f64;
         let enough_s = (2_000.0 / rate_per_s).clamp(5.0, 120.0).max(20.0 * self.slo.as_secs_f64());
@@ -364,8 +364,8 @@ fn clients_for(rate_per_s: Option<f64>) -> u32 {
     rate_per_s.map_or(1, |rate| (rate * LATENCY_S).clamp(10.0, 100_000.0) as u32)
 }
 
-/// A lease TTL in seconds that `clients` can keep up with: three times a full round of renewals,
-/// because arrivals and request kinds can be random.
+/// The minimum lease TTL in seconds for an open loop: three times as long as it takes all `clients`
+/// to renew once at this rate. The margin allows for random arrivals and request kinds.
 fn lease_ttl_for(rate_per_s: Option<f64>, clients: u32, mix: &Mix) -> i64 {
     let renewals_per_s = rate_per_s.map(|rate| rate * mix.share(Kind::LeaseKeepalive));
     let round_s = renewals_per_s.filter(|rate| *rate > 0.0).map(|rate| f64::from(clients) / rate);

@@ -2,7 +2,7 @@
 //!
 //! Sockets and TLS come from [`cored_net::client`]. Its `Client` is not used, because it retries
 //! calls and fails over to other endpoints, which would hide errors from the measurement. It also
-//! encodes the headers of every call again.
+//! re-encodes the headers for every call.
 
 use std::cell::RefCell;
 use std::io;

@@ -20,7 +20,7 @@ const SAMPLE_MIN: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct History {
     points: Vec<Point>,
-    /// The length of a complete point.
+    /// The duration that each point covers. It doubles whenever the points are merged.
     step: Duration,
 }
 
@@ -53,7 +53,8 @@ impl History {
         let bands = bands(&record.response);
         let point = Point { start, length, ok: record.ok, failed: record.failed, spent, bands };
         match self.points.last_mut() {
-            // Samples are not exactly a second long.
+            // Extend the last point until it covers a full step. The 5 % tolerance is needed
+            // because samples are not exactly a second long.
             Some(last) if last.length < self.step.mul_f64(0.95) || length < SAMPLE_MIN => {
                 last.add(&point);
             }

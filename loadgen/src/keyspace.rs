@@ -124,8 +124,8 @@ pub struct KeyPicker {
     count: u64,
     next: Arc<AtomicU64>,
     zipf: Option<Zipf>,
-    /// Odd and coprime to `count`: multiplying by it spreads the ranks, and no two ranks get the
-    /// same number.
+    /// The multiplier that maps a Zipf rank to a key number, so that popular keys are spread over
+    /// the key space. It is coprime to `count`, so no two ranks map to the same key.
     scatter: u64,
 }
 
@@ -138,7 +138,8 @@ impl KeyPicker {
             KeyDistribution::Latest => Some(Zipf::new(count, ZIPF_EXPONENT)),
             _ => None,
         };
-        // The golden ratio spreads neighbours best; the next coprime number is almost as good.
+        // A multiplier of `count` times the golden ratio spreads consecutive ranks most evenly. Use
+        // the next one that is coprime to `count`.
         let mut scatter = ((count as f64 * 0.618_033_988_749_895) as u64) | 1;
         while greatest_common_divisor(scatter, count) != 1 {
             scatter += 2;

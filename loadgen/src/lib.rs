@@ -1,7 +1,7 @@
 //! A load generator for any server with the etcd v3 API.
 //!
-//! **Invariant.** It uses only the public API, so results for cored and etcd are comparable.
-//! **It must not know** about the server's internals.
+//! It uses only the public API and knows nothing about the server's internals, so results for cored
+//! and etcd are comparable.
 //!
 //! In a *closed loop*, each client sends its next request when the previous response arrives, which
 //! measures the server's maximum throughput. In an *open loop*, a schedule decides when each
@@ -9,8 +9,8 @@
 //! given rate. An open loop reports two latencies: the *response time* since the request was due,
 //! and the *service time* since it was sent.
 //!
-//! Each thread has its own single-threaded executor, connections, clients and histograms. Threads
-//! share only a few counters. The coordinator collects the histograms once per second.
+//! Each thread has its own executor, connections, clients and histograms, and shares only a few
+//! counters. The main thread (the *coordinator*) collects the histograms once per second.
 //!
 //! With `--verify`, every client records its acknowledged writes, and all of them are read back
 //! after the run. With the `watch` load, every watcher checks that it misses no event.

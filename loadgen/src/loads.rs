@@ -48,7 +48,7 @@ impl Load {
             (Load::Mix, format!("--key-space zipf --val-size 1000 --clients 32 {flags}"))
         };
         Some(match self {
-            // The first round creates the leases, or learns their revisions. It is the warm-up.
+            // During the warm-up, each client creates its key or learns the key's revision.
             Load::K8sNodes => (
                 Load::Mix,
                 "--mix txn-cas=95,range=5 --rate 500 --clients 5000 --keys 5000 --key-space own \
@@ -73,7 +73,7 @@ impl Load {
             Load::YcsbC => ycsb("--mix range=100"),
             Load::YcsbD => ycsb("--mix range=95,put=5 --key-space latest"),
             Load::YcsbE => ycsb("--mix range=95,put=5 --range-keys 50"),
-            // Two of three requests are reads.
+            // A read-modify-write is a read plus a write, so two of three requests are reads.
             Load::YcsbF => ycsb("--mix range=66.7,put=33.3"),
             Load::Put
             | Load::Range

@@ -73,7 +73,7 @@ async fn read_range(
         match caller.unary(Rpc::Range, request.clone()).await {
             Ok(reply) => break reply,
             Err(error) if Instant::now() >= deadline => return Err(error),
-            // A refused connection has already backed off, but an error response has not.
+            // A failed connection attempt has already slept, but an error response has not.
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     };

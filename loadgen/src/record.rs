@@ -1,5 +1,5 @@
-//! Histograms and counters, one set per kind of operation. Each thread fills a record, and the
-//! coordinator collects it once per second.
+//! Histograms and counters, one set per kind of operation. Each thread fills a record, and the main
+//! thread (see `run.rs`) collects it once per second.
 
 use std::collections::BTreeMap;
 
@@ -103,8 +103,8 @@ impl Record {
         self.count_error(error, 1);
     }
 
-    /// Records an operation that was due but not sent before the end. Its latency is at least its
-    /// age.
+    /// Records an operation that was due but still unsent at the end of the run. The time it had
+    /// waited by then counts as its latency.
     pub fn unsent(&mut self, kind: usize, age_ns: u64) {
         self.kinds[kind].response.saturating_record(age_ns);
     }

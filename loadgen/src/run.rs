@@ -43,8 +43,8 @@ impl Job {
         kinds.chain(self.watch.iter().map(|_| "event")).collect()
     }
 
-    /// The headline figures of a record: the events if there are watchers, otherwise the sum of all
-    /// kinds. Failures always cover all kinds.
+    /// The figures that summarize a record: those of the watch events if there are watchers,
+    /// otherwise the sum of all operation kinds. The failure count always covers all kinds.
     pub fn headline(&self, record: &Record) -> KindRecord {
         let total = record.total();
         if self.watch.is_none() {
@@ -283,7 +283,8 @@ impl<'a> Coordinator<'a> {
         if self.opened.is_none() && now >= self.timeline.window_start {
             self.opened = Usage::read(&self.job.server_pids).ok();
         }
-        // Watch events still arrive after the last write, and their cost must be counted, too.
+        // With watchers, the measurement continues past the window: events still arrive after the
+        // last write, and their CPU cost must be counted too.
         if self.job.watch.is_none() && now >= self.timeline.window_end {
             self.close();
         }

@@ -11,7 +11,7 @@ use crate::run::{Job, Measurements};
 
 /// The first rate, unless --rate is given.
 const FIRST_PER_S: u64 = 1000;
-/// The search stops when the gap is at most this fraction of the rate.
+/// The search stops when a good rate and a failed rate differ by at most this fraction.
 const GAP: f64 = 0.05;
 /// The search gives up after this many runs, in case the results are too noisy to converge.
 const RUNS_MAX: usize = 60;
@@ -89,7 +89,7 @@ impl Sweep {
                 if gap > 1 && gap as f64 > GAP * held as f64 {
                     return Some(held + gap / 2);
                 }
-                // One good run may be luck.
+                // Confirm the result with a second run, since one good run may be luck.
                 (self.runs(held).0 < 2).then_some(held)
             }
         }

@@ -197,7 +197,7 @@ impl WatchStream {
                 message = self.stream.next() => message,
                 changed = goal.changed(), if known.is_none() => match changed {
                     Ok(()) => continue,
-                    // The coordinator exited without publishing a goal.
+                    // The main thread exited without reporting how many writes to expect.
                     Err(_) => break,
                 },
                 () = timeout => break,

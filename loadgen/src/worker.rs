@@ -157,7 +157,7 @@ impl ClientThread {
         let pacer = match plan.pacing {
             Pacing::Closed => None,
             Pacing::Open { rate_per_s, arrivals } => {
-                // Lower stream numbers are used by the clients.
+                // Random streams below `u32::MAX` belong to the clients, one per client ID.
                 let random = Random::stream(plan.seed, u64::from(u32::MAX) + u64::from(index));
                 let schedule = Schedule::new(arrivals, rate_per_s, index, plan.threads, random);
                 Some(Pacer::new(timeline, left.clone(), schedule))
@@ -167,7 +167,7 @@ impl ClientThread {
             Some(pacer) => Pace::Open(Rc::clone(pacer)),
             None => Pace::Closed { timeline, left },
         };
-        // In a closed loop, nothing else prevents clients from starting too early.
+        // Wait for the common start time: a closed loop has no schedule to hold clients back.
         tokio::time::sleep_until(timeline.load_start.into()).await;
         let mut tracker = Vec::with_capacity(clients.len());
         let tasks: Vec<JoinHandle<()>> = clients

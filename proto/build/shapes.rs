@@ -1,5 +1,5 @@
-//! Generates the static tables in `cored_proto::shape` from the descriptors. The health service is
-//! skipped: it has a map field, and its shapes are not needed.
+//! Generates the reflection tables of `cored_proto::shape`, which list each message's fields. The
+//! health service is skipped: nothing needs its tables, and it has a map field.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

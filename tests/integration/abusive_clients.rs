@@ -132,7 +132,7 @@ fn write_small_values(port: u16) -> usize {
     let (mut took, mut rejected) = (Vec::new(), 0);
     while began.elapsed() < Duration::from_secs(3) {
         let sent = Instant::now();
-        // On a very busy machine the leader can change.
+        // Ignore other errors: on a very busy machine, the leader can change.
         let put = http.put("polite", "x").expect("a response");
         rejected += usize::from(put.is_err_and(|it| it.to_string().contains("too many requests")));
         took.push(sent.elapsed());
@@ -207,7 +207,7 @@ fn idle_connections_leave_descriptors_to_the_log() {
     let mut server = Server::start_with(|command| {
         command.args(["--cores", "1"]);
     });
-    // Make a request on each, so that the server has accepted all of them before the writer's.
+    // Make a request on each, so that the server accepts them all before the writer connects.
     let mut idle: Vec<_> = (0..100).map(|_| server.http()).collect();
     for http in &mut idle {
         http.request("GET", "/version", b"").expect("a response");

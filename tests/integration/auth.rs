@@ -50,7 +50,7 @@ fn error_of(
     path: &str,
     request: &impl Message,
 ) -> Option<(i32, String)> {
-    // An empty message type can decode any response.
+    // `AuthEnableRequest` has no fields, so any response can be decoded as that type.
     call_with_token::<pb::AuthEnableRequest>(server, token, path, request).err()
 }
 

@@ -209,7 +209,7 @@ fn invalid_requests_are_rejected() {
     attack.assert_others_served("wrong requests");
 }
 
-/// Covers both gRPC and JSON.
+/// Sends an oversized gRPC message, an endless JSON body and endless HTTP headers.
 #[test]
 fn oversized_requests_are_rejected_while_being_received() {
     let mut attack = Attack::new();
@@ -482,7 +482,7 @@ fn clients_that_disconnect_mid_call_leak_nothing() {
         drop(watch);
     }
     attack.assert_others_served("disconnecting clients");
-    // The version shows that no write was applied more than once.
+    // No abandoned put may have been applied twice, so every key has version 1.
     let range = json!({"key": b64("leave/"), "range_end": b64("leave0")});
     let (_, response) = attack.server.call("/v3/kv/range", &range);
     for kv in response["kvs"].as_array().into_iter().flatten() {

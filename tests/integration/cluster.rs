@@ -56,8 +56,8 @@ fn every_member_serves_requests() {
     }
 }
 
-/// A client uses a new token or permission at another member immediately, before it can have been
-/// applied there.
+/// A token or permission is used at another member right after it was issued, when that member may
+/// not have applied it yet.
 #[test]
 fn tokens_and_permissions_are_immediately_valid_on_every_member() {
     let cluster = Cluster::start_with("http", |_| vec!["--bcrypt-cost=4".to_owned()]);
@@ -242,8 +242,8 @@ fn a_paused_follower_costs_little_memory_and_catches_up() {
         client.call::<pb::PutResponse>("/etcdserverpb.KV/Put", &small).expect("a response");
         process.anonymous_bytes() < most
     });
-    // The follower copies a checkpoint and restarts from it. Before that it responds to its
-    // clients, even if it cannot know whether the leader executed their requests.
+    // Once resumed, the follower copies a checkpoint and restarts from it. It must first respond to
+    // this pending put, with an error if it cannot know whether the leader executed it.
     let put = json!({ "key": b64("c"), "value": b64("x") }).to_string();
     waiting.send("POST", "/v3/kv/put", put.as_bytes()).expect("the connection exists");
     cluster.members[follower].process.signal(libc::SIGCONT);
@@ -457,7 +457,7 @@ fn members_discover_each_other_through_dns_and_a_discovery_service() {
     assert!(log.contains("discovery: cluster is full"), "{log}");
 }
 
-/// A single member gains others one by one, without downtime. Each starts from a copied checkpoint,
+/// Members join a single-member cluster one by one, without downtime. Each copies a checkpoint,
 /// because a single member retains no log entries for others. Then the first member is replaced.
 #[test]
 fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {

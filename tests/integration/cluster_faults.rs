@@ -115,7 +115,7 @@ fn a_leader_that_only_sends_or_only_receives_is_replaced() {
     work.end(&cluster);
 }
 
-/// A follower that receives nothing campaigns. The others have a leader and reject it.
+/// A follower that receives no messages campaigns. The others still have a leader and reject it.
 #[test]
 fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
     let (cluster, network) = Cluster::start_through_proxies(3);
@@ -139,8 +139,8 @@ fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
     work.end(&cluster);
 }
 
-/// Clients wait for the paused members, so they see what those return on resuming. The keys span
-/// several lanes.
+/// The clients' timeout is long, so their requests to a paused member are still pending when it
+/// resumes with outdated state. The keys span several lanes.
 #[test]
 fn resumed_members_never_serve_stale_data() {
     let mut cluster = Cluster::start_with("http", |_| vec!["--log-level=debug".to_owned()]);
@@ -352,8 +352,8 @@ struct Faults {
 }
 
 impl Faults {
-    /// Injects one random fault for a while and then repairs it, except that network faults stay.
-    /// Returns its description if a majority was healthy throughout.
+    /// Injects one random fault for a while and then repairs it; network faults last until `heal`.
+    /// Returns the fault's description if a majority stayed healthy throughout.
     fn inject(&mut self, cluster: &mut Cluster) -> Option<String> {
         let Faults { network, disks, cut_off, random } = self;
         let count = cluster.members.len();
@@ -432,7 +432,7 @@ fn random_faults_preserve_linearizability() {
     let duration = Duration::from_secs(common::count("CORED_FAULT_SECONDS", 5) as u64);
     let (mut cluster, network) =
         Cluster::start_through_proxies(common::count("CORED_FAULT_MEMBERS", 3));
-    // The other members use io_uring, if the machine allows it.
+    // Disk fault injection disables io_uring, so use it only on every second member.
     let can_fail = |at: usize| at.is_multiple_of(2);
     let count = cluster.members.len();
     let disks = (0..count)
@@ -446,7 +446,7 @@ fn random_faults_preserve_linearizability() {
     let (probe, mut pauses) = (Probe::start(cluster.ports()), Vec::new());
     let began = Instant::now();
     while began.elapsed() < duration {
-        // The history is checked once a minute.
+        // Start a new workload every minute, and check its history when it finishes.
         let work = Workload::start(cluster.ports(), 3 * SHORT_TIMEOUT);
         let part = Instant::now();
         while began.elapsed() < duration && part.elapsed() < Duration::from_secs(60) {

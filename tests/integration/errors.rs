@@ -410,8 +410,8 @@ fn other_errors() -> Vec<Row> {
         ("hashkv: compacted", HASH_KV, hash(2), OUT_OF_RANGE, COMPACTED),
         ("hashkv: future", HASH_KV, hash(5), OUT_OF_RANGE, FUTURE),
         ("authenticate", AUTHENTICATE, authenticate.encode_to_vec(), PRECONDITION, AUTH_OFF),
-        // etcd implements these services as clients of its own server, so the errors lose their
-        // codes.
+        // etcd's lock and election services are clients of its own server, so their errors arrive
+        // with the code `Unknown`.
         ("lock: unknown lease", LOCK, lock.encode_to_vec(), UNKNOWN, NO_LEASE),
         ("unlock: no key", UNLOCK, vec![], UNKNOWN, EMPTY_KEY),
         ("campaign: unknown lease", CAMPAIGN, campaign.encode_to_vec(), UNKNOWN, NO_LEASE),

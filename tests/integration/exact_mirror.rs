@@ -74,8 +74,8 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let copy = Server::start_in(copy, |_| ());
     assert!(mirroring.output.wait_for("the same at revision", 0), "{}", mirroring.output.text());
 
-    // More deletions than fit in a transaction, once through a lease revocation and once through a
-    // range.
+    // Delete more keys in one revision than a transaction may have operations: first by revoking a
+    // lease, then with a range deletion.
     grant(&source, 3, 1000);
     for number in 0..300 {
         put(&source, &format!("range/{number:03}"), 0);
@@ -114,7 +114,7 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let (revision, _) = hash(&copy);
     assert_eq!(copy.put("a", "1"), revision + 1);
 
-    // Now they differ.
+    // The copy now has a write that the source lacks, so mirroring must fail.
     let output = coredctl().args(mirror).output().expect("it runs");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(error.contains("it is not a copy"), "{error}");

@@ -115,7 +115,8 @@ fn incompatible_or_corrupt_directories_exit_with_16_to_19() {
         command.args(["--lanes", "2"]);
     });
     server.put("k", "v");
-    // The first checkpoint rewrites the identity file, which must still record that logs exist.
+    // Create a checkpoint, which rewrites the identity file. The file must still record that logs
+    // exist, or the wrong `--wal-dir` below would go unnoticed.
     let defragment = server.http().request("POST", "/v3/maintenance/defragment", b"{}");
     assert_eq!(defragment.expect("a response").status, 200);
     assert!(server.stop().0.success());
@@ -271,8 +272,8 @@ fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
     assert!(extensive.contains(&count), "{extensive}");
 }
 
-/// An idle log writes a seal, which starts and completes while the server is otherwise idle. It
-/// must be timed too.
+/// Shortly after the last write, the WAL writes a seal (an empty frame that marks earlier records
+/// as durable). That write happens while the server is idle, and must be timed too.
 #[test]
 fn every_wal_write_has_a_nonzero_duration_metric() {
     if common::is_other_server() {

@@ -166,7 +166,8 @@ fn falsify(data: &Path, value: &[u8]) {
     fs::write(path, manifest.encode()).expect("writable");
 }
 
-/// Faulty RAM or a bug can cause this. The flag only shortens the check interval from one minute.
+/// Faulty RAM or a bug can change data before it is checksummed. The hash check is on by default;
+/// the flag only shortens its one-minute interval.
 #[test]
 fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
     if common::is_other_server() {

@@ -39,7 +39,7 @@ fn start_standby(source: &Server, count: usize, flags: &[&str]) -> Cluster {
     Cluster::start_many(count, |_| flags.iter().map(ToString::to_string).collect())
 }
 
-/// Sends an HTTP command to the leader.
+/// Sends an HTTP request to the standby's members until one is the leader. Returns its response.
 fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
     let mut report = json!({});
     wait_until("a member leads and follows", || {
@@ -284,8 +284,8 @@ fn users_of_an_etcd_are_taken_over() {
     takes_over_users(&etcd(), true);
 }
 
-/// The source identifies users by certificate common name, and the standby replicates with root's
-/// certificate.
+/// Checks that requests proxied by the standby do not run as root. The source identifies users by
+/// their certificate's common name, and the standby connects to it with root's certificate.
 fn does_not_lend_its_certificate(place: ServerSetup, enables_later: bool) {
     let authority = Authority::new(place.directory.path(), "authority");
     let [own, root, ann] = ["server", "root", "ann"].map(|name| authority.issue(name));

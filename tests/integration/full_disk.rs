@@ -1,6 +1,7 @@
 //! A small file system is filled by clients or by another process. No acknowledged write is lost,
 //! new data is rejected while there is no space, deletions still work, and writes resume once space
-//! is freed. In a cluster, the other members carry on.
+//! is freed. In a cluster, the other members carry on. The *reserve* is a file of spare space that
+//! the server deletes when the disk fills up.
 //!
 //! Needs root for `mount`, and an otherwise idle disk, because client timeouts limit how long a
 //! checkpoint may take.
@@ -194,8 +195,8 @@ fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
     kill_and_start(&mut server);
     assert_all_there(&server, &known);
 
-    // Recover by deleting most keys and compacting. The rest must fit on the disk next to the old
-    // checkpoint.
+    // Recover by deleting most keys and compacting. Few keys are kept, because their new checkpoint
+    // must fit on the disk next to the old one.
     let kept = |n: usize| n.is_multiple_of(8);
     let keys = known.lock().unwrap().keys().cloned().enumerate().collect::<Vec<_>>();
     let gone: Vec<String> = keys.into_iter().filter(|(n, _)| !kept(*n)).map(|(_, k)| k).collect();

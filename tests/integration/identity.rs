@@ -86,7 +86,7 @@ fn a_member_without_its_disk_does_not_vote() {
     cluster.members[leader].process.kill();
     cluster.members[lost].process.kill();
     remove_data(&cluster, lost);
-    // It reaches no other member, so it bootstraps as if the cluster were new.
+    // The others are down, so the wiped member bootstraps as if the cluster were new.
     cluster.restart(lost);
     assert!(cluster.members[lost].process.output.wait_for("starting a cored member", 0));
     cluster.restart(behind);
@@ -97,7 +97,7 @@ fn a_member_without_its_disk_does_not_vote() {
         let mut http = Http::connect(cluster.members[at].place.client);
         assert_eq!(http.get("acknowledged").expect("a response").as_deref(), Some("x"));
     }
-    // With another empty directory, it reaches the others before it creates a new identity.
+    // Wipe it again. Now the others are running, so it learns that it was already bootstrapped.
     remove_data(&cluster, lost);
     cluster.restart(lost);
     let (status, log) = cluster.members[lost].process.end();
@@ -218,8 +218,8 @@ fn members_that_began_with_different_data_do_not_form_one_cluster() {
     put(&cluster, 1, "the others go on");
 }
 
-/// The opposite order: the member without `--follow` has empty logs, and must not apply the
-/// leader's to an empty store.
+/// Two members start with `--follow` and copy the source's data. The third starts later without the
+/// flag. It must get that data too, rather than apply the leader's log to an empty store.
 #[test]
 fn an_empty_member_receives_the_initial_data_of_its_cluster() {
     let (source, mut cluster) = source_and_empty_cluster();

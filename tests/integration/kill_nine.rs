@@ -61,7 +61,7 @@ fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &AckedChang
         let put = |i| Change { key: key(i), value: Some(value.clone()) };
         let done = match random.below(10) {
             0 => delete(&mut http, &key(random.below(KEYS))),
-            // These three keys are not adjacent, since the keys of all writers interleave.
+            // The keys of all writers interleave, so other writers' keys lie between these three.
             1 | 2 => transaction(&mut http, vec![put(n), put(n + 13), put(n + 29)]),
             _ => http.put(&key(n), &value).map(|response| {
                 let revision =

@@ -62,7 +62,8 @@ async fn reset_ranges(port: u16, body: &Bytes, until: Instant) -> usize {
     resets
 }
 
-/// Each such range costs the server a third of a millisecond, and the client almost nothing.
+/// Clients request ranges of 1,000 keys and reset each stream immediately. Each such request costs
+/// the server a third of a millisecond, and the client almost nothing.
 #[test]
 fn reset_ranges_do_not_starve_other_clients() {
     let mut attack = Attack::new();
@@ -136,8 +137,8 @@ fn unread_large_ranges_use_bounded_memory() {
     attack.assert_never_grew_by(100 * MIB, "a range of 100 MB");
 }
 
-/// A read-only transaction is streamed like its ranges. 128 of them exceed the maximum response
-/// size.
+/// A read-only transaction is streamed, like a large range. With 128 ranges, it exceeds the maximum
+/// response size and is rejected.
 #[test]
 fn a_transaction_of_large_ranges_uses_bounded_memory() {
     let mut attack = Attack::new();
@@ -182,8 +183,8 @@ fn a_large_range_is_complete_in_json() {
     assert_eq!(text(&kvs[5999]["key"]), "json/0005999");
 }
 
-/// 40 MB span several sort windows. Each `fill` transaction writes 100 keys, which therefore tie on
-/// revision.
+/// The server sorts a range in passes of at most 16 MiB, so these 40 MB need several. Each `fill`
+/// transaction writes 100 keys, which therefore tie on revision.
 #[test]
 fn large_ranges_are_sorted() {
     use pb::range_request::{SortOrder, SortTarget};
@@ -223,8 +224,8 @@ fn large_ranges_are_sorted() {
     assert_eq!(number(&txn["responses"][1]["response_range"]["count"]), 40_000);
 }
 
-/// The usual remedy for a full store, sent through a follower. The response is larger than the
-/// engine builds in one turn.
+/// Deleting a large prefix is the usual remedy for a full store. Here it goes through a follower,
+/// and the response with the previous values is too large for the engine to build in one turn.
 #[test]
 fn a_cluster_deletes_a_large_prefix_in_one_revision() {
     const KEYS: usize = 20_000;

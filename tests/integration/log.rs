@@ -150,7 +150,7 @@ fn the_log_shows_who_leads_and_why() {
         expect_line(&cluster, at, from[at], "lost the connection to a member", &[&names[next]]);
         expect_line(&cluster, at, from[at], lost, &[&names[next]]);
     }
-    // One of the two may have seen the other campaign before it noticed the exit itself.
+    // Only one survivor must log the reason: the other may have seen its campaign first.
     let logs_reason = |at: usize| {
         cluster.members[at].process.output.text()[from[at]..].contains("its process has exited")
     };

@@ -85,7 +85,8 @@ fn db_size_is_never_below_db_size_in_use() {
     assert_share("deleted, with its history");
 }
 
-/// OpenShift defragments a member as long as 45 % of `dbSize` are not in use.
+/// OpenShift keeps defragmenting a member while 45 % of `dbSize` are reported as unused, so
+/// defragmentation must bring that share down.
 #[test]
 fn only_garbage_counts_as_unused_and_defragmentation_removes_it() {
     let server = Server::start();
@@ -145,7 +146,7 @@ fn a_full_store_rejects_growth_until_it_is_emptied_and_the_alarm_disarmed() {
     assert_eq!(page(&server, "/health?exclude=NOSPACE").0, 200);
     assert_eq!(page(&server, "/readyz").0, 200);
 
-    // The alarm is logged, so it survives a crash regardless of the quota.
+    // The alarm is in the WAL, so it survives even this restart with the default quota.
     server.crash();
     assert_eq!(alarms(&server, "GET"), raised);
     assert_eq!(put(&server, "small"), 429);
@@ -212,7 +213,7 @@ fn disk_bytes(path: &Path) -> u64 {
     own + inside.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
 }
 
-/// etcd uses 123 MiB here.
+/// etcd needs 123 MiB of disk for this workload.
 #[test]
 fn a_small_store_needs_little_disk_however_much_is_written() {
     if common::is_other_server() {

@@ -1,6 +1,6 @@
-//! Every release must open all data directories since 0.3 and restore all backups.
-//! `tests/releases/make` generates the fixtures in `tests/releases`: for each release, a backup and
-//! the data directory of a killed member.
+//! The current build must open the data directories of all releases since 0.3, and restore the
+//! backups of all releases. `tests/releases/make` generates the fixtures in `tests/releases`: for
+//! each release, a backup and the data directory of a killed member.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const NOW: &[&str] = &[
     "leased=two 8 13 2 72",
 ];
 
-/// The same at revision 10, the last compaction.
+/// All keys at revision 10, the last compaction, in the format of `NOW`.
 const BEFORE: &[&str] = &[
     "a=two 2 9 2 0",
     "big=70000 7 7 1 0",

@@ -53,12 +53,12 @@ fn put_until(server: &Server, is_over: &AtomicBool) {
 
 #[test]
 fn a_profile_names_functions_and_disturbs_no_request() {
-    // One with io_uring, one without.
+    // The harness alternates I/O backends, so one server runs with io_uring and one without.
     for _ in 0..2 {
         let mut server = Server::start_with(|command| {
             command.arg("--enable-pprof");
         });
-        // Symbolization takes several seconds on a busy machine.
+        // Keep writing until the profiles are done: symbolization can take several seconds.
         let is_over = AtomicBool::new(false);
         let (profile, rejected, text) = thread::scope(|scope| {
             for _ in 0..4 {
@@ -78,8 +78,8 @@ fn a_profile_names_functions_and_disturbs_no_request() {
         GzDecoder::new(&profile.1[..]).read_to_end(&mut bytes).expect("compressed");
         let profile = Profile::decode(&bytes[..]).expect("a profile");
         assert!(profile.texts.iter().any(|text| text.starts_with("cored::")), "{profile:?}");
-        // Files are known if the build has line tables, which contain short names such as
-        // `{closure#0}`.
+        // If the build has line tables, each function has a file. Its name must still be the full
+        // path, not the line table's short name such as `{closure#0}`.
         for Function { name, file } in &profile.functions {
             let [name, file] = [name, file].map(|number| &profile.texts[*number as usize]);
             let is_own = ["/src/", "/crates/"]

@@ -1,4 +1,4 @@
-//! Streaming all revisions from a source, as archives, mirrors and standby clusters do.
+//! Tests the client that streams every revision of a source for archives, mirrors and standbys.
 //! `CORED_TEST_BINARY=/path/to/etcd` runs the same tests with etcd as the source.
 
 use std::rc::Rc;
@@ -100,8 +100,8 @@ fn revisions_arrive_complete_and_in_order() {
     });
 }
 
-/// A lagging watcher re-registers while other writes are uncommitted. Those can exceed what a shard
-/// returns in one batch.
+/// Concurrent large writes make the watcher fall behind. When it catches up, the writes still
+/// uncommitted can be larger than what a shard returns in one batch, and that must not stall it.
 #[test]
 fn large_writes_do_not_stop_a_reader() {
     const WRITERS: i64 = 32;

@@ -344,10 +344,10 @@ fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
     assert!(status.success() && !text.contains("created a checkpoint"), "{status}:\n{text}");
 }
 
-/// The server must respond promptly after 300 ms pauses, such as virtual machines experience.
-/// `CORED_STOPS` sets the number of pauses (150 catch a scheduler that sleeps with runnable tasks),
-/// and `CORED_STOP_GAP_MS` the longest allowed delay after one. The goal is 100 ms, but the default
-/// is much higher because a single write to a shared disk can take most of a second.
+/// The server must respond promptly after a 300 ms pause, as happens in virtual machines.
+/// `CORED_STOPS` sets the number of pauses; 150 catch an executor that sleeps with runnable tasks.
+/// `CORED_STOP_GAP_MS` sets the longest allowed delay after a pause. The goal is 100 ms, but the
+/// default is much higher because one write to a shared disk can take most of a second.
 #[test]
 fn the_server_responds_promptly_after_a_pause() {
     let stops = common::count("CORED_STOPS", 10);

@@ -48,7 +48,7 @@ fn only_clients_with_a_valid_certificate_are_accepted() {
     let authority = Authority::new(&directory, "authority");
     let other = Authority::new(&directory, "other");
     let own = authority.issue("server");
-    // Separate ports, for GHSA-3wh4-j44w-pg92: the gRPC port did not check the CRL.
+    // Check each kind of port: etcd's gRPC port once ignored the CRL (GHSA-3wh4-j44w-pg92).
     let (grpc, http, monitoring) = (place.client, free_port(), free_port());
     let _server = start(
         place,
@@ -144,7 +144,7 @@ fn changed_certificates_are_reloaded_under_load() {
             let mut connection = connect(port, client);
             get_status_line(&mut connection, "/health").map(|_| connection)
         };
-        // A new client without a session sees the current certificate.
+        // The certificate that the server presents to a new client, which resumes no session.
         let shown = || {
             let connection = see(&authority.client(Some(&mine))).expect("accepted");
             connection.conn.peer_certificates().expect("after the handshake")[0].to_vec()
@@ -180,7 +180,7 @@ fn changed_certificates_are_reloaded_under_load() {
 fn a_reconnecting_client_uses_renewed_certificates() {
     let place = ServerSetup::new();
     let directory = place.directory.path().to_owned();
-    // The new files have the same names.
+    // Replaces the CA and both certificates, overwriting the same files.
     let renew = || {
         let authority = Authority::new(&directory, "authority");
         (authority.issue("server"), authority.issue("client"), authority.file)

@@ -35,7 +35,7 @@ fn versions(cluster: &Cluster, at: usize) -> [Value; 2] {
     ["coredClusterVersion", "coredStorageVersion"].map(|name| status[name].clone())
 }
 
-/// Replaces the binary of a member. Leases use the record that the next release has changed.
+/// Restarts a member with `binary`, then grants a lease: the next release changes that record.
 fn replace(cluster: &mut Cluster, at: usize, binary: PathBuf) {
     cluster.members[at].process.signal(libc::SIGTERM);
     let (status, output) = cluster.members[at].process.end();
@@ -61,8 +61,8 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     let (old, next) = (binary(), next_release());
     let mut cluster = Cluster::start_with("http", |_| vec![ELECTION_TIMEOUT.to_owned()]);
     (0..3).for_each(|at| grant(&cluster, at));
-    // Like etcd's own clients, these must see no errors, and they verify what they read. The
-    // writers measure pauses.
+    // The `Workload` clients verify what they read and must see no errors. The `Writers` measure
+    // the longest gap between writes.
     let work = Workload::start(cluster.ports(), TIMEOUT);
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);

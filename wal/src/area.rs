@@ -1,5 +1,6 @@
 //! The buffer that recovery reads a segment into. Recovery parses the bytes that have arrived while
-//! the disk is still filling the rest.
+//! the disk is still filling the rest. It then *hands out* the parsed bytes as read-only `Bytes`
+//! that share this memory, so payloads are not copied.
 
 use std::ops::Range;
 use std::ptr::NonNull;
@@ -15,7 +16,7 @@ use crate::buffer::Buffer;
 /// It has three consecutive regions: bytes that were handed out and are now immutable, bytes that
 /// have arrived and belong to the reader, and the remainder, which the disk is writing to.
 pub struct Area {
-    /// Used only for its address: a slice of all of it would alias the parts that were handed out.
+    /// Only keeps the memory alive: dereferencing it would alias the parts that were handed out.
     memory: Arc<Buffer>,
     start: NonNull<u8>,
     handed_out: usize,

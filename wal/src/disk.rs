@@ -1,5 +1,7 @@
-//! The [`Disk`] trait: block I/O on numbered files, with completions that report durability. It
-//! knows nothing about frames. Production uses `direct`, the simulation uses `memory`.
+//! The [`Disk`] trait: block I/O on a log's numbered files (*segments*), with completions that
+//! report durability. It knows nothing about the log's format. A segment that is no longer needed
+//! is *retired*: its file is removed, or kept as a *spare* for a later segment. Production uses
+//! `direct`, the simulation uses `memory`.
 
 use std::io;
 use std::os::fd::BorrowedFd;

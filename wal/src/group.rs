@@ -1,5 +1,7 @@
-//! Batches records into groups while writes are in flight. Checksums and `acked_through` are filled
-//! in when a group is written.
+//! Batches appended records into *groups*, each of which becomes one disk write. A record is stored
+//! as one or more *frames* (see `record.rs`), whose checksums are filled in when the group is
+//! written. *Carried state* is caller data that is repeated at the start (*head*) of every segment,
+//! so that it survives the removal of older ones (see `Log::set_carry`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,13 +23,13 @@ pub(crate) struct Group {
     /// The number of records whose last frame is in this group.
     pub(crate) records: u64,
     /// Carried state that was set while this group was being filled. It takes effect only once the
-    /// group has a position, because the state at a segment's head must not be newer than the
-    /// records that follow it.
+    /// group's write starts. Otherwise, if this group opens a segment, the state at the segment's
+    /// head would be newer than the records that follow it.
     pub(crate) carries: Vec<Carry>,
 }
 
 impl Group {
-    /// The latest record started before this group's first frame.
+    /// The sequence of the latest record that began before this group's first frame.
     pub(crate) fn begun_before(&self) -> u64 {
         let first = record::header(&self.buffer);
         first.sequence - u64::from(first.flags & FIRST != 0)
@@ -133,7 +135,7 @@ impl Queue {
         }
     }
 
-    /// Appends a seal: a frame without payload that states what is durable.
+    /// Appends a seal: an empty frame that tells recovery which records were durable.
     pub(crate) fn seal(&mut self) {
         self.make_room(HEADER_BYTES);
         let group = self.groups.back_mut().expect("make_room leaves a group");

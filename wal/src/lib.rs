@@ -6,8 +6,8 @@
 //! **Invariants.** Opening the log replays every record that was ever reported durable, in order,
 //! or fails with the location of the corruption. Only `open`, `wait`, `flush` and `close` block.
 //!
-//! **It must not know** about Raft, keys or clients. It reads no clock: the caller passes the time
-//! to [`Log::tick`].
+//! The crate knows nothing about Raft, keys or clients. It reads no clock: the caller passes the
+//! time to [`Log::tick`].
 //!
 //! ```text
 //! append ─▶ forming group ─▶ submit ─▶ one write ─▶ complete ─▶ durable sequence
@@ -15,8 +15,9 @@
 //!                 └── records that arrive while a write is in flight form the next group
 //! ```
 //!
-//! [`segment`] describes the file header, [`record`] the frame format, and [`recover`] how a torn
-//! write is distinguished from corruption.
+//! A log is stored in preallocated files (*segments*), and a record as one or more checksummed
+//! *frames*. [`segment`] describes the file header, [`record`] the frame format, and [`recover`]
+//! how a torn write is distinguished from corruption.
 
 mod area;
 mod buffer;

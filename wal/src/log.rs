@@ -1,5 +1,9 @@
-//! The open log. It writes one group while the next one fills, and tracks which records are
-//! durable. It knows neither how the disk performs I/O nor what records contain.
+//! The open log. It writes one *group* (a batch of records) while the next one fills, and tracks
+//! which records are durable. It knows neither how the disk performs I/O nor what records contain.
+//!
+//! - Every frame stores `acked_through`, the latest durable sequence when it was written. An idle
+//!   log writes a *seal*, an empty frame, so that its last records are covered too.
+//! - A segment's *head* is its first write, which repeats the *carried state* (see `set_carry`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::BorrowedFd;
@@ -35,7 +39,8 @@ pub struct Log<D> {
     durable: u64,
     /// The highest `acked_through` in a durable frame.
     sealed_through: u64,
-    /// The seal's deadline, and `groups_finished` at the time it was set.
+    /// When to write the next seal, and the value of `groups_finished` when that deadline was set.
+    /// If another group has finished since, the deadline is reset.
     seal_due: Option<(u64, u64)>,
     now_ms: u64,
     /// Checksum of the last frame.
@@ -79,7 +84,7 @@ struct GroupWrite {
 /// The segments that exist, and which of them may be recycled.
 #[derive(Debug, Default)]
 struct Segments {
-    /// For each segment the first sequence that begins in it or in a later one.
+    /// Maps each segment to the sequence of the first record that begins in it or later.
     begins: BTreeMap<u64, u64>,
     /// The latest segment whose first group, and with it the carried state, is durable.
     headed: u64,
@@ -121,7 +126,8 @@ impl<D: Disk> Log<D> {
             return Err(Error::Options("segment_bytes is too small for the carried state"));
         }
         if !log.is_sealed() {
-            // The caller has now seen these records, so a seal must prove that they are durable.
+            // The caller may act on the recovered records, so seal them. A later recovery then
+            // reports their loss as corruption instead of discarding them as a torn write.
             log.queue.seal();
             log.stats.seals += 1;
             log.flush()?;
@@ -203,7 +209,8 @@ impl<D: Disk> Log<D> {
 
     fn carry(&mut self, who: (u16, u8), state: Box<[u8]>) {
         if self.carried.insert(who, state).is_none() {
-            // Until a head repeats this state, the only copy may be in any older segment.
+            // This lane and kind are new. Until the next segment's head repeats the state, its only
+            // copy may be in any existing segment, so none may be recycled.
             self.segments.carries_from = self.current.header.segment + 1;
         }
         assert!(

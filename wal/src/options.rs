@@ -43,7 +43,7 @@ pub struct Options {
     /// A random number mixed into the checksums of new segments, so that a client cannot store a
     /// value that parses as a valid frame.
     pub salt: u64,
-    /// How long an idle log waits before it writes its seal, in milliseconds.
+    /// Idle time after which the log writes a *seal*, a frame that marks its records as durable.
     pub seal_after_ms: u64,
 }
 

@@ -1,5 +1,5 @@
-//! The frame format and its validation. A record is one frame, or several if it is larger than a
-//! group.
+//! The on-disk format of records. A record is stored as one checksummed *frame*, or as several if
+//! it is larger than a *group* (the frames of one disk write).
 
 use crate::buffer::Buffer;
 use crate::segment::Key;
@@ -19,10 +19,10 @@ pub struct Sequence(pub u64);
 
 pub const FIRST: u8 = 1;
 pub const LAST: u8 = 2;
-/// Carried state at a segment's head, always a single frame. Combined with [`LAST`] on the head's
-/// final carried frame.
+/// Marks carried state (see `Log::set_carry`), which is repeated at the start of each segment, one
+/// frame per lane and kind. The last of these frames also has [`LAST`].
 pub const CARRY: u8 = 4;
-/// The seal of an idle log: no payload, only `acked_through`.
+/// Marks a seal: a frame without payload that an idle log writes to record `acked_through`.
 pub const SEAL: u8 = 8;
 
 /// The bytes before the payload of every frame, little-endian.

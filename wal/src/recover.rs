@@ -5,8 +5,8 @@
 //! Frames form a chain: each contains the previous frame's checksum and is valid only for one use
 //! of one file. The next frame is in one of three places: directly after the last one (same group),
 //! at the next block (next group), or in the first block of the next segment. If it is in none of
-//! them, the log either ends here or is corrupt. The `acked_through` of the valid frames after this
-//! point decides which:
+//! them, the log either ends here or is corrupt. Valid frames further on decide which, because each
+//! stores in `acked_through` the latest sequence that was durable when it was written:
 //!
 //! - If any has `acked_through` ≥ the missing sequence, that record was reported durable and has
 //!   been lost. Recovery fails with [`Error::Corrupt`] and modifies nothing.
@@ -16,11 +16,11 @@
 //! Two shortcuts reduce the amount read. [`crate::Log::verify`] uses neither.
 //!
 //! - If the last segment with frames has more free space than the writes in flight could have used,
-//!   the log never entered the next segment, so only that segment's head is read. To hide a record,
-//!   corruption would have to hit all of this free space and, separately, that head.
+//!   the log never entered the next segment, so only its start (*head*) is read. A loss would go
+//!   unnoticed only if corruption had erased both that head and all frames in the free space.
 //! - If the 64 groups (16 MiB) after the end contain no frame, the rest of the segment is only
-//!   sampled. To hide a record, corruption would have to be that large and be followed by fewer
-//!   than 16 groups.
+//!   sampled. A lost record would go unnoticed only if corruption had erased that much and fewer
+//!   than 16 groups followed it.
 //!
 //! **Why a discarded tail never reappears.** `RecoveredState::voids` lists all blocks after the end
 //! that contain their segment's tag. The log durably zeroes them before it accepts a record, and
@@ -118,7 +118,7 @@ pub(crate) struct RecoveredState {
     /// The latest segment whose head is complete, or 0.
     pub(crate) headed: u64,
     pub(crate) carried: BTreeMap<(u16, u8), Box<[u8]>>,
-    /// For each segment the first sequence that begins in it or in a later one.
+    /// Maps each segment to the sequence of the first record that begins in it or later.
     pub(crate) begins: BTreeMap<u64, u64>,
 }
 
@@ -202,14 +202,14 @@ pub(crate) fn recover<D: Disk>(
     Ok(found)
 }
 
-/// With this much free space after the end of the log, no write in flight can have been in the next
-/// segment. This is twice the size of two groups, because carried state can enlarge a write.
+/// An upper bound on the bytes in flight at a crash: two groups, doubled because carried state can
+/// enlarge a write. If a segment has this much free space, no write had moved on to the next one.
 fn in_flight_bytes_bound(options: &Options) -> u64 {
     4 * options.group_bytes_max as u64
 }
 
-/// If no frame follows within this many bytes after the end, the rest of the segment is only
-/// sampled.
+/// If no frame follows within this many bytes after the end of the log, the rest of the segment is
+/// only sampled.
 fn quiet_bytes(options: &Options) -> u64 {
     64 * options.group_bytes_max as u64
 }
@@ -239,7 +239,7 @@ fn sample_remainder<D: Disk>(
     Ok(())
 }
 
-/// Whether a segment has no frame at its head, where the log enters it.
+/// Whether the log never wrote to a segment, judging by the absence of frames at its start.
 fn is_untouched<D: Disk>(
     disk: &mut D,
     options: &Options,
@@ -263,9 +263,9 @@ struct SegmentReader {
 }
 
 impl SegmentReader {
-    /// Processes the bytes that have arrived. Returns the offset read up to once no more data is
-    /// needed. A partially read frame looks the same as the end of the log, so the end is only
-    /// certain after many more bytes have arrived.
+    /// Processes the bytes that have arrived. Returns `None` if it needs more, and otherwise the
+    /// offset up to which the segment was read. A partially read frame looks the same as the end of
+    /// the log, so the end is only certain after many more bytes have arrived.
     fn on_data(
         &mut self,
         arrived: &mut ReceivedPart<'_>,
@@ -296,7 +296,7 @@ impl SegmentReader {
             self.at = chain.walk(Window::of(arrived), self.at, &header);
             let mut quiet = None;
             if end.saturating_sub(self.at) >= self.quiet_bytes {
-                // Checked once: either no frame follows, or the whole segment must be read.
+                // Search the gap once: stop if it has no frame, else read the whole segment.
                 self.quiet_bytes = u64::MAX;
                 let mut behind = Tail::default();
                 behind.search(&Window::of(arrived), &header, self.at);
@@ -327,7 +327,7 @@ impl SegmentReader {
     }
 }
 
-/// The bytes of a segment that have arrived and were not handed out.
+/// The bytes of a segment that have been read from disk but not yet passed to the visitor.
 #[derive(Debug)]
 struct Window<'a> {
     /// The offset of `bytes` in the segment.

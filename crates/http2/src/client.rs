@@ -206,7 +206,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// Completes with the reason once the connection is lost.
     fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8], inbox: &mut Inbox) -> Poll<String> {
         let text = |error: io::Error| error.to_string();
-        // Register first: handling input can produce output immediately.
+        // Register the waker first: handling input can produce output immediately.
         self.shared.sender.set(Some(cx.waker().clone()));
         loop {
             if let Some(why) = &*self.shared.lost.borrow() {

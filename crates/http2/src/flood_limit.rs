@@ -9,7 +9,8 @@ const UNITS_MAX: u32 = 10_000;
 /// Refill rate of the token bucket.
 const UNITS_PER_S: u32 = 5_000;
 
-/// Early pings tolerated before the connection is closed, as in grpc-go.
+/// The number of early pings (those sent before the minimum interval has passed) that are tolerated
+/// before the connection is closed, as in grpc-go.
 const EARLY_PINGS_MAX: u32 = 2;
 
 /// Minimum ping interval for a client with no open streams, as in grpc-go.

@@ -34,7 +34,7 @@ impl Head {
         Head { is_repeated: true, ..Head::default() }
     }
 
-    /// Returns a copy that is not indexed, for adding one-off fields.
+    /// Returns a copy that stays out of the HPACK table, for adding one-off fields.
     pub fn extended(&self) -> Head {
         Head { is_repeated: false, ..self.clone() }
     }
@@ -45,7 +45,6 @@ impl Head {
         self
     }
 
-    /// Adds a field. The name must be lowercase.
     pub fn add(&mut self, name: &[u8], value: &[u8]) {
         self.text.extend_from_slice(name);
         let name_end = self.text.len() as u32;

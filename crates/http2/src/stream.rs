@@ -31,8 +31,8 @@ pub(crate) struct Credit {
     window: u32,
     /// Received bytes not yet returned to the peer's window.
     used: u32,
-    /// The part of `used` that has been read. It is returned in large increments, but always before
-    /// the peer runs out of window, however much is still unread.
+    /// The part of `used` that the application has read. It is returned once it is at least the
+    /// peer's remaining window, so updates are large but are never held back by unread data.
     read: u32,
 }
 
@@ -130,6 +130,6 @@ impl<D> Stream<D> {
     }
 }
 
-/// Uses a fixed hash seed so that the same input always produces the same output. Clients cannot
-/// pick colliding IDs, because stream IDs must increase.
+/// Open streams by ID. The hash seed is fixed, so that the same input always produces the same
+/// output. A client's choice of colliding IDs is limited, because stream IDs must increase.
 pub(crate) type Streams<D> = HashMap<u32, Stream<D>, foldhash::fast::FixedState>;

@@ -21,7 +21,6 @@ pub struct Client {
     /// The current member.
     at: usize,
     connection: Option<h2::client::SendRequest<Bytes>>,
-    /// The request timeout.
     timeout: Duration,
     /// Whether to send `hasleader`, as etcd's client does for `WithRequireLeader`.
     requires_leader: bool,

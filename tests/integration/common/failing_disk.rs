@@ -31,8 +31,8 @@ use super::seccomp::{NUMBER, instruction};
 #[repr(u8)]
 pub enum Health {
     Healthy,
-    /// Allocating space fails with ENOSPC as long as the server's reserve file exists. Already
-    /// allocated space can be written.
+    /// Allocating space fails with ENOSPC until the server frees some by deleting its reserve file.
+    /// Already allocated space can still be written.
     Full,
     /// Every write fails (EIO).
     Broken,
@@ -60,7 +60,7 @@ const CALLS: [libc::c_long; 6] = [
 #[derive(Clone)]
 pub struct Disk {
     health: Arc<AtomicU8>,
-    /// The file that the server removes when the disk is full.
+    /// The reserve file, which holds spare space. The server deletes it when the disk is full.
     reserve: PathBuf,
 }
 
@@ -129,7 +129,7 @@ impl Disk {
             if !self.wait(fd, notification.id) {
                 continue;
             }
-            // Notification IDs are sequential.
+            // Notification IDs are sequential, so this is true for every second call.
             let is_second = notification.id.is_multiple_of(2);
             let error =
                 self.error(i64::from(notification.data.nr), notification.data.args[1], is_second);

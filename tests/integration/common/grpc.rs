@@ -36,7 +36,6 @@ impl<'a> Request<'a> {
         Request::raw(path, frame(0, message))
     }
 
-    /// A request with this body.
     pub fn raw(path: &'a str, body: Bytes) -> Request<'a> {
         let content_type = "application/grpc";
         Request {
@@ -59,7 +58,6 @@ pub fn frame(flag: u8, message: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// A single-threaded runtime.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }

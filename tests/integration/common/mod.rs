@@ -5,8 +5,8 @@
 //! `CORED_TEST_BINARY=/path/to/etcd` runs the same tests against another server. If they fail there
 //! too, the expectation is wrong.
 //!
-//! In each test, every second server runs without io_uring. `CORED_TEST_IO=uring` or `threads`
-//! selects one way for all.
+//! Within a test, servers alternate between the default I/O backend (io_uring) and threads.
+//! `CORED_TEST_IO=uring` or `threads` selects one backend for all.
 
 pub mod attack;
 pub mod certificates;
@@ -63,7 +63,7 @@ pub fn is_other_server() -> bool {
 }
 
 /// The etcd binary: `CORED_TEST_ETCD`, or the one built by `tests/clients/run`. Panics if there is
-/// none, so callers need `#[ignore = "needs an etcd"]`; `.ci/run` runs them after that build.
+/// none, so callers need `#[ignore = "needs an etcd"]`. `.ci/run` runs them after building etcd.
 pub fn etcd() -> PathBuf {
     let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
     let etcd = std::env::var_os("CORED_TEST_ETCD").map_or_else(built, PathBuf::from);
@@ -235,12 +235,10 @@ pub struct ServerSetup {
 }
 
 impl ServerSetup {
-    /// A new directory and free ports.
     pub fn new() -> ServerSetup {
         ServerSetup::in_directory(directory())
     }
 
-    /// An existing directory and free ports.
     pub fn in_directory(directory: tempfile::TempDir) -> ServerSetup {
         ServerSetup { binary: binary(), directory, client: free_port(), peer: free_port() }
     }
@@ -254,7 +252,6 @@ impl ServerSetup {
         self.data().join("member")
     }
 
-    /// The command that starts the server.
     pub fn command(&self) -> Command {
         command_of(&self.binary, &self.data(), self.client, self.peer)
     }
@@ -288,8 +285,8 @@ fn command_of(binary: &Path, data: &Path, client: u16, peer: u16) -> Command {
 
 /// The value of `CORED_IO` for the next server of this test.
 fn io() -> String {
-    // Each test has its own thread, whose name picks the first value, so a given test is
-    // deterministic.
+    // Alternate between the two values. The first one depends on the test's name (which is its
+    // thread's name), so it varies between tests but not between runs.
     fn name_hash() -> usize {
         std::thread::current().name().unwrap_or_default().bytes().map(usize::from).sum()
     }

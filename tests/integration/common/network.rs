@@ -154,8 +154,8 @@ impl Network {
                 let count = from.read(&mut bytes).unwrap_or(0);
                 bytes.truncate(count);
             }
-            // EOF is subject to the link state like data, except that it is held rather than
-            // dropped.
+            // Empty `bytes` mean EOF. It is delayed like data, but a lossy link holds it back
+            // instead of dropping it.
             let arrives = self.pass(connection, direction, bytes.is_empty());
             is_open = !bytes.is_empty() && (!arrives || to.write_all(&bytes).is_ok());
             bytes.clear();

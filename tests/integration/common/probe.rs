@@ -1,5 +1,6 @@
-//! Measures how long a cluster is unavailable for writes. A workload's clients cannot, since they
-//! may all be waiting for the one unresponsive member.
+//! Measures how long a cluster is unavailable, by sending puts to all members at a fixed rate. A
+//! `Workload` cannot measure this, since all its clients may be waiting for one unresponsive
+//! member.
 
 use std::sync::{Arc, Mutex};
 use std::thread;

@@ -2,8 +2,8 @@
 //! [`Workload::end`] then checks that the operations are linearizable (see `history`), that all
 //! members have the same history, and that a watcher saw all of it.
 //!
-//! Initially one lane owns all keys. A reader loads the leader enough that it moves some of them to
-//! other lanes ([`Workload::wait_for_lanes`]).
+//! Initially one lane owns all keys. A background reader puts enough load on the leader that it
+//! moves some of the keys to other lanes ([`Workload::wait_for_lanes`]).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,8 +38,8 @@ const LAST: &str = "last";
 /// The watcher switches to the next member after this long without a message.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// Reads per transaction, and the interval between transactions. Below 8,000 reads per second, no
-/// keys move.
+/// The background reader's reads per transaction, and its pause between transactions. It must
+/// exceed 8,000 reads per second, or the leader moves no keys.
 const READS: usize = 125;
 const READS_EVERY: Duration = Duration::from_millis(2);
 
@@ -246,8 +246,8 @@ impl Shared {
         watcher.seen
     }
 
-    /// Generates load by reading each key in turn, many times per transaction. The leader executes
-    /// all transactions, including read-only ones.
+    /// The background reader: loads the leader by reading each key in turn. It uses transactions
+    /// because the leader executes all of them, even read-only ones.
     fn read(&self) {
         let mut client = Client::new(self.ports.clone(), 0, self.timeout);
         for n in 0.. {
@@ -342,7 +342,7 @@ impl Watcher {
     /// the member is silent for `silence` or the connection closes.
     fn follow(&mut self, port: u16, prefix: &str, silence: Duration) -> io::Result<()> {
         let from = (self.last + 1).to_string();
-        // The character after '/'.
+        // '0' follows '/' in ASCII, so this is the end of the prefix's range.
         let end = prefix.replace('/', "0");
         let create = json!({"key": b64(prefix), "range_end": b64(end), "start_revision": from});
         let http = Http::try_connect(port)?;

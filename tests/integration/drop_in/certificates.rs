@@ -34,7 +34,7 @@ enum ValidRoles {
     Client,
     Server,
     Neither,
-    /// Only etcd accepts it.
+    /// The key is weak: etcd accepts the certificate in both roles, cored in neither.
     Weak,
 }
 use ValidRoles::{Both, Client, Neither, Weak};
@@ -140,7 +140,7 @@ fn check(subject: Subject, corpus: &Path) -> Vec<String> {
         Subject::Cored => env!("CARGO_BIN_EXE_coredctl").into(),
         Subject::Etcd => subject.binary().with_file_name("etcdctl"),
     };
-    // Both servers read these files for each connection.
+    // Replaces the server's certificate. Both etcd and cored reload it on the next connection.
     let serve = |kind: &str| {
         let script = format!(
             "cd {kind}; cat leaf.crt leaf.chain > ../new; mv ../new ../served.crt
@@ -169,10 +169,10 @@ fn check(subject: Subject, corpus: &Path) -> Vec<String> {
             wrong.push(format!("{kind} from a client: {output}"));
         }
     }
-    // cored does not load a weak key as its own.
+    // Skip the 1024-bit key for cored, which rejects it as its own key and so cannot present it.
     for &(kind, valid, _) in CORPUS.iter().filter(|it| is_etcd || it.0 != "rsa-1024") {
         serve(kind);
-        // The clients retry a rejected certificate until their timeout.
+        // The CLIs retry until they time out, so use a short timeout if a rejection is expected.
         let is_valid = is_valid(valid, ValidRoles::Server);
         let timeout = if is_valid { "30s" } else { "300ms" };
         let script = format!(

@@ -186,8 +186,8 @@ fn expect_response(process: &mut Process, directory: &Path, authority: &Authorit
     });
 }
 
-/// Polls, because a case may send the log anywhere. Panics with the server's output if it exits
-/// first.
+/// Polls until `holds` returns true. Waiting for the readiness log line would not work, because a
+/// case may redirect the log. Panics with the server's output if it exits first.
 fn wait_for(process: &mut Process, what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !holds() {

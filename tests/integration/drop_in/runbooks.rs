@@ -12,11 +12,11 @@ use crate::common::{Http, Process, READY, Server, ServerSetup};
 
 on_both!(runbooks_yield_the_expected_data, the_member_directory_can_be_swapped_while_running);
 
-/// Commands to run on a stopped member, whose key is `saved` in the snapshot `backup` and `later`
-/// in its data directory.
+/// A shell script to run on a stopped member. Beforehand, `key` has the value `saved` in the
+/// snapshot file `backup`, and the value `later` in the data directory.
 struct Runbook {
     script: &'static str,
-    /// Whether the member has `--wal-dir wal` before and after.
+    /// Whether the member runs with `--wal-dir wal`, before and after the script.
     wal_dir: [bool; 2],
     /// The value of the key afterwards.
     expected: Option<&'static str>,
@@ -123,7 +123,7 @@ fn the_member_directory_can_be_swapped_while_running(subject: Subject) {
     assert_eq!(server.get("key").as_deref(), SAVED);
 }
 
-/// Only for cored: what etcd serves after these depends on when it last took a Raft snapshot.
+/// Not run against etcd, where the outcome depends on when it last took a Raft snapshot.
 #[test]
 fn a_partial_restore_is_rejected() {
     for (script, has_wal_dir) in [
@@ -170,7 +170,7 @@ fn checksums(directory: &Path) -> String {
 #[test]
 #[ignore = "needs an etcd"]
 fn cored_replaces_etcd_in_place_and_the_logged_commands_roll_back() {
-    // The last entries in the WAL change no key.
+    // Each script leaves entries that change no key at the end of etcd's WAL.
     for (script, has_wal_dir) in [
         ("ctl compact 2; ctl user add u:p; ctl lease grant 900", false),
         ("ctl del missing; ctl lease revoke 7 || true", true),

@@ -79,7 +79,6 @@ fn response_json(name: &str, message: &[u8]) -> Value {
 /// Connections to one server.
 pub struct Client {
     port: u16,
-    /// The response timeout.
     timeout: Duration,
     protocol: Protocol,
     connections: Vec<SendRequest<Bytes>>,

@@ -28,8 +28,8 @@ pub fn comparable(name: &str, request: &[u8], mut response: Value) -> Value {
         "KV/RangeStream" => {
             *messages = merged(messages);
             let range = pb::RangeRequest::decode(request).expect("just encoded");
-            // etcd starts each chunk at the previous chunk's last key. Unless chunks are sorted by
-            // key, keys are duplicated or missed, and the count is meaningless.
+            // etcd starts each chunk at the previous chunk's last key. With any other sort target
+            // than the key, it therefore duplicates or misses keys, and its count is meaningless.
             if range.sort_target() != SortTarget::Key {
                 messages.iter_mut().for_each(|message| remove(message, "count"));
             }
@@ -93,7 +93,7 @@ fn remove(message: &mut Value, field: &str) {
 }
 
 fn sort(list: &mut Value) {
-    // Indexing an absent list has inserted null, in both responses alike.
+    // A missing list is null here, in both responses alike, and needs no sorting.
     if let Value::Array(list) = list {
         list.sort_by_key(ToString::to_string);
     }

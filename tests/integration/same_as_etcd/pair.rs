@@ -57,8 +57,8 @@ struct WatchStream {
     stream: Stream,
     /// Responses to the client's create and cancel requests.
     control: VecDeque<Value>,
-    /// The events of each watcher. Also cancellations by a compaction, and progress (under
-    /// [`ALL`]).
+    /// The events by watch ID. Also holds cancellations caused by a compaction, and progress
+    /// notifications (under [`ALL`]).
     events: BTreeMap<i64, Vec<Value>>,
 }
 
@@ -89,7 +89,7 @@ pub struct Pair {
     cored: Side,
     pub known: KnownState,
     watched: [BTreeMap<i64, ExpectedWatcher>; STREAMS],
-    /// The revisions of all compactions, for which etcd keeps hashes.
+    /// The revisions of all compactions so far. etcd caches a hash for each.
     digested: Vec<i64>,
     /// All changes since the last compaction, from a watcher of all keys.
     log: Vec<Change>,
@@ -165,9 +165,9 @@ impl Pair {
             self.prepare_compaction().await?;
         }
         if name == "Maintenance/HashKV" && self.digested.contains(&hash_revision(message)) {
-            // For these revisions, etcd returns the hash it stored during compaction, even if the
-            // revision has since been compacted, and for revision 0 instead of the latest. It does
-            // so until it restarts or has done ten more compactions.
+            // Skip the call: for a revision at which it compacted, etcd returns the hash that it
+            // cached then. It does so even if that revision has since been compacted away, or is 0,
+            // which should mean the latest. The cache lasts for ten compactions or until a restart.
             return Ok(());
         }
         self.note(name, message);
@@ -257,9 +257,9 @@ impl Pair {
                 if !watched.is_empty() && watched.values().all(gets_progress) {
                     return self.compare_events(at, &[(ALL, 1)].into()).await;
                 }
-                // This progress request gets no response, and later requests must not change that.
-                // A stream's messages are processed in order, so send an invalid one: its response
-                // proves that the progress request was processed.
+                // Neither server should respond to this progress request. Make sure that both have
+                // processed it before later requests change their state: send an invalid request on
+                // the same stream and wait for its rejection.
                 let rejected = pb::WatchCreateRequest { start_revision: -1, ..Default::default() };
                 let rejected = RequestUnion::CreateRequest(rejected);
                 let bytes = pb::WatchRequest { request_union: Some(rejected) }.encode_to_vec();

@@ -69,7 +69,7 @@ fn last(number: u64, known: KnownState) -> Request {
     let all = || Bytes::from_static(b"\0");
     let ttl = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
     match number as usize {
-        // Write once, so that the latest revision is not a compaction target; see `Pair::call`.
+        // Write once, because `Pair::call` skips a HashKV at the revision of a compaction.
         0 => call(
             "KV/Put",
             &pb::PutRequest { key: Bytes::from_static(KEYS[1]), ..Default::default() },
@@ -184,7 +184,7 @@ impl Random {
         }
     }
 
-    /// A latest, old, compacted, future or invalid revision.
+    /// A random revision: the latest, or an old, compacted, future or invalid one.
     fn revision(&mut self) -> i64 {
         let near = self.below(6) as i64;
         match self.below(20) {
@@ -224,7 +224,7 @@ impl Random {
             min_create_revision: self.rarely(12, Random::revision),
             max_create_revision: self.rarely(12, Random::revision),
         };
-        // With a sort target and no order, etcd applies the limit before it sorts.
+        // Drop the limit: with a sort target and no order, etcd applies it before sorting.
         if range.limit > 0 && range.sort_order == 0 && range.sort_target != 0 {
             range.limit = 0;
         }

@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 use super::json::BYTES;
 use super::requests::Random;
 
-/// Methods whose requests may be made invalid. For others, that could make later responses depend
-/// on timing: a lease without its TTL expires quickly.
+/// Methods whose requests may get invalid field values. For other methods, later responses could
+/// then depend on timing: for example, a lease granted without its TTL expires quickly.
 const WRONG: &[&str] = &["KV/Range", "KV/Put", "KV/DeleteRange", "KV/Txn"];
 
 /// Changes the form of `request`, which is the JSON of `message`. The changes depend only on the

@@ -1,9 +1,10 @@
 //! A log's files on a real disk. I/O goes through io_uring or a thread pool, with `O_DIRECT` if the
 //! file system supports it.
 //!
-//! Group writes use `RWF_DSYNC`, so a completed write is durable. Zero-filling does not, since one
-//! final fsync is enough. Background jobs (see `job.rs`) run one at a time, concurrently with group
-//! writes. Removed files free their blocks when no other job is queued.
+//! The log's own writes (*group writes*) use `RWF_DSYNC`, so a completed write is durable.
+//! Zero-filling a new segment does not, since one final fsync is enough. Background *jobs* create
+//! and remove files (see `job.rs`). They run one at a time, concurrently with group writes. Freeing
+//! the blocks of a removed file is *deferred* until no other job is queued.
 //!
 //! **A killed process may still write.** Its last requests can reach the device after the next
 //! process has read the log. Each segment is therefore locked through the same open file
@@ -367,7 +368,8 @@ impl DirectDisk {
         assert_eq!(self.backend.in_flight(), 0, "reads happen only during recovery");
         let file = self.fd(segment)?;
         let (mut requested, mut end, mut failed) = (0, bytes, None);
-        // `parts` records which of the reads after `upto` have completed.
+        // The first `upto` bytes have been read. `parts` has one flag for each later read, in file
+        // order, which is set when that read completes.
         let (mut upto, mut parts) = (0, VecDeque::new());
         loop {
             while requested < end && failed.is_none() && self.backend.in_flight() < READS_MAX {
@@ -575,7 +577,7 @@ impl Disk for DirectDisk {
 
 impl Drop for DirectDisk {
     fn drop(&mut self) {
-        // The thread holds the directory, and with it the lock.
+        // Wait for the sync thread: its reference to the directory keeps the directory locked.
         self.names_sync.take().map(JoinHandle::join);
         self.jobs.clear();
         while self.backend.in_flight() > 0 {

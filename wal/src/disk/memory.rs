@@ -24,7 +24,7 @@ pub use faults::{Fault, FaultRates};
 
 use image::{Image, SECTOR_BYTES};
 
-/// Retired files kept for reuse, with their old content.
+/// The maximum number of retired files that are kept for reuse. They keep their old content.
 const SPARES_MAX: usize = 2;
 
 /// When operations complete.
@@ -177,8 +177,8 @@ impl MemoryDisk {
         !self.lock().done.is_empty()
     }
 
-    /// A copy of the disk as it would be after a crash at this moment. It keeps pace, odds and
-    /// capacity. Planned faults are dropped, and operations count from 0.
+    /// A copy of the disk as it would be after a crash at this moment, with the same `Pace`, fault
+    /// rates and capacity. Faults from `plan` are dropped, and operations count from 0 again.
     pub fn crash(&self, how: Crash) -> MemoryDisk {
         let mut state = self.lock();
         MemoryDisk::from_state(state.crash(how))

@@ -43,7 +43,7 @@ impl<D: Disk> Log<D> {
     /// descriptors may have been freed.
     pub fn retry_prepare_next(&mut self) -> Result<(), Error> {
         self.check()?;
-        // An attempt that is already in flight may still fail.
+        // An attempt in flight may have missed the freed space, so retry if it fails.
         self.retry_prepare = self.preparing.is_some();
         if self.is_prepare_blocked() { self.prepare_next() } else { Ok(()) }
     }

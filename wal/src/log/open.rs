@@ -33,7 +33,8 @@ pub(super) fn sync_and_zero_tail<D: Disk>(
     options: &Options,
     found: &RecoveredState,
 ) -> Result<(), Error> {
-    // Two writes may have been in flight, and the second may have opened a segment.
+    // Sync the last two segments: of the two writes that may have been in flight at the crash, the
+    // second may have been the first write of a new segment.
     let current = found.current;
     for header in &found.headers[current.saturating_sub(1)..=current] {
         disk.sync(header.segment).map_err(|source| {
@@ -44,8 +45,8 @@ pub(super) fn sync_and_zero_tail<D: Disk>(
 }
 
 /// Removes the preallocated segments after the end of the log if any of them, created with
-/// different options, is too small for a head and a group. Removes the last one first, so that a
-/// crash leaves no gap.
+/// different options, is too small for the carried state plus one group. Removes the last one
+/// first, so that a crash leaves no gap.
 pub(super) fn retire_small_segments<D: Disk>(
     disk: &mut D,
     options: &Options,

@@ -1,8 +1,8 @@
 //! Chooses the size of new segments and how many retired files to keep. Both adapt to the bytes
 //! written per *cycle*, the interval between two of the caller's checkpoints.
 //!
-//! A cycle fills two to six segments, whose files the next one reuses. Smaller segments would cost
-//! more CPU for each byte. Larger ones would waste space: the oldest, the current and the next
+//! A cycle fills two to six segments, whose files the next cycle reuses. Smaller segments would
+//! cost more CPU for each byte. Larger ones would waste space: the oldest, the current and the next
 //! segment are only partly used.
 
 use super::Log;

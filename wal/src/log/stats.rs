@@ -22,8 +22,8 @@ pub struct Stats {
     pub seals: u64,
     /// Segments that the log has moved on to.
     pub segments: u64,
-    /// Groups that needed a segment before its preparation had started. Waiting for a preparation
-    /// already in progress is not counted.
+    /// How often a group needed the next segment before its creation had even started. Waiting for
+    /// a creation that is already in progress is not counted.
     pub segment_waits: u64,
     /// Failures to create the next segment because the disk was full.
     pub segments_failed: u64,

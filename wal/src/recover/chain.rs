@@ -1,4 +1,5 @@
-//! Follows the checksum chain of frames and reassembles them into records.
+//! Reassembles frames into records during recovery. Each frame has the previous one's checksum, so
+//! they form a *chain*. A record is *open* from its first frame until its last one has been read.
 
 use std::ops::Range;
 
@@ -11,11 +12,11 @@ use crate::segment::{FIRST_FRAME, Key, SegmentHeader};
 /// Whether a record is partially read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PartialRecord {
-    /// No: the next frame starts a record.
+    /// No record is open: the next frame starts a new one.
     Nothing,
-    /// A record whose beginning was read.
+    /// A record is open, and its first frame was read.
     Part,
-    /// A record whose beginning may have been in a recycled segment.
+    /// A record may have begun in a recycled segment. Its remaining frames are skipped.
     Orphan,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Chain {
     pub(super) parts: Vec<u8>,
     pub(super) here: Range<usize>,
     pub(super) parts_segment: u64,
-    /// Complete records of this segment that were not handed out yet.
+    /// Complete records of this segment that were not passed to the visitor yet.
     complete_records: Vec<CompleteRecord>,
 }
 

@@ -1,5 +1,5 @@
-//! Examines what follows the end of the chain: nothing, a torn write, or proof that acknowledged
-//! records are missing.
+//! Examines the *tail*: the bytes after the last frame of the checksum chain. It is empty, holds a
+//! torn write, or holds valid frames which prove that acknowledged records are missing.
 
 use super::{Chain, RecoveredState, TornTail, Void, Window, read};
 use crate::buffer::{BLOCK_BYTES, Buffer};
@@ -39,7 +39,7 @@ impl Tail {
         Ok(())
     }
 
-    /// Searches a segment for frames, from `end`.
+    /// Searches `window` for frames from offset `end` on, and adds their blocks to `voids`.
     pub(super) fn search(&mut self, window: &Window<'_>, header: &SegmentHeader, end: u64) {
         let (key, from) = (header.key(), window.from);
         let end = usize::try_from(end).expect("at most 1 GiB");
@@ -99,7 +99,8 @@ impl Tail {
         found: &RecoveredState,
         options: &Options,
     ) -> Result<(), Error> {
-        // The log recycles only segments before one whose head is complete and durable.
+        // A segment is recycled only after a later one has a durable head (its carried state and
+        // one frame). So if segments were recycled but no complete head was found, data was lost.
         let oldest = found.headers.first().map_or(1, |header| header.segment);
         let headless = oldest > 1 && chain.headed == 0;
         if !headless && self.acked_through < chain.missing() {

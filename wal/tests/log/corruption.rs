@@ -1,5 +1,5 @@
-//! Corruption of a cleanly closed log. All its records are acknowledged and sealed, so whichever
-//! byte changes, opening must either return every record or fail.
+//! Corruption of a cleanly closed log, whose final frame (the *seal*) marks all records as durable.
+//! Whichever byte changes, opening must therefore either return every record or fail.
 
 use std::thread;
 
@@ -130,7 +130,7 @@ fn overwritten_sectors_are_detected_or_harmless() {
     }
 }
 
-/// In large segments, recovery reads only the head of the segment after the end of the log.
+/// If a segment seems to have much free space, recovery reads only the start of the next one.
 #[test]
 fn an_overwritten_segment_tail_is_detected() {
     let options = Options { segment_bytes: 64 << 10, group_bytes_max: 4 << 10, ..options() };

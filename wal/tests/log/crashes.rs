@@ -101,7 +101,7 @@ fn recycle_some(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Rando
     if random.below(3) > 0 {
         return Some(());
     }
-    // A caller recycles only records that it has stored elsewhere, so only acknowledged ones.
+    // Recycle only segments whose records are all acknowledged, as a real caller would.
     let needed = model.items.iter().find(|item| item.sequence > model.acknowledged);
     let needed = needed.and_then(|item| log.segment_of(Sequence(item.sequence)));
     let (oldest, current) = (log.oldest_segment(), log.position().segment);
@@ -127,8 +127,8 @@ fn crash_repeatedly(seed: u64, runs: u64, odds: FaultRates) -> bool {
         }
         let opened = result.unwrap_or_else(|error| panic!("seed {seed}, run {run}: {error}"));
         if silent {
-            // The disk may have silently lost records that no seal covers. That loss is
-            // undetectable, but the recovered records must still be correct.
+            // The disk may have silently lost the last records, which no later frame marks as
+            // durable. That loss is undetectable, but the recovered records must still be correct.
             model.acknowledged = model.acknowledged.min(opened.recovered.latest.0);
         }
         let judged = model.check_recovery(&opened);

@@ -324,7 +324,7 @@ fn a_new_segment_does_not_wait_for_removed_files(way: IoBackend) {
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
     assert_eq!(log.recycle_below(17).unwrap(), 16);
-    // The files of the first two segments are kept, and one of them becomes segment 19.
+    // The first retired files are kept as spares, and one of them becomes segment 19.
     log.append(0, 1, &[&[5; 3 << 20]]);
     log.flush().unwrap();
     assert_eq!(log.position().segment, 18);

@@ -1,4 +1,5 @@
-//! Acknowledgement order, concurrent writes, and sealing an idle log.
+//! Tests the order in which concurrent writes become durable, how records are batched, and the
+//! *seal*: the empty frame with which an idle log marks its last records as durable.
 
 use cored_wal::disk::memory::{Crash, InFlight, MemoryDisk, Pace};
 use cored_wal::{Options, Sequence};

@@ -1,4 +1,5 @@
-//! Recycled segments: their old content never reappears, and carried state is never lost.
+//! Tests the reuse of segment files. Their old content must never reappear, and *carried state*
+//! (see `Log::set_carry`), which is repeated at the head of each segment, must never be lost.
 
 use cored_random::Random;
 use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Pace};

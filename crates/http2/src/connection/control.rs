@@ -19,7 +19,7 @@ const STREAM_WINDOW: u16 = 4;
 const FRAME_BYTES_MAX: u16 = 5;
 const HEAD_BYTES_MAX: u16 = 6;
 
-/// Ping payloads for [`Connection::ping`] and [`Connection::leave`].
+/// Ping payloads for keepalives and for the graceful shutdown in [`Connection::leave`].
 const ALIVE: [u8; 8] = *b"alive?\0\0";
 const LEAVE: [u8; 8] = *b"leaving\0";
 
@@ -86,9 +86,9 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
-    /// Changes the initial window, and with it the window of every open stream. One frame can carry
-    /// thousands of these settings, so the peer is charged for each stream that must be visited
-    /// (usually none).
+    /// Changes the initial send window, and with it the window of every open stream. This usually
+    /// visits no stream. When it must, the peer's flood limit is charged per stream, because one
+    /// frame can carry thousands of these settings.
     fn set_stream_window(&mut self, window: i64) -> Result<(), Fault> {
         let before = std::mem::replace(&mut self.stream_window, window);
         if window == before {
@@ -141,7 +141,7 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
         self.progress();
-        // Tiny updates force us to send tiny frames.
+        // Tiny updates force us to send tiny frames, so they count against the flood limit.
         if more < 256 { self.spend(1) } else { Ok(()) }
     }
 

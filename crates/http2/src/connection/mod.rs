@@ -106,7 +106,8 @@ pub struct Connection<D> {
     window: i64,
     /// The initial send window of each stream.
     stream_window: i64,
-    /// Upper bound on every stream's `window_offset`.
+    /// Upper bound on every stream's `window_offset`, so that a new initial window can usually be
+    /// checked for overflow without visiting the streams.
     window_offset_max: i64,
     /// Streams that have data to send but have exhausted their own window.
     stalled: BTreeSet<u32>,
@@ -247,13 +248,13 @@ impl<D: Buf> Connection<D> {
             let Some((payload, rest)) = rest.split_at_checked(head.len) else { break };
             match self.frame(head, payload, inbox) {
                 Ok(()) => {}
-                // An idle stream cannot be reset.
+                // A stream that was never opened cannot be reset, so close the connection.
                 Err(Fault::Stream(stream, reason)) if self.is_idle(stream) => {
                     return Err(self.end(reason, ""));
                 }
                 Err(Fault::Stream(stream, reason)) => {
                     self.reset(stream, reason);
-                    // Provoking a reset is as cheap for the peer as sending one.
+                    // Charge the flood limit: provoking a reset is as cheap as sending one.
                     if self.spend(2).is_err() {
                         return Err(self.end(Reason::ENHANCE_YOUR_CALM, ""));
                     }
@@ -295,8 +296,8 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Charges unproductive frames against the flood limit. Clients skip this: they chose their
-    /// server, and some servers ping after every response.
+    /// Charges `units` against the flood limit for a frame that serves no request. A client charges
+    /// nothing: it chose its server, and some servers ping after every response.
     fn spend(&mut self, units: u32) -> Result<(), Fault> {
         if self.side == Side::Client {
             return Ok(());

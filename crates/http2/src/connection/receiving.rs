@@ -42,7 +42,7 @@ impl<D: Buf> Connection<D> {
         payload: &[u8],
         inbox: &mut Inbox,
     ) -> Result<(), Fault> {
-        // Charge per frame: empty frames would never reach the size limit.
+        // Charge the flood limit per frame: empty frames would never reach the size limit.
         self.spend(10)?;
         let Some(mut block) = self.block.take().filter(|block| block.first.stream == head.stream)
         else {
@@ -153,7 +153,8 @@ impl<D: Buf> Connection<D> {
         }
         head.check(place).map_err(|_| Fault::Stream(stream, Reason::PROTOCOL_ERROR))?;
         if head.size() > LARGE_HEAD_BYTES {
-            // A few bytes can reference large table entries, which each request then copies.
+            // A few received bytes can expand to large HPACK table entries, which we copy for each
+            // request. Charge the flood limit by the decoded size.
             self.spend((inbox.head.size() / LARGE_HEAD_BYTES * 4) as u32)?;
         }
         let head = Rc::new(inbox.head.clone());
@@ -194,7 +195,7 @@ impl<D: Buf> Connection<D> {
         if more > 0 {
             frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
         }
-        // Even if `read` is 0: an update for earlier reads may now be due.
+        // Needed even if `read` is 0: an update for earlier reads may now be due.
         self.read(read);
         if head.has(frame::END_STREAM) {
             return self.receive_end(id);
@@ -226,8 +227,9 @@ impl<D: Buf> Connection<D> {
         if self.is_idle(id) {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
-        // Cancellation is how a watch normally finishes, and a client may cancel any number
-        // together. Only a request reset before its response starts is wasted work.
+        // Resetting a stream whose response has started is free: that is how a watch normally
+        // finishes, and a client may cancel any number of them together. A reset before the
+        // response wastes our work, so it counts against the flood limit.
         let cost =
             self.streams.get(&id).map_or(1, |stream| if stream.is_responded { 0 } else { 2 });
         self.close(id, Reason(number(payload)));
@@ -275,7 +277,7 @@ impl<D: Buf> Connection<D> {
         self.streams.remove(&id);
         self.read(unread);
         if self.queue.len() > 32 + 2 * self.streams.len() {
-            // Most queued streams no longer exist.
+            // Most entries of the queue refer to closed streams, so prune it.
             self.queue.retain(|id| self.streams.contains_key(id));
         }
     }

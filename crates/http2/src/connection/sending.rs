@@ -125,7 +125,7 @@ impl<D: Buf> Connection<D> {
         if stream.is_received {
             self.flood_limit.earn(2);
         } else {
-            // The client need not send the rest.
+            // The response is complete, so tell the client to stop sending its request body.
             frame::put_number(&mut self.out, frame::RST_STREAM, id, Reason::NO_ERROR.0);
             self.remember_ended(id);
         }

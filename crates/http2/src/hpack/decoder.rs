@@ -100,7 +100,7 @@ impl Decoder {
                 _ => text.extend_from_slice(self.field(index)?.0),
             }
             let name_len = text.len();
-            // A few bytes can reference a long name many times.
+            // Bound the copying: a small block can reference a long name in the table many times.
             copied += name_len;
             if copied > size_max.saturating_mul(COPIED_MAX) {
                 return Err(DecodeError);

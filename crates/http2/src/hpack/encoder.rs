@@ -1,5 +1,5 @@
-//! The HPACK encoder. It indexes only repeated header lists and never evicts, so a list that was
-//! sent before encodes to the same few bytes every time.
+//! The HPACK encoder. It adds only `Head::repeated` header lists to the dynamic table and never
+//! evicts, so such a list encodes to a few bytes once it has been sent.
 
 use std::rc::Rc;
 

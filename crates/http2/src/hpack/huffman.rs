@@ -86,7 +86,7 @@ fn long(bits: u64) -> Result<(u8, usize), DecodeError> {
         let ((first, place), (_, next_place)) = (CODES.first[len], CODES.first[len + 1]);
         if code >= first && code - first < next_place - place {
             let symbol = CODES.symbols[(place + code - first) as usize];
-            // Padding also matches the all-ones EOS code.
+            // EOS does not fit into a byte, but is never output: see `end_len`.
             return Ok((u8::try_from(symbol).unwrap_or_default(), end_len(symbol, len)));
         }
     }

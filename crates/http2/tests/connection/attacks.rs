@@ -161,7 +161,7 @@ fn hpack_bomb() {
         server.receive(&frame(1, 5, id, &bomb)).expect("only the request is rejected");
     }
     assert!(server.inbox.opened.is_empty());
-    // The same attack within the size limit: each 50-byte request makes the server copy 60,000.
+    // The same attack within the size limit: each 50-byte request expands to 60 kB.
     assert_attack_is_stopped(|server, id| {
         server.inbox.opened.clear();
         let number = id.to_be_bytes();
@@ -230,7 +230,7 @@ fn server_pings_are_not_rate_limited() {
     }
 }
 
-/// All connections on a core share one inbox.
+/// A core's connections share one inbox, so leftover requests would run on the wrong one.
 #[test]
 fn failed_connection_leaves_no_requests_in_the_inbox() {
     let mut server = Server::new();

@@ -4,7 +4,7 @@ use cored_random::Random;
 
 pub struct Choices<'a> {
     bytes: std::slice::Iter<'a, u8>,
-    /// Used once `bytes` is exhausted. Fuzzer input has none, so its remaining choices are all 0.
+    /// Used once `bytes` is exhausted. `None` for fuzzer input, whose further choices are 0.
     random: Option<Random>,
 }
 

@@ -1,5 +1,5 @@
-//! Background file jobs: creating a segment, keeping a retired one for reuse, or removing it. Each
-//! job is a state machine that issues one operation at a time.
+//! Background file jobs: creating a segment, keeping a retired one for reuse (as a *spare*), or
+//! removing it. Each job is a state machine that issues one operation at a time.
 //!
 //! ```text
 //! new segment   open .new ─▶ allocate ─▶ fill with zeros ─▶ header ─▶ fsync ─▶ rename ─▶ fsync dir
@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Unlinking a whole 64 MiB segment on ext4 with `discard` stalls all durable writes for 14 ms. Its
-//! blocks are therefore freed in small chunks, each synced before the next, and other jobs can run
-//! in between. After a crash, startup removes what is left.
+//! blocks are therefore freed in small chunks (the *release* step), each synced before the next,
+//! and other jobs can run in between. After a crash, startup removes what is left.
 //!
 //! The disk can fill up at any step before the rename. The incomplete file is then removed.
 //!
@@ -215,15 +215,15 @@ impl RunningJob {
     /// is done.
     pub(super) fn advance(&mut self, result: io::Result<usize>) -> io::Result<bool> {
         let next = match (self.step, result) {
-            // Zero-filling allocates too. `fallocate` only detects a full disk earlier and keeps
-            // extents large.
+            // `fallocate` is optional, because zero-filling also allocates the blocks. It only
+            // detects a full disk earlier and keeps extents large.
             (Step::Allocate, Err(error)) if is_unsupported(&error) => Step::Fill { at: 0 },
             (Step::Open, Err(error)) => return Err(error),
             // Some file systems cannot punch holes. Free all blocks by unlinking instead.
             (Step::Release { .. } | Step::SyncReleased { .. }, Err(_)) => self.unlink(),
             (Step::SyncRename | Step::SyncDirectory, Err(error)) => {
-                // The rename or unlink has already happened, so this must not be retried like a
-                // full disk.
+                // The rename or unlink has already happened, so the job cannot be retried. Wrapping
+                // the error keeps the caller from treating it as temporary.
                 return Err(io::Error::other(format!("sync of the directory: {error}")));
             }
             (Step::Unlink, Err(error)) => return Err(io::Error::other(error)),

@@ -88,7 +88,8 @@ pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS))
 }
 
-/// Creates a blocking eventfd, so that a read through another ring waits instead of failing.
+/// Creates an eventfd in blocking mode, so that a caller that reads it through its own io_uring
+/// waits for a signal instead of getting `EAGAIN`.
 pub(super) fn eventfd() -> io::Result<OwnedFd> {
     Ok(rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?)
 }

@@ -1,8 +1,8 @@
 //! The io_uring backend: one ring per log, with an eventfd that signals completions.
 //!
-//! Only the eventfd is registered, so the memlock limit does not matter. The ring uses no task-run
-//! flags, so completions appear without a system call and the ring can be created on one thread and
-//! used on another.
+//! No buffers or files are registered with the kernel, so the memlock limit does not matter. The
+//! ring is set up without the `*_TASKRUN` flags, so completions appear without a system call and
+//! the ring can be created on one thread and used on another.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};

@@ -2,7 +2,8 @@
 
 use super::job::Spare;
 
-/// A checkpoint retires several segments together, and the log then reuses them one by one.
+/// The maximum number of spare files. Several are useful because a checkpoint retires several
+/// segments together, which the log then reuses one by one.
 const SPARES_MAX: usize = 6;
 
 pub(super) struct Spares {

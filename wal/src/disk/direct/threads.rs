@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::operation::{Backend, CREATE_FLAGS, FILE_MODE, Operation, is_unsupported};
 
-/// Two group writes and a background job.
+/// One thread for each of the two concurrent log writes, and one for the background job.
 const THREADS: usize = 3;
 
 pub(super) struct Threads {
