@@ -69,7 +69,7 @@ pub struct CheckpointClient {
 
 impl CheckpointClient {
     pub fn new(members: &Members, lanes: u16, tls: Arc<Tls>) -> CheckpointClient {
-        // These connections do not need the session.
+        // The session ID only detects restarts on core connections, so 0 will do here.
         let own = Hello { core: CHECKPOINT, ..Hello::of(members, lanes, 0) };
         CheckpointClient { own, list: members.configuration.clone(), tls }
     }

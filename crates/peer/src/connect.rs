@@ -202,8 +202,8 @@ impl Connector {
 /// Connects to the first of `urls` that works, and exchanges hellos. Calls `resolved` with each
 /// URL's addresses.
 ///
-/// The caller must still check the peer's directory ID and its verdict, which may be
-/// [`Rejection::UnknownMember`].
+/// Also succeeds if the peer rejects us with `Rejection::UnknownMember`, so that memberships can be
+/// exchanged. The caller must check `Hello::verdict` and the peer's directory ID.
 pub(super) fn connect(
     urls: &[String],
     own: &Hello,

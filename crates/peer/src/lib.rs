@@ -71,8 +71,8 @@ pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
 /// Starts the threads that dial the other members and accept connections on `listeners`. Returns
 /// one [`LinksSetup`] per core.
 ///
-/// `session` must be different on every startup. `tls` is used for `https://` URLs. Fails if a
-/// thread cannot be spawned.
+/// `session` must be different on every startup, so that peers can detect a restart. `tls` is used
+/// for `https://` URLs. Fails if a thread cannot be spawned.
 pub fn start(
     members: &Members,
     (cores, lanes): (u16, u16),

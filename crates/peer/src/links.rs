@@ -140,11 +140,11 @@ impl Links {
         }
     }
 
-    /// Broadcasts newly issued auth tokens along with this turn's messages.
+    /// Queues newly issued auth tokens for all peers. They are sent with this turn's messages.
     pub fn send_tokens(&mut self, tokens: &[IssuedToken]) {
         for credentials in tokens {
             for to in &mut self.to {
-                // Only requests are returned if they cannot be sent.
+                // `push` only reports failure for requests, so there is nothing to handle.
                 let _ = to.push(PeerMessage::Token(credentials.clone()));
             }
         }
@@ -167,7 +167,8 @@ impl Links {
         if arrived { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Whether there is pending input that will not wake the core.
+    /// Whether `Links::take` has errors for unsent requests. No I/O event signals these, so the
+    /// core must run another turn instead of sleeping.
     pub fn wants_turn(&self) -> bool {
         !self.unsent.is_empty()
     }

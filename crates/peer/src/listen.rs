@@ -81,7 +81,7 @@ pub(super) struct Acceptor {
     greeting: Arc<ConnectionLimit<Source>>,
     /// Checkpoint transfers, by requesting member ID.
     copies: Arc<ConnectionLimit<u64>>,
-    /// The latest session of each peer.
+    /// The session ID from each peer's latest hello. A change means that the peer has restarted.
     sessions: Mutex<HashMap<u64, u64>>,
     /// The last error logged per address and member, to suppress duplicates.
     last_errors: Mutex<HashMap<(IpAddr, u64), String>>,

@@ -88,7 +88,8 @@ impl MemberList {
         own: &Hello,
         theirs: &Hello,
     ) -> io::Result<()> {
-        // A removed member exits only when a peer tells it to, even if their memberships are equal.
+        // A member that rejects a peer as unknown sends its membership even if the versions are
+        // equal. The peer may have been removed, and exits only when another member tells it so.
         let sends = |from: &Hello, to: &Hello| {
             from.list > to.list || from.list == to.list && from.is_unknown_member()
         };
@@ -119,8 +120,8 @@ impl MemberList {
         Ok(())
     }
 
-    /// Offers the last received membership to the engine, on every call until the engine adopts it.
-    /// A leader ignores it, but a stale leader needs it after stepping down.
+    /// Passes the last membership received from a peer to the engine. Every call repeats this until
+    /// the engine adopts it, because a deposed leader ignores it until it steps down.
     pub(super) fn offer_received(&self, events: &EventQueues) {
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((from, list)) = received.take() else { return };

@@ -6,17 +6,17 @@
 //! ```text
 //! unsent bytes             log entries    responses  requests    all others
 //! up to UNSENT_BYTES_MAX   sent           sent       sent        sent
-//! up to ASKED_BYTES_MAX    dropped        sent       sent        sent
+//! up to the request limit  dropped        sent       sent        sent
 //! up to STUCK_BYTES_MAX    dropped        sent       rejected    dropped
 //! more                     the connection is closed, and everything unsent is dropped
 //!
 //! without a connection     dropped        wait       wait        dropped
-//! up to ASKED_BYTES_MAX
+//! up to the request limit
 //! more                     dropped        dropped    rejected    dropped
 //! ```
 //!
-//! The largest unsent message does not count against `REQUEST_BACKLOG_BYTES_MAX` and
-//! `STUCK_BYTES_MAX`, because it can exceed them by itself.
+//! The request limit is `REQUEST_BACKLOG_BYTES_MAX`. The largest unsent message counts against
+//! neither this limit nor `STUCK_BYTES_MAX`, because it can exceed them by itself.
 //!
 //! The engine resends dropped messages.
 
@@ -44,8 +44,8 @@ use super::socket::Connection;
 /// A frame is closed once it exceeds this size, so that the receiver can start processing it.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// Larger messages are not sent. The largest are log entries: a turn's records, plus one that
-/// writes up to [`REQUEST_BYTES_MAX`](cored_store::sizes::REQUEST_BYTES_MAX).
+/// Larger messages are not sent. The largest message is a log entry that holds a turn's records,
+/// one of which can write up to `REQUEST_BYTES_MAX`.
 const MESSAGE_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - FRAME_BYTES;
 
 /// A larger response is replaced by an error. Only lists of leases or of a lease's keys can exceed
@@ -55,13 +55,14 @@ pub(super) const RESPONSE_BYTES_MAX: usize = STUCK_BYTES_MAX / 3;
 /// With this much unsent, the peer is considered slow and is sent no more log entries.
 const UNSENT_BYTES_MAX: usize = 8 << 20;
 
-/// With this much unsent, the peer is sent no more requests. One core's clients cannot have this
-/// much in flight, because large requests reserve memory, so a heavy writer cannot get other
-/// clients' requests rejected. Small in tests.
+/// With this much unsent, further requests to the peer are rejected. The API's memory budget keeps
+/// one core's in-flight requests below this, so a heavy writer alone cannot cause other clients'
+/// requests to be rejected. Smaller in tests.
 const REQUEST_BACKLOG_BYTES_MAX: usize = if cfg!(test) { UNSENT_BYTES_MAX } else { 96 << 20 };
 
-/// With this much unsent, the connection is closed. Only responses can get this far, and one core's
-/// clients cannot await this much, because they reserve response memory up front. Small in tests.
+/// With this much unsent, the connection is closed. Only responses can grow the backlog this far. A
+/// healthy peer stays below it, because its clients must reserve memory for a response before they
+/// send the request. Smaller in tests.
 const STUCK_BYTES_MAX: usize = if cfg!(test) { 24 << 20 } else { 384 << 20 };
 
 /// Memory overhead of a queued message, on top of its encoding.
@@ -170,7 +171,7 @@ impl Outgoing {
     /// Called when the peer has connected to us. If we are disconnected, dials it immediately.
     pub(super) fn notify_reachable(&self) {
         if !self.is_connected() {
-            // See `disconnect`.
+            // This fails only if the connector thread has stopped; see `disconnect`.
             let _ = self.noticed.send(ConnectorEvent::Reachable);
         }
     }
@@ -216,8 +217,8 @@ impl Outgoing {
             return self.wait(&message);
         }
         if self.unsent_bytes() >= UNSENT_BYTES_MAX {
-            // The backlog may all be from this turn, with room in the socket. An error can be
-            // ignored, since the flush at the end of the turn will fail too.
+            // Flush before dropping messages, since the socket may have room for this turn's
+            // backlog. An error can be ignored: the flush at the end of the turn will fail too.
             let _ = self.flush();
         }
         let unsent_bytes_max = match &message {

@@ -35,7 +35,7 @@ impl Connection {
         socket.set_tcp_keepalive(
             &TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE),
         )?;
-        // This option overrides the limit for the number of probes.
+        // With a user timeout, the kernel ignores the keepalive probe count, so that is not set.
         socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
         Ok(Connection { tcp, session, deadline: Some(Instant::now() + HELLO_TIMEOUT) })
     }

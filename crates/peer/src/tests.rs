@@ -312,7 +312,7 @@ fn a_returning_member_gets_the_membership_from_a_connecting_peer() {
             let mut one = TestMember::start(&old, 1, 11, listener_1);
             let mut two = TestMember::start(&new, 1, 12, listener_2);
             let list = formatted(2, [PeerMessage::Members(Arc::new(new.configuration.clone()))]);
-            // It is offered repeatedly, because a member that believes it is the leader ignores it.
+            // The membership is redelivered, because a member that thinks it leads ignores it.
             for _ in 0..2 {
                 one.heard[0].clear();
                 let began = std::time::Instant::now();
@@ -438,7 +438,7 @@ fn an_invalid_message_closes_only_the_connection() {
             until([&mut one, &mut two], |[_, two]| two.has_lost(1)).await;
             assert_eq!(two.messages(0), formatted(1, [fetch_entries(1)]));
             two.heard[0].clear();
-            // It reconnects.
+            // The sender notices the close too, and reconnects.
             until([&mut one, &mut two], |[one, _]| one.has_lost(2)).await;
             one.heard[0].clear();
         }
@@ -508,7 +508,7 @@ fn memory_is_bounded_for_an_unreachable_peer() {
             let text = format!("reply: Err({error:?})");
             one.messages(0).iter().filter(|message| message.contains(&text)).count()
         };
-        // The rest are returned when the connection attempt fails.
+        // Excess requests fail immediately, and queued ones when the connection attempt fails.
         until([&mut one], |[one]| one.messages(0).len() == 20).await;
         assert_eq!(rejected(&one, Error::TooManyRequests), 12);
         assert_eq!(rejected(&one, Error::NoLeader), 8);

@@ -6,7 +6,7 @@
 //! - Every response matches the state at the revision in its header.
 //! - A response's revision is at least as high as any that a client saw before the request was
 //!   sent, and higher for a write. Together with the previous point, this is linearizability.
-//! - Watchers received every event in their range exactly once and in order (`watched`).
+//! - Watchers received every event in their range exactly once and in order (`watch_checker`).
 //!
 //! Transactions are re-executed with the production code (`txn`) on the preceding state. So this
 //! checks ordering, atomicity and durability, but not the semantics of compares.
@@ -204,7 +204,7 @@ pub(super) struct Checker {
     leases: Leases,
     /// Whether the cluster always has one member.
     is_alone: bool,
-    /// Number of requests and responses so far.
+    /// Number of requests and responses so far, used to order those within one millisecond.
     order: u64,
 }
 
@@ -298,8 +298,8 @@ impl Checker {
             ) => {
                 self.lost(id, now_ms);
             }
-            // The request may have executed, or may still do so. If it is a revocation, nothing
-            // more is expected of its lease.
+            // The request may have executed, or may still do so. A revocation therefore stays
+            // unfinished, and its lease is no longer guaranteed to live.
             Err(Error::LeaderChanged | Error::Timeout) => drop(self.requests.remove(&id)),
             Err(error) => return Err(Violation::new(format!("unexpected error: {error}"))),
         }
@@ -532,9 +532,9 @@ fn modified(kv: &KeyValue) -> Revision {
     Revision(kv.mod_revision)
 }
 
-/// The expected HashKV result at revision `at`, after a compaction at `compacted`. Writes up to the
-/// compaction count only if their value is still live at `at`. If no key is live at `at`, those
-/// that were live at the compaction count instead.
+/// The expected HashKV result at revision `at`, after a compaction at `compacted`. A write at or
+/// below `compacted` is hashed only if its value is still live at `at`. If no key is live at `at`,
+/// the values that were live at `compacted` are hashed instead.
 fn digest(states: &States, at: Revision, compacted: Revision) -> u32 {
     let values_at = |at: Revision| {
         let mut latest = BTreeMap::new();

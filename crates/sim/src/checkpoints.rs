@@ -56,8 +56,8 @@ impl Checkpoints {
         true
     }
 
-    /// Completes and publishes the checkpoint being built. Returns `None` if the old one has a
-    /// corrupt block.
+    /// Completes and publishes the checkpoint being built. Returns `None` if that fails because the
+    /// previous checkpoint has a corrupt block.
     pub(super) fn finish(&mut self) -> Option<Arc<Base>> {
         let build = self.building.take().expect("something is being built");
         self.next += 1;
@@ -99,8 +99,8 @@ impl Checkpoints {
         self.manifest().map(|manifest| manifest.cuts.iter().map(|cut| cut.index).collect())
     }
 
-    /// Joins in another member's latest checkpoint, given that member's `watermark`. Returns
-    /// whether its keys were adopted, or `None` if it lacks what this member needs.
+    /// Merges another member's latest checkpoint into ours, given that member's `watermark`.
+    /// Returns whether its keys were adopted, or `None` if it lacks what this member needs.
     pub(super) fn take(
         &mut self,
         theirs: &Checkpoints,

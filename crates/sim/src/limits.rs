@@ -97,8 +97,8 @@ impl WriteVolume {
         let memory: u64 = self.versions.range(from..=upto).map(|(_, bytes)| bytes).sum();
         let log = member.log_bytes();
         let entries: u64 = member.cores.iter().map(|core| core.engine.entry_bytes()).sum();
-        // A checkpoint is due at an eighth of the process's memory, so this limit is half of that
-        // memory.
+        // In production, a checkpoint is due when versions take an eighth of the process's memory.
+        // Four times that threshold is thus half of the memory.
         if memory > 4 * due_memory {
             return Err(Violation::new(format!(
                 "member {} has {memory} bytes of versions",

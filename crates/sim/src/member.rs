@@ -86,8 +86,8 @@ impl Core {
         Ok(())
     }
 
-    /// Runs the next step of a turn, short of its effects. If the log has failed, the member must
-    /// stop.
+    /// Runs the next step of a turn, except the last, in which `World::act` carries out the
+    /// effects. Fails if the log has failed, and the member must then stop.
     pub(super) fn run(&mut self, trace: Trace) -> Result<(), cored_wal::Error> {
         let now_ms = trace.now_ms;
         self.complete_log()?;
@@ -127,12 +127,12 @@ pub(super) struct Member {
     configuration: Configuration,
     /// The directory ID.
     directory_id: u64,
-    /// The latest membership known to the driver.
+    /// The latest membership that the engine has reported, used to accept or reject peers.
     pub(super) list: Configuration,
     /// The running release, and the one that the next restart will use.
     pub(super) release: Release,
     pub(super) binary: Release,
-    /// Whether it was downgraded before it was ready.
+    /// Whether the operator downgraded this member too early, before the cluster was ready for it.
     pub(super) is_too_early: bool,
     /// The releases of the peers this process has connected with.
     pub(super) releases: BTreeMap<u64, Release>,
@@ -168,7 +168,7 @@ impl Member {
         sizes: Sizes,
         random: &mut Random,
     ) -> Member {
-        // Like the `identity` file, which lacks the other members' directory IDs.
+        // As in the server's `identity` file, the initial membership has no directory IDs.
         let configuration = Configuration {
             directory_ids: BTreeMap::new(),
             incarnation: 0,
@@ -319,8 +319,8 @@ impl Member {
         DataIdentity { own: self.directory_id, incarnation: self.list.incarnation }
     }
 
-    /// Decides, like the driver, whether to accept a peer. Reports the peer's directory ID to the
-    /// engine if the membership lacks it.
+    /// Decides whether to accept a peer, as the server's peer transport does. Reports the peer's
+    /// directory ID to the engine if the membership lacks it.
     pub(super) fn accepts(&mut self, from: u64, theirs: DataIdentity) -> Result<(), IdentityError> {
         let checked = check_data_identity(&self.list, from, theirs);
         let is_new = !self.list.directory_ids.contains_key(&from);
@@ -465,7 +465,7 @@ impl Member {
                 }
             }
         });
-        // Drop the leading parts of the next revision.
+        // The merge may have visited the first parts of a large revision after `upto`.
         history.retain(|entry| entry.revision <= upto);
         history
     }

@@ -1,6 +1,6 @@
-//! Checks that no member goes back in time across restarts. It tracks the highest revision each
-//! member has exposed, and whether it required authentication. Users and compactions take no
-//! revision, so they are compared separately.
+//! Checks that a restarted member never serves an older state than before (R15). This module tracks
+//! the highest revision each member has exposed, and whether it required authentication. Auth
+//! changes and compactions take no revision, so they are compared separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,12 @@ use super::Violation;
 pub(super) struct Restarts {
     /// The highest revision each member has exposed.
     shown: BTreeMap<usize, Revision>,
-    /// Members that required authentication since their last restart, and before it.
+    /// Members that have required authentication since their last restart. `guarded_before` holds
+    /// those that did before it.
     guarded: BTreeSet<usize>,
     guarded_before: BTreeSet<usize>,
-    /// The latest control state each member has served with since its last restart, and before it.
+    /// The latest control state each member has served with since its last restart.
+    /// `control_before` holds the one from before it.
     control: BTreeMap<usize, Control>,
     control_before: BTreeMap<usize, Control>,
     pending: BTreeMap<u64, PendingRequest>,

@@ -1,4 +1,6 @@
-//! The source cluster of a simulated standby, and the replicator that runs on each member.
+//! The source cluster of a simulated standby, and the replicator that runs on each standby member
+//! to import the source's revisions. To take over, a replicator *fences* the source: it raises an
+//! alarm there that blocks writes.
 //!
 //! The source is only a model: it executes each request immediately and loses nothing.
 //! [`Replicator`] mirrors the steps and engine requests of `src/follow`, which cannot run here
@@ -190,7 +192,8 @@ impl Steps {
 
     async fn take_over(&mut self) -> Result<(), Error> {
         let id = self.source.borrow().attempts;
-        // With a reused ID, a late request to clear an earlier alarm could clear this one.
+        // Use a new alarm ID for each attempt. Otherwise a delayed request to clear an earlier
+        // alarm could clear this one.
         self.source.borrow_mut().attempts += 1;
         self.call(Call::Fence { id, on: true }).await?;
         while self.revision < self.source.borrow().states.latest() {
@@ -286,7 +289,7 @@ impl Steps {
     async fn unfence(&mut self) -> Result<(), Error> {
         let fences = self.source.borrow().fences.clone();
         if !fences.is_empty() {
-            // This is rejected if another member has become leader, and may have raised them.
+            // An empty import fails if another member now leads, whose alarms these may be.
             self.import(0, false).await?;
         }
         for id in fences {

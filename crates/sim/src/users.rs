@@ -1,6 +1,7 @@
 //! Simulated auth changes. Some runs enable authentication and add users while clients send
-//! requests. Once a change is acknowledged, requests with an earlier permit must be rejected, and a
-//! crash must not undo the change.
+//! requests. Each request carries a *permit*, the auth revision at which it was authorized. Once a
+//! change is acknowledged, requests with an earlier permit must be rejected, and a crash must not
+//! undo the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +17,9 @@ pub(super) struct Users {
     changing: BTreeMap<u64, Permit>,
     /// Users whose creation was acknowledged.
     added: BTreeSet<String>,
-    /// A permit from before an acknowledged change.
+    /// A permit that an acknowledged change has invalidated.
     outdated: Option<Permit>,
-    /// Requests that were sent with such a permit.
+    /// Requests that were sent with an invalidated permit.
     must_reject: BTreeSet<u64>,
 }
 
@@ -27,8 +28,8 @@ impl Users {
         Users { change: seed % 4 == 1, ..Users::default() }
     }
 
-    /// The user of all watch streams. No change takes a permission from it, not even its own
-    /// creation.
+    /// The user of all watch streams. It has the highest possible auth revision, so that no auth
+    /// change invalidates it.
     pub(super) fn root() -> Principal {
         Principal { user: ROOT.into(), revision: u64::MAX }
     }

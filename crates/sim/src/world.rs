@@ -159,7 +159,8 @@ impl World {
     pub fn run(mut self) -> Result<Outcome, Violation> {
         let World { members, plan, .. } = &self;
         members.iter().for_each(|member| member.trace_startup(Trace { now_ms: 0, to: plan.trace }));
-        // Code outside the members, such as the trace, must understand all formats.
+        // Each member runs as its own release. Code outside the members, such as the trace, runs as
+        // the latest, so that it can read all formats.
         if let Err(EarlyStop::Broken(violation)) = Release::NEXT.run(|| self.run_to_end()) {
             return Err(violation);
         }
@@ -448,7 +449,7 @@ impl World {
         let member = &mut self.members[member];
         let fx = &mut member.cores[at].fx;
         match fx.contradiction.take() {
-            // A member with both epochs in its log could not restart.
+            // End the run: the member has logged two contradictory epochs, and could not restart.
             Some(Contradiction::Epoch { .. }) if self.plan.malformed => self.plan.until_ms = 0,
             Some(contradiction) if !self.plan.malformed => {
                 return Err(Violation::new(format!("member {}: {contradiction}", member.id)));
@@ -504,7 +505,7 @@ impl World {
             self.members[place.0].is_removed = true;
             self.crash(place.0, Crash::Kill);
             if self.plan.crashes && self.random.one_in(2) {
-                // The others must manage without its vote from now on.
+                // Restart the others too: they must not need the removed member's vote to recover.
                 self.crash_all(Crash::Power);
             }
         }
@@ -515,7 +516,7 @@ impl World {
     /// copy, the member restarts at the next tick.
     fn fetch_checkpoint(&mut self, member: usize, behind: NeedsCheckpoint) {
         let Member { is_replaced, checkpoints, .. } = &self.members[member];
-        // A member copies or builds only one checkpoint at a time. The message will be resent.
+        // A member copies or builds one checkpoint at a time. `NeedsCheckpoint` will be resent.
         if !is_replaced && !checkpoints.is_building() {
             self.members[member].is_replaced = self.copy_checkpoint(member, behind);
         }
@@ -588,7 +589,7 @@ impl World {
         let is_rejected = match reply {
             Err(Error::Corrupt) => self.is_corrupt,
             Err(Error::NoSpace) => self.was_full,
-            // Only one import runs at a time.
+            // Expected on a standby, which rejects an import while another is running.
             Err(Error::TooManyRequests) => self.following.is_some(),
             _ => false,
         };

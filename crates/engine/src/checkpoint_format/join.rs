@@ -1,6 +1,8 @@
-//! Joins a member's own checkpoint with one received from a peer (R14).
+//! Decides whether a checkpoint can serve a member that has fallen behind, and merges the received
+//! checkpoint with that member's own (R16).
 //!
-//! Either can be ahead of the other, in several respects. The member keeps the newer of each part:
+//! A checkpoint has a revision and, for each lane, a cut: the last log entry that it contains.
+//! Either checkpoint can be ahead in any of these, so the member keeps the newer of each part:
 //!
 //! ```text
 //!            revision   cut of lane 0   cut of lane 1   users
@@ -14,7 +16,7 @@ use cored_store::types::{LaneId, Revision};
 
 use super::Manifest;
 
-/// What a member needs from a peer's checkpoint (R14). The default is for a member without one.
+/// What a member needs from a peer's checkpoint (R16). The default is for a brand-new member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Needs {
     /// The revision of the requester's own checkpoint.
@@ -46,16 +48,16 @@ impl Manifest {
         Needs { at: self.at, cuts, lacks_entries: false }
     }
 
-    /// Whether to send this checkpoint to a member with these needs, rather than create a newer one
-    /// first. A newer one cannot have a revision above `watermark`.
+    /// Whether this checkpoint satisfies `needs` and can be sent. If not, the sender first creates
+    /// a newer one, whose revision can be at most `watermark`.
     pub fn has(&self, needs: &Needs, watermark: Revision) -> bool {
         let mut cuts = self.cuts.iter().map(|cut| cut.index).zip(needs.cuts.iter().copied());
         let has_control = cuts.next().is_none_or(|(has, needed)| has >= needed);
         let has_entries = cuts.all(|(has, needed)| has >= needed);
         let needs_only_cuts =
             self.at <= needs.at && needs.cuts.iter().skip(1).any(|&index| index > 0);
-        // The sender may be a new leader that cannot commit, and so cannot reach `needs.at`, until
-        // the other member has these entries of lane 0.
+        // Do not insist on revision `needs.at` if the sender has not reached it. The sender may be
+        // a new leader that cannot commit anything until the requester has its entries of lane 0.
         let needs_only_control = needs.lacks_entries && watermark < needs.at;
         has_entries
             && (has_control && (self.at >= needs.at || needs_only_control) || needs_only_cuts)
@@ -82,10 +84,12 @@ impl Manifest {
         (joined, is_theirs)
     }
 
-    /// Cuts are collected before the control state is copied, so that state can include records
-    /// after the cut, and `other`'s can be newer even though its cut is not. The leader resends
-    /// those records, but recovery needs each [`Part`] immediately. The rest, such as leases and
-    /// alarms, has no version to compare and stays stale until then.
+    /// Returns this checkpoint's control records, with each `Part` taken from `other` if `other`
+    /// has a newer version of it.
+    ///
+    /// A control state can include records after its cut, so `other`'s can be newer although its
+    /// cut is earlier. The leader resends those records, but recovery needs each `Part` before
+    /// that. Leases and alarms have no version to compare, and stay stale until they are resent.
     fn control_with_newer_parts_of(&self, other: &Manifest) -> Vec<u8> {
         let mut newer = vec![Part::Epochs, Part::Members, Part::Users, Part::Compaction];
         newer.retain(|part| other.version_of(*part) > self.version_of(*part));
@@ -124,7 +128,7 @@ enum Part {
     Members,
     /// A member without a leader checks serializable reads with these users (R15).
     Users,
-    /// The keys may lack the history before it.
+    /// The last compaction. The stored keys may no longer have any history before it.
     Compaction,
 }
 

@@ -106,7 +106,7 @@ fn two_members_that_are_each_ahead_of_the_other_can_continue() {
 
     assert!(!sends(&older, newer.needs().with(LaneId(1), 10)), "it does not have that entry");
     assert!(!sends(&older, newer.needs()), "keys are needed, not only cuts");
-    // Control records have no revision, so the checkpoint with the higher revision may miss some.
+    // Control records take no revision, so `newer` can lack some that `ahead` has in lane 0.
     let ahead = with(7, [5, 0, 0]);
     assert!(!sends(&newer, ahead.needs().with(LaneId(2), 5)), "a new one has them");
     assert!(!sends(&ahead, newer.needs().with(LaneId(0), 5)), "a new one has the keys");

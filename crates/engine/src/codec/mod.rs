@@ -43,7 +43,8 @@ variants! { PeerMessage {
     12 Disk { is_full },
 } }
 
-/// The tags of a frontier, and of a variant with a dummy field for testing upgrades.
+/// The tag of `PeerMessage::Frontier`, and the tag of a second encoding of it that appends a dummy
+/// field. The latter exists only to test upgrades.
 #[cfg(feature = "next-release")]
 const FRONTIERS: [u8; 2] = [4, 13];
 

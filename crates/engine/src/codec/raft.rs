@@ -21,7 +21,8 @@ pub(super) const KINDS: [MessageType; 9] = [
     MessageType::MsgTimeoutNow,
 ];
 
-/// Mask bits 0 to 8 select the integer fields. These follow.
+/// Bits 0 to 8 of the mask select the integer fields. The next three bits hold the `reject` flag,
+/// and say whether a context and entries are present.
 const REJECT: u64 = 1 << 9;
 const CONTEXT: u64 = 1 << 10;
 const ENTRIES: u64 = 1 << 11;

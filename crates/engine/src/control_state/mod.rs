@@ -33,9 +33,9 @@ pub struct ControlState {
     pub compacted: Revision,
     /// Determines which formats the members may write and send.
     pub version: ClusterVersion,
-    /// Leases revoked together with their keys, by revision. They leave `leases` when that revision
-    /// is applied, before the watermark reaches it, but still belong to the state at lower
-    /// revisions.
+    /// Revoked leases, indexed by the revision that deleted their keys. A lease is removed from
+    /// `leases` before the watermark reaches that revision, so it is kept here for rollbacks and
+    /// for checkpoints at a lower revision.
     ended: BTreeMap<Revision, (LeaseId, LoggedLease)>,
 }
 

@@ -54,11 +54,11 @@ impl LogRecord {
     }
 }
 
-/// Set in a hard state's sequence number, which repeats the previous record's. This tells recovery
-/// that the previous record was written, even if its segment has been recycled.
+/// Flag in the sequence number of a hard state, which reuses the number of the record before it.
+/// From that number, recovery knows that the record existed even if its segment was recycled.
 const REPEATED: u64 = 1 << 63;
 
-/// Size of the fixed fields of a [`LogRecord`] record.
+/// Size of the fixed fields of a `LogRecord`.
 pub const HEAD_BYTES: usize = 32;
 
 /// The entry index in an encoded record, or `None` if the record is not an entry.
@@ -177,17 +177,17 @@ impl RecoveredLane {
         records.sort_by_key(|(_, bytes)| (&bytes[..]).get_u64_le().rotate_left(1));
         let mut recovered = RecoveredLane { cut, ..RecoveredLane::default() };
         // Scan backwards. A later leader may have overwritten uncommitted entries, so an entry is
-        // valid only if every later entry has a higher index. A forward scan could hit gaps among
-        // overwritten entries whose segments were recycled.
+        // valid only if its index is below `above`, the lowest index written after it. A forward
+        // scan could hit gaps among overwritten entries whose segments were recycled.
         let mut above = u64::MAX;
         // The sequence number that the next (older) record should have.
         let mut expected = 0;
         for (kind, bytes) in records.into_iter().rev() {
             let number = (&bytes[..]).get_u64_le();
             let sequence = number & !REPEATED;
-            // Missing records were in a recycled segment, so the checkpoint covers them, and
-            // everything earlier is covered too or was overwritten. Those earlier records survive
-            // only because the lane was in another core's log at the time.
+            // A gap in the sequence numbers means that a segment was recycled. All entries before
+            // the gap are then in the checkpoint or were overwritten, so ignore them. They still
+            // exist only because the lane was writing to another core's log at the time.
             if sequence < expected {
                 above = 0;
             }
@@ -208,8 +208,8 @@ impl RecoveredLane {
         match LogRecordKind::from_number(kind).ok_or(CorruptLane::Kind(kind))? {
             LogRecordKind::HardState => {
                 self.commit = self.commit.max(index);
-                // Several hard states can share a sequence number, but a member votes only once per
-                // term.
+                // Hard states can share a sequence number, so order them by term and vote instead.
+                // This works because a member votes only once per term.
                 if (term, vote) > (self.state.term, self.state.vote) {
                     self.state = HardState { term, vote, ..Default::default() };
                 }
@@ -292,9 +292,9 @@ impl RecoveredLane {
         self.conflict.is_some()
     }
 
-    /// Returns the reset record if the lane restarts after the cut. It must be durable before the
-    /// lane writes anything else, and before recycling can remove the entry that reveals the
-    /// conflict.
+    /// Returns the reset record if the log conflicts with the checkpoint, so that the lane restarts
+    /// after the cut. The record must be durable before the lane writes anything else, and before
+    /// the segment with the conflicting entry is recycled.
     pub fn take_reset(&mut self) -> Option<LogRecord> {
         self.conflict.take().map(|_| reset(&mut self.sequence, self.cut))
     }

@@ -107,8 +107,8 @@ pub struct Group {
     node: RawNode<log::Storage>,
     /// The sequence number of this lane's last record, continuous across logs and restarts.
     sequence: u64,
-    /// False if the hard state must be logged again. The log copies the latest hard state into each
-    /// new segment, but only if this process logged it.
+    /// False if the next output must include the hard state, even if it is unchanged. Starts as
+    /// false, because the WAL copies a hard state into new segments only if this process wrote it.
     has_stored: bool,
     /// The latest commit index written to the log.
     logged_commit: u64,
@@ -171,8 +171,8 @@ impl Group {
         }
     }
 
-    /// If `late`, this member should not lead, and campaigns only after all others have had the
-    /// chance.
+    /// If `late`, lengthens the election timeout so that all other voters campaign first. Used when
+    /// this member should not become leader.
     pub fn set_campaigns_late(&mut self, late: bool) {
         self.campaigns_late = late;
     }
@@ -217,9 +217,9 @@ impl Group {
         }
     }
 
-    /// Campaigns in `term`, which this member won in lane 0. Voters respond even if they have a
-    /// leader. Does nothing and returns false if this member voted for another in that term, has a
-    /// higher term, or has entries that are not yet durable.
+    /// Campaigns in `term`, which this member won in lane 0. Voters may grant their vote even if
+    /// they still have a leader. Does nothing and returns false if this member voted for another in
+    /// that term, has a higher term, or has entries that are not yet durable.
     pub fn campaign_in(&mut self, term: u64) -> bool {
         let raft = &mut self.node.raft;
         let taken = raft.term == term && raft.vote != INVALID_ID && raft.vote != raft.id;
@@ -495,8 +495,8 @@ impl Group {
             if !std::mem::replace(&mut self.has_stored, true)
                 || self.node.store().must_store(&state)
             {
-                // If a crash loses these entries, recovery must not mistake the older entries at
-                // their indexes for committed.
+                // Log a commit index below the new entries. If a crash loses them, recovery would
+                // otherwise treat the entries that they overwrite as committed.
                 let before = entries.first().map_or(u64::MAX, |first| first.index - 1);
                 let logged = HardState { commit: commit.min(before), ..state.clone() };
                 out.stored.push(log::hard_state(self.sequence, &logged));
@@ -512,9 +512,9 @@ impl Group {
         out.behind.extend(self.node.mut_store().take_behind());
     }
 
-    /// Logs the hard state again with the next output. Checkpoints call this for idle lanes: once
-    /// all of the lane's segments are recycled, the hard state's sequence number tells recovery
-    /// which records in other logs are stale.
+    /// Logs the hard state again with the next output. Checkpoints call this for idle lanes. After
+    /// the lane's segments are recycled, this record still holds its latest sequence number, so
+    /// recovery can recognize the lane's older records in other cores' logs as stale.
     pub fn relog_hard_state(&mut self) {
         self.has_stored = false;
     }

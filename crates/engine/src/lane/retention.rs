@@ -17,7 +17,7 @@ pub struct SegmentRetention {
     segments: BTreeMap<u64, Vec<u64>>,
     latest: Vec<u64>,
     /// The log sequence number of the latest record that overwrote entries, and the oldest segment
-    /// holding entries overwritten since the last checkpoint.
+    /// with overwritten entries, which must be kept until that record is durable.
     overwritten: Option<(u64, u64)>,
 }
 
@@ -33,8 +33,8 @@ impl SegmentRetention {
             self.latest.resize(lane + 1, 0);
         }
         if index <= std::mem::replace(&mut self.latest[lane], index) {
-            // The entry overwrites everything from its index on. A quiet lane may never reach those
-            // indexes again.
+            // The entry overwrites everything from its index on, so lower the recorded indexes.
+            // Otherwise an idle lane, whose cut may never reach them, would block recycling.
             for (&segment, lanes) in &mut self.segments {
                 if let Some(highest) = lanes.get_mut(lane).filter(|highest| **highest >= index) {
                     *highest = index - 1;

@@ -234,7 +234,7 @@ fn an_idle_lane_logs_its_sequence_number_for_a_checkpoint() {
 fn an_overwritten_tail_stays_overwritten_after_recycling() {
     let log = [(1, 1, 1), (2, 1, 2), (3, 1, 3), (4, 1, 4), (5, 2, 2), (6, 2, 3)];
     assert_eq!(kept(&log, 0, 0).as_deref(), Ok("1@1 2@2 3@2"));
-    // The first segments are recycled, and the rest of the old tail is not contiguous with the cut.
+    // The first segments are recycled, so only the end of the overwritten tail remains.
     assert_eq!(kept(&log[3..], 1, 1).as_deref(), Ok("2@2 3@2"));
     assert_eq!(kept(&log[2..], 2, 2).as_deref(), Ok("3@2"));
     assert_eq!(kept(&log[2..5], 2, 2).as_deref(), Ok(""), "nothing of term 1 comes back");
@@ -324,7 +324,8 @@ fn contradicting_the_leader_is_an_error_not_a_panic() {
     assert_eq!((group.last(), group.commit_index()), (Cut { index: 3, term: 3 }, 3));
 }
 
-/// raft-rs would resend lost entries, but the leader may have counted them toward a quorum.
+/// Heartbeats let a follower detect that it has lost acknowledged entries. The leader must not just
+/// resend them, as raft-rs would, because it may have counted them toward a quorum.
 #[test]
 fn heartbeats_carry_the_last_acknowledged_entry() {
     let voters = Voters { voters: vec![1, 2], learners: Vec::new() };

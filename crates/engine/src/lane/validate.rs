@@ -69,13 +69,13 @@ impl Group {
         let raft = &self.node.raft;
         let leads = self.is_leader() && message.term == raft.term;
         match message.msg_type {
-            // raft-rs ignores these itself.
+            // raft-rs itself ignores messages from an older term.
             _ if message.term < raft.term => Validation::Valid,
             MessageType::MsgAppend | MessageType::MsgHeartbeat if leads => Validation::Ignored,
             MessageType::MsgAppend => self.check_append(message),
             MessageType::MsgHeartbeat => self.check_heartbeat(message),
             MessageType::MsgAppendResponse if leads => self.check_response(message),
-            // See `Group::tick`.
+            // Campaigning with non-durable entries can panic raft-rs; see `Group::tick`.
             MessageType::MsgTimeoutNow if !self.is_durable() => Validation::Ignored,
             _ => Validation::Valid,
         }

@@ -1,8 +1,9 @@
 //! Computes the revision from which a new epoch resumes (R6), and which records of earlier epochs
 //! it voids. This is only arithmetic; the protocol is in `engine::epoch`.
 //!
-//! That resume revision, P, is called the epoch's `resume_revision` in the code. It is unrelated to
-//! a checkpoint's [`Cut`], which is an entry in a lane.
+//! An epoch is the period in which one member leads all lanes. Its resume revision, P, is the
+//! highest revision up to which all revisions are committed. Records that earlier epochs logged
+//! above P are void: all members discard them, and their revisions are reused.
 
 use cored_store::types::{LaneId, Revision};
 
@@ -35,9 +36,9 @@ pub struct OutOfOrder {
 pub struct Epochs(Vec<EpochRecord>);
 
 impl Epochs {
-    /// Appends an epoch, unless it equals the last one. Fails if its number is not higher or its
-    /// resume revision is lower: clients may have seen everything up to the earlier one, so none of
-    /// that may become void.
+    /// Appends an epoch, unless it equals the last one. Fails if its number is not higher than the
+    /// last epoch's, or if its resume revision is lower, which would void revisions that clients
+    /// may have seen.
     pub fn push(&mut self, epoch: EpochRecord) -> Result<(), OutOfOrder> {
         match self.0.last() {
             Some(last) if *last == epoch => return Ok(()),
@@ -55,9 +56,9 @@ impl Epochs {
         self.0.last()
     }
 
-    /// Returns the limit above which the revisions and stamps proposed in `lane` during `term` are
-    /// void, or `None` if none are. This is the resume revision of the first epoch with a higher
-    /// term in that lane, since those only grow. O(log epochs).
+    /// Returns the revision above which the records proposed in `lane` during `term` are void, or
+    /// `None` if no later epoch is known. This is the resume revision of the first epoch after
+    /// `term`; later epochs never have a lower one. O(log epochs).
     pub fn limit(&self, lane: LaneId, term: u64) -> Option<Revision> {
         let lane_at = usize::from(lane.0);
         let behind = self.0.partition_point(|epoch| {

@@ -25,7 +25,7 @@ impl Leader {
         self.changes.load(Relaxed)
     }
 
-    /// Only the coordinator calls this.
+    /// Publishes the current leader. Only the coordinator calls this.
     pub fn set(&self, leader: Option<u64>) {
         let id = leader.unwrap_or(0);
         if self.id.load(Relaxed) != id {

@@ -52,7 +52,7 @@ pub struct Order {
     copied_until_ms: AtomicU64,
     /// Until this time, one of this member's logs counts as stalled.
     stalled_until_ms: AtomicU64,
-    /// The large revision that a core last applied a part of, and when that report expires.
+    /// The large revision (R12) being applied part by part, and when this report expires.
     applying: (AtomicI64, AtomicU64),
     usage: Arc<Usage>,
     leader: Arc<Leader>,
@@ -89,8 +89,7 @@ impl Order {
         Revision(self.watermark.0.load(SeqCst))
     }
 
-    /// The latest revision that any lane has taken, which is the stamp of a control record proposed
-    /// now.
+    /// The latest revision that any lane has taken. New control records use it as their stamp.
     pub fn counter(&self) -> Revision {
         Revision(self.counter.0.load(SeqCst))
     }
@@ -131,8 +130,8 @@ impl Order {
         Revision(self.watermark.0.fetch_max(computed, SeqCst).max(computed))
     }
 
-    /// Sets the revision that `core` is waiting for, if any. The core must call this before its
-    /// last load of the watermark, ahead of sleeping.
+    /// Sets the revision that `core` is waiting for, if any. Before it sleeps, the core must call
+    /// this and then load the watermark once more, or it could miss its wakeup.
     pub fn await_from(&self, core: CoreId, revision: Option<Revision>) {
         let revision = revision.map_or(i64::MAX, |revision| revision.0);
         self.awaited[usize::from(core.0)].0.store(revision, SeqCst);
@@ -143,8 +142,8 @@ impl Order {
         self.awaited[usize::from(core.0)].0.load(SeqCst) <= self.watermark.0.load(SeqCst)
     }
 
-    /// Sets the commit index of `lane`. Must be called before the lane finishes any revision in
-    /// those entries.
+    /// Publishes the commit index of `lane`. Must be called before the watermark can reach any
+    /// revision in the newly committed entries.
     pub fn set_committed(&self, lane: LaneId, index: u64) {
         self.committed[usize::from(lane.0)].0.store(index, SeqCst);
     }
@@ -215,8 +214,8 @@ impl Order {
         self.wants_checkpoint.load(Relaxed) && self.wants_checkpoint.swap(false, SeqCst)
     }
 
-    /// Retains the entries after a checkpoint until `until_ms`, by when the member copying it will
-    /// have restarted from it (R16).
+    /// Asks all lanes to keep their entries after the checkpoint in memory until `until_ms`. A
+    /// member that is copying the checkpoint needs them once it has restarted (R16).
     pub fn keep_for_copy(&self, until_ms: u64) {
         self.copied_until_ms.fetch_max(until_ms, SeqCst);
     }

@@ -13,23 +13,23 @@ use crate::order::Epochs;
 pub struct CommittedState {
     /// For each lane, the last entry known to be committed.
     pub commits: Vec<u64>,
-    /// Whether the later entries contain nothing that is visible without a leader. If false,
-    /// clients may already have seen more than `commits`.
+    /// Whether the entries after `commits` contain nothing that a serializable read could observe.
+    /// If false, clients may have seen more than recovery can prove to be committed.
     pub is_all: bool,
     /// The latest recorded epoch, committed or not. This member may have followed its leader, so it
     /// must not follow an earlier one.
     pub epoch: u64,
-    /// That epoch's highest revision in the logs, committed or not. Clients may have seen it.
+    /// The highest revision that `epoch` logged, committed or not. Clients may have seen it.
     pub revision: Revision,
-    /// That epoch's last entry in lane 0, committed or not. Its control records may have taken
-    /// effect.
+    /// The index of the last entry of `epoch` in lane 0, committed or not. Its control records may
+    /// have taken effect.
     pub control_index: u64,
 }
 
 impl CommittedState {
     pub(super) fn of(lanes: &[RecoveredLane], epochs: &Epochs) -> CommittedState {
-        // An epoch's revisions count only if its record is committed, even if their own entries
-        // are.
+        // An epoch's revisions are proven only if its epoch record is committed. It is not enough
+        // that the entries holding them are committed.
         let Some(first) = lanes.first() else { return CommittedState::default() };
         let late = first.entries().filter(|(index, ..)| *index > first.committed());
         let late: Vec<u64> = late.filter_map(|(_, _, data)| epoch_in(data)).collect();

@@ -34,7 +34,7 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    /// Adds one record's writes. Returns false if drafting is impossible.
+    /// Adds one record's writes. Returns false if they are out of order, which rules out a draft.
     pub(super) fn write(&mut self, at: Revision, writes: Writes<'_>) -> bool {
         let first = (at, writes.part.map_or(0, |part| part.first_sub));
         if first <= self.latest {
@@ -62,7 +62,8 @@ impl Collector {
     }
 }
 
-/// Holds one lane's writes, and after `Draft::settle` the keys that its shard owns.
+/// A shard's store under construction. It holds the writes of one lane until `Draft::settle` moves
+/// each key to the draft of its owner.
 pub struct Draft {
     store: Store,
     has_leases: bool,
@@ -109,7 +110,7 @@ impl Draft {
     }
 
     /// Makes this the store of `shard`, which owns the ranges `owned`. Returns whether all leased
-    /// keys are known; see [`Shard::begin`].
+    /// keys are known; see `Shard::init_with`.
     pub fn begin(self, shard: &mut Shard, owned: Vec<KeyRange>) -> bool {
         shard.init_with(self.store, owned, self.has_leases)
     }

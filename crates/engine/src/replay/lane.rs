@@ -1,4 +1,8 @@
-//! Reads one lane's records from the logs.
+//! Reads one lane's records from the logs at startup, and collects its revisions, control records,
+//! epochs and memberships.
+//!
+//! A reader either keeps the entries for a later replay, or passes their writes directly to a
+//! *draft*: a shard's store that is built while the logs are being read (see `draft.rs`).
 
 use bytes::{Buf, Bytes};
 use cored_store::mvcc::Batch;
@@ -44,7 +48,7 @@ pub struct LaneRead {
     collector: Option<Collector>,
 }
 
-/// The entries of one term. Their revisions ascend, and an epoch voids those above a single limit.
+/// A lane's entries of one term. Their revisions ascend, so a later epoch can only void a suffix.
 #[derive(Debug, Default)]
 struct Section {
     term: u64,
@@ -56,7 +60,7 @@ struct Section {
 }
 
 enum RecordOrder {
-    /// It needs no decoding: a hard state, or an entry up to the cut.
+    /// The record needs no decoding: it is a hard state, or an entry that the checkpoint contains.
     NotNeeded,
     /// The next entry, with its index.
     Next(u64),
@@ -146,8 +150,8 @@ impl<'a> LaneReader<'a> {
         let LaneReader { lane, checkpoint, cut, mut read, .. } = self;
         let recovered = RecoveredLane::assemble(self.records, cut)
             .map_err(|source| RecoverError::Lane { lane: lane.0, source })?;
-        // The last entries read may be void, superseded by records in another log that have been
-        // recycled.
+        // `assemble` may have dropped the last entries read, because records in another core's log,
+        // since recycled, overwrote them.
         let is_in_order = self.is_in_order && recovered.last_index() == self.latest.1;
         if self.is_drafting {
             read.collector.take_if(|_| !is_in_order);

@@ -11,9 +11,9 @@
 //! ```
 //!
 //! Within a lane, revisions ascend, apart from voided ones. So the merge keeps one cursor per lane
-//! and advances the one with the lowest revision. A control record follows the revision of its
-//! stamp. A large revision spans consecutive records in one lane, and is complete only with the
-//! last (R12).
+//! and advances the one with the lowest revision. A control record has no revision, and is applied
+//! after its *stamp*, the latest revision when it was logged. A large revision spans consecutive
+//! records in one lane (its *parts*), and is complete only with the last (R12).
 
 mod committed;
 mod draft;
@@ -258,7 +258,7 @@ enum Next<'a> {
 }
 
 impl Next<'_> {
-    /// The sort key. A control record follows the revision of its stamp.
+    /// The sort key. A control record sorts after the revision that it is stamped with.
     fn order(&self) -> (Revision, bool) {
         match self {
             Next::Writes(revision, ..) => (*revision, false),

@@ -27,8 +27,8 @@ pub fn latest_version(recovery: &Recovery) -> u64 {
 }
 
 /// Returns the log records that drop the unusable epochs and record `configuration`, whose only
-/// member is this one. They must become durable in order. Lane 0 determines what is dropped and
-/// comes last, so the operation can be redone after a crash.
+/// member is this one. They must become durable in order. Lane 0's records come last: its epoch
+/// records determine what to drop, so a retry after a crash makes the same decision.
 ///
 /// # Errors
 /// [`RecoverError::Lost`] if the checkpoint's own epoch resumes above a missing revision.

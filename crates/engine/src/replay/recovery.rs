@@ -122,8 +122,8 @@ pub struct InitialState {
     pub epochs: Epochs,
     /// For each lane, the last entry up to which all records are applied.
     pub cuts: Vec<Cut>,
-    /// Whether the logs contain records that are void, or that the next epoch will void. Once a
-    /// recorded epoch has voided them, recovery must read the logs twice.
+    /// Whether the logs contain records that are void, or that the next epoch will void. Records
+    /// voided by a recorded epoch rule out drafts, so recovery must then read the logs twice.
     pub has_void: bool,
     /// The latest membership known to be committed, if one was ever logged.
     pub members: Option<Configuration>,
@@ -149,7 +149,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// The records that must be made durable first; see [`RecoveredLane::take_reset`].
+    /// Takes the reset records of lanes whose log conflicts with the checkpoint. They must be
+    /// durable before the lanes write anything else; see `RecoveredLane::take_reset`.
     pub fn take_resets(&mut self) -> Vec<(LaneId, LogRecord)> {
         let lanes = (0..).map(LaneId).zip(&mut self.lanes);
         lanes.filter_map(|(lane, past)| Some((lane, past.group.take_reset()?))).collect()
@@ -168,7 +169,8 @@ impl Recovery {
         merge
     }
 
-    /// Checks that nothing is missing, unless other members could supply it.
+    /// For a single-member cluster, checks that no revision is missing. Always succeeds if there
+    /// are other members, since they can supply what is missing.
     ///
     /// # Errors
     /// [`RecoverError::Lost`] if revisions up to the latest epoch's resume revision are missing,
@@ -371,8 +373,8 @@ fn held(
     Ok((held, latest > held))
 }
 
-/// Returns each lane's Raft state, with lane 0 raised to the highest term of any lane or epoch.
-/// Lane 0's next term numbers the next epoch, and must exceed them all.
+/// Returns each lane's Raft state, with lane 0's term raised to the highest term of any lane or
+/// epoch. The next epoch takes its number from lane 0's next term, which must exceed all of these.
 fn with_raised_term(lanes: Vec<LaneRead>, epochs: &Epochs) -> Vec<RecoveredLane> {
     let mut groups: Vec<_> = lanes.into_iter().map(|lane| lane.recovered).collect();
     let term =

@@ -253,7 +253,7 @@ fn the_latest_epoch_record_may_be_missing_in_a_cluster() {
     assert!(read(lanes().into(), &CheckpointState::default()).is_err(), "without others");
 }
 
-/// Lane 1 owns everything from "x" on.
+/// A checkpoint whose range map gives all keys from "x" on to lane 1.
 fn split(at: i64, cuts: &[(u64, u64)]) -> CheckpointState {
     let ranges = vec![(Bytes::new(), LaneId(0)), (Bytes::from_static(b"x"), LaneId(1))];
     let mut control = ControlState::default();

@@ -18,12 +18,12 @@ use crate::order::Epoch;
 
 pub use slice::{LargeRange, ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
 
-/// Identifies a request on its connection's core, and carries its permit.
+/// Identifies a request among those of its client connection's core.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId {
     /// Never reused.
     pub number: u64,
-    /// Checked again where the request is executed.
+    /// The auth revision at which the request was authorized. Checked again on execution.
     pub permit: Permit,
 }
 
@@ -88,7 +88,7 @@ pub enum Request {
         member: u64,
         /// A revision that this member has reached.
         revision: i64,
-        /// The timeout.
+        /// How long to wait for that member's response.
         within_ms: u64,
     },
     Hash,
@@ -181,7 +181,7 @@ pub enum MemberError {
 /// A successful reply with its revision.
 #[derive(Clone, Debug)]
 pub struct Reply {
-    /// `header.revision`: the revision at which the reply is exact.
+    /// `header.revision`: the revision whose state the reply reflects.
     pub revision: Revision,
     pub body: ReplyBody,
 }
@@ -351,7 +351,7 @@ pub(crate) fn needs_no_leader(request: &Request) -> bool {
 pub(crate) fn responder(request: &Request) -> Responder {
     match request {
         Request::Range(range) if range.serializable => Responder::This,
-        // The pinned range's revision is already confirmed.
+        // A slice needs no confirmation: it reads at the revision that its `Range` pinned.
         Request::Slice(_)
         | Request::HashKv { .. }
         | Request::Hash

@@ -88,7 +88,7 @@ pub struct SortBounds {
 /// The reply to a [`Slice`].
 #[derive(Clone, Debug, Default)]
 pub struct SliceReply {
-    /// The number of live keys.
+    /// The number of live keys that the slice scanned, before filtering.
     pub keys: usize,
     /// The number of rows that pass the filters. Except with encoded output, this includes rows
     /// beyond `rows_max`. With sorted output, it includes all rows above the lower bound.

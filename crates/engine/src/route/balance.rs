@@ -1,8 +1,11 @@
 //! Load balancing: picks the next key range to move, based on sampled keys (R10).
 //!
+//! Each lane reports its operation count and a sample of their keys about once a second. Times in
+//! this module count these reports; there is no clock.
+//!
 //! Under high load, ranges move until the lanes have equal work. Under low load, if nearly all
-//! requests arrive on one core, the ranges in use move to that core to save cross-core messages.
-//! There is no clock here: each report covers about one second.
+//! requests arrive on one core (the *home* core), the ranges in use move there to save cross-core
+//! messages.
 
 use std::collections::VecDeque;
 
@@ -26,13 +29,13 @@ const TOTAL_MIN: f64 = 8000.0;
 /// Seconds below [`TOTAL_MIN`] before ranges move to the clients' core.
 const LOW_LOAD_SECONDS: usize = 3;
 
-/// Minimum operations in each of those seconds for such a move to pay off.
+/// Minimum operations per second for a move to the home core to pay off.
 const LOW_LOAD_OPERATIONS_MIN: f64 = 100.0;
 
 /// The share of requests that must arrive on one core for ranges to move there.
 const HOME_SHARE: f64 = 0.9;
 
-/// The share of operations that a range needs in order to move to that core.
+/// The share of all operations that a range needs in order to move to the home core.
 const GATHER_SHARE: f64 = 0.02;
 
 /// Reading this many keys of a range costs about as much as one more operation.
@@ -44,11 +47,11 @@ const IMBALANCE: f64 = 1.2;
 /// The minimum load reduction for the busier of the two lanes, as a fraction of the average load.
 const GAIN_MIN: f64 = 0.1;
 
-/// Like [`GAIN_MIN`], for a move that splits no range. It is lower because few such moves are
-/// possible.
+/// Like `GAIN_MIN`, for a move that adds no range to the map. It is lower because few such moves
+/// are possible.
 const WHOLE_GAIN_MIN: f64 = 0.02;
 
-/// A move that splits no range is preferred even if its gain is lower by this much.
+/// Added to the gain of a move that adds no range to the map, so that such moves are preferred.
 const WHOLE_BONUS: f64 = 0.05;
 
 /// Ranges are no longer split once the map has this many per lane.
@@ -143,9 +146,10 @@ type Seconds = [f64; REPORTS];
 /// Decides which range moves next. Runs on the coordinator.
 ///
 /// Each sample counts toward its key's current owner, so samples stay valid after a move and the
-/// next move can follow immediately. Gain is computed per second: with ascending inserts, half the
-/// keys seem to carry half the load over the whole window, although at any moment all load is on
-/// one side.
+/// next move can follow immediately.
+///
+/// A move's gain is computed for each second separately. Summed over all seconds, ascending inserts
+/// would look worth splitting, although at any moment all their load is on one side.
 #[derive(Debug)]
 pub struct Balancer {
     /// Each lane's recent reports, latest first.
@@ -289,7 +293,7 @@ struct Sample<'a> {
 struct MoveSearch<'a> {
     from: LaneId,
     to: LaneId,
-    /// The loads of both lanes.
+    /// The loads of `from` and `to`.
     pair: (&'a Seconds, &'a Seconds),
     seconds: usize,
     average: f64,

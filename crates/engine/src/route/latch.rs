@@ -1,17 +1,20 @@
 //! Latches: a shard's key ranges and leases, reserved for a cross-shard operation (R9).
 //!
-//! An operation makes non-overlapping claims one at a time, in ascending key order, with the leases
-//! in the first. A claim waits while another operation holds a conflicting one. To prevent
-//! starvation, an operation's *first* claim also queues behind earlier conflicting claims that are
-//! still waiting. Later claims do not, since those waiters may be waiting for this very operation.
-//! Claiming a latch that is already held by the same operation never waits.
+//! A *claim* is an operation's request to latch some of a shard's key ranges and leases. It waits
+//! while another operation holds a conflicting claim; an operation never waits for itself. An
+//! operation makes non-overlapping claims one at a time, in ascending key order, and includes the
+//! leases in its first claim.
+//!
+//! To prevent starvation, an operation's *first* claim also queues behind earlier conflicting
+//! claims that are still waiting. Its later claims do not, since those waiters may be waiting for
+//! this very operation.
 //!
 //! This cannot deadlock. An operation without latches blocks only later operations without latches.
 //! An operation with latches waits for a key above all that it holds, and that key's holder can
 //! only wait for a still higher key. Keys ascend along every wait chain, so there are no cycles.
 //!
-//! Clients control how many claims wait. So conflicts are found through an index, and a waiting
-//! claim is rechecked only when its blocker is released.
+//! Clients can cause any number of claims to wait, so nothing scans the queue: conflicts are found
+//! through an index, and a waiting claim is rechecked only when its blocker is released.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -258,7 +261,8 @@ impl Claims {
         self.held.remove(&number);
     }
 
-    /// Prefers the latest waiting claim, since it will probably be released last.
+    /// Returns one of these claims that blocks claim `number` of operation `id`. Prefers the latest
+    /// waiting claim, since it will probably be released last.
     fn blocker(&self, id: Option<ClaimId>, kind: ClaimKind, number: u64) -> Option<u64> {
         let earlier = match kind {
             ClaimKind::First => self.waiting.range(..number).next_back(),

@@ -60,8 +60,9 @@ impl Shard {
         self.changed(at, key, change.lease(), outgoing);
     }
 
-    /// Applies one change of a large revision. Creates no event, because all of them would be held
-    /// in memory and sent in one turn. Call [`Shard::finish_large`] after the last change.
+    /// Applies one change of a large revision (R12). Creates no event, because the events of the
+    /// whole revision would have to be held in memory and sent in one turn. Call
+    /// `Shard::finish_large` after the last change.
     pub fn apply_large(&mut self, at: Position, key: &[u8], change: ChangeRef<'_>) {
         self.store.apply(at, key, change);
         self.attached.bind(key, change.lease());

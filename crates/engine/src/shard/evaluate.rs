@@ -67,8 +67,8 @@ impl Shard {
         Ok(Outcome { body: ReplyBody::Put(reply), revision: Some(at) })
     }
 
-    /// Whether a request's deletions, across all branches, can exceed one chunk. Reads at most one
-    /// chunk of keys.
+    /// Whether a request may delete more keys, counting all branches, than one turn can process
+    /// (one chunk, R12). Reads at most one chunk of keys.
     pub fn has_large_delete(&self, request: &Request) -> bool {
         let mut budget = Budget::new(&self.limits);
         let mut exceeds = |delete: &pb::DeleteRangeRequest| {
@@ -124,8 +124,8 @@ impl Shard {
         Ok(Outcome { body: ReplyBody::Txn(executed.response), revision: Some(at) })
     }
 
-    /// Samples an executed transaction's reads, so that ranges read mostly in transactions are
-    /// balanced too.
+    /// Reports an executed transaction's reads to the load sampler, so that the balancer also sees
+    /// ranges that are read mostly in transactions.
     fn note_reads(&mut self, request: &pb::TxnRequest, succeeded: bool) {
         let ops = if succeeded { &request.success } else { &request.failure };
         for op in ops {

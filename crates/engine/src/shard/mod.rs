@@ -153,8 +153,8 @@ impl Shard {
     /// Initializes the shard with the ranges `owned` and an optional checkpoint. Returns whether
     /// all leased keys are known, which is false if a block is corrupt.
     ///
-    /// In that case, revoking a lease could leave some of its keys behind. So none may be revoked
-    /// until a restart can read all blocks, even if an operator clears the alarm.
+    /// If it returns false, revoking a lease could leave some of its keys behind. No lease may then
+    /// be revoked until a restart can read all blocks, even if the `CORRUPT` alarm is cleared.
     pub fn begin(&mut self, owned: Vec<KeyRange>, base: Option<&Arc<Base>>) -> bool {
         match base {
             Some(base) => self.set_base(Arc::clone(base), owned).is_ok(),
@@ -165,8 +165,8 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::begin`], with a store that holds the checkpoint plus newer versions. `binds`
-    /// tells whether any of those has a lease.
+    /// Like `Shard::begin`, but takes a store that already holds the checkpoint and newer versions.
+    /// `binds` says whether any of the newer versions has a lease.
     pub fn init_with(&mut self, store: Store, owned: Vec<KeyRange>, binds: bool) -> bool {
         self.store = store;
         self.store.own(owned);

@@ -124,7 +124,7 @@ impl Shard {
             }
             rows.rows < wanted
         };
-        // Allow for deleted keys that have not been garbage-collected yet.
+        // Scan up to twice the limit, to allow for deleted keys that are not yet collected.
         let next = match wanted {
             0 => None,
             _ => self.store.scan_some(keys, at, 2 * limits.keys, &mut add),

@@ -30,8 +30,8 @@ impl World {
         self.log(who, format_args!("is made to step down in lane {}", lane.0));
     }
 
-    /// Partitions two members, isolates one, or heals the network. Logs diverge most right after
-    /// healing, so that sometimes also forces an election.
+    /// Partitions two members, isolates one, or heals the network. Healing sometimes also forces an
+    /// election, because that is when the members' logs differ most.
     pub(super) fn interrupt_or_repair(&mut self) {
         if self.random.one_in(2) {
             self.log(Actor::Network, format_args!("is repaired"));
@@ -155,7 +155,8 @@ impl World {
         self.disconnect_clients(member);
         self.members[member].stopping = Some(BTreeSet::new());
         self.members[member].stop_by_ms = self.now_ms + SHUTDOWN_TIMEOUT_MS;
-        // It may have become leader only after the request to transfer leadership.
+        // The server requests a leadership transfer before it stops. Sometimes skip that, to
+        // simulate a member that became leader only afterwards.
         if self.random.one_in(2) {
             self.members[member].order.leader().hand_to(None);
         }

@@ -39,8 +39,8 @@ impl World {
         }
         self.run_until_idle()?;
         self.take_over()?;
-        // Two clients can request the same new member. If it was removed between the requests, it
-        // does not come back.
+        // Wait until all joining members are voters, except removed ones. If two clients add the
+        // same member and it is removed in between, it is listed again but never restarts.
         let has_joined = |world: &World| {
             let mut joining = world.configuration.joining.iter();
             joining.all(|id| world.members[*id as usize - 1].is_removed)

@@ -1,5 +1,5 @@
-//! Invariants on what a core knows when it acts. Violating one causes visible harm only after
-//! several rare failures in a row, so they are checked directly.
+//! Checks a core's internal state (users, compaction, membership) after each turn. Clients would
+//! notice a violation only after several rare failures in a row, so it is checked directly.
 
 use cored_engine::PeerMessage;
 
@@ -25,8 +25,8 @@ impl World {
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
         }
-        // A control record takes effect only once W reaches its stamp (R13). That is observable for
-        // compactions.
+        // A control record takes effect only once the watermark reaches its stamp (R13), so the
+        // compaction revision can never be above the watermark.
         let (compacted, watermark) = (core.engine.compacted(), core.engine.order().watermark());
         if compacted > watermark {
             let text = format!("has compacted below {compacted}, and its watermark is {watermark}");
@@ -34,8 +34,8 @@ impl World {
         }
         let known = core.engine.membership_version();
         for (_, message) in &core.fx.peers {
-            // With a stale membership, its quorum may not overlap one that has committed entries
-            // (R5).
+            // A new leader must know the latest committed membership before it takes over a lane.
+            // Otherwise the quorum that it fetches entries from could miss committed ones (R5).
             if let PeerMessage::FetchEntries { term, .. } = message
                 && let Some((_, newer)) = self.lists.range(..term).find(|(_, it)| **it > known)
             {

@@ -35,7 +35,7 @@ impl World {
             return;
         }
         let core = self.random.index(self.members[to].cores.len());
-        // Both members check each other, in either direction.
+        // Both members check the other's identity, whichever of them sent the message.
         let (id, identity) = (self.members[from].id, self.members[from].data_identity());
         let accepted = self.members[to].accepts(id, identity);
         let (own, identity) = (self.members[to].id, self.members[to].data_identity());

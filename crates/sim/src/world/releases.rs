@@ -46,8 +46,8 @@ impl Member {
 }
 
 impl World {
-    /// Takes the operator's next step. With `makes_mistake`, that may be a mistake or a change of
-    /// mind.
+    /// Takes the operator's next step. With `makes_mistake`, the operator may instead downgrade a
+    /// member too early, or abandon the upgrade halfway.
     pub(super) fn operate(&mut self, makes_mistake: bool) {
         if self.correct_mistakes() {
             return;

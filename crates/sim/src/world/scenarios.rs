@@ -107,14 +107,14 @@ impl World {
         Ok(())
     }
 
-    /// A follower falls so far behind that it needs a checkpoint, possibly a new one. It returns
-    /// just as the other follower is lost and the leader starts arbitrary work. That work cannot
-    /// finish without a quorum, so it must not block the checkpoint.
+    /// A follower falls so far behind that it needs a checkpoint, possibly a new one. It reconnects
+    /// just as the other follower is isolated and the leader starts random requests and range
+    /// moves. These need the follower for a quorum, so they must not block its checkpoint.
     pub(super) fn need_member_that_is_behind(&mut self) -> Result<(), EarlyStop> {
         let leader = self.leader().expect("there is a leader after all work");
         let Some((behind, lost)) = self.two_followers(leader) else { return Ok(()) };
         self.isolate(behind);
-        // More than the leader retains for an absent member, but less than triggers a checkpoint.
+        // Write more than the leader retains for an absent member, without causing a checkpoint.
         for _ in 0..self.members[leader].sizes.memory_bytes * 2 / 3 / 500 {
             self.write_value_at(leader, vec![b'v'; 500].into())?;
         }
@@ -168,14 +168,14 @@ impl World {
         self.members[leader].order.leader().hand_to(Some(self.members[next].id));
         self.members[leader].cores[0].woken = true;
         self.work_until("the old leader serves", |world| world.leaders().count() == 0)?;
-        // It may be about to restart, which resumes all its cores.
+        // The paused member may lead after all if it restarts, since that resumes its cores.
         let leads = |world: &World| world.leaders().any(|it| it != next || world.paused.is_empty());
         self.work_until("no member leads", leads)?;
         self.write_at(leader)
     }
 
     /// One of the leader's cores stalls, while lane 0's core keeps sending heartbeats. Another
-    /// member must take over, even if the first is reelected.
+    /// member must take over, and do so again after leadership is transferred back.
     pub(super) fn stall_leaders_core(&mut self) -> Result<(), EarlyStop> {
         let old = self.leader().expect("there is a leader after all work");
         let Member { id, cores, .. } = &self.members[old];
@@ -313,7 +313,7 @@ impl World {
         let stalled = if self.random.one_in(2) { old } else { self.any_member() };
         self.members[stalled].disks_stalled = true;
         self.log(Actor::Member(self.members[stalled].id), format_args!("has stalled disks"));
-        // A stall shows only on a write. Send several, since some are rejected for a stale token.
+        // Only a write reveals a stall. Send several, since some have an outdated permit and fail.
         for client in 2..10 {
             let put = self.any_put();
             self.send_to_member(old, client, put);
@@ -365,8 +365,8 @@ impl World {
     }
 
     /// One member misses a write. Then all crash, another one loses its disk, and these two restart
-    /// first. They form a majority, but must not proceed without the write. Only some runs end with
-    /// a suitable membership.
+    /// first. They form a majority, but neither has the write, so they must not elect a leader.
+    /// Does nothing unless the cluster has exactly three members, all voters.
     pub(super) fn lose_disk(&mut self) -> Result<(), EarlyStop> {
         let voters = Voters::from(&self.configuration).voters;
         let of_voters = |at: &usize| voters.contains(&self.members[*at].id);
@@ -415,8 +415,8 @@ impl World {
                 self.send_request(0, Request::LeaseRevoke { id, forbidden });
                 self.run_until_idle()?;
             }
-            // Commit indexes are logged on the second tick without writes. Before that, full-disk
-            // alarms may still clear, which members report once a second.
+            // Commit indexes are logged on the second tick without writes. Wait longer, because
+            // clearing a full-disk alarm is a write too, and can come a second late.
             self.be_idle()?;
         } else {
             for client in 0..self.clients.len() {

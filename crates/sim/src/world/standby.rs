@@ -1,4 +1,5 @@
-//! Runs in which the cluster starts as a standby and then takes over.
+//! Runs in which the cluster starts as a standby and then takes over from its source. Schedules the
+//! replicators (see `source.rs`), delays and duplicates their calls, and injects failures.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ pub(super) struct Standby {
     followers: BTreeMap<usize, RunningReplicator>,
     /// In-flight calls that raise or clear an alarm at the source.
     calls: Vec<(u64, Option<(u64, bool)>)>,
-    /// An earlier import.
+    /// An earlier import, kept to be delivered again as a duplicate.
     imported: Option<Import>,
     has_taken_over: bool,
 }
@@ -102,8 +103,8 @@ impl World {
             _ if self.following.is_none() => false,
             _ if self.has_taken_over() => self.random.one_in(8),
             Request::Range(_) | Request::HashKv { .. } => false,
-            // The server proxies these too, because they latch their keys and imports ignore
-            // latches.
+            // The server proxies read-only transactions to the source too. Here they would latch
+            // their keys, and imports ignore latches.
             Request::Txn(txn) if cost::is_read_only(txn) => true,
             Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => !self.random.one_in(8),
             _ => true,
@@ -125,7 +126,7 @@ impl World {
             let at = self.random.index(following.calls.len());
             let id = Some(following.calls[at].0);
             let is_awaited = following.followers.values().any(|it| it.waits == id);
-            // An abandoned call can arrive much later.
+            // A call that its replicator no longer waits for can arrive much later.
             if is_awaited || self.random.one_in(50) {
                 following.advance_call(at);
             }
@@ -141,7 +142,8 @@ impl World {
                 following.followers.insert(member, running);
                 return;
             }
-            // It gives up, but its last call can still take effect.
+            // The replicator, if any, is abandoned, but its last call can still take effect. A new
+            // one starts only if the cluster is still a standby.
             _ if !core.engine.follows() => return,
             _ => RunningReplicator {
                 follower: Replicator::new(&following.source, &self.members[member].order),
