@@ -396,13 +396,13 @@ impl Checker {
 
 fn expect_equal<T: PartialEq + fmt::Debug>(
     what: &str,
-    on_reply: &T,
+    actual: &T,
     expected: &T,
 ) -> Result<(), Violation> {
-    if on_reply == expected {
+    if actual == expected {
         return Ok(());
     }
-    Err(Violation::new(format!("{what}: got{on_reply:?}, expected {expected:?}")))
+    Err(Violation::new(format!("{what}: got {actual:?}, expected {expected:?}")))
 }
 
 /// The request as a transaction, if it is a write or a transaction.

@@ -116,9 +116,9 @@ impl Manifest {
         out.put_i64_le(self.at.0);
         out.put_i64_le(self.compacted.0);
         out.put_u32_le(count(self.cuts.len()));
-        for is_truncated in &self.cuts {
-            out.put_u64_le(is_truncated.index);
-            out.put_u64_le(is_truncated.term);
+        for cut in &self.cuts {
+            out.put_u64_le(cut.index);
+            out.put_u64_le(cut.term);
         }
         put_string(&mut out, &self.control);
         out.put_u32_le(count(self.blocks.len()));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
 use prost::Message as _;
@@ -521,5 +521,4 @@ fn a_watch_receives_every_revision_exactly_once() {
         .collect();
     assert!(node.watch[0].1.created);
     assert_eq!(events, [2, 3, 4, 5]);
-    let _ = (BytesMut::new().has_remaining_mut(), node.order.watermark());
 }

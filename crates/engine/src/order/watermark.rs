@@ -199,10 +199,7 @@ impl Order {
     /// Whether all entries after `cuts` (one index per lane) are still in memory, so that another
     /// member can continue from a checkpoint with these cuts.
     pub fn has_all_after(&self, cuts: impl IntoIterator<Item = u64>) -> bool {
-        self.forgotten
-            .iter()
-            .zip(cuts)
-            .all(|(forgotten, resume_revision)| forgotten.0.load(SeqCst) <= resume_revision)
+        self.forgotten.iter().zip(cuts).all(|(forgotten, cut)| forgotten.0.load(SeqCst) <= cut)
     }
 
     pub fn request_checkpoint(&self) {

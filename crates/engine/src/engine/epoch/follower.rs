@@ -302,9 +302,8 @@ impl Follower {
         core.follow();
         for place in 0..core.lanes.len() {
             let state = &core.lanes[place];
-            let (lane, resume_revision) = (state.lane(), cuts[usize::from(state.lane().0)]);
-            let mut entries =
-                state.group.above(resume_revision.index, usize::MAX).expect("still in memory");
+            let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
+            let mut entries = state.group.above(cut.index, usize::MAX).expect("still in memory");
             let applied = state.proposals.committed();
             entries.retain(|entry| entry.index <= applied);
             send_chunk(core, lane, &Arc::new(entries), fx);
