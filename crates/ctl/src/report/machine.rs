@@ -112,6 +112,10 @@ fn read_tail(path: &Path) -> io::Result<String> {
     file.seek(SeekFrom::Start(len.saturating_sub(LOG_BYTES)))?;
     let mut end = Vec::new();
     file.take(LOG_BYTES).read_to_end(&mut end)?;
+    if len > LOG_BYTES {
+        // A partial line may have lost the marker by which its keys are redacted.
+        end.drain(..end.iter().position(|byte| *byte == b'\n').map_or(end.len(), |at| at + 1));
+    }
     Ok(String::from_utf8_lossy(&end).into_owned())
 }
 
@@ -135,6 +139,14 @@ fn without_keys(log: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_tail_of_a_log_starts_with_a_whole_line() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let key = "secret".repeat(LOG_BYTES as usize / 4);
+        fs::write(&file, format!("request content: {key}\nnext\n")).expect("written");
+        assert_eq!(read_tail(file.path()).expect("read"), "next\n");
+    }
 
     #[test]
     fn request_keys_are_redacted_from_logs() {
