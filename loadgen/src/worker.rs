@@ -169,11 +169,11 @@ impl ClientThread {
         };
         // Wait for the common start time: a closed loop has no schedule to hold clients back.
         tokio::time::sleep_until(timeline.load_start.into()).await;
-        let mut tracker = Vec::with_capacity(clients.len());
+        let mut trackers = Vec::with_capacity(clients.len());
         let tasks: Vec<JoinHandle<()>> = clients
             .into_iter()
             .map(|client| {
-                tracker.push(Rc::clone(&client.tracker));
+                trackers.push(Rc::clone(&client.tracker));
                 tokio::task::spawn_local(client.run(pace.clone(), timeline))
             })
             .collect();
@@ -183,7 +183,7 @@ impl ClientThread {
         wait_for_all(tasks, timeline.window_end, plan.timeout).await;
 
         let mut outcome = Outcome::default();
-        for tracker in tracker {
+        for tracker in trackers {
             let mut tracker = tracker.take();
             if let Some((key, write)) = tracker.in_flight {
                 outcome.pending += 1;

@@ -491,10 +491,10 @@ impl<D: Disk> DriveLoop<D> {
         self.worked += took;
         self.turns += 1;
         let Parts { engine, queue, metrics, .. } = &self.parts;
-        let result = began + took;
-        queue.set_turn_ended(result);
+        let ended = began + took;
+        queue.set_turn_ended(ended);
         metrics.in_flight.set(queue.in_flight() as u64);
-        self.load.note_turn(metrics, engine.order(), self.unpersisted.len(), result);
+        self.load.note_turn(metrics, engine.order(), self.unpersisted.len(), ended);
         self.counting.turn(engine, (began, took), metrics);
         metrics.turns.add(1);
         if took > SLOW_TURN {

@@ -277,14 +277,10 @@ mod tests {
         let mut right =
             ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"].map(|from| authenticate(from, "secret"));
         let mut wrong = authenticate("10.0.0.3:1", "Secret");
-        assert!(right.iter_mut().all(|authenticate| authenticate.as_mut().poll(cx).is_pending()));
+        assert!(right.iter_mut().all(|attempt| attempt.as_mut().poll(cx).is_pending()));
         assert!(wrong.as_mut().poll(cx).is_pending());
         passwords.run_next();
-        assert!(
-            right
-                .iter_mut()
-                .all(|authenticate| authenticate.as_mut().poll(cx) == Poll::Ready(Ok(true)))
-        );
+        assert!(right.iter_mut().all(|attempt| attempt.as_mut().poll(cx) == Poll::Ready(Ok(true))));
         assert!(wrong.as_mut().poll(cx).is_pending(), "a different password is a separate job");
         passwords.run_next();
         assert_eq!(wrong.as_mut().poll(cx), Poll::Ready(Ok(false)));
@@ -298,18 +294,16 @@ mod tests {
         let mut waiting = Vec::new();
         for (number, (from, user)) in attempts.iter().enumerate() {
             let (password, hash) = (vec![number as u8], passwords.dummy_hash(user));
-            let authenticate = passwords.matches(user, client(from), password, hash);
-            waiting.push((format!("{from} {user}"), Box::pin(authenticate)));
+            let attempt = passwords.matches(user, client(from), password, hash);
+            waiting.push((format!("{from} {user}"), Box::pin(attempt)));
         }
-        assert!(
-            waiting.iter_mut().all(|(_, authenticate)| authenticate.as_mut().poll(cx).is_pending())
-        );
+        assert!(waiting.iter_mut().all(|(_, attempt)| attempt.as_mut().poll(cx).is_pending()));
         let mut order = Vec::new();
         while !waiting.is_empty() {
             passwords.run_next();
-            let responded = waiting
-                .extract_if(.., |(_, authenticate)| authenticate.as_mut().poll(cx).is_ready());
-            order.extend(responded.map(|(authenticate, _)| authenticate));
+            let responded =
+                waiting.extract_if(.., |(_, attempt)| attempt.as_mut().poll(cx).is_ready());
+            order.extend(responded.map(|(label, _)| label));
         }
         order
     }
@@ -349,7 +343,7 @@ mod tests {
             |from| Box::pin(passwords.matches("root", client(from), Vec::new(), Bytes::new()));
         let cx = &mut Context::from_waker(Waker::noop());
         let mut many: Vec<_> = (0..WAITING_MAX).map(|_| authenticate("10.0.0.1:1")).collect();
-        assert!(many.iter_mut().all(|authenticate| authenticate.as_mut().poll(cx).is_pending()));
+        assert!(many.iter_mut().all(|attempt| attempt.as_mut().poll(cx).is_pending()));
         assert!(authenticate("10.0.0.1:2").as_mut().poll(cx).is_pending(), "it is queued");
         let latest = many.last_mut().expect("many").as_mut().poll(cx);
         assert_eq!(latest, Poll::Ready(Err(Status::TOO_MANY_REQUESTS)));

@@ -281,7 +281,7 @@ mod tests {
         queue.set_alone(false);
         queue.set_follows(true);
         let mut cx = Context::from_waker(Waker::noop());
-        let mut response = |error, follows| {
+        let mut confirm_after = |error, follows| {
             let mut confirmation = pin!(api.confirm_standby());
             assert!(confirmation.as_mut().poll(&mut cx).is_pending());
             for (id, _) in queue.take().requests {
@@ -291,11 +291,11 @@ mod tests {
             confirmation.as_mut().poll(&mut cx)
         };
         assert_eq!(
-            response(Error::LeaderChanged, true),
+            confirm_after(Error::LeaderChanged, true),
             Poll::Pending,
             "retries with the next leader"
         );
-        assert_eq!(response(Error::Timeout, true), Poll::Ready(Err(Status::TIMEOUT)));
-        assert_eq!(response(Error::LeaderChanged, false), Poll::Ready(Ok(false)));
+        assert_eq!(confirm_after(Error::Timeout, true), Poll::Ready(Err(Status::TIMEOUT)));
+        assert_eq!(confirm_after(Error::LeaderChanged, false), Poll::Ready(Ok(false)));
     }
 }

@@ -301,8 +301,8 @@ fn authentication_timing_does_not_reveal_which_users_exist() {
         .call::<pb::AuthEnableResponse>("etcdserverpb.Auth/AuthEnable", &pb::AuthEnableRequest {})
         .expect("enabled");
     let credentials = pb::AuthenticateRequest { name: "nobody".into(), password: "secret".into() };
-    let credentials = world.start("etcdserverpb.Auth/Authenticate", &credentials);
-    assert_eq!(world.outcome(&credentials), None, "rejected only after hashing a password");
+    let call = world.start("etcdserverpb.Auth/Authenticate", &credentials);
+    assert_eq!(world.outcome(&call), None, "rejected only after hashing a password");
 }
 
 #[test]

@@ -234,7 +234,7 @@ impl Checker {
     }
 
     pub(super) fn request(&self, id: u64) -> Option<&Request> {
-        self.requests.get(&id).map(|requests| &requests.request)
+        self.requests.get(&id).map(|recorded| &recorded.request)
     }
 
     /// Discards a request whose client has disconnected. In a cluster, it may still be on its way
@@ -255,7 +255,7 @@ impl Checker {
 
     /// Whether the request has succeeded.
     pub(super) fn is_replied(&self, id: u64) -> bool {
-        self.requests.get(&id).is_some_and(|requests| requests.reply.is_some())
+        self.requests.get(&id).is_some_and(|recorded| recorded.reply.is_some())
     }
 
     pub(super) fn highest_seen(&self) -> Revision {
@@ -271,22 +271,22 @@ impl Checker {
         self.check_lease_response(id, &reply, now_ms)?;
         match reply {
             Ok(reply) => {
-                let requests = self.requests.get_mut(&id).expect("asked before");
-                let is_fresh = match &requests.request {
+                let recorded = self.requests.get_mut(&id).expect("asked before");
+                let is_fresh = match &recorded.request {
                     Request::Range(range) => !range.serializable,
                     // Each member serves this from its own state, at whatever revision it has
                     // reached.
                     Request::HashKv { .. } => self.is_alone,
                     _ => true,
                 };
-                if is_fresh && reply.revision < requests.floor {
+                if is_fresh && reply.revision < recorded.floor {
                     return Err(Violation::new(format!(
                         "{:?} returned revision {}, but {} was seen earlier",
-                        requests.request, reply.revision, requests.floor
+                        recorded.request, reply.revision, recorded.floor
                     )));
                 }
                 self.highest_seen = self.highest_seen.max(reply.revision);
-                requests.reply = Some(reply);
+                recorded.reply = Some(reply);
             }
             Err(
                 Error::Rejected(_)
@@ -382,10 +382,10 @@ impl Checker {
         let states = States::new(history)?;
         states.at(self.highest_seen)?;
         let mut taken = BTreeSet::new();
-        for requests in self.requests.values() {
-            if let Some(reply) = &requests.reply {
-                check(requests, reply, &states, &mut taken).map_err(|violation| {
-                    Violation::new(format!("{:?}: {violation}\n{reply:?}", requests.request))
+        for recorded in self.requests.values() {
+            if let Some(reply) = &recorded.reply {
+                check(recorded, reply, &states, &mut taken).map_err(|violation| {
+                    Violation::new(format!("{:?}: {violation}\n{reply:?}", recorded.request))
                 })?;
             }
         }
@@ -439,21 +439,21 @@ fn wrote(response: &pb::TxnResponse) -> bool {
 }
 
 fn check(
-    requests: &RecordedRequest,
+    recorded: &RecordedRequest,
     reply: &Reply,
     states: &States,
     taken: &mut BTreeSet<Revision>,
 ) -> Result<(), Violation> {
     let at = reply.revision;
-    if let (Some(txn), Some(on_reply)) = (as_txn(&requests.request), as_response(&reply.body)) {
-        return check_txn(requests, &txn, on_reply, at, states, taken);
+    if let (Some(txn), Some(actual)) = (as_txn(&recorded.request), as_response(&reply.body)) {
+        return check_txn(recorded, &txn, actual, at, states, taken);
     }
-    match (&requests.request, &reply.body) {
+    match (&recorded.request, &reply.body) {
         (Request::Range(request), ReplyBody::Range(reply)) => {
             let read_at = if request.revision > 0 { Revision(request.revision) } else { at };
-            let mut on_reply = pb::RangeResponse::decode(&reply.kvs[..]).expect("well encoded");
-            (on_reply.count, on_reply.more) = (reply.count, reply.more);
-            expect_equal("range", &on_reply, &range(request, states.at(read_at)?))
+            let mut actual = pb::RangeResponse::decode(&reply.kvs[..]).expect("well encoded");
+            (actual.count, actual.more) = (reply.count, reply.more);
+            expect_equal("range", &actual, &range(request, states.at(read_at)?))
         }
         (Request::LeaseRevoke { id, .. }, _) => {
             expect_equal("keys of a revoked lease", &keys_of_lease(states.at(at)?, *id).count(), &0)
@@ -473,26 +473,26 @@ fn check(
 }
 
 fn check_txn(
-    requests: &RecordedRequest,
+    recorded: &RecordedRequest,
     txn: &pb::TxnRequest,
-    mut on_reply: pb::TxnResponse,
+    mut actual: pb::TxnResponse,
     at: Revision,
     states: &States,
     taken: &mut BTreeSet<Revision>,
 ) -> Result<(), Violation> {
-    let wrote = wrote(&on_reply);
+    let wrote = wrote(&actual);
     let before = if wrote { at.prev() } else { at };
-    if wrote && at <= requests.floor {
-        return Err(Violation::new(format!("written at {at}, not above {}", requests.floor)));
+    if wrote && at <= recorded.floor {
+        return Err(Violation::new(format!("written at {at}, not above {}", recorded.floor)));
     }
     if wrote && !taken.insert(at) {
         return Err(Violation::new(format!("two writes at {at}")));
     }
     let leases = (1..=3).map(LeaseId).collect();
     let (mut response, writes) = states.execute(txn, before, leases)?;
-    strip_headers(&mut on_reply);
+    strip_headers(&mut actual);
     strip_headers(&mut response);
-    expect_equal("response", &on_reply, &response)?;
+    expect_equal("response", &actual, &response)?;
     if wrote {
         expect_equal("writes", &states.writes.get(&at), &Some(&writes))?;
     }

@@ -198,8 +198,8 @@ impl State {
         let Some(from) = self.ids.iter().position(|id| *id == connection.from) else {
             return LinkState::Open;
         };
-        let must_close = [(from, connection.to), (connection.to, from)];
-        self.links.get(&must_close[direction]).copied().unwrap_or(LinkState::Open)
+        let directions = [(from, connection.to), (connection.to, from)];
+        self.links.get(&directions[direction]).copied().unwrap_or(LinkState::Open)
     }
 }
 

@@ -143,11 +143,7 @@ fn sliced_ranges_match_engine_evaluation() {
             assert!(range(&mut world, &request) == expected, "{request:?}");
         }
     }
-    let slices = world
-        .model
-        .requests
-        .iter()
-        .filter(|request_count| matches!(request_count, Request::Slice(_)));
+    let slices = world.model.requests.iter().filter(|sent| matches!(sent, Request::Slice(_)));
     assert!(slices.count() > 1000);
 }
 
@@ -561,7 +557,7 @@ fn a_heavy_writer_does_not_starve_other_writers() {
     world.model.is_paused = false;
     world.run();
     assert!(calls.iter().all(|call| matches!(world.outcome(call), Some(Ok(_)))));
-    let is_small = |request_count: &Request| matches!(request_count, Request::Put(put) if put.value.len() == 100_000);
+    let is_small = |sent: &Request| matches!(sent, Request::Put(put) if put.value.len() == 100_000);
     let before = world.model.requests.iter().position(is_small).expect("written");
     assert!(before < 10, "{before} large writes went first");
 }

@@ -141,8 +141,8 @@ mod tests {
         assert_eq!(map.lane_of(b"f"), LaneId(0));
         assert_eq!(map.lane_of(b"g"), LaneId(1));
         assert_eq!(map.lane_of(b"m"), LaneId(0));
-        let chunks = map.split(&range("a", "h"));
-        assert_eq!(chunks, vec![(range("a", "g"), LaneId(0)), (range("g", "h"), LaneId(1))]);
+        let parts = map.split(&range("a", "h"));
+        assert_eq!(parts, vec![(range("a", "g"), LaneId(0)), (range("g", "h"), LaneId(1))]);
         assert_eq!(map.sole_owner(&range("a", "h")), None);
 
         let joined = map.moved(&range("m", ""), LaneId(1));
@@ -170,8 +170,8 @@ mod tests {
             for (at, owner) in model.iter().enumerate() {
                 assert_eq!(map.lane_of(&key(at as u64)), *owner);
             }
-            let chunks = map.split(&KeyRange::all());
-            assert!(chunks.windows(2).all(|two| two[0].0.end.as_ref() == Some(&two[1].0.start)));
+            let parts = map.split(&KeyRange::all());
+            assert!(parts.windows(2).all(|two| two[0].0.end.as_ref() == Some(&two[1].0.start)));
         }
     }
 }

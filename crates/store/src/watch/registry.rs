@@ -100,8 +100,8 @@ impl Registry {
         exported
     }
 
-    pub fn import(&mut self, by_watcher: Vec<WatcherRange>) {
-        for WatcherRange { watcher, range, prev_kv } in by_watcher {
+    pub fn import(&mut self, exported: Vec<WatcherRange>) {
+        for WatcherRange { watcher, range, prev_kv } in exported {
             self.add(watcher, range, prev_kv);
         }
     }
@@ -110,13 +110,13 @@ impl Registry {
     /// moves would fragment a range without bound.
     fn join(&mut self, watcher: WatcherId, mut range: KeyRange) -> KeyRange {
         loop {
-            let by_watcher = self.by_watcher.get(&watcher).map_or(&[][..], Vec::as_slice);
+            let registered = self.by_watcher.get(&watcher).map_or(&[][..], Vec::as_slice);
             let touches = |other: &&KeyRange| {
                 other.overlaps(&range)
                     || other.end.as_ref() == Some(&range.start)
                     || range.end.as_ref() == Some(&other.start)
             };
-            let Some(other) = by_watcher.iter().find(touches).cloned() else { return range };
+            let Some(other) = registered.iter().find(touches).cloned() else { return range };
             self.remove_range(watcher, &other);
             let end = match (range.end, other.end) {
                 (Some(a), Some(b)) => Some(a.max(b)),
@@ -127,9 +127,9 @@ impl Registry {
     }
 
     fn remove_range(&mut self, watcher: WatcherId, range: &KeyRange) {
-        let by_watcher = self.by_watcher.get_mut(&watcher).expect("the watcher is registered");
-        by_watcher.retain(|chunk| chunk != range);
-        if by_watcher.is_empty() {
+        let registered = self.by_watcher.get_mut(&watcher).expect("the watcher is registered");
+        registered.retain(|chunk| chunk != range);
+        if registered.is_empty() {
             self.by_watcher.remove(&watcher);
         }
         self.unindex(watcher, range);
@@ -263,8 +263,8 @@ mod tests {
                     let to = next(2) as usize;
                     let moved = range(&[a], &[a + 1 + next(6) as u8]);
                     let moved = moved.intersect(&range(&[0], &[24])).expect("a is below 24");
-                    let by_watcher = shards[1 - to].export(&moved);
-                    shards[to].import(by_watcher);
+                    let exported = shards[1 - to].export(&moved);
+                    shards[to].import(exported);
                     let hit = (0..24_u8).filter(|at| moved.contains(&[*at]));
                     hit.for_each(|at| owner[usize::from(at)] = to);
                 }

@@ -147,8 +147,8 @@ impl Leaf {
             if at == prefetched_to {
                 prefetched_to = self.keys.prefetch(at, to, visit.slots);
             }
-            let visit_entry = !visit.relevant_only || relevant >> at & 1 == 1;
-            if visit_entry && !each(self.keys.slot(at)) {
+            let is_included = !visit.relevant_only || relevant >> at & 1 == 1;
+            if is_included && !each(self.keys.slot(at)) {
                 return false;
             }
         }

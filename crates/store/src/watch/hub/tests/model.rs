@@ -470,8 +470,8 @@ impl World {
             }
             3 => {
                 // etcd's client also cancels compacted watchers.
-                let compacted_ids = client.compacted_ids.first().copied();
-                let watch_id = compacted_ids.unwrap_or_else(|| self.random.below(8) as i64);
+                let compacted_id = client.compacted_ids.first().copied();
+                let watch_id = compacted_id.unwrap_or_else(|| self.random.below(8) as i64);
                 client.canceled.insert(watch_id);
                 RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })
             }
