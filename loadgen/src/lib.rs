@@ -1,7 +1,7 @@
 //! A load generator for any server with the etcd v3 API.
 //!
-//! It uses only the public API and knows nothing about the server's internals, so results for cored
-//! and etcd are comparable.
+//! **Invariant.** It uses only the public API, so results for cored and etcd are comparable.
+//! **It must not know** about the server's internals.
 //!
 //! In a *closed loop*, each client sends its next request when the previous response arrives, which
 //! measures the server's maximum throughput. In an *open loop*, a schedule decides when each

@@ -1,7 +1,7 @@
 //! The etcd v3 API as Rust types, one module per protobuf package.
 //!
-//! The types are generated at build time from the `.proto` files in `proto/`, so they have etcd's
-//! wire format. This crate depends on no other crate of cored, and does no I/O.
+//! **Invariant.** The types are generated at build time from the `.proto` files in `proto/`, so
+//! they have etcd's wire format. **It must not know** any other crate of cored, or do I/O.
 
 #![forbid(unsafe_code)]
 

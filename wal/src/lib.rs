@@ -6,8 +6,8 @@
 //! **Invariants.** Opening the log replays every record that was ever reported durable, in order,
 //! or fails with the location of the corruption. Only `open`, `wait`, `flush` and `close` block.
 //!
-//! The crate knows nothing about Raft, keys or clients. It reads no clock: the caller passes the
-//! time to [`Log::tick`].
+//! **It must not know** about Raft, keys or clients. It reads no clock: the caller passes the time
+//! to [`Log::tick`].
 //!
 //! ```text
 //! append ─▶ forming group ─▶ submit ─▶ one write ─▶ complete ─▶ durable sequence
