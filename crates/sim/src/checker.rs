@@ -213,7 +213,7 @@ impl Checker {
         Checker { is_alone, ..Checker::default() }
     }
 
-    pub(super) fn requests(&mut self, id: u64, request: Request, now_ms: u64) {
+    pub(super) fn on_request(&mut self, id: u64, request: Request, now_ms: u64) {
         let when = self.moment(now_ms);
         match request {
             Request::Compact { revision, .. } => {

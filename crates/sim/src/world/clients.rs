@@ -45,7 +45,7 @@ impl World {
         self.next += 1;
         let (shown, core) = (Brief(&request), self.members[place.0].cores[place.1].who);
         self.log(Actor::Client(client), format_args!("asks {core}, request {id}: {shown}"));
-        self.checker.requests(id, request.clone(), self.now_ms);
+        self.checker.on_request(id, request.clone(), self.now_ms);
         // Higher client numbers belong to replicators.
         if let Some(waits) = self.clients.get_mut(client) {
             *waits = Some(id);
