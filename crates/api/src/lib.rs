@@ -4,7 +4,7 @@
 //! **Invariants.** A request is validated and authorized before it reaches the engine. Clients get
 //! etcd's status codes and texts. Memory for a response is reserved before it is built.
 //!
-//! This crate knows nothing about HTTP, connections, the data directory or other members.
+//! **It must not know** about HTTP, connections, the data directory or other members.
 //!
 //! ```text
 //! kv lease watch auth cluster maintenance lock election health   the services

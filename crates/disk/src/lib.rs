@@ -4,7 +4,7 @@
 //! before a rename makes it visible, so a crash leaves the old state or the new one. Corruption of
 //! acknowledged data is an [`Error`], never skipped.
 //!
-//! **This crate must not know** about executors, clients or connections to other members. Its
+//! **It must not know** about executors, clients or connections to other members. Its
 //! functions block, so they must not be called on a core's thread.
 //!
 //! ```text

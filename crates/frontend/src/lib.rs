@@ -6,7 +6,7 @@
 //! **Invariants.** Everything that a client controls (sizes, counts, rates, silence) has a bound,
 //! and a connection that exceeds one harms only itself.
 //!
-//! This crate knows nothing about the engine or the data directory.
+//! **It must not know** about the engine or the data directory.
 //!
 //! ```text
 //! listener          a listening socket

@@ -1,8 +1,8 @@
 //! A sans-I/O implementation of HTTP/2 (RFC 9113) for servers and clients. A [`Connection`]
 //! consumes bytes from the peer and produces bytes to send; the caller owns the socket.
 //!
-//! [`Limits`] and the flood limits bound the memory and work that a peer can cause. Only the
-//! `client` module knows about gRPC, sockets or executors.
+//! **Invariant.** [`Limits`] and the flood limits bound the memory and work that a peer can cause.
+//! **It must not know** about gRPC, sockets or executors; only `client` does.
 //!
 //! - `connection`: the state machine, split into receiving, sending and control frames
 //! - `stream`: per-stream state and flow control
