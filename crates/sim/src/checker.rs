@@ -1,8 +1,8 @@
-//! Checks client responses against the history: all writes in revision order, read from the logs at
-//! the end of a run. The checker computes the state at every revision, and verifies that:
+//! Checks client responses against the keys at every revision of the [history](crate::history), at
+//! the end of a run:
 //!
-//! - Revisions have no gaps, and every acknowledged write is in the history, unchanged and at its
-//!   revision.
+//! - Every acknowledged write is in the history, unchanged and at its revision. All other revisions
+//!   are accounted for (`attribution`).
 //! - Every response matches the state at the revision in its header.
 //! - A response's revision is at least as high as any that a client saw before the request was
 //!   sent, and higher for a write. Together with the previous point, this is linearizability.
@@ -26,6 +26,8 @@ use cored_store::types::{KeyRange, LeaseId, Revision};
 use pb::response_op::Response;
 use prost::Message as _;
 
+use super::attribution::{UnknownOutcome, attribute};
+use super::client::LEASES;
 use super::leases::{Leases, Moment};
 use super::watch_checker::WatchChecker;
 
@@ -51,14 +53,6 @@ impl fmt::Debug for Violation {
     }
 }
 
-/// One revision of the history: its writes, and the lease whose revocation caused them, if any.
-#[derive(Clone)]
-pub(super) struct HistoryEntry {
-    pub(super) revision: Revision,
-    pub(super) ended: Option<LeaseId>,
-    pub(super) writes: Vec<Write>,
-}
-
 pub(super) type Rows = BTreeMap<Bytes, OwnedRow>;
 
 /// The state at every revision, from 1 on.
@@ -75,25 +69,6 @@ impl Default for States {
 }
 
 impl States {
-    pub(super) fn new(history: &[HistoryEntry]) -> Result<States, Violation> {
-        let mut states = States::default();
-        for HistoryEntry { revision, ended, writes } in history {
-            if *revision != states.latest().next() {
-                return Err(Violation::new(format!(
-                    "revision {revision} follows {}",
-                    states.latest()
-                )));
-            }
-            if let Some(lease) = ended {
-                let gone: Vec<&Bytes> = writes.iter().map(|write| &write.key).collect();
-                let held = keys_of_lease(states.at(revision.prev())?, *lease).collect();
-                expect_equal("keys deleted with their lease", &gone, &held)?;
-            }
-            states.push(writes.clone());
-        }
-        Ok(states)
-    }
-
     pub(super) fn latest(&self) -> Revision {
         Revision(self.at.len() as i64 - 1)
     }
@@ -179,6 +154,10 @@ fn leases_of(request: &Request) -> Vec<LeaseId> {
     }
 }
 
+pub(super) fn all_leases() -> BTreeSet<LeaseId> {
+    (1..=LEASES as i64).map(LeaseId).collect()
+}
+
 /// The keys that are attached to a lease, in ascending order.
 pub(super) fn keys_of_lease(rows: &Rows, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
     rows.iter().filter(move |(_, row)| row.lease == lease).map(|(key, _)| key)
@@ -198,6 +177,9 @@ struct RecordedRequest {
 #[derive(Default)]
 pub(super) struct Checker {
     requests: BTreeMap<u64, RecordedRequest>,
+    unknown: Vec<UnknownOutcome>,
+    /// The last revision of any import that was sent.
+    imported: Revision,
     watched: BTreeMap<u64, WatchChecker>,
     highest_seen: Revision,
     latest_compaction: Revision,
@@ -220,6 +202,10 @@ impl Checker {
                 self.latest_compaction = self.latest_compaction.max(Revision(revision));
             }
             Request::LeaseRevoke { id, .. } => self.leases.revoke_started(id, when),
+            Request::Import(ref import) => {
+                let last = Revision(import.first.0 + import.revisions.len() as i64 - 1);
+                self.imported = self.imported.max(last);
+            }
             _ => {}
         }
         let leases = leases_of(&request).into_iter();
@@ -240,7 +226,13 @@ impl Checker {
     /// Discards a request whose client has disconnected. In a cluster, it may still be on its way
     /// to the leader.
     pub(super) fn disconnected(&mut self, id: u64, now_ms: u64) {
+        self.has_unknown_outcome(id);
         if self.is_alone { self.lost(id, now_ms) } else { drop(self.requests.remove(&id)) }
+    }
+
+    fn has_unknown_outcome(&mut self, id: u64) {
+        let RecordedRequest { request, floor, .. } = &self.requests[&id];
+        self.unknown.extend(as_txn(request).map(|txn| UnknownOutcome { txn, floor: *floor }));
     }
 
     /// Discards a request that will never execute.
@@ -300,7 +292,10 @@ impl Checker {
             }
             // The request may have executed, or may still do so. A revocation therefore stays
             // unfinished, and its lease is no longer guaranteed to live.
-            Err(Error::LeaderChanged | Error::Timeout) => drop(self.requests.remove(&id)),
+            Err(Error::LeaderChanged | Error::Timeout) => {
+                self.has_unknown_outcome(id);
+                self.requests.remove(&id);
+            }
             Err(error) => return Err(Violation::new(format!("unexpected error: {error}"))),
         }
         Ok(())
@@ -378,23 +373,24 @@ impl Checker {
     }
 
     /// Checks all responses and events against the history.
-    pub(super) fn finish(&self, history: &[HistoryEntry]) -> Result<(), Violation> {
-        let states = States::new(history)?;
+    pub(super) fn finish(&self, states: &States) -> Result<(), Violation> {
         states.at(self.highest_seen)?;
         let mut taken = BTreeSet::new();
         for recorded in self.requests.values() {
             if let Some(reply) = &recorded.reply {
-                check(recorded, reply, &states, &mut taken).map_err(|violation| {
+                check(recorded, reply, states, &mut taken).map_err(|violation| {
                     Violation::new(format!("{:?}: {violation}\n{reply:?}", recorded.request))
                 })?;
             }
         }
+        let others = states.writes.keys().filter(|at| **at > self.imported && !taken.contains(at));
+        attribute(others.copied(), &self.unknown, states)?;
         let compacted = self.latest_compaction;
-        self.watched.values().try_for_each(|watched| watched.finish(&states, compacted))
+        self.watched.values().try_for_each(|watched| watched.finish(states, compacted))
     }
 }
 
-fn expect_equal<T: PartialEq + fmt::Debug>(
+pub(super) fn expect_equal<T: PartialEq + fmt::Debug>(
     what: &str,
     actual: &T,
     expected: &T,
@@ -488,8 +484,7 @@ fn check_txn(
     if wrote && !taken.insert(at) {
         return Err(Violation::new(format!("two writes at {at}")));
     }
-    let leases = (1..=3).map(LeaseId).collect();
-    let (mut response, writes) = states.execute(txn, before, leases)?;
+    let (mut response, writes) = states.execute(txn, before, all_leases())?;
     strip_headers(&mut actual);
     strip_headers(&mut response);
     expect_equal("response", &actual, &response)?;

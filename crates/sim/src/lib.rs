@@ -14,9 +14,11 @@
 //! effects. This finds bugs that depend on how cores interleave.
 #![forbid(unsafe_code)]
 
+mod attribution;
 mod checker;
 mod checkpoints;
 mod client;
+mod history;
 mod leases;
 mod limits;
 mod malformed;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_engine::lane::{SegmentRetention, entry_index};
 use cored_engine::order::Order;
-use cored_engine::replay::{Item, recover, recover_drafted};
+use cored_engine::replay::{recover, recover_drafted};
 use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint, Setup};
 use cored_store::cluster::{DataIdentity, IdentityError, check_data_identity};
 use cored_store::format_version::Release;
@@ -17,8 +17,8 @@ use cored_store::watch::HubConfig;
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 use cored_wal::{Log, Options};
 
-use super::checker::HistoryEntry;
 use super::checkpoints::Checkpoints;
+use super::history::LoggedEntry;
 use super::limits::Sizes;
 use super::trace::{Actor, Trace};
 use super::{Plan, Random};
@@ -51,6 +51,8 @@ pub(super) struct Core {
     pub(super) is_open: bool,
     pub(super) fx: Effects,
     pub(super) mesh: VecDeque<(CoreId, CoreMessage)>,
+    /// The entries that the last step logged, for `World::check_step`.
+    pub(super) entries: Vec<LoggedEntry>,
     /// Turns whose records are not yet durable, as (last record's sequence number, turn number).
     unpersisted: VecDeque<(u64, u64)>,
     logged_bytes: u64,
@@ -149,8 +151,6 @@ pub(super) struct Member {
     pub(super) disks: Vec<MemoryDisk>,
     pub(super) checkpoints: Checkpoints,
     pub(super) sizes: Sizes,
-    /// The history up to the latest checkpoint, which the logs may no longer hold.
-    checkpointed_history: Vec<HistoryEntry>,
     /// Index of a disk that is much slower than the others, or `DISKS` for none.
     pub(super) slow_disk: usize,
     pub(super) is_full: bool,
@@ -193,7 +193,6 @@ impl Member {
             disks: (0..DISKS).map(|_| MemoryDisk::new(random.number())).collect(),
             checkpoints: Checkpoints::default(),
             sizes,
-            checkpointed_history: Vec::new(),
             slow_disk: DISKS,
             is_full: false,
             disks_stalled: false,
@@ -294,6 +293,7 @@ impl Member {
                 is_open: false,
                 fx: Effects::default(),
                 mesh: VecDeque::new(),
+                entries: Vec::new(),
                 unpersisted: VecDeque::new(),
                 logged_bytes: 0,
             })
@@ -343,20 +343,11 @@ impl Member {
     /// whether it did. The caller then restarts this member.
     pub(super) fn take_checkpoint(
         &mut self,
-        (checkpoints, checkpointed_history): &(Checkpoints, Vec<HistoryEntry>),
+        checkpoints: &Checkpoints,
         behind: NeedsCheckpoint,
         watermark: Revision,
     ) -> bool {
-        let taken = self.release.run(|| self.checkpoints.take(checkpoints, behind, watermark));
-        if taken == Some(true) {
-            self.checkpointed_history.clone_from(checkpointed_history);
-        }
-        taken.is_some()
-    }
-
-    /// The latest checkpoint, and the history up to it.
-    pub(super) fn checkpoint(&self) -> (Checkpoints, Vec<HistoryEntry>) {
-        (self.checkpoints.clone(), self.checkpointed_history.clone())
+        self.release.run(|| self.checkpoints.take(checkpoints, behind, watermark)).is_some()
     }
 
     /// Fills the disks, as another application might, leaving room for `segments` segments per log.
@@ -427,47 +418,12 @@ impl Member {
         let what = if works { "is finished" } else { "fails" };
         trace.line(Actor::Member(self.id), format_args!("checkpoint at revision {at} {what}"));
         let built = if works {
-            let seen = self.checkpointed_history.last().map(|entry| entry.revision);
-            let logged = self.logged(at).into_iter();
-            self.checkpointed_history.extend(logged.filter(|h| Some(h.revision) > seen));
             self.release.run(|| self.checkpoints.finish())
         } else {
             self.checkpoints.fail();
             None
         };
         self.cores[0].inputs.push_back(Input::Built(built));
-    }
-
-    /// All writes up to revision `upto`, in revision order.
-    pub(super) fn history(&self, upto: Revision) -> Vec<HistoryEntry> {
-        let mut history = self.checkpointed_history.clone();
-        let seen = history.last().map(|entry| entry.revision);
-        let logged = self.logged(upto).into_iter();
-        history.extend(logged.filter(|h| Some(h.revision) > seen));
-        history
-    }
-
-    /// The writes between the latest checkpoint and revision `upto`, read from the logs as in
-    /// recovery.
-    fn logged(&self, upto: Revision) -> Vec<HistoryEntry> {
-        let disks: Vec<MemoryDisk> =
-            self.disks.iter().map(|disk| disk.crash(Crash::Kill)).collect();
-        let (records, _) = open(&disks, self.lanes, 0, self.sizes);
-        let (checkpoint, _) = self.checkpoints.load();
-        let recovery = recover(records, &checkpoint).expect("logs and checkpoint are valid");
-        let mut merge = recovery.merge(u64::MAX);
-        let mut history: Vec<HistoryEntry> = Vec::new();
-        merge.step(upto, usize::MAX, |item| {
-            if let Item::Writes(revision, ended, writes) = item {
-                match history.last_mut() {
-                    Some(last) if last.revision == revision => last.writes.extend(writes.to_vec()),
-                    _ => history.push(HistoryEntry { revision, ended, writes: writes.to_vec() }),
-                }
-            }
-        });
-        // The merge may have visited the first parts of a large revision after `upto`.
-        history.retain(|entry| entry.revision <= upto);
-        history
     }
 }
 
@@ -479,6 +435,7 @@ fn write_records(core: &mut Core, trace: Trace) {
     let mut last = None;
     for (lane, stored) in core.fx.records.drain(..) {
         trace.stored(core.who, lane, &stored);
+        core.entries.extend(LoggedEntry::of(lane, &stored));
         let segment = core.log.position().segment;
         let sequence = core.log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
         if let Some(index) = stored.entry_index() {

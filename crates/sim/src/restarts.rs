@@ -91,8 +91,10 @@ impl Restarts {
 
     /// Checks a serving core of `member` after a turn.
     pub(super) fn served(&mut self, member: usize, engine: &Engine) -> Result<(), Violation> {
-        let now =
-            Control { auth_revision: engine.auth().revision(), compacted: engine.compacted() };
+        let now = Control {
+            auth_revision: engine.auth().revision(),
+            compacted: engine.control().compacted,
+        };
         if let Some(before) = self.control_before.get(&member).filter(|it| it.max(now) != now) {
             let text = format!("serves with {now:?}, but had {before:?} before its restart");
             return Err(Violation::new(format!("member {} {text}", member + 1)));

@@ -37,6 +37,7 @@ mod scenarios;
 mod standby;
 
 use finish::EarlyStop;
+use invariants::Invariants;
 use releases::Operator;
 use standby::Standby;
 
@@ -74,6 +75,7 @@ pub struct World {
     /// Each client's in-flight request.
     clients: Vec<Option<u64>>,
     checker: Checker,
+    invariants: Invariants,
     users: Users,
     written: WriteVolume,
     restarts: Restarts,
@@ -133,6 +135,7 @@ impl World {
             workload,
             clients: vec![None; plan.clients],
             checker: Checker::new(!plan.changes),
+            invariants: Invariants::default(),
             users: Users::new(seed),
             written: WriteVolume::default(),
             restarts: Restarts::default(),
@@ -388,6 +391,7 @@ impl World {
         if order.watermark() != watermark {
             trace.line(who, format_args!("watermark {watermark} → {}", order.watermark()));
         }
+        self.check_step((member, core))?;
         if let Err(error) = ran {
             trace.line(who, format_args!("log failed, the member stops: {error}"));
             self.crash(member, Crash::Kill);
@@ -438,6 +442,7 @@ impl World {
             let shown = response.header.as_ref().map_or(0, |header| header.revision);
             self.restarts.saw(member, Revision(shown));
             if !self.plan.malformed {
+                self.check_published(place, Revision(shown))?;
                 self.checker.watched(stream.0, response)?;
             }
             if stream.0 % 3 == 0 {
@@ -526,10 +531,10 @@ impl World {
     fn copy_checkpoint(&mut self, member: usize, behind: NeedsCheckpoint) -> bool {
         let from = &self.members[behind.member as usize - 1];
         from.order.keep_for_copy(self.now_ms + COPY_MS);
-        let theirs = from.checkpoint();
-        let has_rest = theirs.0.cuts().is_some_and(|cuts| from.order.has_all_after(cuts));
+        let theirs = from.checkpoints.clone();
+        let has_rest = theirs.cuts().is_some_and(|cuts| from.order.has_all_after(cuts));
         let order = Arc::clone(&from.order);
-        let is_known = theirs.0.is_readable_by(self.members[member].release);
+        let is_known = theirs.is_readable_by(self.members[member].release);
         let works = has_rest
             && is_known
             && self.members[member].take_checkpoint(&theirs, behind, order.watermark());
@@ -543,7 +548,7 @@ impl World {
     }
 
     fn deliver(&mut self, id: RequestId, reply: Result<Reply, Error>) -> Result<(), Violation> {
-        let Some((client, _)) = self.pending.remove(&id.number) else {
+        let Some((client, place)) = self.pending.remove(&id.number) else {
             // A read is retried if its member becomes the leader. The first response counts.
             let read = |request| matches!(request, &Request::Range(_) | &Request::HashKv { .. });
             if self.plan.malformed
@@ -579,6 +584,7 @@ impl World {
         if self.plan.malformed || self.plan.load {
             return Ok(());
         }
+        self.check_response(place, id.number, &reply)?;
         let request = self.checker.request(id.number);
         self.users.on_reply(id.number, request, reply.is_ok())?;
         self.restarts.on_reply(id.number, &reply)?;

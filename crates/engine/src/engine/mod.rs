@@ -62,6 +62,7 @@ use cored_store::types::{CoreId, LaneId, Revision};
 use cored_store::watch::{Counts, Hub};
 
 use self::core::{Core, EpochRole, LaneState, Membership};
+use crate::control_state::ControlState;
 use crate::lane::Group;
 use crate::order::Order;
 use crate::replay::{InitialState, LaneRecovery, Merge};
@@ -370,9 +371,15 @@ impl Engine {
         self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
     }
 
-    /// The compaction revision in effect on this core. For the simulation.
-    pub fn compacted(&self) -> Revision {
-        self.core.control.compacted
+    /// The control state in effect on this core. For the simulation.
+    pub fn control(&self) -> &ControlState {
+        &self.core.control
+    }
+
+    /// This core's shards, except those in a range move. For the simulation.
+    pub fn settled_shards(&self) -> impl Iterator<Item = (LaneId, &Shard)> {
+        let settled = self.core.lanes.iter().filter(|state| state.moving.is_none());
+        settled.map(|state| (state.lane(), &state.shard))
     }
 
     /// The membership version in effect on this core. For the simulation.

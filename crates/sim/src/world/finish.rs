@@ -10,7 +10,7 @@ use cored_store::types::{LeaseId, Revision};
 use cored_wal::disk::memory::{Crash, FaultRates};
 
 use super::World;
-use crate::checker::{States, Violation};
+use crate::checker::Violation;
 use crate::client;
 
 pub(super) enum EarlyStop {
@@ -102,11 +102,11 @@ impl World {
             self.send_request(0, Request::LeaseTimeToLive { id, keys: true });
             self.run_until_idle()?;
         }
-        let leader = &self.members[self.leader().expect("as above")];
-        let history = leader.history(leader.order.watermark());
-        self.checker.finish(&history)?;
+        self.check_leases_expire()?;
+        let states = self.invariants.history.states();
+        self.checker.finish(states)?;
         if let Some(following) = &mut self.following {
-            following.finish(&States::new(&history)?)?;
+            following.finish(states)?;
         }
         Ok(())
     }
