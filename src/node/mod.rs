@@ -67,6 +67,7 @@ use cored_disk::checkpoints::transfer::{BUILD_TIMEOUT, OutgoingCheckpoint};
 use cored_disk::convert::convert;
 use cored_disk::data_dir::{DataDirectory, Identity};
 use cored_disk::disk_reserve::DiskReserve;
+use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{self, Logs};
 use cored_engine::order::Order;
 use cored_engine::replay::Recovery;
@@ -231,6 +232,7 @@ fn start_links(
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Vec<LinksSetup>, Failure> {
     let outgoing = Arc::new(CheckpointSender(OutgoingCheckpoint {
+        fs: Arc::new(OsFileSystem),
         path: shared.checkpoint_dir.clone(),
         latest: shared.latest.clone(),
         order: Arc::clone(&shared.order),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cored_config::Config;
 use cored_disk::data_dir::read_identity;
+use cored_disk::file_system::OsFileSystem;
 
 use super::{Failure, bootstrap, discovery};
 use crate::follow::{self, EngineRequests, Source};
@@ -14,7 +15,9 @@ use crate::follow::{self, EngineRequests, Source};
 pub(super) fn copy(config: &Config) -> Result<(), Failure> {
     let Some(service) = config.follow.as_deref().filter(|_| !config.joins) else { return Ok(()) };
     let is_first = config.initial_cluster.first().is_some_and(|(name, _)| *name == config.name);
-    if !is_first || config.data_dir.is_dir() && read_identity(&config.member_dir())?.is_some() {
+    if !is_first
+        || config.data_dir.is_dir() && read_identity(&OsFileSystem, &config.member_dir())?.is_some()
+    {
         return Ok(());
     }
     // Rejects a member that has participated before with a different data directory.

@@ -8,6 +8,7 @@ use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
 use cored_disk::data_dir::DataDirectory;
+use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::Logs;
 use cored_disk::mapped;
 use cored_engine::replay::InitialState;
@@ -43,8 +44,9 @@ impl StoredState {
         let huge_pages = cored_os::allow_huge_pages(false);
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let corrupt = |failure: Failure| failure.in_cluster(has_others);
-        let open =
-            |data_dir: &DataDirectory| Checkpoints::open(data_dir.path(), data_dir.identity());
+        let open = |data_dir: &DataDirectory| {
+            Checkpoints::open(Arc::new(OsFileSystem), data_dir.path(), data_dir.identity())
+        };
         let mut checkpoints = open(&data_dir).map_err(|error| corrupt(error.into()))?;
         let follows = standby::needs_checkpoint(config, data_dir.has_data());
         if data_dir.joins_cluster() || follows {

@@ -13,9 +13,7 @@
 //! the latest manifest does not refer to is removed once it is unmapped.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -30,8 +28,7 @@ use cored_wal::Buffer;
 use cored_wal::disk::is_full;
 
 use super::data_dir::{self, Identity};
-use super::files::{self, DIRECTORY_MODE, sync_directory};
-use super::mapped::MappedFile;
+use super::file_system::{Access, Advice, File, FileSystem};
 use crate::Error;
 
 mod block_file;
@@ -90,9 +87,10 @@ type PublishedCheckpoint = (Manifest, BTreeMap<u64, MappedBlocks>, Base);
 
 /// The checkpoints of one data directory.
 pub struct Checkpoints {
+    fs: Arc<dyn FileSystem>,
     /// The `member` directory's path and open handle.
     data_dir: PathBuf,
-    opened: File,
+    opened: Box<dyn File>,
     path: PathBuf,
     identity: Identity,
     latest: Option<MappedCheckpoint>,
@@ -115,32 +113,42 @@ impl Checkpoints {
     /// [`Error::Checkpoint`] if the latest checkpoint is corrupt. An older one cannot replace it,
     /// because the logs no longer hold the entries in between. Also [`Error::Directory`],
     /// [`Error::NewerFormat`] and [`Error::NotOurs`].
-    pub fn open(data_dir: &Path, identity: &Identity) -> Result<Checkpoints, Error> {
+    pub fn open(
+        fs: Arc<dyn FileSystem>,
+        data_dir: &Path,
+        identity: &Identity,
+    ) -> Result<Checkpoints, Error> {
         let path = data_dir.join(DIRECTORY);
         let directory = |source| Error::Directory { path: path.clone(), source };
-        match DirBuilder::new().mode(DIRECTORY_MODE).create(&path) {
+        match fs.create_directory(&path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(directory(error));
             }
-            _ => sync_directory(data_dir).map_err(directory)?,
+            _ => fs.sync_directory(data_dir).map_err(directory)?,
         }
         // The previous process may have crashed right after renaming the manifest. Make the rename
         // durable before removing the files that it supersedes.
-        sync_directory(&path).map_err(directory)?;
-        Checkpoints::read(data_dir, identity)
+        fs.sync_directory(&path).map_err(directory)?;
+        Checkpoints::read(fs, data_dir, identity)
     }
 
     /// Like [`Checkpoints::open`], but changes nothing on disk.
-    pub fn read(data_dir: &Path, identity: &Identity) -> Result<Checkpoints, Error> {
+    pub fn read(
+        fs: Arc<dyn FileSystem>,
+        data_dir: &Path,
+        identity: &Identity,
+    ) -> Result<Checkpoints, Error> {
         let path = data_dir.join(DIRECTORY);
-        let names = match list(&path) {
+        let names = match list(&*fs, &path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             names => names.map_err(|source| Error::Directory { path: path.clone(), source })?,
         };
         let mut checkpoints = Checkpoints {
             data_dir: data_dir.to_owned(),
-            opened: File::open(data_dir)
+            opened: fs
+                .open(data_dir, Access::Read)
                 .map_err(|source| Error::Directory { path: data_dir.to_owned(), source })?,
+            fs,
             path,
             identity: identity.clone(),
             latest: None,
@@ -186,7 +194,7 @@ impl Checkpoints {
     fn load(&mut self, number: u64) -> Result<MappedCheckpoint, Error> {
         let path = self.name(number, MANIFEST);
         let corrupt = |why: String| Error::Checkpoint { path: path.clone(), why };
-        let manifest = read_manifest(&path)?;
+        let manifest = read_manifest(&*self.fs, &path)?;
         if (manifest.cluster, manifest.member) != (self.identity.cluster, self.identity.member) {
             let why = format!(
                 "{} is a checkpoint of member {:016x} of cluster {:016x}",
@@ -236,7 +244,7 @@ impl Checkpoints {
     /// Fails if an operator has moved the `member` directory. Its path may now hold another
     /// directory, intended for the next startup.
     fn check_in_place(&self) -> io::Result<()> {
-        match files::is_same(&self.opened, &self.data_dir)? {
+        match self.opened.id()? == self.fs.open(&self.data_dir, Access::Read)?.id()? {
             true => Ok(()),
             false => Err(io::Error::other("it was replaced while this member was running")),
         }
@@ -253,7 +261,8 @@ impl Checkpoints {
     fn record_in_identity(&mut self) -> Result<(), BuildError> {
         if !self.identity.checkpoint {
             let noted = Identity { checkpoint: true, ..self.identity.clone() };
-            data_dir::write(&self.data_dir, &noted).map_err(failed_in(&self.data_dir))?;
+            data_dir::write(&*self.fs, &self.data_dir, &noted)
+                .map_err(failed_in(&self.data_dir))?;
             self.identity = noted;
         }
         Ok(())
@@ -269,7 +278,6 @@ impl Checkpoints {
         let Identity { cluster, member, .. } = self.identity;
         let manifest = build.manifest(number, cluster, member, written);
         // Everything that can fail comes before the manifest is published.
-        files::step().map_err(failed_in(&self.path))?;
         let files = self.map(&manifest.blocks).map_err(failed_in(&self.path))?;
         let mut base = Base::open(manifest.at, manifest.blocks.clone(), files.clone())?;
         if let Some(before) = &build.base {
@@ -284,14 +292,13 @@ impl Checkpoints {
     /// space. The manifest is removed first, atomically and durably: startup requires any manifest
     /// it finds to be complete, along with its blocks.
     fn discard(&self, number: u64) -> io::Result<()> {
-        let remove = |kind| match reclaim::remove(&self.name(number, kind), &mut self.pace()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        };
-        match fs::remove_file(self.name(number, MANIFEST)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => sync_directory(&self.path)?,
-        }
+        let remove =
+            |kind| match reclaim::remove(&*self.fs, &self.name(number, kind), &mut self.pace()) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(()),
+            };
+        self.fs.remove_if_exists(&self.name(number, MANIFEST))?;
+        self.fs.sync_directory(&self.path)?;
         remove(BLOCKS)?;
         remove(NEW)
     }
@@ -312,7 +319,8 @@ impl Checkpoints {
         build: &CheckpointBuild,
     ) -> Result<Vec<BlockRef>, BuildError> {
         let base_bytes = build.base.as_ref().map_or(0, |base| base.file_bytes());
-        let mut file = BlockFile::create(number, path.to_owned(), self.pace(), base_bytes)?;
+        let mut file =
+            BlockFile::create(&*self.fs, number, path.to_owned(), self.pace(), base_bytes)?;
         let mut rows = build.image(&mut file).map_err(|error| match error {
             build::Error::Sink(error) => error,
             build::Error::Corrupt(corrupt) => corrupt.into(),
@@ -321,9 +329,8 @@ impl Checkpoints {
             self.merge_small_files(&mut rows, base, &mut file)?;
         }
         let any = file.finish()?;
-        files::step().map_err(failed_in(path))?;
         if !any {
-            fs::remove_file(path).map_err(failed_in(path))?;
+            self.fs.remove(path).map_err(failed_in(path))?;
         }
         Ok(rows)
     }
@@ -342,17 +349,16 @@ impl Checkpoints {
             return Ok(());
         }
         let path = self.name(number, BLOCKS);
-        let file = File::open(&path).map_err(failed_in(&path))?;
+        let file = self.fs.open(&path, Access::Read).map_err(failed_in(&path))?;
         // In case the file system has ignored `O_DIRECT`.
-        files::evict_cached(&file);
-        files::disable_readahead(&file);
-        let lacks_memory = base.file_bytes() > cored_os::memory_bytes();
+        file.advise(Advice::ReadFromDisk);
+        let lacks_memory = base.file_bytes() > self.fs.cache_bytes();
         if lacks_memory {
-            files::make_direct(&file);
+            file.advise(Advice::Direct);
         }
         let mut pace = self.pace();
         for (block, row) in new {
-            let bytes = read_block(&file, &path, row)?;
+            let bytes = read_block(&*file, &path, row)?;
             let entries_end = base.verify_bytes(block, &bytes[..row.len as usize])?;
             if lacks_memory {
                 base.will_read(block, entries_end);
@@ -369,8 +375,9 @@ impl Checkpoints {
         let Some(MappedCheckpoint { manifest, base }) = &self.latest else { return Ok(false) };
         let Some(row) = manifest.blocks.get(number) else { return Ok(false) };
         let path = self.name(row.file, BLOCKS);
-        let file = File::open(&path).inspect(files::make_direct).map_err(failed_in(&path));
-        file.and_then(|file| verify_block(&file, &path, row)).inspect_err(|error| {
+        let file = self.fs.open(&path, Access::Read).map_err(failed_in(&path));
+        let file = file.inspect(|file| file.advise(Advice::Direct));
+        file.and_then(|file| read_block(&*file, &path, row)).inspect_err(|error| {
             let is_corrupt = match error {
                 BuildError::Io { source, .. } => is_corruption(source),
                 BuildError::Corrupt(_) | BuildError::ReadBack { .. } => true,
@@ -420,7 +427,7 @@ impl Checkpoints {
     /// Writes the manifest and renames it into place. All its blocks must be durable.
     fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
         let (new, path) = (self.name(manifest.number, NEW), self.name(manifest.number, MANIFEST));
-        files::replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
+        self.fs.replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
     }
 
     /// Maps the files that hold these blocks, reusing existing mappings.
@@ -432,7 +439,13 @@ impl Checkpoints {
             }
             let mapped = match self.files.get(&row.file) {
                 Some(mapped) => Arc::clone(mapped),
-                None => map(&self.name(row.file, BLOCKS))?,
+                None => {
+                    let path = self.name(row.file, BLOCKS);
+                    let named = |error: io::Error| {
+                        io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+                    };
+                    self.fs.map(&path).map_err(named)?
+                }
             };
             files.insert(row.file, mapped);
         }
@@ -446,15 +459,14 @@ impl Checkpoints {
         let mut pace = self.pace();
         let latest = self.latest.as_ref().map(|found| &found.manifest);
         self.retired.retain(|_, mapped| mapped.strong_count() > 0);
-        for (number, kind) in list(&self.path)? {
+        for (number, kind) in list(&*self.fs, &self.path)? {
             let named = match kind.as_str() {
                 MANIFEST => latest.is_some_and(|latest| latest.number == number),
                 BLOCKS => self.files.contains_key(&number) || self.retired.contains_key(&number),
                 _ => false,
             };
             if !named {
-                files::step()?;
-                reclaim::remove(&self.name(number, &kind), &mut pace)?;
+                reclaim::remove(&*self.fs, &self.name(number, &kind), &mut pace)?;
             }
         }
         let Some(latest) = latest else { return Ok(()) };
@@ -471,7 +483,7 @@ impl Checkpoints {
         used.retain(|number, _| self.files.contains_key(number));
         for (number, mut used) in used {
             used.sort_unstable();
-            reclaim::punch(&self.name(number, BLOCKS), &used, &mut pace)?;
+            reclaim::punch(&*self.fs, &self.name(number, BLOCKS), &used, &mut pace)?;
         }
         Ok(())
     }
@@ -505,9 +517,9 @@ pub(crate) fn manifest_file(path: &Path, number: u64) -> PathBuf {
     named(path, number, MANIFEST)
 }
 
-pub(crate) fn read_manifest(path: &Path) -> Result<Manifest, Error> {
+pub(crate) fn read_manifest(fs: &dyn FileSystem, path: &Path) -> Result<Manifest, Error> {
     let path = || path.to_owned();
-    let bytes = fs::read(path()).map_err(|source| Error::Directory { path: path(), source })?;
+    let bytes = fs.read(&path()).map_err(|source| Error::Directory { path: path(), source })?;
     Manifest::decode(&bytes).map_err(|error| match error {
         ManifestError::Newer { found } => {
             Error::NewerFormat { path: path(), found, supported: Manifest::VERSION }
@@ -517,8 +529,8 @@ pub(crate) fn read_manifest(path: &Path) -> Result<Manifest, Error> {
 }
 
 /// Lists the numbers of all published checkpoints. A missing directory counts as empty.
-pub(crate) fn published(path: &Path) -> io::Result<Vec<u64>> {
-    let mut found = match list(path) {
+pub(crate) fn published(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<u64>> {
+    let mut found = match list(fs, path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         found => found?,
     };
@@ -528,10 +540,9 @@ pub(crate) fn published(path: &Path) -> io::Result<Vec<u64>> {
 }
 
 /// Lists the number and extension of every checkpoint file.
-fn list(path: &Path) -> io::Result<Vec<(u64, String)>> {
+fn list(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<(u64, String)>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(path)? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
+    for name in fs.list(path)? {
         if let Some((number, kind)) = name.split_once('.')
             && let Ok(number) = number.parse()
             && [MANIFEST, BLOCKS, NEW].contains(&kind)
@@ -547,15 +558,6 @@ fn failed_in(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {
     move |source| BuildError::Io { path, source }
 }
 
-fn map(path: &Path) -> io::Result<MappedBlocks> {
-    // SAFETY: this process has locked the data directory. It changes only those parts of a
-    // published block file that no image in use refers to.
-    let map = unsafe { MappedFile::open(path) };
-    let map =
-        map.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-    Ok(Arc::new(map))
-}
-
 /// Returns whether a read error indicates corruption. Other errors, such as too many open files,
 /// say nothing about the data.
 fn is_corruption(error: &io::Error) -> bool {
@@ -568,15 +570,11 @@ fn is_corruption(error: &io::Error) -> bool {
         || error.raw_os_error().is_some_and(|code| of_disk.contains(&code))
 }
 
-fn verify_block(file: &File, path: &Path, row: &BlockRef) -> Result<(), BuildError> {
-    read_block(file, path, row).map(drop)
-}
-
 /// Reads a block, including its padding, and verifies its checksum.
-fn read_block(file: &File, path: &Path, row: &BlockRef) -> Result<Buffer, BuildError> {
+fn read_block(file: &dyn File, path: &Path, row: &BlockRef) -> Result<Buffer, BuildError> {
     let len = row.len as usize;
     let mut buffer = Buffer::zeroed(len.next_multiple_of(ALIGN_BYTES as usize));
-    file.read_exact_at(&mut buffer, row.offset).map_err(failed_in(path))?;
+    file.read_at(&mut buffer, row.offset).map_err(failed_in(path))?;
     if crc32c::crc32c(&buffer[..len]) != row.crc {
         return Err(BuildError::ReadBack { path: path.to_owned(), offset: row.offset });
     }

@@ -44,6 +44,7 @@ use cored_wal::disk::is_full;
 
 use super::{checkpoints, files, logs};
 use crate::Error;
+use crate::file_system::{FileSystem, OsFileSystem};
 
 /// The format that this release writes, and the latest that it reads.
 const FORMAT: u8 = Release::OLDEST.latest(IDENTITIES);
@@ -124,7 +125,7 @@ impl DataDirectory {
         bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,
     ) -> Result<DataDirectory, E> {
         let (path, lock) = make(config)?;
-        if let Some(identity) = read_identity(&path)? {
+        if let Some(identity) = read_identity(&OsFileSystem, &path)? {
             if let Some(requested) = config.lanes.filter(|requested| *requested != identity.lanes) {
                 return Err(Error::Lanes { path, requested, found: identity.lanes }.into());
             }
@@ -153,7 +154,7 @@ impl DataDirectory {
     /// Opens and locks an existing member's data directory without otherwise modifying it.
     pub(crate) fn existing(data_dir: &Path) -> Result<DataDirectory, Error> {
         let path = member_dir(data_dir)?;
-        let Some(identity) = read_identity(&path)? else {
+        let Some(identity) = read_identity(&OsFileSystem, &path)? else {
             return Err(Error::NotOurs { path, why: "it has no identity".into() });
         };
         let lock = lock(&path)?;
@@ -272,7 +273,7 @@ impl DataDirectory {
     /// Writes the identity file.
     pub fn write(&self) -> Result<(), Error> {
         let path = || self.path.join(IDENTITY);
-        write(&self.path, &self.identity)
+        write(&OsFileSystem, &self.path, &self.identity)
             .map_err(|source| Error::Directory { path: path(), source })
     }
 
@@ -288,9 +289,9 @@ fn random() -> u64 {
 }
 
 /// Writes the identity file in the `member` directory `path`, which this process must have locked.
-pub fn write(path: &Path, identity: &Identity) -> io::Result<()> {
+pub fn write(fs: &dyn FileSystem, path: &Path, identity: &Identity) -> io::Result<()> {
     let content = encode(identity);
-    files::replace(&path.join(IDENTITY), &path.join(IDENTITY_NEW), content.as_bytes())
+    fs.replace(&path.join(IDENTITY), &path.join(IDENTITY_NEW), content.as_bytes())
 }
 
 /// Returns the path of the `member` directory, which need not exist.
@@ -321,7 +322,7 @@ pub(super) fn has_etcd_db(member: &Path) -> bool {
 
 /// Atomically replaces `member`'s [`DB`] file with the placeholder.
 pub(super) fn write_placeholder(member: &Path) -> io::Result<()> {
-    files::replace(&member.join(DB), &member.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
+    OsFileSystem.replace(&member.join(DB), &member.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
 }
 
 /// Creates the `member` directory and its [`DB`] file if they are missing, and locks it.
@@ -392,12 +393,11 @@ fn encode(identity: &Identity) -> String {
     format!("{text}check: {check:08x}\n")
 }
 
-pub fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
+pub fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Option<Identity>, Error> {
     let file = path.join(IDENTITY);
-    let text = match fs::read_to_string(&file) {
-        Ok(text) => text,
+    let text = match fs.read(&file) {
+        Ok(bytes) => String::from_utf8(bytes).unwrap_or_default(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
         Err(source) => return Err(Error::Directory { path: file, source }),
     };
     let not_ours = |why: &str| Error::NotOurs { path: path.to_owned(), why: why.to_owned() };

@@ -20,6 +20,7 @@ use cored_wal::{Error as LogError, Owner};
 
 use super::checkpoints::{DIRECTORY, block_file, manifest_file, published, read_manifest};
 use super::data_dir::{self, Identity};
+use super::file_system::OsFileSystem;
 use super::logs::Disks;
 use crate::Error;
 
@@ -75,7 +76,7 @@ impl Options {
 /// if it has no identity file.
 pub fn dump(options: &Options, out: impl Write) -> Result<(), Error> {
     let path = &data_dir::member_dir(&options.data_dir)?;
-    let read = data_dir::read_identity(path);
+    let read = data_dir::read_identity(&OsFileSystem, path);
     if let Ok(None) = read {
         return Err(Error::NotOurs { path: path.clone(), why: "it has no identity".into() });
     }
@@ -130,7 +131,7 @@ impl<W: Write> Dump<W> {
     }
 
     fn checkpoints(&mut self, directory: &Path) {
-        let numbers = match published(directory) {
+        let numbers = match published(&OsFileSystem, directory) {
             Ok(numbers) => numbers,
             Err(source) => {
                 let path = directory.to_owned();
@@ -141,7 +142,7 @@ impl<W: Write> Dump<W> {
             self.line(format_args!("no checkpoint"));
         }
         for number in numbers {
-            match read_manifest(&manifest_file(directory, number)) {
+            match read_manifest(&OsFileSystem, &manifest_file(directory, number)) {
                 Ok(manifest) => self.manifest(directory, &manifest),
                 Err(failure) => self.fail(&format!("checkpoint {number}"), failure),
             }

@@ -1,7 +1,7 @@
-//! File operations: atomic replacement, durable directories, and hints for the page cache.
+//! File operations: durable directories and hints for the page cache.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
@@ -18,23 +18,6 @@ pub fn step() -> io::Result<()> {
     #[cfg(test)]
     steps::next()?;
     Ok(())
-}
-
-/// Replaces `path` atomically and durably: a crash leaves either the old or the new content. The
-/// content is staged in `new`, which must be in the same directory.
-pub fn replace(path: &Path, new: &Path, content: &[u8]) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(FILE_MODE);
-    step()?;
-    let mut file = options.open(new)?;
-    step()?;
-    file.write_all(content)?;
-    step()?;
-    file.sync_all()?;
-    step()?;
-    fs::rename(new, path)?;
-    step()?;
-    sync_directory(path.parent().unwrap_or(path))
 }
 
 /// Makes the entries of a directory durable. An empty path is the current directory.
@@ -57,12 +40,6 @@ pub fn unnamed(directory: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(FILE_MODE).custom_flags(libc::O_TMPFILE).open(directory)
-}
-
-/// Whether `path` still names this open file or directory.
-pub(crate) fn is_same(file: &File, path: &Path) -> io::Result<bool> {
-    let (opened, named) = (file.metadata()?, fs::metadata(path)?);
-    Ok((opened.dev(), opened.ino()) == (named.dev(), named.ino()))
 }
 
 /// The disk space used by a file, or recursively by a directory.

@@ -12,10 +12,10 @@
 //! initial_cluster  the first membership, from the flags
 //! logs             opens and replays the logs      checkpoints  checkpoint files
 //! disk_reserve     space for a full disk           mapped       memory-mapped files
-//! files            atomic, durable file updates    backup       our format and etcd's (bbolt)
+//! files            directories, page cache hints   backup       our format and etcd's (bbolt)
 //! restore          creates it from a backup        convert      converts etcd's in place
 //! verify, dump     check and print the directory of a stopped member
-//! error            errors and their exit codes
+//! error            errors and their exit codes     file_system  real or simulated files
 //! ```
 
 pub mod backup;
@@ -25,6 +25,7 @@ pub mod data_dir;
 pub mod disk_reserve;
 pub mod dump;
 mod error;
+pub mod file_system;
 pub mod files;
 pub mod initial_cluster;
 pub mod logs;

@@ -5,12 +5,14 @@
 
 use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 
 use cored_config::WAL_DIR;
 use cored_store::types::Revision;
 
 use super::checkpoints::{Checkpoints, DIRECTORY, block_file};
 use super::data_dir::DataDirectory;
+use super::file_system::OsFileSystem;
 use super::logs;
 use crate::Error;
 
@@ -60,7 +62,7 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
         records: 0,
         bytes: 0,
     };
-    let checkpoints = Checkpoints::read(opened.path(), identity)?;
+    let checkpoints = Checkpoints::read(Arc::new(OsFileSystem), opened.path(), identity)?;
     checkpoints.state()?;
     if let Some(found) = checkpoints.latest() {
         let (base, directory) = (&found.base, opened.path().join(DIRECTORY));

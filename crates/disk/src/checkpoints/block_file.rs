@@ -1,7 +1,5 @@
 //! Writes a checkpoint's blocks to a file, throttled to minimize the impact on clients.
 
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::Relaxed};
@@ -13,13 +11,13 @@ use cored_store::mvcc::build::Sink;
 use cored_wal::Buffer;
 
 use super::{BuildError, PAUSE_FACTOR, WRITE_BYTES, failed_in};
-use crate::files::{self, FILE_MODE};
+use crate::file_system::{Access, Advice, File, FileSystem};
 
 /// A block file that is being written, with `O_DIRECT`.
 pub(super) struct BlockFile {
     pub(super) number: u64,
     path: PathBuf,
-    file: File,
+    file: Box<dyn File>,
     buffer: Buffer,
     /// File offset of the start of `buffer`.
     offset: u64,
@@ -100,24 +98,21 @@ impl Drop for WaiterGuard {
 
 impl BlockFile {
     pub(super) fn create(
+        fs: &dyn FileSystem,
         number: u64,
         path: PathBuf,
         pace: Throttle,
         base_bytes: u64,
     ) -> Result<BlockFile, BuildError> {
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(FILE_MODE);
-        files::step().map_err(failed_in(&path))?;
-        let file = options.open(&path).map_err(failed_in(&path))?;
-        files::make_direct(&file);
+        let file = fs.open(&path, Access::Create).map_err(failed_in(&path))?;
+        file.advise(Advice::Direct);
         let buffer = Buffer::with_capacity(2 * WRITE_BYTES);
-        let memory_bytes = cored_os::memory_bytes();
+        let memory_bytes = fs.cache_bytes();
         Ok(BlockFile { number, path, file, buffer, offset: 0, pace, base_bytes, memory_bytes })
     }
 
     fn write(&mut self) -> Result<(), BuildError> {
-        files::step().map_err(failed_in(&self.path))?;
-        self.file.write_all_at(&self.buffer, self.offset).map_err(failed_in(&self.path))?;
+        self.file.write_at(&self.buffer, self.offset).map_err(failed_in(&self.path))?;
         self.offset += self.buffer.len() as u64;
         self.buffer.clear();
         // Writing counts as the first half of the build, and reading back as the second.
@@ -129,8 +124,7 @@ impl BlockFile {
     /// Flushes and syncs the file. Returns whether it contains any blocks.
     pub(super) fn finish(&mut self) -> Result<bool, BuildError> {
         self.write()?;
-        files::step().map_err(failed_in(&self.path))?;
-        self.file.sync_all().map_err(failed_in(&self.path))?;
+        self.file.sync().map_err(failed_in(&self.path))?;
         Ok(self.offset > 0)
     }
 }

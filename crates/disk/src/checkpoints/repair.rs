@@ -5,11 +5,10 @@
 //! unreadable   a page that the disk could not read: file and offset, as `mapped` writes them
 //! ```
 
-use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{Checkpoints, sync_directory};
+use super::Checkpoints;
+use crate::file_system::Access;
 
 const REPAIRED: &str = "repaired";
 const UNREADABLE: &str = "unreadable";
@@ -18,21 +17,26 @@ impl Checkpoints {
     /// Records that the latest checkpoint replaced a corrupt one. If this fails, an operator has to
     /// clear the alarm.
     pub fn note_repair(&self) {
-        let noted = File::create(self.path.join(REPAIRED))
-            .and_then(|_| remove(&self.unreadable()))
-            .and_then(|()| sync_directory(&self.path));
+        let noted = self
+            .fs
+            .open(&self.path.join(REPAIRED), Access::Create)
+            .and_then(|_| self.fs.remove_if_exists(&self.unreadable()))
+            .and_then(|()| self.fs.sync_directory(&self.path));
         if let Err(error) = noted {
             tracing::warn!(%error, "cannot record that the checkpoint was replaced; disarm the CORRUPT alarm manually");
         }
     }
 
     pub fn is_repaired(&self) -> bool {
-        self.path.join(REPAIRED).exists()
+        self.fs.open(&self.path.join(REPAIRED), Access::Read).is_ok()
     }
 
     /// Removes the repair marker, once the alarm has been cleared.
     pub fn clear_repair_marker(&self) {
-        let removed = remove(&self.path.join(REPAIRED)).and_then(|()| sync_directory(&self.path));
+        let removed = self
+            .fs
+            .remove_if_exists(&self.path.join(REPAIRED))
+            .and_then(|()| self.fs.sync_directory(&self.path));
         if let Err(error) = removed {
             tracing::warn!(%error, "cannot remove the checkpoint repair marker");
         }
@@ -47,7 +51,8 @@ impl Checkpoints {
     /// without reading it. A read would kill this process too, before the checkpoint could be
     /// replaced.
     pub fn avoid_unreadable(&self) {
-        let Ok(text) = fs::read_to_string(self.unreadable()) else { return };
+        let Ok(bytes) = self.fs.read(&self.unreadable()) else { return };
+        let text = String::from_utf8_lossy(&bytes);
         let Some((offset, path)) = text.split_once(' ') else { return };
         let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
         let file = name.split('.').next().and_then(|number| number.parse().ok());
@@ -57,17 +62,9 @@ impl Checkpoints {
     }
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::{block_file, tests::TestDirectory};
-    use super::*;
 
     #[test]
     fn an_unreadable_page_is_treated_as_corrupt_until_repaired() {
@@ -75,7 +72,7 @@ mod tests {
         let block = checkpoints.latest().expect("made").manifest.blocks[1].clone();
         let path = block_file(&checkpoints.path, block.file);
         let text = format!("{} {}", block.offset + 5, path.display());
-        fs::write(checkpoints.unreadable(), text).expect("writable");
+        std::fs::write(checkpoints.unreadable(), text).expect("writable");
         drop(checkpoints);
 
         let checkpoints = disk.open();

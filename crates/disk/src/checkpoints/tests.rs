@@ -1,6 +1,7 @@
 //! Tests of opening checkpoint directories in various states, and of the files that a build leaves
 //! behind.
 
+use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -10,6 +11,7 @@ use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId, Revision};
 
 use super::*;
+use crate::file_system::OsFileSystem;
 use crate::files::FILE_MODE;
 
 mod steps;
@@ -44,7 +46,7 @@ impl TestDirectory {
     }
 
     fn try_open(&self) -> Result<Checkpoints, Error> {
-        Checkpoints::open(self.directory.path(), &self.identity)
+        Checkpoints::open(Arc::new(OsFileSystem), self.directory.path(), &self.identity)
     }
 
     pub(super) fn open(&self) -> Checkpoints {
@@ -282,7 +284,8 @@ fn leftovers_of_an_interrupted_build_are_removed_at_startup() {
     fs::write(disk.file("000000000002.manifest.new"), &whole[..50]).expect("written");
     fs::write(disk.file("000000000000.manifest"), "older, and not read").expect("written");
     fs::write(disk.file("notes.txt"), "somebody's").expect("written");
-    let reading = Checkpoints::read(disk.directory.path(), &disk.identity).expect("no error");
+    let reading = Checkpoints::read(Arc::new(OsFileSystem), disk.directory.path(), &disk.identity)
+        .expect("no error");
     assert_eq!((latest(&reading).manifest.clone(), disk.names().len()), (before.clone(), 6));
 
     let mut again = disk.open();
@@ -351,7 +354,9 @@ fn assert_survives(kind: &str) {
         let message = error.to_string();
         assert!(message.contains(&format!("{number:012}.")), "the file is not in: {message}");
         assert_eq!(latest(&checkpoints).manifest, before);
-        let found = Checkpoints::read(disk.directory.path(), &disk.identity).expect("the old one");
+        let found =
+            Checkpoints::read(Arc::new(OsFileSystem), disk.directory.path(), &disk.identity)
+                .expect("the old one");
         assert_eq!(latest(&found).manifest, before);
         assert_eq!(latest(&found).base.touch(&KeyRange::all()), Ok(()));
         fs::remove_dir(disk.file(&name)).expect("empty");

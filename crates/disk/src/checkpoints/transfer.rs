@@ -3,9 +3,7 @@
 //! restart.
 
 use std::fmt;
-use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +19,7 @@ use super::{
     BLOCKS, BuildError, Checkpoints, MappedCheckpoint, ThrottleOverride, block_file, failed_in,
     read_block,
 };
-use crate::files::{self, FILE_MODE};
+use crate::file_system::{Access, Advice, File, FileSystem};
 
 /// Maximum accepted manifest size. A manifest has about 100 bytes per 256 KiB block, so this covers
 /// terabytes.
@@ -36,6 +34,7 @@ const ENTRY_RETENTION_MS: u64 = 30_000;
 
 /// Sends the latest checkpoint to peers.
 pub struct OutgoingCheckpoint {
+    pub fs: Arc<dyn FileSystem>,
     pub path: PathBuf,
     pub latest: LatestCheckpoint,
     pub order: Arc<Order>,
@@ -104,14 +103,14 @@ impl OutgoingCheckpoint {
         tracing::info!(revision = found.manifest.at.0, "sending a checkpoint to another member");
         to.write_all(&[1])?;
         to.write_all(&Snapshot::of(&found.manifest).head())?;
-        let mut open: Option<(u64, File)> = None;
+        let mut open: Option<(u64, Box<dyn File>)> = None;
         for row in &found.manifest.blocks {
             let path = block_file(&self.path, row.file);
             let file = match open.take().filter(|(number, _)| *number == row.file) {
                 Some((_, file)) => file,
-                None => File::open(&path)?,
+                None => self.fs.open(&path, Access::Read)?,
             };
-            to.write_all(&read_block(&file, &path, row).map_err(io::Error::other)?)?;
+            to.write_all(&read_block(&*file, &path, row).map_err(io::Error::other)?)?;
             self.keep_entries();
             open = Some((row.file, file));
         }
@@ -173,10 +172,8 @@ impl Checkpoints {
         }
         // Store the whole stream as the block file, because the manifest's offsets refer to the
         // stream.
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(FILE_MODE);
-        let mut file = options.open(&path).map_err(failed_in(&path))?;
-        file.write_all(&head).map_err(failed_in(&path))?;
+        let file = self.fs.open(&path, Access::Create).map_err(failed_in(&path))?;
+        file.write_at(&head, 0).map_err(failed_in(&path))?;
         let (mut block, mut written) = (Vec::new(), head.len() as u64);
         for row in &mut manifest.blocks {
             row.file = number;
@@ -185,13 +182,13 @@ impl Checkpoints {
             if crc32c::crc32c(&block[..row.len as usize]) != row.crc {
                 return Err(corrupt(format!("the block at {} is corrupt", row.offset)));
             }
-            file.write_all(&block).map_err(failed_in(&path))?;
-            files::start_writeback(&file, written, block.len());
+            file.write_at(&block, written).map_err(failed_in(&path))?;
+            file.advise(Advice::WriteBack { offset: written, len_bytes: block.len() });
             written += block.len() as u64;
         }
         // Skip the read-back: it would double the transfer time, and a corrupt block can be
         // repaired from a peer.
-        file.sync_all().map_err(failed_in(&path))?;
+        file.sync().map_err(failed_in(&path))?;
         self.publish(&manifest)?;
         Ok(manifest)
     }
@@ -211,6 +208,7 @@ mod tests {
         latest.set(checkpoints.latest().cloned());
         let order = Arc::new(Order::new(2, 1));
         let source = OutgoingCheckpoint {
+            fs: Arc::new(crate::file_system::OsFileSystem),
             path: from.file(""),
             latest,
             order: Arc::clone(&order),

@@ -168,13 +168,13 @@ fn a_corrupt_identity_file_is_never_accepted() {
             let mut bad = good.clone();
             bad[at] ^= 1 << bit;
             fs::write(&path, &bad).expect("written");
-            match read_identity(&member) {
+            match read_identity(&OsFileSystem, &member) {
                 Ok(found) => {
                     // Only a flip in the final newline, which the checksum does not cover, may go
                     // unnoticed.
                     let found = found.expect("a file");
                     fs::write(&path, &good).expect("written");
-                    assert_eq!(Some(found), read_identity(&member).expect("good"));
+                    assert_eq!(Some(found), read_identity(&OsFileSystem, &member).expect("good"));
                 }
                 Err(Error::NotOurs { .. } | Error::NewerFormat { .. } | Error::Preview { .. }) => {}
                 Err(other) => panic!("byte {at}: {other}"),
@@ -183,7 +183,10 @@ fn a_corrupt_identity_file_is_never_accepted() {
     }
     for len in 0..good.len() {
         fs::write(&path, &good[..len]).expect("written");
-        assert!(read_identity(&member).is_err() || len == good.len() - 1, "{len} bytes");
+        assert!(
+            read_identity(&OsFileSystem, &member).is_err() || len == good.len() - 1,
+            "{len} bytes"
+        );
     }
 }
 

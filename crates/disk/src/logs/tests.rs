@@ -24,7 +24,8 @@ fn a_new_member_rejects_an_earlier_members_records() {
     drop(data_dir);
 
     let again = || {
-        data_dir::write(&config.member_dir(), &new).expect("written");
+        data_dir::write(&crate::file_system::OsFileSystem, &config.member_dir(), &new)
+            .expect("written");
         DataDirectory::open_founding(&config).expect("ours")
     };
     let mut logs = start(&mut again(), &config).expect("logs without records");

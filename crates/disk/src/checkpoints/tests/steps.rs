@@ -19,7 +19,8 @@ fn second(checkpoints: &Checkpoints) -> CheckpointBuild {
 /// Verifies the checkpoint that startup would find, either the first or the second, and returns its
 /// number.
 fn assert_intact(disk: &TestDirectory) -> u64 {
-    let found = Checkpoints::read(disk.directory.path(), &disk.identity).expect("a checkpoint");
+    let found = Checkpoints::read(Arc::new(OsFileSystem), disk.directory.path(), &disk.identity)
+        .expect("a checkpoint");
     let MappedCheckpoint { manifest, base } = latest(&found);
     assert_eq!(base.touch(&KeyRange::all()), Ok(()));
     let is_second = manifest.at > Revision(KEYS as i64 + 1);
@@ -78,7 +79,8 @@ fn child_that_is_killed_at_a_step() {
     let Ok(argument) = std::env::var(CHILD) else { return };
     let (step, path) = argument.split_once(' ').expect("a step and a directory");
     let identity = TestDirectory::new().identity;
-    let mut checkpoints = Checkpoints::open(Path::new(path), &identity).expect("a directory");
+    let mut checkpoints =
+        Checkpoints::open(Arc::new(OsFileSystem), Path::new(path), &identity).expect("a directory");
     let build = match checkpoints.latest() {
         Some(_) => second(&checkpoints),
         None => changes(&checkpoints, 0..KEYS, 1, true),

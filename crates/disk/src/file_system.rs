@@ -1,0 +1,223 @@
+//! The file system calls that checkpoints and the identity file need, behind a trait, so that the
+//! same code runs on a simulated file system.
+//!
+//! Nothing is durable until it is synced: a file's content by [`File::sync`], and the creation,
+//! renaming or removal of its name by [`FileSystem::sync_directory`].
+
+use std::fmt::Debug;
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use cored_store::mvcc::base::MappedBlocks;
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::io::Errno;
+
+use crate::files::{self, DIRECTORY_MODE, FILE_MODE, step};
+use crate::mapped::MappedFile;
+
+pub trait FileSystem: Debug + Send + Sync {
+    /// Opens a file, or a directory with [`Access::Read`].
+    fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>>;
+
+    /// Maps a whole file.
+    ///
+    /// While it is mapped, the file must not be truncated, and the parts that are read must not
+    /// change.
+    fn map(&self, path: &Path) -> io::Result<MappedBlocks>;
+
+    /// Fails with `AlreadyExists` if the directory exists.
+    fn create_directory(&self, path: &Path) -> io::Result<()>;
+
+    /// The names in a directory, in any order.
+    fn list(&self, path: &Path) -> io::Result<Vec<String>>;
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    fn remove(&self, path: &Path) -> io::Result<()>;
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()>;
+
+    /// How much the page cache can hold at most.
+    fn cache_bytes(&self) -> u64;
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.open(path, Access::Read)?;
+        let mut content = vec![0; file.len_bytes()? as usize];
+        file.read_at(&mut content, 0).map(|()| content)
+    }
+
+    /// Replaces `path` atomically and durably: a crash leaves either the old or the new content.
+    /// The content is staged in `new`, which must be in the same directory.
+    fn replace(&self, path: &Path, new: &Path, content: &[u8]) -> io::Result<()> {
+        let file = self.open(new, Access::Create)?;
+        file.write_at(content, 0)?;
+        file.sync()?;
+        self.rename(new, path)?;
+        self.sync_directory(path.parent().unwrap_or(path))
+    }
+
+    /// Like [`FileSystem::remove`], but succeeds if there is no such file.
+    fn remove_if_exists(&self, path: &Path) -> io::Result<()> {
+        match self.remove(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    /// Reads and writes an existing file.
+    Update,
+    /// Writes an empty file, which is created or truncated.
+    Create,
+}
+
+pub trait File: Send {
+    /// The device and inode numbers.
+    fn id(&self) -> io::Result<(u64, u64)>;
+
+    fn len_bytes(&self) -> io::Result<u64>;
+
+    /// Fills `buffer`, or fails with `UnexpectedEof`.
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+
+    fn sync(&self) -> io::Result<()>;
+
+    fn truncate(&self, len_bytes: u64) -> io::Result<()>;
+
+    /// Frees a range, which then reads as zeros. Fails with `Unsupported` on some file systems.
+    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()>;
+
+    /// The first offset at or after `from` that is not in a hole.
+    fn next_data(&self, from: u64) -> io::Result<Option<u64>>;
+
+    fn advise(&self, advice: Advice);
+}
+
+/// A hint about the page cache, which a file system may ignore.
+#[derive(Clone, Copy, Debug)]
+pub enum Advice {
+    /// Bypass the cache from now on. Buffers, offsets and lengths must then be aligned.
+    Direct,
+    /// Evict the file's clean pages, and do not read ahead.
+    ReadFromDisk,
+    /// Start to write this range, so that the final sync has less to do.
+    WriteBack { offset: u64, len_bytes: usize },
+}
+
+/// The operating system's files.
+#[derive(Debug)]
+pub struct OsFileSystem;
+
+impl FileSystem for OsFileSystem {
+    fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>> {
+        let mut options = OpenOptions::new();
+        match access {
+            Access::Read => options.read(true),
+            Access::Update => options.read(true).write(true),
+            Access::Create => {
+                step()?;
+                options.write(true).create(true).truncate(true).mode(FILE_MODE)
+            }
+        };
+        Ok(Box::new(options.open(path)?))
+    }
+
+    fn map(&self, path: &Path) -> io::Result<MappedBlocks> {
+        step()?;
+        // SAFETY: this process has locked the data directory. It changes only those parts of a
+        // published block file that no image in use refers to.
+        Ok(Arc::new(unsafe { MappedFile::open(path) }?))
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        DirBuilder::new().mode(DIRECTORY_MODE).create(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+        fs::read_dir(path)?.map(|entry| entry.map(name)).collect()
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        step()?;
+        fs::rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        step()?;
+        fs::remove_file(path)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        step()?;
+        files::sync_directory(path)
+    }
+
+    fn cache_bytes(&self) -> u64 {
+        cored_os::memory_bytes()
+    }
+}
+
+impl File for fs::File {
+    fn id(&self) -> io::Result<(u64, u64)> {
+        self.metadata().map(|found| (found.dev(), found.ino()))
+    }
+
+    fn len_bytes(&self) -> io::Result<u64> {
+        self.metadata().map(|found| found.len())
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        step()?;
+        self.write_all_at(bytes, offset)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        step()?;
+        self.sync_all()
+    }
+
+    fn truncate(&self, len_bytes: u64) -> io::Result<()> {
+        self.set_len(len_bytes)
+    }
+
+    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
+        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        match fallocate(self, mode, offset, len_bytes) {
+            Err(Errno::OPNOTSUPP) => Err(io::ErrorKind::Unsupported.into()),
+            punched => Ok(punched?),
+        }
+    }
+
+    fn next_data(&self, from: u64) -> io::Result<Option<u64>> {
+        match seek(self, SeekFrom::Data(from)) {
+            Err(Errno::NXIO) => Ok(None),
+            at => Ok(Some(at?)),
+        }
+    }
+
+    fn advise(&self, advice: Advice) {
+        match advice {
+            Advice::Direct => files::make_direct(self),
+            Advice::ReadFromDisk => {
+                files::evict_cached(self);
+                files::disable_readahead(self);
+            }
+            Advice::WriteBack { offset, len_bytes } => {
+                files::start_writeback(self, offset, len_bytes);
+            }
+        }
+    }
+}
