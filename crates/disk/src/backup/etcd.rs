@@ -43,7 +43,7 @@ use bytes::Bytes;
 use cored_engine::control_state::{Alarms, ControlState};
 use cored_proto::etcdserverpb::{AlarmMember, Member};
 use cored_store::lease::{self, LoggedLease};
-use cored_store::mvcc::{Position, TOMBSTONE, VersionRef};
+use cored_store::mvcc::{TOMBSTONE, VersionId, VersionRef};
 use cored_store::redo::{Auth, Changes, Control};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message;
@@ -193,7 +193,7 @@ impl<'a> Snapshot<'a> {
 #[derive(Debug)]
 pub struct Versions<'a> {
     entries: Entries<'a>,
-    previous: Position,
+    previous: VersionId,
 }
 
 impl<'a> Versions<'a> {
@@ -259,7 +259,7 @@ fn invalid(bucket: &'static str, entry: &Entry<'_>, why: &'static str) -> Error 
 }
 
 /// Parses a revision key into its position and tombstone flag.
-fn position(key: &[u8]) -> Option<(Position, bool)> {
+fn position(key: &[u8]) -> Option<(VersionId, bool)> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let (sub, suffix) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
     let tombstone = match suffix {
@@ -272,7 +272,7 @@ fn position(key: &[u8]) -> Option<(Position, bool)> {
     Some(((Revision(main), sub), tombstone))
 }
 
-fn key_position(entry: &Entry<'_>) -> Result<(Position, bool), Error> {
+fn key_position(entry: &Entry<'_>) -> Result<(VersionId, bool), Error> {
     match position(entry.key) {
         Some((position, tombstone)) if position.0 > Revision::ZERO => Ok((position, tombstone)),
         _ => Err(invalid("key", entry, "not a revision")),

@@ -15,7 +15,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use cored_store::mvcc::base::Base;
-use cored_store::mvcc::{Batch, Position, Store};
+use cored_store::mvcc::{Batch, Store, VersionId};
 use cored_store::redo::{ChangeRef, Writes};
 use cored_store::types::{KeyRange, Revision};
 
@@ -29,7 +29,7 @@ const BATCH_BYTES: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Collector {
     /// The revision and the first sub-revision of the last record.
-    latest: Position,
+    latest: VersionId,
     batch: Option<Batch>,
 }
 

@@ -1,7 +1,7 @@
 //! Applies changes: adds versions, attaches keys to leases and creates events. The same code
 //! handles changes evaluated here, logged by another shard, or replayed.
 
-use cored_store::mvcc::{Position, VersionRef};
+use cored_store::mvcc::{VersionId, VersionRef};
 use cored_store::redo::{ChangeRef, Part, Write};
 use cored_store::types::{CoreId, KeyRange, LeaseId, Revision};
 use cored_store::watch::{Event, MatchedEvent, WatcherId};
@@ -51,7 +51,7 @@ impl Shard {
     /// Applies one change decoded from a batch.
     pub fn apply_ref(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         change: ChangeRef<'_>,
         outgoing: &mut OutgoingEvents,
@@ -63,7 +63,7 @@ impl Shard {
     /// Applies one change of a large revision (R12). Creates no event, because the events of the
     /// whole revision would have to be held in memory and sent in one turn. Call
     /// `Shard::finish_large` after the last change.
-    pub fn apply_large(&mut self, at: Position, key: &[u8], change: ChangeRef<'_>) {
+    pub fn apply_large(&mut self, at: VersionId, key: &[u8], change: ChangeRef<'_>) {
         self.store.apply(at, key, change);
         self.attached.bind(key, change.lease());
         let (lowest, highest) = self.large_keys.get_or_insert_with(|| (key.to_vec(), key.to_vec()));
@@ -105,7 +105,7 @@ impl Shard {
     /// Attaches a key to its lease and creates its event. Must be called after every change.
     pub(super) fn changed(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         lease: LeaseId,
         outgoing: &mut OutgoingEvents,
@@ -116,7 +116,7 @@ impl Shard {
         }
     }
 
-    fn notify_watchers(&mut self, at: Position, key: &[u8], outgoing: &mut OutgoingEvents) {
+    fn notify_watchers(&mut self, at: VersionId, key: &[u8], outgoing: &mut OutgoingEvents) {
         let matching = &mut outgoing.matching;
         matching.clear();
         self.registry.matching(key, matching);

@@ -3,7 +3,7 @@
 
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
-use cored_store::mvcc::{Position, VersionRef};
+use cored_store::mvcc::{VersionId, VersionRef};
 use cored_store::redo::CHUNK_BYTES;
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, RowOrder};
@@ -61,7 +61,7 @@ pub struct HistoryReply {
     /// Events in position order.
     pub events: Vec<Event>,
     /// `events` is complete up to, but excluding, this position.
-    pub next: Position,
+    pub next: VersionId,
 }
 
 impl Shard {
@@ -240,7 +240,7 @@ impl Shard {
     pub fn history(
         &self,
         range: &KeyRange,
-        from: Position,
+        from: VersionId,
         through: Revision,
         previous: bool,
         max_bytes: usize,

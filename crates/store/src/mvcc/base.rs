@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::index::{common_prefix_len, hint};
-use super::version::{Position, VersionRef};
+use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 use block::BlockView;
 
@@ -297,7 +297,7 @@ impl Base {
     pub fn version_at(
         &self,
         key: &[u8],
-        position: Position,
+        position: VersionId,
     ) -> Result<Option<VersionRef<'_>>, CorruptBlock> {
         self.parts_of(key, |view, k| view.version_at(k, position))
     }
@@ -333,7 +333,7 @@ impl Base {
     pub(super) fn history_from<'a>(
         &'a self,
         ranges: &[KeyRange],
-        from: Position,
+        from: VersionId,
         through: Revision,
     ) -> History<'a> {
         History::new(self, HistoryMerge::new(self, ranges, from, through))

@@ -4,7 +4,7 @@
 
 use super::Store;
 use super::slots::SlotId;
-use super::version::{Position, Version};
+use super::version::{Version, VersionId};
 use crate::types::Revision;
 
 /// The progress of garbage collection.
@@ -14,7 +14,7 @@ use crate::types::Revision;
 #[derive(Default)]
 pub(super) struct GcProgress {
     upto: Revision,
-    next: Position,
+    next: VersionId,
 }
 
 impl GcProgress {

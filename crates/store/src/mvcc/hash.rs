@@ -12,7 +12,7 @@
 //! Each store yields the records for its own keys, and the engine merges all shards by position.
 
 use super::base::HistoryMerge;
-use super::{Position, Store, VersionRef};
+use super::{Store, VersionId, VersionRef};
 use crate::types::{KeyRange, Revision};
 
 /// Length of a key in etcd's backend, excluding the tombstone marker.
@@ -48,7 +48,7 @@ impl Digest {
 /// The parameters and progress of an incremental pass over one store.
 #[derive(Debug)]
 pub struct HashWalk {
-    from: Position,
+    from: VersionId,
     through: Revision,
     kept_at: Revision,
     compacted: Revision,
@@ -71,7 +71,7 @@ impl HashWalk {
     }
 
     /// All records before this position have been returned.
-    pub fn next(&self) -> Position {
+    pub fn next(&self) -> VersionId {
         self.from
     }
 
@@ -87,7 +87,7 @@ impl Store {
         &self,
         walk: &mut HashWalk,
         versions_max: usize,
-        each: &mut dyn FnMut(Position, &[u8]),
+        each: &mut dyn FnMut(VersionId, &[u8]),
     ) {
         let HashWalk { from, through, kept_at, compacted, .. } = *walk;
         let (mut seen, mut next) = (0, None);
@@ -136,7 +136,7 @@ pub fn push_record(version: &VersionRef<'_>, out: &mut Vec<u8>) {
 }
 
 /// A version's key in etcd's backend, and its length, which is one greater for a tombstone.
-pub fn revision_key(at: Position, tombstone: bool) -> ([u8; REVISION_KEY_BYTES + 1], usize) {
+pub fn revision_key(at: VersionId, tombstone: bool) -> ([u8; REVISION_KEY_BYTES + 1], usize) {
     let mut key = [TOMBSTONE; REVISION_KEY_BYTES + 1];
     key[..8].copy_from_slice(&at.0.0.to_be_bytes());
     key[8] = b'_';

@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 
 use super::layer::Layer;
 use super::slots::{KeyEntry, SlotId};
-use super::version::Position;
+use super::version::VersionId;
 use super::{Store, Version, VersionRef};
 use crate::types::{KeyRange, Revision};
 
@@ -39,11 +39,11 @@ impl Store {
     pub fn history_some(
         &self,
         range: &KeyRange,
-        from: Position,
+        from: VersionId,
         through: Revision,
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> Option<Position> {
+    ) -> Option<VersionId> {
         let mut rejected = None;
         let mut accepts = |version: VersionRef<'_>| {
             rejected = (!each(version)).then(|| version.position());
@@ -61,11 +61,11 @@ impl Store {
     pub(super) fn history_in_memory(
         &self,
         range: &KeyRange,
-        from: Position,
+        from: VersionId,
         through: Revision,
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> Option<Position> {
+    ) -> Option<VersionId> {
         let frozen = self.frozen().filter(|_| from.0 <= self.floor());
         let mut layers = frozen.map(|layer| &**layer).into_iter().chain([&self.active]);
         layers.find_map(|layer| layer.history(range, from, through, skipped_max, each))
@@ -77,11 +77,11 @@ impl Layer {
     fn history(
         &self,
         range: &KeyRange,
-        from: Position,
+        from: VersionId,
         through: Revision,
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> Option<Position> {
+    ) -> Option<VersionId> {
         if let Some(key) = range.as_single() {
             let entry = self.entry(key)?;
             let mut versions = versions(entry, from, through);
@@ -105,11 +105,11 @@ impl Layer {
     fn walk_history(
         &self,
         range: &KeyRange,
-        from: Position,
+        from: VersionId,
         through: Revision,
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> Option<Position> {
+    ) -> Option<VersionId> {
         let (all, mut skipped) = (*range == KeyRange::all(), 0);
         for (position, slot) in self.revisions.from(from).take_while(|(at, _)| at.0 <= through) {
             if skipped == skipped_max {
@@ -131,11 +131,11 @@ impl Layer {
     fn merge_history(
         &self,
         range: &KeyRange,
-        from: Position,
+        from: VersionId,
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> Option<Position> {
-        let mut next: BinaryHeap<Reverse<(Position, SlotId, usize)>> = BinaryHeap::new();
+    ) -> Option<VersionId> {
+        let mut next: BinaryHeap<Reverse<(VersionId, SlotId, usize)>> = BinaryHeap::new();
         let within = |entry: &KeyEntry, at: usize| {
             entry.versions.get(at).map(Version::position).filter(|p| p.0 <= through)
         };
@@ -157,7 +157,11 @@ impl Layer {
     }
 }
 
-fn versions(entry: &KeyEntry, from: Position, through: Revision) -> impl Iterator<Item = &Version> {
+fn versions(
+    entry: &KeyEntry,
+    from: VersionId,
+    through: Revision,
+) -> impl Iterator<Item = &Version> {
     let first = entry.versions.before(from);
     (first..)
         .map_while(|at| entry.versions.get(at))

@@ -15,7 +15,7 @@ use super::hidden_bytes::HiddenBytes;
 use super::index::{self, Bits, Finger, Index, InsertPath, Visit};
 use super::revisions::Revisions;
 use super::slots::{KeyEntry, SlotId, Slots};
-use super::version::{Position, Version, VersionRef, VersionStats};
+use super::version::{Version, VersionId, VersionRef, VersionStats};
 use crate::types::{KeyRange, Revision};
 
 /// Keys and their versions. A layer's revisions are higher than those of all layers below it.
@@ -150,7 +150,7 @@ impl Layer {
     /// the key is new to this layer.
     pub(super) fn push(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         found: Result<SlotId, InsertPath>,
         version: Version,
@@ -165,7 +165,7 @@ impl Layer {
     /// Like [`Layer::push`], but the caller must add the version to `revisions`.
     pub(super) fn push_unordered(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         found: Result<SlotId, InsertPath>,
         (version, stats): (Version, VersionStats),

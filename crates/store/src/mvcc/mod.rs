@@ -48,7 +48,7 @@ pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, rev
 pub use key_chunk::KeyChunk;
 pub use layer::Layer;
 pub use replay::Batch;
-pub use version::{Position, VersionRef};
+pub use version::{VersionId, VersionRef};
 
 use std::fmt;
 
@@ -118,7 +118,7 @@ impl Store {
     /// Every method that adds versions requires a key's positions to be ascending.
     pub fn put(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         value: &[u8],
         lease: LeaseId,
@@ -138,14 +138,14 @@ impl Store {
     }
 
     /// Adds a tombstone for `key` at position `at`, even if the key does not exist.
-    pub fn delete(&mut self, at: Position, key: &[u8]) {
+    pub fn delete(&mut self, at: VersionId, key: &[u8]) {
         let found = self.active.locate(key);
         let lower = if found.is_ok() { None } else { self.lower_version(key) };
         let lower = LowerVersion::of(lower);
         self.push(at, key, found, Version::tombstone(at), lower);
     }
 
-    pub fn apply(&mut self, at: Position, key: &[u8], change: ChangeRef<'_>) {
+    pub fn apply(&mut self, at: VersionId, key: &[u8], change: ChangeRef<'_>) {
         match change {
             ChangeRef::Put { value, create, version, lease } => {
                 self.apply_put(at, key, value, create, version, lease);
@@ -155,7 +155,7 @@ impl Store {
     }
 
     /// Applies a deletion from a redo record. The record implies that the key was live.
-    pub fn apply_delete(&mut self, at: Position, key: &[u8]) {
+    pub fn apply_delete(&mut self, at: VersionId, key: &[u8]) {
         let found = self.active.locate(key);
         let lower =
             if found.is_ok() { LowerVersion::NOTHING } else { self.deleted_lower_version(key) };
@@ -165,7 +165,7 @@ impl Store {
     /// Applies a put from a redo record, which supplies the create revision and version number.
     pub fn apply_put(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         value: &[u8],
         create: Revision,
@@ -202,7 +202,7 @@ impl Store {
     }
 
     /// The version of `key` at exactly `position`; it may be a tombstone.
-    pub fn version_at(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
+    pub fn version_at(&self, key: &[u8], position: VersionId) -> Option<VersionRef<'_>> {
         if position.0 <= self.base.at() {
             return self.base.version_at(key, position);
         }
@@ -213,7 +213,7 @@ impl Store {
 
     /// The `prev_kv` for the event at `position`: the version of `key` at the preceding revision.
     /// Returns `None` if the key did not exist then, or if that revision is compacted.
-    pub fn before(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
+    pub fn before(&self, key: &[u8], position: VersionId) -> Option<VersionRef<'_>> {
         let at = position.0.prev();
         if at < self.compacted { None } else { self.get_at(key, at) }
     }
@@ -344,7 +344,7 @@ impl Store {
 
     fn push(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         found: Result<SlotId, InsertPath>,
         version: Version,

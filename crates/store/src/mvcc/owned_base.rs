@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::base::{self, Base, BlockRef, CorruptBlock, History, HistoryMerge, KeyRef};
 use super::layer::LowerVersion;
-use super::{Position, VersionRef};
+use super::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 
 /// `live_at` undoes the changes after its revision, or scans the keys if there are more changes
@@ -101,7 +101,7 @@ impl OwnedBase {
         found.unwrap_or_default()
     }
 
-    pub(super) fn version_at(&self, key: &[u8], position: Position) -> Option<VersionRef<'_>> {
+    pub(super) fn version_at(&self, key: &[u8], position: VersionId) -> Option<VersionRef<'_>> {
         self.of(key)?.version_at(key, position).unwrap_or_default()
     }
 
@@ -155,7 +155,7 @@ impl OwnedBase {
     pub(super) fn history(
         &self,
         range: &KeyRange,
-        from: Position,
+        from: VersionId,
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> bool {
@@ -167,7 +167,7 @@ impl OwnedBase {
     pub(super) fn walk(
         &self,
         left: Option<HistoryMerge>,
-        from: Position,
+        from: VersionId,
         through: Revision,
     ) -> Option<History<'_>> {
         let base = self.base.as_ref()?;

@@ -9,7 +9,7 @@ use super::Store;
 use super::index::Finger;
 use super::layer::{Layer, MovingKey};
 use super::slots::SlotId;
-use super::version::Position;
+use super::version::VersionId;
 use crate::types::{KeyRange, Revision};
 
 /// In the `given` table of `redistribute`, marks a slot whose key stays in its store.
@@ -28,7 +28,7 @@ impl Store {
         for store in &*stores {
             assert!(store.frozen.is_none() && store.collected() == Revision::ZERO, "store in use");
         }
-        let mut incoming: Vec<Vec<(Position, SlotId)>> = vec![Vec::new(); stores.len()];
+        let mut incoming: Vec<Vec<(VersionId, SlotId)>> = vec![Vec::new(); stores.len()];
         for from in 0..stores.len() {
             let mut going =
                 stores[from].active.unindex_ranges(|to| usize::from(to) != from, owners);

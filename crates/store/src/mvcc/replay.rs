@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::index::{Finger, common_prefix_len};
 use super::layer::LowerVersion;
-use super::version::{Pack, Position, Version, VersionStats};
+use super::version::{Pack, Version, VersionId, VersionStats};
 use super::{Store, VERSION_BYTES};
 use crate::types::{LeaseId, Revision};
 
@@ -26,7 +26,7 @@ pub struct Batch {
 /// A version, as offsets into the batch's key and version buffers.
 #[derive(Clone, Copy, Debug)]
 struct BatchVersion {
-    at: Position,
+    at: VersionId,
     key_at: u32,
     key_len: u32,
     version_at: u32,
@@ -43,7 +43,7 @@ impl Batch {
 
     pub fn put(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         value: &[u8],
         (create, version): (Revision, i64),
@@ -55,14 +55,14 @@ impl Batch {
         self.push(at, key, place, version == 1);
     }
 
-    pub fn delete(&mut self, at: Position, key: &[u8]) {
+    pub fn delete(&mut self, at: VersionId, key: &[u8]) {
         let place = self.versions.tombstone(at);
         self.push(at, key, place, false);
     }
 
     fn push(
         &mut self,
-        at: Position,
+        at: VersionId,
         key: &[u8],
         (version_at, stats): (u32, VersionStats),
         is_first: bool,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::slots::SlotId;
-use super::version::Position;
+use super::version::VersionId;
 use crate::types::Revision;
 
 /// Maximum entries per chunk. Entries are 16 bytes, so a removal moves at most 2 KiB.
@@ -22,7 +22,7 @@ const CHUNK_JOINED_MAX: usize = 96;
 pub(super) struct Revisions {
     /// Each chunk is keyed by a lower bound: at most its first position, and above every position
     /// in the previous chunk.
-    chunks: BTreeMap<Position, Vec<RevisionEntry>>,
+    chunks: BTreeMap<VersionId, Vec<RevisionEntry>>,
     len: usize,
 }
 
@@ -36,7 +36,7 @@ struct RevisionEntry {
 const _: () = assert!(size_of::<RevisionEntry>() == 16);
 
 impl RevisionEntry {
-    fn position(&self) -> Position {
+    fn position(&self) -> VersionId {
         (self.revision, self.sub)
     }
 }
@@ -51,7 +51,7 @@ impl Revisions {
     }
 
     /// Adds a version. Each position can be added only once.
-    pub(super) fn insert(&mut self, position: Position, slot: SlotId) {
+    pub(super) fn insert(&mut self, position: VersionId, slot: SlotId) {
         self.len += 1;
         let entry = RevisionEntry { revision: position.0, sub: position.1, slot };
         // Fast path: the position is almost always the highest. This skips the map search, which
@@ -86,7 +86,7 @@ impl Revisions {
         }
     }
 
-    pub(super) fn remove(&mut self, position: Position) {
+    pub(super) fn remove(&mut self, position: VersionId) {
         let (&bound, chunk) =
             self.chunks.range_mut(..=position).next_back().expect("a known position");
         let at = chunk.partition_point(|e| e.position() < position);
@@ -100,7 +100,7 @@ impl Revisions {
     }
 
     /// Keeps the versions for which the predicate returns true, visiting them in ascending order.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(Position, SlotId) -> bool) {
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(VersionId, SlotId) -> bool) {
         self.chunks.retain(|_, chunk| {
             chunk.retain(|entry| keep(entry.position(), entry.slot));
             !chunk.is_empty()
@@ -109,7 +109,7 @@ impl Revisions {
     }
 
     /// Adds versions in any order. O(log n) each if they are few, otherwise O(n) in total.
-    pub(super) fn extend(&mut self, mut entries: Vec<(Position, SlotId)>) {
+    pub(super) fn extend(&mut self, mut entries: Vec<(VersionId, SlotId)>) {
         entries.sort_unstable_by_key(|(position, _)| *position);
         let mut entries = entries.into_iter().peekable();
         if entries.len() > self.len / 16 {
@@ -125,7 +125,7 @@ impl Revisions {
         entries.for_each(|(position, slot)| self.insert(position, slot));
     }
 
-    pub(super) fn last(&self) -> Option<(Position, SlotId)> {
+    pub(super) fn last(&self) -> Option<(VersionId, SlotId)> {
         let (_, chunk) = self.chunks.last_key_value()?;
         chunk.last().map(|e| (e.position(), e.slot))
     }
@@ -140,7 +140,12 @@ impl Revisions {
 
     /// Estimates the number of versions in `from..=through`, stopping at `enough`. Counts whole
     /// chunks, so it may overestimate.
-    pub(super) fn estimate_count(&self, from: Position, through: Revision, enough: usize) -> usize {
+    pub(super) fn estimate_count(
+        &self,
+        from: VersionId,
+        through: Revision,
+        enough: usize,
+    ) -> usize {
         let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
         let mut count = 0;
         for (bound, chunk) in self.chunks.range(bound..) {
@@ -153,7 +158,7 @@ impl Revisions {
     }
 
     /// The versions at or after `from`, ascending.
-    pub(super) fn from(&self, from: Position) -> impl Iterator<Item = (Position, SlotId)> {
+    pub(super) fn from(&self, from: VersionId) -> impl Iterator<Item = (VersionId, SlotId)> {
         let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
         let mut skip = true;
         self.chunks.range(bound..).flat_map(move |(_, chunk)| {
@@ -169,7 +174,7 @@ impl Revisions {
         &self,
         above: Revision,
         through: Revision,
-    ) -> impl Iterator<Item = (Position, SlotId)> {
+    ) -> impl Iterator<Item = (VersionId, SlotId)> {
         self.from((Revision(above.0.saturating_add(1)), 0))
             .take_while(move |(position, _)| position.0 > above && position.0 <= through)
     }
@@ -193,7 +198,7 @@ impl Revisions {
     }
 
     /// Merges a small chunk with a neighbor if there is room, or removes it if it is empty.
-    fn join(&mut self, bound: Position, len: usize) {
+    fn join(&mut self, bound: VersionId, len: usize) {
         if len == 0 {
             self.chunks.remove(&bound);
             return;

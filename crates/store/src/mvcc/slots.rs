@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::version::{Position, Version, VersionRef, block_bytes};
+use super::version::{Version, VersionId, VersionRef, block_bytes};
 use crate::types::Revision;
 
 /// Valid until the slot's entry is removed, after which the ID is reused.
@@ -159,7 +159,7 @@ impl KeyEntry {
         self.versions.latest().is_some_and(Version::is_live)
     }
 
-    pub(super) fn version_at(&self, position: Position) -> Option<&Version> {
+    pub(super) fn version_at(&self, position: VersionId) -> Option<&Version> {
         let version = self.versions.get(self.versions.before(position))?;
         (version.position() == position).then_some(version)
     }
@@ -229,7 +229,7 @@ impl Versions {
     }
 
     /// The number of versions before `position`, which is the index of the first at or after it.
-    pub(super) fn before(&self, position: Position) -> usize {
+    pub(super) fn before(&self, position: VersionId) -> usize {
         if self.latest().is_some_and(|latest| latest.position() < position) {
             return self.len();
         }

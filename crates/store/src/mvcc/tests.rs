@@ -10,7 +10,7 @@ mod walks;
 
 pub(super) use memory::Images;
 
-use super::{Position, VersionRef};
+use super::{VersionId, VersionRef};
 use crate::types::{LeaseId, Revision};
 
 /// An owned copy of a version.
@@ -19,7 +19,7 @@ pub(super) struct Row {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
     pub create: Revision,
-    pub at: Position,
+    pub at: VersionId,
     pub version: i64,
     pub lease: LeaseId,
 }

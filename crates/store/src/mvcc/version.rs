@@ -6,7 +6,7 @@ use super::thin_bytes::{LENGTH_BYTES, ThinBytes};
 use crate::types::{LeaseId, Revision};
 
 /// A version's place in the global write order: revision and sub-revision.
-pub type Position = (Revision, u32);
+pub type VersionId = (Revision, u32);
 
 /// Bits in the flags byte.
 const TOMBSTONE: u8 = 1;
@@ -55,7 +55,7 @@ impl Pack {
     /// Adds a put and returns its offset.
     pub(super) fn put(
         &mut self,
-        at: Position,
+        at: VersionId,
         create: Revision,
         version: i64,
         lease: LeaseId,
@@ -65,7 +65,7 @@ impl Pack {
     }
 
     /// Adds a tombstone, and returns its offset.
-    pub(super) fn tombstone(&mut self, at: Position) -> (u32, VersionStats) {
+    pub(super) fn tombstone(&mut self, at: VersionId) -> (u32, VersionStats) {
         self.push(&Header::tombstone(at), &[], false)
     }
 
@@ -101,7 +101,7 @@ struct Header {
 }
 
 impl Header {
-    fn put(at: Position, create: Revision, version: i64, lease: LeaseId) -> Header {
+    fn put(at: VersionId, create: Revision, version: i64, lease: LeaseId) -> Header {
         let first = version == 1 && create == at.0;
         let flags = if first { FIRST } else { 0 } | if lease.is_some() { LEASED } else { 0 };
         let mut header = Header::fixed(at, flags);
@@ -115,11 +115,11 @@ impl Header {
         header
     }
 
-    fn tombstone(at: Position) -> Header {
+    fn tombstone(at: VersionId) -> Header {
         Header::fixed(at, TOMBSTONE)
     }
 
-    fn fixed(at: Position, flags: u8) -> Header {
+    fn fixed(at: VersionId, flags: u8) -> Header {
         let mut header = Header { bytes: [0; HEADER_BYTES_MAX], len: 0 };
         header.push(&at.0.0.to_le_bytes());
         header.push(&at.1.to_le_bytes());
@@ -154,7 +154,7 @@ struct PackedVersion<'a>(&'a [u8]);
 
 impl Version {
     pub(super) fn put(
-        at: Position,
+        at: VersionId,
         create: Revision,
         version: i64,
         lease: LeaseId,
@@ -163,7 +163,7 @@ impl Version {
         Version::Alone(ThinBytes::concat(Header::put(at, create, version, lease).bytes(), value))
     }
 
-    pub(super) fn tombstone(at: Position) -> Version {
+    pub(super) fn tombstone(at: VersionId) -> Version {
         Version::Alone(ThinBytes::concat(Header::tombstone(at).bytes(), &[]))
     }
 
@@ -180,7 +180,7 @@ impl Version {
         self.position().0
     }
 
-    pub(super) fn position(&self) -> Position {
+    pub(super) fn position(&self) -> VersionId {
         self.packed().position()
     }
 
@@ -207,7 +207,7 @@ impl Version {
 }
 
 impl<'a> PackedVersion<'a> {
-    fn position(&self) -> Position {
+    fn position(&self) -> VersionId {
         let sub = self.0[SUB_AT..FLAGS_AT].try_into().expect("four bytes");
         (Revision(self.number(0)), u32::from_le_bytes(sub))
     }
@@ -274,7 +274,7 @@ impl VersionRef<'_> {
         self.version == 0
     }
 
-    pub fn position(&self) -> Position {
+    pub fn position(&self) -> VersionId {
         (self.modified, self.sub)
     }
 }

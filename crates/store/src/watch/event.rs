@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use crate::mvcc::{Position, VersionRef};
+use crate::mvcc::{VersionId, VersionRef};
 use crate::types::Revision;
 
 /// `WatchResponse.events`: field 11, length-delimited.
@@ -90,7 +90,7 @@ impl Event {
         }
     }
 
-    pub fn position(&self) -> Position {
+    pub fn position(&self) -> VersionId {
         (self.revision, self.sub)
     }
 

@@ -28,7 +28,7 @@ use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::{MatchedEvent, StreamId, WatchInput, WatcherId};
 use crate::auth::Principal;
-use crate::mvcc::Position;
+use crate::mvcc::VersionId;
 use crate::types::{CoreId, KeyRange, Revision};
 use assembly::Assembly;
 use pins::{HistoryPins, Pin};
@@ -112,7 +112,7 @@ pub enum Action {
     History {
         watcher: WatcherId,
         range: KeyRange,
-        from: Position,
+        from: VersionId,
         prev_kv: bool,
         max_bytes: usize,
         /// As for [`Action::Register`].
@@ -148,7 +148,7 @@ pub struct Hub {
     watchers: NumberedSlots<Watcher>,
     /// Events above the watermark, for live and registering watchers. Bounded by the number of
     /// writes in flight.
-    pending: BTreeMap<Position, MatchedEvent>,
+    pending: BTreeMap<VersionId, MatchedEvent>,
     /// Each client's share of the response memory, and the queue of watchers in phase `Queued`.
     shares: Shares,
     /// Watcher numbers of the in-flight reads that may return a lot of data.

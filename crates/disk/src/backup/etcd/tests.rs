@@ -16,7 +16,7 @@ fn versions<'a>(snapshot: &Snapshot<'a>) -> Vec<VersionRef<'a>> {
 
 /// Computes HashKV at the backup's revision.
 fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
-    let latest: std::collections::BTreeMap<&[u8], Position> =
+    let latest: std::collections::BTreeMap<&[u8], VersionId> =
         versions.iter().map(|version| (version.key, version.position())).collect();
     let is_shadowed = |version: &VersionRef<'_>| {
         version.is_tombstone() || latest[version.key] != version.position()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::ForbiddenKeys;
-use cored_store::mvcc::Position;
+use cored_store::mvcc::VersionId;
 use cored_store::types::{KeyRange, LaneId, LeaseId, Revision};
 use cored_store::watch::WatcherId;
 
@@ -58,7 +58,7 @@ pub enum ShardRead {
         limits: ReadLimits,
     },
     History {
-        from: Position,
+        from: VersionId,
         /// The last revision, inclusive.
         through: Revision,
         previous: bool,
@@ -130,7 +130,7 @@ pub enum ShardsReply {
         /// Each record's position and bytes.
         records: Vec<((Revision, u32), Bytes)>,
         /// The records are complete before this position.
-        next: Position,
+        next: VersionId,
         /// Whether any key is live at the digest's revision.
         live: bool,
     },

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_store::mvcc::{Digest, Position};
+use cored_store::mvcc::{Digest, VersionId};
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, LeaseId, Revision};
 
@@ -48,10 +48,10 @@ struct ShardsRead {
     missing: u16,
     keys: Vec<Bytes>,
     found: bool,
-    records: Vec<(Position, Bytes)>,
+    records: Vec<(VersionId, Bytes)>,
     compacted: Revision,
     /// For each core, the position before which all its records have arrived.
-    reached: Vec<Position>,
+    reached: Vec<VersionId>,
     digest: Digest,
     /// Whether any key is live at the digest's revision.
     live: bool,

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BytesMut};
 use cored_proto::etcdserverpb as pb;
-use cored_store::mvcc::Position;
+use cored_store::mvcc::VersionId;
 use cored_store::txn;
 use cored_store::types::Revision;
 use cored_store::watch::Event;
@@ -15,7 +15,7 @@ use crate::shard::{HistoryReply, Rows, encode_kvs};
 /// The merged result of a watcher's read.
 pub enum WatcherRead {
     /// The next part of the history, which is complete before the given position.
-    History(Vec<Event>, Position),
+    History(Vec<Event>, VersionId),
     /// The watcher is now registered with all shards in its range. Contains the events that
     /// preceded the registration.
     Registered(Vec<Event>),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::mvcc::Position;
+use cored_store::mvcc::VersionId;
 use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, Revision};
 use cored_store::watch::WatcherId;
@@ -77,7 +77,7 @@ impl ShardedReads {
         core: &mut Core,
         watcher: WatcherId,
         range: &KeyRange,
-        (from, previous, max_bytes, pin): (Position, bool, usize, Option<Pin>),
+        (from, previous, max_bytes, pin): (VersionId, bool, usize, Option<Pin>),
         fx: &mut Effects,
     ) -> WatcherResult {
         let through = core.turn_watermark();

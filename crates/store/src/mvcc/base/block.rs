@@ -10,7 +10,7 @@ use rkyv::rancor::Failure;
 use rkyv::{Archive, Serialize};
 
 use super::super::index::{common_prefix_len, hint};
-use super::super::version::{Position, VersionRef};
+use super::super::version::{VersionId, VersionRef};
 use super::row::{BlockRef, BlockStats, CorruptionKind};
 use crate::types::{LeaseId, Revision};
 
@@ -305,7 +305,7 @@ impl<'a> BlockView<'a> {
         self.version(k, versions.start + above.checked_sub(1)?)
     }
 
-    pub(super) fn version_at(&self, k: usize, position: Position) -> Option<VersionRef<'a>> {
+    pub(super) fn version_at(&self, k: usize, position: VersionId) -> Option<VersionRef<'a>> {
         let mut versions = self.versions_of(k);
         while versions.start < versions.end {
             let middle = versions.start.midpoint(versions.end);
@@ -319,7 +319,7 @@ impl<'a> BlockView<'a> {
     }
 
     #[inline]
-    pub(super) fn position(&self, v: usize) -> Option<Position> {
+    pub(super) fn position(&self, v: usize) -> Option<VersionId> {
         let place = self.block.places.get(v)?;
         Some((Revision(place.modified.to_native()), place.sub.to_native()))
     }
@@ -330,7 +330,7 @@ impl<'a> BlockView<'a> {
     }
 
     /// The number of versions before position `from`.
-    pub(super) fn older(&self, from: Position) -> usize {
+    pub(super) fn older(&self, from: VersionId) -> usize {
         let older = |v: usize| self.position(v).is_some_and(|position| position < from);
         self.block.order.partition_point(|v| older(v.to_native() as usize))
     }
@@ -418,7 +418,7 @@ impl<'a> BlockView<'a> {
     /// Validates key `k`'s versions and returns their summary.
     fn check_versions(&self, k: usize) -> Option<BlockStats> {
         let (first, numbers) = (self.first(k), self.versions_of(k));
-        let mut before: Option<Position> = None;
+        let mut before: Option<VersionId> = None;
         for v in numbers.clone() {
             let (position, version, entry) =
                 (self.position(v)?, self.version(k, v)?, self.entry(v)?);
@@ -440,7 +440,7 @@ impl<'a> BlockView<'a> {
 
     fn order_ascends(&self) -> Option<bool> {
         // Strictly ascending positions rule out duplicates, so `order` is a permutation.
-        let mut before: Option<Position> = None;
+        let mut before: Option<VersionId> = None;
         for place in 0..self.versions() {
             let position = self.position(self.ordered(place)?)?;
             if before >= Some(position) {

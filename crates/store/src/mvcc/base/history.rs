@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Range;
 
-use super::super::version::{Position, VersionRef};
+use super::super::version::{VersionId, VersionRef};
 use super::block::BlockView;
 use super::{Base, CorruptBlock};
 use crate::types::{KeyRange, Revision};
@@ -34,10 +34,10 @@ pub struct History<'a> {
 #[derive(Debug)]
 pub struct HistoryMerge {
     ranges: Vec<KeyRange>,
-    from: Position,
+    from: VersionId,
     through: Revision,
     /// The position of each source's next version, or a lower bound if its block is not open yet.
-    next: BinaryHeap<Reverse<(Position, usize)>>,
+    next: BinaryHeap<Reverse<(VersionId, usize)>>,
     sources: Vec<BlockSource>,
 }
 
@@ -61,7 +61,7 @@ impl HistoryMerge {
     pub(super) fn new(
         base: &Base,
         ranges: &[KeyRange],
-        from: Position,
+        from: VersionId,
         through: Revision,
     ) -> HistoryMerge {
         let ranges: Vec<KeyRange> = ranges.iter().filter(|r| !r.is_empty()).cloned().collect();
@@ -97,7 +97,7 @@ impl HistoryMerge {
         wanted.sort_unstable_by_key(|versions| versions.start);
         let count: usize = wanted.iter().map(Range::len).sum();
         if count < view.versions() / PICKED_SHARE {
-            let mut picked: Vec<(Position, usize)> = wanted
+            let mut picked: Vec<(VersionId, usize)> = wanted
                 .into_iter()
                 .flatten()
                 .filter_map(|v| Some((view.position(v)?, v)))
@@ -213,7 +213,7 @@ impl<'a> Iterator for History<'a> {
 
 /// Iterates in position order over all versions of a base that does not fit in memory.
 ///
-/// Position order means random disk access. A second [`History`], which reads only the index
+/// Version ID order means random disk access. A second [`History`], which reads only the index
 /// columns, therefore runs ahead and prefetches the entries, so that the disk serves many reads
 /// concurrently instead of one page fault at a time.
 pub struct ReadAhead<'a> {

@@ -14,7 +14,7 @@ use super::{Base, BlockRef, CorruptBlock, MappedBlocks};
 use crate::mvcc::build::MemorySink;
 use crate::mvcc::build::{BlockSizes, Builder};
 use crate::mvcc::tests::{Row, row};
-use crate::mvcc::{Position, Store, VersionRef};
+use crate::mvcc::{Store, VersionId, VersionRef};
 use crate::redo::Change;
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -92,13 +92,13 @@ impl Model {
         added
     }
 
-    fn delete(&mut self, key: &[u8], at: Position) -> Row {
+    fn delete(&mut self, key: &[u8], at: VersionId) -> Row {
         let (create, lease) = (Revision::ZERO, LeaseId::NONE);
         let row = Row { key: key.to_vec(), value: Vec::new(), create, at, version: 0, lease };
         self.push(row)
     }
 
-    fn put(&mut self, random: &mut Random, key: &[u8], at: Position) -> Row {
+    fn put(&mut self, random: &mut Random, key: &[u8], at: VersionId) -> Row {
         let before = self.latest(key).filter(|row| row.is_live());
         let (create, version) = before.map_or((at.0, 1), |row| (row.create, row.version + 1));
         let value = vec![b'a' + (at.0.0 % 26) as u8; random.index(60)];

@@ -9,7 +9,7 @@ use cored_random::Random;
 use prost::Message;
 
 use super::super::build::BlockSizes;
-use super::super::{HashWalk, Position, Store};
+use super::super::{HashWalk, Store, VersionId};
 use super::{Images, Row, row};
 use crate::redo::Change;
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -59,7 +59,7 @@ impl Model {
         kept
     }
 
-    fn hash_records(&self, at: Revision) -> Vec<(Position, Vec<u8>)> {
+    fn hash_records(&self, at: Revision) -> Vec<(VersionId, Vec<u8>)> {
         let mut records = Vec::new();
         for row in self.history(&KeyRange::all(), Revision::ZERO, at) {
             if row.at.0 <= self.compacted && self.at(&row.key, at) != Some(&row) {
@@ -149,7 +149,7 @@ impl World {
         self.revision = revision;
     }
 
-    fn put(&mut self, at: Position, key: &[u8], before: Option<Row>) {
+    fn put(&mut self, at: VersionId, key: &[u8], before: Option<Row>) {
         let value = vec![b'v'; self.random.index(self.value_max)];
         let lease = LeaseId([0, 0, 0, 5, i64::MIN][self.random.index(5)]);
         let (create, version) =

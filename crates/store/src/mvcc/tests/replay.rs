@@ -2,7 +2,7 @@
 
 use cored_random::Random;
 
-use super::super::{Batch, Position, Store};
+use super::super::{Batch, Store, VersionId};
 use super::transcripts::{collect_all, history, scan};
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -32,7 +32,7 @@ impl StorePair {
         let subs = 1 + random.index(2) as u32;
         for sub in 0..subs {
             let key = keys[random.index(keys.len())].as_bytes();
-            let at: Position = (Revision(self.at), sub);
+            let at: VersionId = (Revision(self.at), sub);
             let before = self.single.latest(key);
             let (create, number) = before.map_or((at.0, 1), |v| (v.create, v.version + 1));
             let value = vec![b'v'; [0, 5, 63, 64, 300][random.index(5)]];

@@ -5,7 +5,7 @@
 use super::super::watcher::{Phase, Watcher};
 use super::super::{Event, WatcherId};
 use super::{Action, Hub, pb, send};
-use crate::mvcc::Position;
+use crate::mvcc::VersionId;
 use crate::types::Revision;
 
 /// Limit on concurrent reads that may return many events. Together with `HubConfig::history_bytes`,
@@ -23,7 +23,7 @@ impl Hub {
         &mut self,
         watcher: WatcherId,
         mut events: Vec<Event>,
-        next: Position,
+        next: VersionId,
         out: &mut Vec<Action>,
     ) {
         let assembly = self.end_read(watcher);

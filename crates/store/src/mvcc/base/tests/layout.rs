@@ -31,7 +31,7 @@ fn columns(block: &[u8]) -> Vec<&[u8]> {
 #[test]
 fn the_layout_matches_the_documentation() {
     let mut model = Model::default();
-    let mut version = |key: &str, value: &str, create, at: Position, version, lease| {
+    let mut version = |key: &str, value: &str, create, at: VersionId, version, lease| {
         let (key, value) = (key.into(), value.into());
         let (create, lease) = (Revision(create), LeaseId(lease));
         model.push(Row { key, value, create, at, version, lease });
