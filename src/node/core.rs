@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll};
@@ -15,26 +16,25 @@ use cored_api::request_queue::{Inbox, RequestQueue};
 use cored_api::tokens::Issuer;
 use cored_disk::disk_reserve::LogReserve;
 use cored_engine::lane::{LogRecord, SegmentRetention};
-use cored_engine::request::{Error, ReplyBody, Request, RequestId};
+use cored_engine::request::{Error, Request, RequestId};
 use cored_engine::{CoreMessage, Effects, Engine, Input, PeerMessage};
 use cored_net::runtime::{self, EventFd, Timer};
 use cored_os::Clock;
 use cored_peer::Links;
-use cored_proto::etcdserverpb as pb;
+use cored_proto::etcdserverpb::AlarmType;
 use cored_store::types::LaneId;
 use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::{Disk, Log, Sequence, Stats};
-use pb::AlarmType;
-use pb::response_op::Response;
 
 use super::alarms;
+use super::barrier::{Barrier, Closed};
 use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::executor::Event;
 use super::linger::Linger;
 use super::load::Load;
 use super::mesh::Mesh;
-use super::metrics_sampler::MetricsSampler;
+use super::metrics_sampler::{MetricsSampler, count_done};
 use super::shutdown::Shutdown;
 use super::watchdog::{BEAT_MS, Heartbeat};
 use crate::storage::background::Background;
@@ -82,6 +82,8 @@ pub(super) struct Parts<D> {
     pub disk_watch: Option<DiskWatch>,
     pub clock: Clock,
     pub shutdown: Arc<Shutdown>,
+    /// Where all cores wait for each other to change their role.
+    pub barrier: Arc<Barrier>,
     /// The heartbeats of all cores, for the watchdog.
     pub pulses: Arc<[Heartbeat]>,
     pub core: usize,
@@ -99,14 +101,10 @@ pub(super) struct Parts<D> {
 /// acknowledged writes are durable either way.
 pub(super) async fn drive<D: Disk>(parts: Parts<D>) -> Result<(), cored_wal::Error> {
     let mut drive = DriveLoop::new(parts);
-    poll_fn(|cx| {
-        let now_ms = drive.parts.clock.now_ms();
-        drive.pulse().watch(Some(cx.waker().clone()), now_ms);
-        Poll::Ready(())
-    })
-    .await;
+    drive.start_watchdog().await;
     let result = drive.run().await;
     drive.pulse().watch(None, 0);
+    drive.parts.barrier.close();
     result?;
     // Blocking is fine here: the core has no other work left.
     drive.parts.log.close()
@@ -184,6 +182,10 @@ impl<D: Disk> DriveLoop<D> {
             let began = Instant::now();
             self.turn(began)?;
             self.measure(began);
+            if self.parts.engine.wants_role_change() && self.change_role().await.is_err() {
+                // Another core has exited, because the member is stopping or has failed.
+                break;
+            }
             if self.worked >= PAUSE_AFTER || self.turns >= PAUSE_AFTER_TURNS {
                 self.pause().await;
             }
@@ -201,6 +203,36 @@ impl<D: Disk> DriveLoop<D> {
             poll_fn(|cx| self.arrived(cx)).await;
         }
         Ok(())
+    }
+
+    /// Changes the role together with all other cores (R7). The next turn executes the effects.
+    async fn change_role(&mut self) -> Result<(), Closed> {
+        // A core that waits for another one is not late.
+        self.pulse().watch(None, 0);
+        self.wait_for_cores().await?;
+        let mut messages = Vec::new();
+        self.parts.mesh.take(|from, message| messages.push((from, message)));
+        let change = self.parts.engine.leave_role(messages, &mut self.effects);
+        self.wait_for_cores().await?;
+        self.parts.engine.enter_role(change, self.parts.clock.now_ms(), &mut self.effects);
+        self.start_watchdog().await;
+        Ok(())
+    }
+
+    /// Waits at the barrier. Meanwhile, the last turn's messages to peers are still being sent.
+    async fn wait_for_cores(&mut self) -> Result<(), Closed> {
+        let Parts { barrier, links, .. } = &mut self.parts;
+        let mut wait = pin!(barrier.wait());
+        poll_fn(|cx| {
+            let _ = links.poll_arrived(cx, false);
+            wait.as_mut().poll(cx)
+        })
+        .await
+    }
+
+    async fn start_watchdog(&self) {
+        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        self.pulse().watch(Some(waker), self.parts.clock.now_ms());
     }
 
     fn pulse(&self) -> &Heartbeat {
@@ -509,36 +541,6 @@ impl<D: Disk> DriveLoop<D> {
         let since_ms = |logged: &LoggedTurn| logged.at_ms.max(self.durable_ms).max(1);
         metrics.wal_unfinished_since_ms.set(self.unpersisted.front().map_or(0, since_ms));
     }
-}
-
-/// Updates the metrics that can only be derived from replies: transaction operations, and
-/// successful lease grants and renewals.
-fn count_done(metrics: &cored_metrics::Core, body: &ReplyBody) {
-    match body {
-        ReplyBody::Txn(txn) => {
-            let operations = count_operations(metrics, txn);
-            metrics.txns.add(u64::from(operations > 1));
-        }
-        ReplyBody::Ttl(_) => metrics.leases_granted.add(1),
-        ReplyBody::Ttls(ttls_s) => {
-            metrics.leases_renewed.add(ttls_s.iter().filter(|ttl_s| **ttl_s > 0).count() as u64);
-        }
-        _ => {}
-    }
-}
-
-fn count_operations(metrics: &cored_metrics::Core, txn: &pb::TxnResponse) -> usize {
-    let count = |op: &pb::ResponseOp| {
-        match &op.response {
-            Some(Response::ResponseRange(_)) => metrics.ranges.add(1),
-            Some(Response::ResponsePut(_)) => metrics.puts.add(1),
-            Some(Response::ResponseDeleteRange(_)) => metrics.deletes.add(1),
-            Some(Response::ResponseTxn(nested)) => return count_operations(metrics, nested),
-            None => {}
-        }
-        1
-    };
-    txn.responses.iter().map(count).sum()
 }
 
 /// Appends `records` and returns the sequence of the last one.

@@ -37,6 +37,7 @@ use cored_wal::Log;
 use cored_wal::disk::direct::DirectDisk;
 
 use super::alarms;
+use super::barrier::Barrier;
 use super::core::{self, Parts};
 use super::corruption_check;
 use super::disk_watch::DiskWatch;
@@ -105,6 +106,7 @@ pub(super) struct Shared {
     pub checkpoint_dir: PathBuf,
     pub latest: LatestCheckpoint,
     pub shutdown: Arc<Shutdown>,
+    pub barrier: Arc<Barrier>,
     pub pulses: Arc<[Heartbeat]>,
     pub metrics: Arc<[Arc<cored_metrics::Core>]>,
     pub identity: Identity,
@@ -223,6 +225,7 @@ async fn live(
             .then(|| DiskWatch::new(Arc::clone(&shared.metrics), shared.config.election)),
         clock: shared.clock,
         shutdown: Arc::clone(&shared.shutdown),
+        barrier: Arc::clone(&shared.barrier),
         pulses: Arc::clone(&shared.pulses),
         core: usize::from(core.0),
         metrics,

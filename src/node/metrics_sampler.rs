@@ -1,10 +1,13 @@
-//! Metrics that the drive loop samples, apart from the per-request counters.
+//! Metrics that the drive loop samples, or derives from replies.
 
 use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use cored_engine::request::ReplyBody;
 use cored_engine::{CoreStats, Engine};
+use cored_proto::etcdserverpb as pb;
 use cored_store::types::Revision;
+use pb::response_op::Response;
 
 /// etcd's threshold for a slow apply. Here it applies to a turn, which evaluates many clients'
 /// requests.
@@ -80,4 +83,34 @@ fn note_stats(metrics: &cored_metrics::Core, stats: &CoreStats) {
     metrics.late_heartbeats.set(stats.late_heartbeats);
     metrics.read_indexes_failed.set(stats.read_indexes_failed);
     metrics.read_indexes_slow.set(stats.read_indexes_slow);
+}
+
+/// Updates the metrics that can only be derived from replies: transaction operations, and
+/// successful lease grants and renewals.
+pub(super) fn count_done(metrics: &cored_metrics::Core, body: &ReplyBody) {
+    match body {
+        ReplyBody::Txn(txn) => {
+            let operations = count_operations(metrics, txn);
+            metrics.txns.add(u64::from(operations > 1));
+        }
+        ReplyBody::Ttl(_) => metrics.leases_granted.add(1),
+        ReplyBody::Ttls(ttls_s) => {
+            metrics.leases_renewed.add(ttls_s.iter().filter(|ttl_s| **ttl_s > 0).count() as u64);
+        }
+        _ => {}
+    }
+}
+
+fn count_operations(metrics: &cored_metrics::Core, txn: &pb::TxnResponse) -> usize {
+    let count = |op: &pb::ResponseOp| {
+        match &op.response {
+            Some(Response::ResponseRange(_)) => metrics.ranges.add(1),
+            Some(Response::ResponsePut(_)) => metrics.puts.add(1),
+            Some(Response::ResponseDeleteRange(_)) => metrics.deletes.add(1),
+            Some(Response::ResponseTxn(nested)) => return count_operations(metrics, nested),
+            None => {}
+        }
+        1
+    };
+    txn.responses.iter().map(count).sum()
 }

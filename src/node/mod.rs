@@ -7,6 +7,7 @@
 //! executor          a core's thread                   core       a core's drive loop
 //! mesh              messages between cores            shutdown   the stages of a graceful shutdown
 //! linger            blocks on a lone client's socket  wakeup     interrupts linger's wait
+//! barrier           where the cores wait for each other to change their role
 //! watchdog          wakes executors that sleep while tasks are runnable
 //! stored_state      loads the checkpoint and logs     join       copies the leader's checkpoint
 //! bootstrap         the initial membership            discovery  finds it via DNS or etcd
@@ -26,6 +27,7 @@
 mod alarms;
 mod auth;
 mod banner;
+mod barrier;
 pub(crate) mod bootstrap;
 mod core;
 mod corruption_check;
@@ -84,6 +86,7 @@ use cored_store::types::{CoreId, LaneId};
 use crate::follow;
 use crate::storage::CheckpointSender;
 use crate::storage::background::{self, Background, ReplaceReason};
+use barrier::Barrier;
 use executor::{CoreSetup, Event, Shared};
 use io_methods::IoMethods;
 use mesh::{CoreWaker, Mesh};
@@ -162,6 +165,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         checkpoint_dir,
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
+        barrier: Arc::new(Barrier::new(config.cores)),
         pulses: (0..config.cores).map(|_| Heartbeat::default()).collect(),
         metrics: (0..config.cores).map(|_| Arc::new(cored_metrics::Core::default())).collect(),
         identity: data_dir.identity().clone(),

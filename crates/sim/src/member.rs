@@ -66,6 +66,7 @@ impl Core {
     pub(super) fn is_idle(&self) -> bool {
         self.phase == Phase::Resting
             && !self.wants_turn()
+            && !self.is_at_barrier()
             && !self.log.pending()
             && self.unpersisted.is_empty()
     }

@@ -33,6 +33,7 @@ mod invariants;
 mod load;
 mod messages;
 mod releases;
+mod roles;
 mod scenarios;
 mod standby;
 
@@ -343,7 +344,8 @@ impl World {
     }
 
     fn tick(&mut self, (member, core): CoreIndex) {
-        if self.paused.contains(&(member, core)) {
+        if self.paused.contains(&(member, core)) || self.members[member].cores[core].is_at_barrier()
+        {
             return;
         }
         let now_ms = self.now_ms;
@@ -373,21 +375,20 @@ impl World {
         if self.paused.contains(&(member, core)) || self.members[member].is_removed {
             return Ok(());
         }
+        if self.members[member].cores[core].is_at_barrier() {
+            if self.can_change_role(member) {
+                self.change_role(member);
+            }
+            return Ok(());
+        }
         let trace = self.trace();
         let Member { cores, order, release, .. } = &mut self.members[member];
         let at = &mut cores[core];
         if at.phase == Phase::Acting {
             return self.act((member, core));
         }
-        let (who, served, watermark) = (at.who, at.engine.is_serving(), order.watermark());
+        let (who, watermark) = (at.who, order.watermark());
         let ran = release.run(|| at.run(trace));
-        match (served, at.engine.is_serving()) {
-            (false, true) => {
-                trace.line(who, format_args!("begins to serve epoch {}", order.epoch()))
-            }
-            (true, false) => trace.line(who, format_args!("leaves the epoch")),
-            _ => {}
-        }
         if order.watermark() != watermark {
             trace.line(who, format_args!("watermark {watermark} → {}", order.watermark()));
         }

@@ -69,6 +69,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
     let meshes = Mesh::new(cores, CoreMessage::peer_bytes);
     let bell = meshes[0].bell();
     let shutdown = Shutdown::new(cores, move || bell.ring());
+    let barrier = Arc::new(Barrier::new(cores));
     let order = Arc::new(Order::new(lanes, cores));
     let pulses: Arc<[Heartbeat]> = (0..cores).map(|_| Heartbeat::default()).collect();
     let clock = Clock::start();
@@ -107,7 +108,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 limits: Limits::SMALL,
             };
             let (shutdown, pulses) = (Arc::clone(&shutdown), Arc::clone(&pulses));
-            let client = client.take();
+            let (client, barrier) = (client.take(), Arc::clone(&barrier));
             let reserve = reserve.clone();
             let live = move || async move {
                 let queue = RequestQueue::new(Default::default());
@@ -128,6 +129,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     linger,
                     clock,
                     shutdown,
+                    barrier,
                     pulses,
                     core: usize::from(core),
                     metrics: Arc::default(),

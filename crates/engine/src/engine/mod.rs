@@ -4,7 +4,8 @@
 //! A turn is [`Engine::begin`], one [`Engine::step`] per [`Input`], then [`Engine::flush`]. These
 //! do no I/O; they only fill [`Effects`]. The core's drive loop (`node::core`) executes the
 //! effects: it appends records to the log, sends messages to other cores and members, and delivers
-//! responses. The simulation runs the same code from a seed.
+//! responses. The simulation runs the same code from a seed. Between two turns, all cores may change
+//! their role together; see [`Engine::wants_role_change`].
 //!
 //! ```text
 //! request ─▶ dispatch ─▶ (any core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
@@ -61,10 +62,10 @@ use cored_store::format_version::ClusterVersion;
 use cored_store::types::{CoreId, LaneId, Revision};
 use cored_store::watch::{Counts, Hub};
 
-use self::core::{Core, EpochRole, LaneState, Membership};
+use self::core::{Core, LaneState, Membership};
 use crate::control_state::ControlState;
 use crate::lane::Group;
-use crate::order::Order;
+use crate::order::{Order, Role};
 use crate::replay::{InitialState, LaneRecovery, Merge};
 use crate::shard::Shard;
 use checkpoint::director::CheckpointDirector;
@@ -86,6 +87,7 @@ use requests::shard::ShardRequests;
 use watches::Watches;
 
 pub use checkpoint::director::STOP_MS;
+pub use dispatch::RoleChange;
 pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
 pub use stats::CoreStats;
@@ -211,7 +213,7 @@ impl Engine {
             Input::Request(id, request) => self.request(id, request, fx),
             Input::Abandoned(id) => self.requests.abandoned(core, id, fx),
             Input::Watch(stream, input) => self.watches.input(core, reads, stream, input, fx),
-            Input::Mesh(from, message) => self.core_message(from, message, fx),
+            Input::Mesh(from, message) => self.message(from, message.message, fx),
             Input::Peer(from, message) => self.peer_message(from, message, fx),
             Input::PeerGone(member) => self.peer_gone(member, fx),
             Input::DirectoryId { member, directory_id } => {
@@ -247,6 +249,32 @@ impl Engine {
         self.log.compare_disks(&self.core);
         self.continue_transfer(fx);
         self.check_leadership(fx);
+        if !self.core.is_changing_role() {
+            self.advance_lanes(fx);
+        }
+        self.watches.send_events(&mut self.core, fx);
+        self.watches.advance(&mut self.core, &mut self.reads, fx);
+        self.run_local(fx);
+        if self.core.is_stopping() && self.is_finished() {
+            self.log.end(&mut self.core, fx);
+        }
+        self.core.events_sent(fx);
+        self.reports.usage(&self.core);
+        // `Watches::advance` may have changed the revision that watchers wait for, and the
+        // watermark may already have reached it. Reads of keys that just moved here may also be
+        // pending.
+        let is_settled = self.update_awaited() && self.requests.is_empty();
+        if !is_settled || self.has_batch() {
+            self.core.want_turn();
+        }
+        if self.core.is_changing_role() && self.core.is_leading() {
+            // Do not wait for the barrier, which a stalled core can delay indefinitely.
+            self.core.replies.fail(fx);
+        }
+    }
+
+    /// Applies, proposes and commits records, until nothing is left to do or the role must change.
+    fn advance_lanes(&mut self, fx: &mut Effects) {
         self.take_lanes(fx);
         if self.follower.apply_committed(&mut self.core, fx) {
             self.take_effect(fx);
@@ -256,7 +284,7 @@ impl Engine {
         }
         self.continue_incremental_work(fx);
         self.run_local(fx);
-        loop {
+        while !self.core.is_changing_role() {
             self.drain_lanes(fx);
             let watermark = self.publish(fx);
             self.release(watermark, fx);
@@ -278,20 +306,6 @@ impl Engine {
                 break;
             }
         }
-        self.watches.advance(&mut self.core, &mut self.reads, fx);
-        self.run_local(fx);
-        if self.core.is_stopping() && self.is_finished() {
-            self.log.end(&mut self.core, fx);
-        }
-        self.core.events_sent(fx);
-        self.reports.usage(&self.core);
-        // `Watches::advance` may have changed the revision that watchers wait for, and the
-        // watermark may already have reached it. Reads of keys that just moved here may also be
-        // pending.
-        let is_settled = self.update_awaited() && self.requests.is_empty();
-        if !is_settled || self.has_batch() {
-            self.core.want_turn();
-        }
     }
 
     /// Whether the next turn should start immediately, even without input.
@@ -306,7 +320,12 @@ impl Engine {
 
     /// Whether this member is the leader and this core is serving clients.
     pub fn is_serving(&self) -> bool {
-        self.core.is_leading()
+        self.core.is_leading() && !self.core.is_changing_role()
+    }
+
+    /// The role, which is the same on all cores whenever any of them is in a turn.
+    pub fn role(&self) -> Role {
+        self.core.role()
     }
 
     /// The Raft term of this core's first lane, for response headers.
@@ -351,6 +370,7 @@ impl Engine {
     /// Whether shutdown is complete, except for logging the final commit indexes.
     fn is_finished(&self) -> bool {
         self.core.is_stopping()
+            && !self.core.is_changing_role()
             && self.core.lanes.iter().all(LaneState::is_quiet)
             && self.transactions.is_empty()
             && self.core.waiting.replies() == 0
@@ -427,9 +447,8 @@ impl Engine {
     /// Finishes revisions (R2), publishes the watermark, and wakes the cores waiting for it.
     fn publish(&mut self, fx: &mut Effects) -> Revision {
         let watermark = match self.core.role() {
-            EpochRole::Leaving(_) => return self.core.order.watermark(),
-            EpochRole::Following => self.publish_applied(fx),
-            EpochRole::Leading(_) => {
+            Role::Following => self.publish_applied(fx),
+            Role::Leading(_) => {
                 for state in &mut self.core.lanes {
                     if state.proposals.retire() {
                         self.core.order.hold(state.lane(), state.proposals.oldest());

@@ -22,6 +22,7 @@ mod large_ranges;
 mod large_revisions;
 mod leases;
 mod members;
+mod roles;
 
 use cored_store::mvcc::base::{Base, BlockRef, MappedBlocks};
 use cored_store::mvcc::build::MemorySink;
@@ -38,11 +39,15 @@ struct Node {
     order: Arc<Order>,
     engines: Vec<Engine>,
     mesh: Vec<VecDeque<(CoreId, CoreMessage)>>,
+    /// For each core, the effects of a role change, which belong to its next turn.
+    effects: Vec<Effects>,
     /// Each lane's log records.
     log: Vec<Vec<(u8, Bytes)>>,
     /// For each core, the turns whose records are written but not yet reported as durable.
     written: Vec<VecDeque<u64>>,
     replies: BTreeMap<(u16, u64), Result<Reply, Error>>,
+    /// The values of [`Effects::failed`].
+    failed: Vec<(RequestId, Error)>,
     watch: Vec<(StreamId, pb::WatchResponse)>,
     log_events: Vec<LogEvent>,
     build: Option<Box<CheckpointBuild>>,
@@ -117,9 +122,11 @@ impl Node {
             order,
             engines,
             mesh: (0..cores).map(|_| VecDeque::new()).collect(),
+            effects: (0..cores).map(|_| Effects::default()).collect(),
             log,
             written: vec![VecDeque::new(); usize::from(cores)],
             replies: BTreeMap::new(),
+            failed: Vec::new(),
             watch: Vec::new(),
             log_events: Vec::new(),
             build: None,
@@ -142,9 +149,32 @@ impl Node {
         Node::start(cores, lanes, self.log, None)
     }
 
+    /// Runs a turn. If the role must change, the other cores run their last turns, and it does.
     fn turn(&mut self, core: usize, inputs: Vec<Input>) {
+        self.turn_alone(core, inputs);
+        if self.engines[core].wants_role_change() {
+            self.change_role();
+        }
+    }
+
+    fn change_role(&mut self) {
+        for core in 0..self.engines.len() {
+            if !self.engines[core].wants_role_change() {
+                self.turn_alone(core, Vec::new());
+            }
+        }
+        let cores = self.engines.iter_mut().zip(&mut self.effects).zip(&mut self.mesh);
+        let changes: Vec<_> = cores
+            .map(|((engine, fx), mesh)| engine.leave_role(mesh.drain(..).collect(), fx))
+            .collect();
+        for ((engine, fx), change) in self.engines.iter_mut().zip(&mut self.effects).zip(changes) {
+            engine.enter_role(change, self.now_ms, fx);
+        }
+    }
+
+    fn turn_alone(&mut self, core: usize, inputs: Vec<Input>) {
         let engine = &mut self.engines[core];
-        let mut fx = Effects::default();
+        let mut fx = std::mem::take(&mut self.effects[core]);
         engine.begin();
         for (from, message) in self.mesh[core].drain(..) {
             engine.step(Input::Mesh(from, message), self.now_ms, &mut fx);
@@ -158,6 +188,7 @@ impl Node {
             self.log[usize::from(lane.0)].push((stored.kind as u8, bytes.into()));
         }
         self.written[core].extend(fx.turn);
+        self.failed.extend(fx.failed);
         self.log_events.extend(fx.log_events);
         self.builds += usize::from(fx.build.is_some());
         self.speedups += usize::from(fx.build_percent > 0);

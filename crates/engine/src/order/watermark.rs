@@ -14,6 +14,7 @@ use cored_store::types::{CoreId, LaneId, Revision};
 
 use super::leader::Leader;
 use super::pins::Pins;
+use super::role::RoleChanges;
 use super::usage::Usage;
 
 /// Pads a value to avoid false sharing. 128 bytes, because x86 fetches cache lines in pairs.
@@ -57,6 +58,7 @@ pub struct Order {
     usage: Arc<Usage>,
     leader: Arc<Leader>,
     pins: Arc<Pins>,
+    roles: CachePadded<RoleChanges>,
 }
 
 impl Order {
@@ -81,6 +83,7 @@ impl Order {
             usage: Arc::default(),
             leader: Arc::default(),
             pins: Arc::default(),
+            roles: CachePadded(RoleChanges::new(lanes)),
         }
     }
 
@@ -253,6 +256,10 @@ impl Order {
 
     pub fn pins(&self) -> &Arc<Pins> {
         &self.pins
+    }
+
+    pub fn roles(&self) -> &RoleChanges {
+        &self.roles.0
     }
 
     /// Ends `epoch` on all cores, as the first step of R7. Does nothing if it has already ended.

@@ -198,8 +198,8 @@ impl World {
         Ok(())
     }
 
-    /// A new leader's core 0 stalls before its other cores learn that the epoch has started.
-    /// Meanwhile, they commit the next leader's writes.
+    /// A new leader's core 0 stalls as soon as the epoch has started. Its other cores lose their
+    /// lanes, and wait for it at the barrier.
     pub(super) fn stall_new_leader(&mut self) -> Result<(), EarlyStop> {
         if Voters::from(&self.configuration).voters.len() < 3 {
             return Ok(());

@@ -5,33 +5,30 @@ use std::sync::Arc;
 use cored_store::mvcc::base::Base;
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use crate::engine::core::{Core, EpochRole};
+use crate::engine::core::Core;
 use crate::engine::epoch::follower::Follower;
 use crate::engine::message::checkpoint::Message;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
 use crate::engine::turn::Effects;
 use crate::lane::Cut;
+use crate::order::Role;
 
 /// Reports the cuts of this core's lanes. `effective` is the index in lane 0 up to which all
-/// control records have taken effect. Between epochs, defers the report and returns false.
+/// control records have taken effect.
 pub fn collect_cuts(
     core: &mut Core,
-    follower: &mut Follower,
+    follower: &Follower,
     effective: u64,
     from: CoreId,
     fx: &mut Effects,
-) -> bool {
+) {
     let mut cuts = Vec::new();
     let (watermark, role) = (core.order.watermark(), core.role());
     for state in &mut core.lanes {
         let lane = state.lane();
         let cut = match role {
-            EpochRole::Leaving(_) => {
-                follower.defer_cuts(from);
-                return false;
-            }
-            EpochRole::Following => follower.merge().passed(lane),
-            EpochRole::Leading(_) => {
+            Role::Following => follower.merge().passed(lane),
+            Role::Leading(_) => {
                 // A cut never waits for in-flight entries: committing them may require a member
                 // that is itself waiting for this checkpoint.
                 let covered = state.covered(watermark, effective);
@@ -43,7 +40,6 @@ pub fn collect_cuts(
     }
     let reach = if core.is_leading() { watermark } else { follower.reached() };
     core.send(from, Message::Cuts { cuts, reach }, fx);
-    true
 }
 
 /// Freezes the versions up to `at` in all shards of this core.

@@ -22,7 +22,7 @@ use crate::engine::control::proposed_state::{ProposedState, publish_member};
 use crate::engine::control::records::{ControlRecords, OnEffect};
 use crate::engine::control::revocation::Revoker;
 use crate::engine::core::{Core, WaitAction};
-use crate::engine::epoch::change::{EpochEnd, EpochStart};
+use crate::engine::epoch::change::EpochStart;
 use crate::engine::epoch::frontier::FrontierSender;
 use crate::engine::epoch::replacement::LeaderReplacement;
 use crate::engine::members::MemberChanges;
@@ -69,7 +69,6 @@ pub(super) struct Coordinator {
     pub(super) disk: OwnDisk,
     pub(super) silent_cores: StallDetector,
     pub(super) epoch_start: EpochStart,
-    pub(super) epoch_end: EpochEnd,
     pub(super) replacement: LeaderReplacement,
     pub(super) leader_events: LeaderEvents,
     /// The large revision that operations or a checkpoint are waiting for.
@@ -97,7 +96,6 @@ impl Coordinator {
             disk: OwnDisk::default(),
             silent_cores: StallDetector::new(core.core_count),
             epoch_start: EpochStart::default(),
-            epoch_end: EpochEnd::default(),
             replacement: LeaderReplacement::new(core),
             leader_events: LeaderEvents::default(),
             awaited_large: None,
@@ -106,6 +104,7 @@ impl Coordinator {
 
     /// Called on becoming leader.
     pub(super) fn begin(&mut self, core: &Core) {
+        self.epoch_start = EpochStart::default();
         self.leading.proposed.begin(core);
         self.leading.transfer.begin(core);
         self.leading.disks.begin(core.now_ms());
@@ -114,9 +113,7 @@ impl Coordinator {
     }
 
     /// Drops waiting clients and pending changes when the epoch ends.
-    pub(super) fn leave(&mut self, core: &Core) {
-        let committed = core.lanes[0].proposals.committed();
-        self.epoch_end.effective = self.leading.records.effective_index().min(committed);
+    pub(super) fn leave(&mut self) {
         self.leading = Leadership::default();
         self.compaction.leave();
         self.leases.leave();
@@ -203,10 +200,6 @@ impl Coordinator {
     }
 
     pub(super) fn control_done(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
-        if !core.is_leading() {
-            // The record belongs to the epoch that just ended, so no client is waiting for it.
-            return;
-        }
         let Some(then) = self.leading.records.done(core, number) else { return };
         let revision = core.order.watermark();
         let done = |body| Ok(Reply { revision, body });

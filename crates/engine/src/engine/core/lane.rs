@@ -88,15 +88,16 @@ impl LaneState {
 
     /// The term in which this member won the lane, if it no longer leads it.
     pub fn lost(&self) -> Option<u64> {
-        let won = self.election.won;
-        let leads = self.group.is_leader() && self.group.term() == won;
-        Some(won).filter(|_| !leads)
+        self.election.won.filter(|won| !self.group.is_leader() || self.group.term() != *won)
     }
 
-    /// Drops all in-flight records and latches when the epoch ends.
-    pub fn leave(&mut self) {
+    /// Abandons the election or the leadership, with all in-flight records and latches.
+    pub fn give_up(&mut self) {
+        if self.group.is_leader() {
+            self.group.step_down();
+        }
+        self.election = LaneElection::default();
         self.latches = Latches::default();
-        self.awaiting_keys.retain(|(_, message)| !message.is_epoch_scoped());
         self.proposals.leave();
         self.silent_ticks.clear();
     }

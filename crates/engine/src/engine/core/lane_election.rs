@@ -18,8 +18,8 @@ const RETRY_MS: u64 = 300;
 pub struct LaneElection {
     /// Set while this member leads lane 0 and is trying to win this lane.
     taking: Option<ElectionAttempt>,
-    /// The latest term in which this member won the lane.
-    pub won: u64,
+    /// The term in which this member won the lane, until it gives up all lanes.
+    pub won: Option<u64>,
 }
 
 struct ElectionAttempt {
@@ -56,7 +56,7 @@ impl LaneElection {
         // the lane. It may have lost it since.
         let was_won = group.last().term == take.term;
         if was_won || group.term() > take.term {
-            self.won = if was_won { take.term } else { self.won };
+            self.won = was_won.then_some(take.term);
             self.taking = None;
             // If the lane is already lost, request a turn, so that the epoch ends promptly.
             return was_won && !group.is_leader();
@@ -100,14 +100,6 @@ impl LaneElection {
         }
         if !theirs.is_ahead_of(group.last()) {
             taking.not_ahead.insert(from);
-        }
-    }
-
-    /// Abandons the election and steps down, for terms up to `epoch`.
-    pub fn give_up(&mut self, group: &mut Group, epoch: u64) {
-        self.taking.take_if(|taking| taking.term <= epoch);
-        if group.is_leader() && group.term() <= epoch {
-            group.step_down();
         }
     }
 }

@@ -21,7 +21,7 @@ use cored_store::types::{CoreId, LaneId, Revision};
 use crate::control_state::ControlState;
 use crate::engine::message::{CoreMessage, Message, Origin, requests};
 use crate::engine::{peer_message::PeerMessage, turn::Effects};
-use crate::order::Order;
+use crate::order::{Order, Role, RoleRequests};
 use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
 use replies::Replies;
@@ -31,17 +31,6 @@ pub use lane::LaneState;
 pub use membership::Membership;
 pub use proposals::TrackedRecord;
 pub use wait_queue::WaitAction;
-
-/// The core's role in the current epoch, which determines what it does with committed entries.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum EpochRole {
-    /// Applies committed entries in revision order, as far as the leader allows (R8). Initial role.
-    Following,
-    /// Leads this epoch. Writes are applied when they are evaluated, so commits apply nothing.
-    Leading(u64),
-    /// Has stopped leading this epoch. Buffers committed entries until all cores have left it.
-    Leaving(u64),
-}
 
 /// How far a core has come since startup. Only advances.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -62,8 +51,6 @@ struct Mailbox {
     after_events: Vec<(CoreId, Message)>,
     /// Messages waiting for a newer range map, each with the version it needs.
     awaiting_map: Vec<(u64, Message)>,
-    /// Messages from an epoch that has not started on this core yet.
-    early: Vec<(CoreId, CoreMessage)>,
 }
 
 /// The state that every protocol on this core uses. Fields with an invariant are private.
@@ -81,9 +68,10 @@ pub(super) struct Core {
     /// Leader only: for each core, the members that lag far behind in its lanes. The coordinator
     /// tracks all cores; other cores track only themselves.
     behind: BTreeMap<CoreId, BTreeSet<u64>>,
-    role: EpochRole,
-    /// The latest epoch that this core knows to have ended.
-    ended: u64,
+    /// The requests that the last role change carried out. They determine the role.
+    role: RoleRequests,
+    /// Whether this core has seen a newer request, so that this turn is its last in the role.
+    is_changing_role: bool,
     /// This core's copy of the control state (R13).
     pub(super) control: ControlState,
     /// This core's lanes and their shards, in ascending order.
@@ -123,8 +111,8 @@ impl Core {
             directory_ids: BTreeMap::new(),
             releases: BTreeMap::new(),
             behind: BTreeMap::new(),
-            role: EpochRole::Following,
-            ended: 0,
+            role: RoleRequests::default(),
+            is_changing_role: false,
             control,
             lanes,
             replies: Replies::new(),
@@ -163,6 +151,7 @@ impl Core {
 
     /// Loads the watermark for a new turn.
     pub(super) fn begin_turn(&mut self) {
+        assert!(!self.is_changing_role, "no turn runs during a role change");
         self.turn_watermark = self.order.watermark();
         self.wants_turn = false;
     }
@@ -253,63 +242,53 @@ impl Core {
             && !self.behind.values().any(|behind| behind.contains(&member))
     }
 
-    pub(super) fn role(&self) -> EpochRole {
-        self.role
+    pub(super) fn role(&self) -> Role {
+        self.role.role()
     }
 
-    pub(super) fn lead(&mut self, epoch: u64) {
-        self.role = EpochRole::Leading(epoch);
-        self.want_turn();
+    /// Makes this turn the last in its role if any core has requested a change, and wakes the
+    /// others so that they notice too.
+    pub(super) fn check_role(&mut self, fx: &mut Effects) {
+        if self.order.roles().requests() != self.role {
+            self.is_changing_role = true;
+            fx.wake.extend(self.other_cores());
+        }
     }
 
-    /// Leaves `epoch` and drops its requests and messages (R7).
-    pub(super) fn leave(&mut self, epoch: u64) {
-        self.role = EpochRole::Leaving(epoch);
-        self.replies.leave();
-        self.waiting.leave();
+    pub(super) fn is_changing_role(&self) -> bool {
+        self.is_changing_role
+    }
+
+    pub(super) fn set_role(&mut self, requests: RoleRequests) {
+        (self.role, self.is_changing_role) = (requests, false);
         self.behind.clear();
-        let Mailbox { local, after_events, awaiting_map, early: _ } = &mut self.mailbox;
-        awaiting_map.retain(|(_, message)| !message.is_epoch_scoped());
-        local.retain(|message| !message.is_epoch_scoped());
-        after_events.retain(|(_, message)| !message.is_epoch_scoped());
-        self.lanes.iter_mut().for_each(LaneState::leave);
-    }
-
-    /// Starts following, once all cores have left the epoch.
-    pub(super) fn follow(&mut self) {
-        self.role = EpochRole::Following;
         self.want_turn();
     }
 
-    /// Whether this core knows that `epoch`, or a later one, has ended.
-    pub(super) fn has_ended(&self, epoch: u64) -> bool {
-        epoch <= self.ended
+    /// Discards the old role's messages that this core has deferred or not yet sent.
+    pub(super) fn discard_epoch_scoped(&mut self, fx: &mut Effects) {
+        self.mailbox.awaiting_map.retain(|(_, message)| !message.is_epoch_scoped());
+        self.mailbox.local.retain(|message| !message.is_epoch_scoped());
+        fx.mesh.retain(|(_, sent)| !sent.message.is_epoch_scoped());
+        for state in &mut self.lanes {
+            state.awaiting_keys.retain(|(_, message)| !message.is_epoch_scoped());
+        }
     }
 
-    pub(super) fn note_ended(&mut self, epoch: u64) {
-        self.ended = self.ended.max(epoch);
-    }
-
-    /// Whether this core applies records written by another member or in an earlier epoch.
+    /// Whether this member applies records written by another member or in an earlier epoch.
     pub(super) fn follows(&self) -> bool {
-        self.role == EpochRole::Following
+        self.role() == Role::Following
     }
 
-    /// Whether this member is the leader and this core is serving.
     pub(super) fn is_leading(&self) -> bool {
-        matches!(self.role, EpochRole::Leading(_))
+        !self.follows()
     }
 
-    /// Whether this core has left an epoch and is not following yet.
-    pub(super) fn is_leaving(&self) -> bool {
-        matches!(self.role, EpochRole::Leaving(_))
-    }
-
-    /// The epoch that tags this core's messages, or 0 if it is not leading.
+    /// The epoch that this member leads, or 0.
     pub(super) fn epoch(&self) -> u64 {
-        match self.role {
-            EpochRole::Leading(epoch) => epoch,
-            EpochRole::Following | EpochRole::Leaving(_) => 0,
+        match self.role() {
+            Role::Leading(epoch) => epoch,
+            Role::Following => 0,
         }
     }
 
@@ -384,7 +363,7 @@ impl Core {
     }
 
     pub(super) fn post(&self, to: CoreId, message: impl Into<Message>, fx: &mut Effects) {
-        fx.mesh.push((to, CoreMessage { epoch: self.epoch(), message: message.into() }));
+        fx.mesh.push((to, CoreMessage { message: message.into() }));
     }
 
     /// Like [`Core::send`], but another core receives the message after this turn's events (R11).
@@ -410,23 +389,6 @@ impl Core {
     /// Whether no message remains for this turn to process or send.
     pub(super) fn has_sent_all(&self) -> bool {
         self.mailbox.local.is_empty() && self.mailbox.after_events.is_empty()
-    }
-
-    /// Returns another core's message if it can be processed now. A message tied to an epoch is
-    /// dropped if that epoch has ended, or kept for [`Core::take_early`] if it has not started here
-    /// yet.
-    pub(super) fn accept(&mut self, from: CoreId, message: CoreMessage) -> Option<Message> {
-        if !message.message.is_epoch_scoped() || message.epoch == self.epoch() {
-            return Some(message.message);
-        }
-        if message.epoch > self.epoch() && !self.has_ended(message.epoch) {
-            self.mailbox.early.push((from, message));
-        }
-        None
-    }
-
-    pub(super) fn take_early(&mut self) -> Vec<(CoreId, CoreMessage)> {
-        std::mem::take(&mut self.mailbox.early)
     }
 
     /// Requeues `message` once this core's range map has reached `version`.

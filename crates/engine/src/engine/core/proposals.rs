@@ -141,7 +141,7 @@ impl Proposals {
     }
 
     /// Proposes an oversized batch early. If this member has just lost the lane, the batch is kept,
-    /// and `Engine::check_leadership` discards it by ending the epoch later in this turn.
+    /// and the role change after this turn discards it.
     fn propose_if_large(&mut self, group: &mut Group) {
         if self.batch.len() > BATCH_BYTES_MAX && group.is_leader() {
             self.propose(group);

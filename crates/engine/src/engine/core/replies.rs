@@ -143,12 +143,6 @@ impl Replies {
     /// Replies to one of this core's requests. In a multi-member cluster, the reply is held until a
     /// quorum confirms that this member was the leader when the request arrived (R4).
     pub fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
-        let has_failed = fx.failed.is_some_and(|(latest, _)| id <= latest);
-        if has_failed && !self.as_follower.contains_key(&id) {
-            // The epoch ended earlier in this turn, which failed this request. Drop the reply: it
-            // may have been computed after another member became leader.
-            return;
-        }
         if let Some(reply) = self.confirming.pass(id, reply) {
             self.deliver(id, reply, fx);
         }
@@ -188,16 +182,6 @@ impl Replies {
         Some(waiting.request.clone())
     }
 
-    /// Returns running follower requests to the waiting stage, because an epoch change interrupted
-    /// them.
-    pub fn run_again(&mut self) {
-        for waiting in self.as_follower.values_mut() {
-            if waiting.stage == RequestStage::Runs {
-                waiting.stage = RequestStage::Waits;
-            }
-        }
-    }
-
     /// Fails the requests forwarded to members that match `is_lost`. They cannot be retried, since
     /// they may have been executed.
     pub fn fail_sent(&mut self, is_lost: impl Fn(u64) -> bool, fx: &mut Effects) {
@@ -232,32 +216,6 @@ impl Replies {
         // This includes requests still waiting for an earlier leader's response.
         self.fail_sent(|_| true, fx);
         self.confirming = PendingConfirmations::default();
-    }
-
-    pub fn leave(&mut self) {
         self.intake = Intake::Open;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use cored_store::types::{LeaseId, Revision};
-
-    use super::*;
-    use crate::request::ReplyBody;
-
-    /// Within one turn, a core can learn that the epoch has ended and then receive another core's
-    /// reply.
-    #[test]
-    fn a_reply_that_completes_after_the_epoch_ends_in_the_same_turn_is_dropped() {
-        let (mut replies, mut fx) = (Replies::new(), Effects::default());
-        let id = RequestId::of_member(1);
-        replies.expect(id);
-        replies.confirming.add(id, &Request::LeaseTimeToLive { id: LeaseId(1), keys: true });
-        replies.fail(&mut fx);
-        let body = ReplyBody::TimeToLive { ttl_s: 1, granted_s: 2, keys: Vec::new() };
-        replies.reply(id, Ok(Reply { revision: Revision::FIRST, body }), &mut fx);
-        assert_eq!(fx.failed, Some((id, Error::LeaderChanged)));
-        assert!(fx.replies.is_empty());
     }
 }

@@ -57,9 +57,6 @@ impl Engine {
 
     /// Runs all actions that were waiting for a revision up to `watermark`.
     pub(crate) fn release(&mut self, watermark: Revision, fx: &mut Effects) {
-        if self.is_between_epochs() {
-            return;
-        }
         while let Some(then) = self.core.waiting.next(watermark) {
             match then {
                 WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),
@@ -102,14 +99,7 @@ impl Engine {
             core.want_turn();
         }
         core.want_turn_if(frontier.is_some_and(|revision| revision <= watermark));
-        here.is_none_or(|revision| revision > watermark) || self.is_between_epochs()
-    }
-
-    /// Whether this core is leaving an epoch, or has not yet learned that one started or ended.
-    /// Waiting actions must not run in that state. Call this after loading the watermark, so that
-    /// the watermark is known to belong to this core's epoch (R1).
-    fn is_between_epochs(&self) -> bool {
-        self.core.is_leaving() || self.core.order.epoch() != self.core.epoch()
+        here.is_none_or(|revision| revision > watermark)
     }
 
     /// Switches all lanes of this core to a committed configuration.

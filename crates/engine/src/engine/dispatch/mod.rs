@@ -5,25 +5,22 @@ mod commits;
 mod control_records;
 mod epoch_steps;
 mod peers;
+mod role_change;
 mod routing;
+
+pub use role_change::RoleChange;
 
 use cored_store::types::CoreId;
 
 use crate::engine::checkpoint::steps;
 use crate::engine::message::reads::{self, ShardsQuery, ShardsReply};
 use crate::engine::message::{
-    CoreMessage, Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members,
-    moves, operations, requests, transfer, watches,
+    Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members, moves,
+    operations, requests, transfer, watches,
 };
 use crate::engine::{Engine, turn::Effects};
 
 impl Engine {
-    pub(crate) fn core_message(&mut self, from: CoreId, message: CoreMessage, fx: &mut Effects) {
-        if let Some(message) = self.core.accept(from, message) {
-            self.message(from, message, fx);
-        }
-    }
-
     pub(crate) fn run_local(&mut self, fx: &mut Effects) {
         for count in 0_u64.. {
             let Some(message) = self.core.next_local() else { return };
@@ -32,7 +29,7 @@ impl Engine {
         }
     }
 
-    fn message(&mut self, from: CoreId, message: Message, fx: &mut Effects) {
+    pub(super) fn message(&mut self, from: CoreId, message: Message, fx: &mut Effects) {
         match message {
             Message::Requests(message) => on_requests(self, from, message, fx),
             Message::Operations(message) => on_operations(self, message, fx),
@@ -74,9 +71,8 @@ impl Engine {
     /// Reports the cuts of this core's lanes for a checkpoint.
     fn collect_cuts(&mut self, from: CoreId, fx: &mut Effects) {
         let effective = self.effective_index();
-        if steps::collect_cuts(&mut self.core, &mut self.follower, effective, from, fx) {
-            self.growth.begin_checkpoint(&self.core);
-        }
+        steps::collect_cuts(&mut self.core, &self.follower, effective, from, fx);
+        self.growth.begin_checkpoint(&self.core);
     }
 }
 
@@ -138,8 +134,6 @@ fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut
     use reads::Message;
     let core = &mut engine.core;
     match message {
-        // The shards still hold revisions above W. Defer the read until they are removed (R7).
-        Message::Read(part) if core.is_leaving() => engine.follower.read_later(from, part),
         Message::Read(part) => engine.requests.receive_read(core, from, part, fx),
         Message::ReadReply { op, part, found } => {
             let result = engine.reads.receive(core, op, part, found, fx);
@@ -167,16 +161,6 @@ fn on_epoch(engine: &mut Engine, message: epoch::Message, fx: &mut Effects) {
         Message::Opened { lane, term, index } => {
             engine.coordinate(|it, _| it.epoch_start.opened(lane, term, index));
         }
-        Message::Serve { epochs } => engine.serve(&epochs, fx),
-        Message::Ended { epoch } => engine.epoch_ended(epoch, fx),
-        Message::Left { epoch } => {
-            engine.coordinate(|it, core| it.epoch_end.core_left(core, epoch, fx));
-        }
-        Message::DropAbove { at } => engine.drop_above(at, fx),
-        Message::Dropped { cuts } => {
-            engine.coordinate(|it, core| it.epoch_end.core_dropped(core, cuts, fx));
-        }
-        Message::Follow { at, cuts } => engine.follow(at, &cuts, fx),
         Message::Committed { lane, chunk } => engine.follower.receive(core, lane, chunk, fx),
         Message::Frontier { by, frontier } => {
             let epoch = frontier.epoch;

@@ -1,17 +1,14 @@
-//! The coordinator's side of starting and ending an epoch. The parent module lists the steps and
-//! defines P, W and barriers.
-
-use std::sync::Arc;
+//! The coordinator's side of starting an epoch. The parent module lists the steps and defines P, W
+//! and barriers.
 
 use cored_store::redo::Record;
 use cored_store::types::{LaneId, Revision};
 
-use crate::engine::core::{Core, EpochRole, TrackedRecord, WaitAction};
+use crate::engine::core::{Core, TrackedRecord, WaitAction};
 use crate::engine::members::add_directory_ids;
 use crate::engine::message::epoch::Message;
 use crate::engine::transfer::tie_breaker;
 use crate::engine::{peer_message::Frontier, turn::Effects};
-use crate::lane::Cut;
 use crate::order::{EpochRecord, Epochs};
 use crate::replay::Merge;
 
@@ -29,7 +26,6 @@ pub struct EpochStart {
     /// For each lane, the index of the term's first entry, once committed.
     opened: Vec<Option<u64>>,
     record: Option<EpochRecord>,
-    is_recorded: bool,
 }
 
 impl EpochStart {
@@ -53,13 +49,9 @@ impl EpochStart {
         }
         let term = group.term();
         if self.term != term {
-            let mut opened = vec![None; usize::from(core.lane_count)];
-            // The barrier may have been committed while another core was still leaving the last
-            // epoch.
-            let first = core.lanes[0].opened;
-            opened[0] = Some(first.index).filter(|_| first.term == term);
+            let opened = vec![None; usize::from(core.lane_count)];
             *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
-            core.lanes[0].election.won = term;
+            core.lanes[0].election.won = Some(term);
         }
         if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS && self.record.is_none() {
             // Another voter may have entries that this member cannot fetch, so let it try.
@@ -116,7 +108,6 @@ impl EpochStart {
     /// in lane 0.
     pub fn committed(&mut self, core: &mut Core, index: u64, fx: &mut Effects) {
         let Some(EpochRecord { resume_revision: at, barriers, .. }) = &self.record else { return };
-        self.is_recorded = true;
         core.waiting.push(*at, WaitAction::Proceed);
         let commits = std::iter::once(index).chain(barriers[1..].iter().map(|(index, _)| *index));
         let (epoch, at, commits) = (self.term, *at, commits.collect());
@@ -125,81 +116,15 @@ impl EpochStart {
         core.send_to_all(|| Message::Frontier { by: None, frontier: frontier.clone() }, fx);
     }
 
-    /// P, once the epoch record is committed. The member serves when everything up to P is applied.
-    fn awaits(&self) -> Option<Revision> {
-        self.record.as_ref().filter(|_| self.is_recorded).map(|record| record.resume_revision)
-    }
-
-    /// Starts the epoch if all cores have applied everything up to P.
-    pub fn release(
-        &mut self,
-        core: &mut Core,
-        epochs: &Epochs,
-        watermark: Revision,
-        fx: &mut Effects,
-    ) {
-        let Some(resume_revision) =
-            self.awaits().filter(|resume_revision| *resume_revision <= watermark)
-        else {
-            return;
-        };
-        if epochs.last().is_none_or(|last| last.epoch != self.term) {
-            // The epoch record was committed in this turn, and `merge` has not received it yet.
-            return;
+    /// Requests the leader's role, once the epoch record is committed and all cores have applied
+    /// everything up to P.
+    pub fn release(&self, core: &mut Core, epochs: &Epochs, watermark: Revision, fx: &mut Effects) {
+        let Some(record) = &self.record else { return };
+        // `epochs` has only committed records.
+        let is_committed = epochs.last().is_some_and(|last| last.epoch == record.epoch);
+        if is_committed && record.resume_revision <= watermark {
+            core.order.roles().request_lead(self.term);
+            core.check_role(fx);
         }
-        core.order.serve(self.term, resume_revision);
-        let epochs = Arc::new(epochs.clone());
-        core.send_to_all(|| Message::Serve { epochs: Arc::clone(&epochs) }, fx);
-        *self = EpochStart::default();
-    }
-
-    /// Abandons the starting epoch after a lane is lost, unless it is newer than `ended`.
-    pub fn give_up(&mut self, ended: u64) {
-        if self.term <= ended {
-            *self = EpochStart::default();
-        }
-    }
-}
-
-#[derive(Default)]
-pub struct EpochEnd {
-    /// Counts the cores that have left the epoch, and then those that have removed everything above
-    /// W.
-    cores: u16,
-    at: Revision,
-    cuts: Vec<Cut>,
-    /// The index in lane 0 up to which all control records had taken effect when the epoch ended.
-    pub effective: u64,
-}
-
-impl EpochEnd {
-    /// Counts a core that has left the epoch. Once all have, W is fixed and they remove everything
-    /// above it.
-    pub fn core_left(&mut self, core: &mut Core, epoch: u64, fx: &mut Effects) {
-        self.cores += 1;
-        if self.cores < core.core_count {
-            return;
-        }
-        assert_eq!(core.role(), EpochRole::Leaving(epoch), "this core has left as well");
-        let at = core.order.watermark();
-        self.cores = 0;
-        self.at = at;
-        self.cuts = vec![Cut::default(); usize::from(core.lane_count)];
-        core.order.follow_from(at);
-        core.send_to_all(|| Message::DropAbove { at }, fx);
-    }
-
-    /// Counts a core that has removed everything above W. Once all have, they start following.
-    pub fn core_dropped(&mut self, core: &mut Core, settled: Vec<(LaneId, Cut)>, fx: &mut Effects) {
-        for (lane, cut) in settled {
-            self.cuts[usize::from(lane.0)] = cut;
-        }
-        self.cores += 1;
-        if self.cores < core.core_count {
-            return;
-        }
-        let EpochEnd { at, cuts, .. } = std::mem::take(self);
-        let cuts: Arc<[Cut]> = cuts.into();
-        core.send_to_all(|| Message::Follow { at, cuts: Arc::clone(&cuts) }, fx);
     }
 }

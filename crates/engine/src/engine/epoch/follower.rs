@@ -8,9 +8,8 @@ use std::sync::Arc;
 use cored_store::redo::{Record, part_in};
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use crate::engine::core::{Core, EpochRole, LaneState};
+use crate::engine::core::{Core, LaneState};
 use crate::engine::message::epoch::Message;
-use crate::engine::message::reads::PartRead;
 use crate::engine::{peer_message::Frontier, turn::Effects};
 use crate::lane::{CommittedEntry, Contradiction, Cut};
 use crate::order::{Epochs, OutOfOrder};
@@ -41,12 +40,6 @@ pub struct Follower {
     proven_at: Option<Revision>,
     /// Control records that take effect when W reaches their stamps.
     controls: VecDeque<Record>,
-    /// Committed entries that arrived between epochs.
-    early: Vec<(LaneId, CommittedEntries)>,
-    /// Shard reads that arrived between epochs.
-    reads: Vec<(CoreId, PartRead)>,
-    /// Cores waiting for this core's cuts, which are unknown between epochs.
-    cut_requests: Vec<CoreId>,
     /// When this core last received or applied a part of a large revision.
     last_part_ms: u64,
 }
@@ -63,9 +56,6 @@ impl Follower {
             proven,
             proven_at: None,
             controls: VecDeque::new(),
-            early: Vec::new(),
-            reads: Vec::new(),
-            cut_requests: Vec::new(),
             last_part_ms: 0,
         }
     }
@@ -102,30 +92,18 @@ impl Follower {
         chunk: CommittedEntries,
         fx: &mut Effects,
     ) {
-        let is_after_gap = chunk.first().is_some_and(|it| it.index > self.merge.latest(lane) + 1);
-        match core.role() {
-            // These entries are stale: the sending core sent them before it started serving the
-            // last epoch, later than this core did. It resends all entries when it starts
-            // following.
-            EpochRole::Following if is_after_gap => {}
-            EpochRole::Following => {
-                if lane == LaneId(0) {
-                    let learned =
-                        epochs_in(&chunk).try_for_each(|epoch| self.merge.add_epoch(epoch));
-                    if let Err(OutOfOrder { epoch, last }) = learned {
-                        fx.contradiction = Some(Contradiction::Epoch { epoch, last });
-                    }
-                }
-                if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
-                    self.last_part_ms = core.now_ms();
-                }
-                self.merge.push(lane, chunk);
-                core.want_turn();
+        assert!(core.follows(), "only followers broadcast committed entries");
+        if lane == LaneId(0) {
+            let learned = epochs_in(&chunk).try_for_each(|epoch| self.merge.add_epoch(epoch));
+            if let Err(OutOfOrder { epoch, last }) = learned {
+                fx.contradiction = Some(Contradiction::Epoch { epoch, last });
             }
-            // This core already applied these entries before it started leading.
-            EpochRole::Leading(_) => {}
-            EpochRole::Leaving(_) => self.early.push((lane, chunk)),
         }
+        if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
+            self.last_part_ms = core.now_ms();
+        }
+        self.merge.push(lane, chunk);
+        core.want_turn();
     }
 
     /// Receives a frontier from the leader, or from this member if it is about to start an epoch.
@@ -277,20 +255,12 @@ impl Follower {
 
     /// Stops following because this member now leads. Everything up to `resume_revision` must be
     /// applied.
-    pub fn end(&mut self, core: &Core, resume_revision: Revision, epochs: Epochs) {
+    pub fn end(&mut self, core: &Core, resume_revision: Revision) {
         let cuts = vec![Cut::default(); usize::from(core.lane_count)];
         self.proven_at.get_or_insert(resume_revision);
         self.opens_at.get_or_insert(resume_revision);
         self.waits_since_ms = None;
-        self.merge = Merge::new(resume_revision, &cuts, epochs);
-    }
-
-    pub fn read_later(&mut self, from: CoreId, part: PartRead) {
-        self.reads.push((from, part));
-    }
-
-    pub fn defer_cuts(&mut self, from: CoreId) {
-        self.cut_requests.push(from);
+        self.merge = Merge::new(resume_revision, &cuts, self.epochs().clone());
     }
 
     /// Starts following, once all cores have left the last epoch and removed everything above W
@@ -299,7 +269,6 @@ impl Follower {
         let epochs = self.merge.epochs().clone();
         self.merge = Merge::new(at, cuts, epochs);
         self.upto = at;
-        core.follow();
         for place in 0..core.lanes.len() {
             let state = &core.lanes[place];
             let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
@@ -308,17 +277,10 @@ impl Follower {
             entries.retain(|entry| entry.index <= applied);
             send_chunk(core, lane, &Arc::new(entries), fx);
         }
-        for (lane, chunk) in std::mem::take(&mut self.early) {
-            self.receive(core, lane, chunk, fx);
-        }
-    }
-
-    pub fn take_waiting(&mut self) -> (Vec<(CoreId, PartRead)>, Vec<CoreId>) {
-        (std::mem::take(&mut self.reads), std::mem::take(&mut self.cut_requests))
     }
 }
 
-/// Broadcasts a lane's committed entries to all cores, if the member is following.
+/// Broadcasts a lane's committed entries to all cores of a follower.
 pub fn send_committed(
     core: &mut Core,
     lane_index: usize,
@@ -326,13 +288,9 @@ pub fn send_committed(
     fx: &mut Effects,
 ) {
     let (lane, term) = (core.lanes[lane_index].lane(), core.lanes[lane_index].group.term());
-    if core.follows() {
-        let chunk = Arc::new(entries);
-        send_chunk(core, lane, &chunk, fx);
-        report_opened(core, lane_index, term, &chunk, fx);
-    } else {
-        report_opened(core, lane_index, term, &entries, fx);
-    }
+    let chunk = Arc::new(entries);
+    send_chunk(core, lane, &chunk, fx);
+    report_opened(core, lane_index, term, &chunk, fx);
 }
 
 fn send_chunk(core: &mut Core, lane: LaneId, chunk: &CommittedEntries, fx: &mut Effects) {

@@ -2,7 +2,7 @@
 //!
 //! An epoch is the period in which one member leads all lanes. Its number is lane 0's term. W is
 //! the watermark, and P is the revision from which the epoch resumes: all revisions up to P are
-//! committed. A member's cores exchange these messages when an epoch starts and ends (R6, R7):
+//! committed. A member's cores exchange these messages before an epoch starts (R5, R6):
 //!
 //! ```text
 //! message    sender     when
@@ -10,17 +10,10 @@
 //! Opened     each core  a lane that it has taken in T has committed an entry of T, the barrier
 //!                       (when all lanes have, core 0 computes P and logs the epoch record)
 //! Frontier   core 0     the epoch record is committed: all cores apply everything up to P
-//! Serve      core 0     all cores have done so: the epoch starts
-//!
-//! Ended      any core   it has lost a lane
-//! Left       each core  it has failed its pending requests
-//! DropAbove  core 0     all cores have left the epoch, so W no longer moves
-//! Dropped    each core  it has removed everything above W
-//! Follow     core 0     all cores have done so: they start following at W
 //! ```
 //!
-//! W does not move between the last `Left` and the first entry that the member applies as a
-//! follower, so all cores remove the same revisions.
+//! Once all cores have done so, they become leaders together. When any of them loses a lane, they
+//! become followers together (R7). Both changes are in `dispatch::role_change`.
 //!
 //! ```text
 //! change     on core 0: drives these steps       replacement   campaigns early without a leader

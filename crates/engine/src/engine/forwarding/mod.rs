@@ -19,10 +19,11 @@ use std::collections::BTreeSet;
 use crate::engine::core::replies::{
     FollowerRequest, Intake, READ_INDEX, RequestStage, is_forwarded,
 };
-use crate::engine::core::{Core, EpochRole, WaitAction};
+use crate::engine::core::{Core, WaitAction};
 use crate::engine::message::forwarding::Message;
 use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
 use crate::engine::turn::Effects;
+use crate::order::Role;
 use crate::request::{Error, Reply, Request, RequestId, Responder, responder};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
@@ -398,9 +399,8 @@ impl Forwarding {
         }
         let accepts = match core.role() {
             _ if core.is_stopping() => false,
-            EpochRole::Leading(_) => core.replies.intake == Intake::Open,
-            EpochRole::Following => matches!(request, Request::HashKv { .. }),
-            EpochRole::Leaving(_) => false,
+            Role::Leading(_) => core.replies.intake == Intake::Open,
+            Role::Following => matches!(request, Request::HashKv { .. }),
         };
         self.numbers += 1;
         let accepted = match accepts {

@@ -29,10 +29,9 @@ pub struct Origin {
     pub id: RequestId,
 }
 
-/// A message between cores, tagged with the sender's epoch, or 0 if there was none.
+/// A message between cores. Opaque to the drive loop.
 #[derive(Debug)]
 pub struct CoreMessage {
-    pub(super) epoch: u64,
     pub(super) message: Message,
 }
 
@@ -88,9 +87,8 @@ from_protocols! {
 }
 
 impl Message {
-    /// Whether the message is valid only in the epoch in which it was sent. When an epoch ends,
-    /// each core fails its pending requests, and a reply that arrives later can no longer be
-    /// confirmed (R4).
+    /// Whether the message is discarded when the role changes (R7). Its request then fails or is
+    /// restarted.
     pub(super) fn is_epoch_scoped(&self) -> bool {
         match self {
             Message::Requests(_) | Message::Operations(_) | Message::Confirmation(_) => true,

@@ -151,7 +151,7 @@ fn a_stopping_core_ignores_backpressure() {
     assert!(waits.iter().any(|id| !node.replies.contains_key(id)));
     node.mesh[1].push_back((
         CoreId(0),
-        CoreMessage { epoch: 1, message: checkpoint::Message::Backpressure(Some(1)).into() },
+        CoreMessage { message: checkpoint::Message::Backpressure(Some(1)).into() },
     ));
     node.settle();
     for id in waits {

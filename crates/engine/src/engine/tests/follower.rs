@@ -6,9 +6,8 @@ use raft::eraftpb::{Entry, MessageType};
 
 use super::corruption::build_corrupt_checkpoint;
 use super::*;
-use crate::engine::message::{Message, Origin, checkpoint, epoch, requests, transfer};
+use crate::engine::message::{Message, Origin, checkpoint, transfer};
 use crate::lane::{Cut, ELECTION_TICKS, LogRecordKind, RaftMessage};
-use crate::order::{EpochRecord, Epochs};
 use crate::request::{MemberChange, MemberError};
 
 const LEADER: u64 = 2;
@@ -43,24 +42,17 @@ impl Node {
         self.settle();
     }
 
-    /// Makes both cores start serving an epoch that has already ended. Core 0 receives `Serve`
-    /// before `Ended`, and core 1 receives them in the opposite order.
+    /// Makes the member ready to lead `epoch`, but lose a lane before its cores have met.
     fn lead_too_late(&mut self, epoch: u64) {
-        let at = self.order.watermark();
-        let mut epochs = Epochs::default();
-        epochs
-            .push(EpochRecord { epoch, resume_revision: at, barriers: vec![(0, 0); 2] })
-            .expect("the first");
-        let epochs = Arc::new(epochs);
-        self.order.serve(epoch, at);
-        let from_first =
-            |message: epoch::Message| (CoreId(0), CoreMessage { epoch, message: message.into() });
-        let serve = || from_first(epoch::Message::Serve { epochs: Arc::clone(&epochs) });
-        let ended = || from_first(epoch::Message::Ended { epoch });
-        self.mesh[0].push_front(serve());
-        self.mesh[0].push_back(ended());
-        self.mesh[1].extend([ended(), serve()]);
+        self.order.roles().request_lead(epoch);
+        self.order.roles().request_follow(epoch);
         self.settle();
+    }
+
+    /// Makes the only core a leader, without an election.
+    fn pretend_to_lead(&mut self, epoch: u64) {
+        self.order.roles().request_lead(epoch);
+        self.engines[0].core.set_role(self.order.roles().requests());
     }
 
     /// Takes the only request that was sent to another member.
@@ -278,9 +270,9 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
     assert!(node.engines[0].stats().has_newer_formats);
 }
 
-/// Core 0 stalled just before telling core 1 to serve, and another member was elected meanwhile.
+/// Core 0 stalled just before it was ready to lead, and another member was elected meanwhile.
 #[test]
-fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
+fn a_member_that_is_ready_too_late_keeps_the_writes_of_the_next_leader() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
     let (mut data, revision) = (Vec::new(), Revision(2));
     let writes = vec![redo::Write { key: "x".into(), change: redo::Change::Delete }];
@@ -290,10 +282,6 @@ fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
     let append = RaftMessage { msg_type, from, to, term: 7, commit: 1, entries, ..<_>::default() };
     node.hear(LEADER, PeerMessage::Raft(LaneId(1), append));
     node.lead_too_late(6);
-    // Core 1 sent later entries before it started serving, and they only arrive now.
-    let chunk = vec![crate::lane::CommittedEntry { index: 3, term: 7, data: Bytes::new() }].into();
-    let message = epoch::Message::Committed { lane: LaneId(1), chunk }.into();
-    node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
     let (commits, replicated) = ([0, 1].into(), [0; 2].into());
     let frontier = Frontier { epoch: 7, at: revision, commits, replicated };
     node.hear(LEADER, PeerMessage::Frontier(frontier));
@@ -301,15 +289,13 @@ fn a_core_that_serves_too_late_keeps_the_writes_of_the_next_leader() {
 }
 
 #[test]
-fn a_read_interrupted_by_an_epoch_change_is_restarted() {
+fn a_read_completes_across_an_epoch_that_never_starts() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
     let (at, zeros) = (node.order.watermark(), Arc::<[u64]>::from([0; 2]));
     let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
     node.hear(LEADER, PeerMessage::Frontier(frontier));
     let read = pb::RangeRequest { serializable: true, ..everything() };
     let id = node.send(1, Request::Range(read));
-
-    // Core 0 has already started serving when the read arrives.
     node.lead_too_late(6);
     assert!(node.replies.remove(&id).is_some_and(|reply| reply.is_ok()));
 }
@@ -437,10 +423,11 @@ fn a_leader_changes_its_quorum_only_by_its_own_log() {
     let mut node = following(None);
     let members = three().members.into_iter().filter(|member| member.id != 3).collect();
     let newer = Arc::new(Configuration { version: 1, members, ..three() });
-    node.engines[0].core.lead(5);
+    node.pretend_to_lead(5);
     node.turn(0, vec![Input::Peer(3, PeerMessage::Members(Arc::clone(&newer)))]);
     node.settle();
-    node.engines[0].core.follow();
+    node.order.roles().request_follow(5);
+    node.engines[0].core.set_role(node.order.roles().requests());
     assert_eq!(node.engines[0].core.members.configuration.version, 0);
     node.hear(3, PeerMessage::Members(newer));
     assert_eq!(node.engines[0].core.members.configuration.version, 1, "it follows now");
@@ -454,22 +441,6 @@ fn a_mismatched_reply_leaves_the_outcome_unknown() {
     let reply = Ok(Reply { revision: node.order.watermark(), body: ReplyBody::Done });
     node.hear(LEADER, PeerMessage::Reply { requester, reply });
     assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Timeout));
-}
-
-#[test]
-fn a_reply_that_arrives_after_its_epoch_has_ended_is_dropped() {
-    let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
-    let (epoch, id) = (5, RequestId::of_member(7));
-    node.engines[1].core.lead(epoch);
-    node.engines[1].core.replies.confirming.add(id, &Request::ReadIndex);
-    let reply = Ok(Reply { revision: Revision::FIRST, body: ReplyBody::Done });
-    for message in
-        [epoch::Message::Ended { epoch }.into(), requests::Message::Reply { id, reply }.into()]
-    {
-        node.mesh[1].push_back((CoreId(0), CoreMessage { epoch, message }));
-    }
-    node.turn(1, Vec::new());
-    assert!(node.replies.is_empty(), "no quorum has confirmed that this member led");
 }
 
 #[test]
@@ -524,7 +495,7 @@ fn a_peer_digest_request_completes_or_times_out() {
 #[test]
 fn a_member_elected_just_before_shutdown_transfers_leadership() {
     let mut node = following(None);
-    node.engines[0].core.lead(5);
+    node.pretend_to_lead(5);
     node.turn(0, vec![Input::Stop]);
     let coordinator = node.engines[0].coordinator.as_ref().expect("on the core of lane 0");
     assert!(!coordinator.leading.transfer.is_idle());
@@ -567,7 +538,7 @@ fn a_learner_that_lags_in_another_lane_is_not_promoted() {
     let mut promote = |behind: &[u64]| {
         let members = behind.iter().copied().collect();
         let message = transfer::Message::Behind { core: CoreId(1), members }.into();
-        node.mesh[0].push_back((CoreId(1), CoreMessage { epoch: 0, message }));
+        node.mesh[0].push_back((CoreId(1), CoreMessage { message }));
         node.turn(0, Vec::new());
         rejection(&mut node, MemberChange::Promote(3)).1
     };

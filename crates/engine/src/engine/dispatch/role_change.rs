@@ -1,0 +1,195 @@
+//! Changes the role of all of a member's cores together (R7). W is the watermark.
+//!
+//! ```text
+//! request      a core has lost a lane, or core 0 is ready to lead. It wakes all cores
+//! last turn    each core sees the request, proposes nothing more, and fails its pending requests
+//! ─ barrier ─  no core is in a turn: W is fixed, and every message is in its receiver's queue
+//! leave_role   each core takes its messages, and removes what belongs to the old role
+//! ─ barrier ─  no message of the old role is left
+//! enter_role   each core takes the new role, and runs its next turn
+//! ```
+//!
+//! No message is sent between the barriers, so a message never needs to say which role it is of.
+
+use cored_store::types::{CoreId, Revision};
+
+use crate::engine::core::LaneState;
+use crate::engine::message::{CoreMessage, Message, control, epoch, reads, watches};
+use crate::engine::{Engine, turn::Effects};
+use crate::order::{Role, RoleRequests};
+
+/// What a core carries from [`Engine::leave_role`] to [`Engine::enter_role`].
+#[must_use]
+pub struct RoleChange {
+    requests: RoleRequests,
+    /// W between the barriers.
+    at: Revision,
+    /// The messages that outlive the old role.
+    kept: Vec<(CoreId, Message)>,
+}
+
+impl Engine {
+    /// Whether the last turn was this core's last in its role. The drive loop must then execute
+    /// that turn's effects, wait for all cores, and call [`Engine::leave_role`].
+    pub fn wants_role_change(&self) -> bool {
+        self.core.is_changing_role()
+    }
+
+    /// Requests a step-down if this core has lost a lane, notices the requests of other cores, and
+    /// publishes the current leader.
+    pub(crate) fn check_leadership(&mut self, fx: &mut Effects) {
+        let core = &mut self.core;
+        if let Some(term) = core.lanes.iter().find_map(LaneState::lost) {
+            core.order.end_epoch(term);
+            core.order.roles().request_follow(term);
+        }
+        core.check_role(fx);
+        if let Some(coordinator) = &mut self.coordinator {
+            // A stalled core can delay the step-down indefinitely.
+            let steps_down = core.is_leading() && core.is_changing_role();
+            core.order.leader().set(core.lanes[0].group.leader().filter(|_| !steps_down));
+            coordinator.leader_events.proceed(core, fx);
+        }
+    }
+
+    /// Ends the old role, while no core is in a turn. `messages` are all that other cores have sent
+    /// to this one. The drive loop must then wait for all cores again, without executing `fx`.
+    pub fn leave_role(
+        &mut self,
+        messages: Vec<(CoreId, CoreMessage)>,
+        fx: &mut Effects,
+    ) -> RoleChange {
+        let (requests, at) = (self.core.order.roles().requests(), self.core.order.watermark());
+        // A member that loses a lane before its epoch starts remains a follower.
+        let is_new = requests.role() != self.core.role();
+        assert!(is_new || self.core.follows(), "a leader's only next role is following");
+        if is_new {
+            self.requests.leave();
+            self.reads.leave();
+        }
+        let mut kept = Vec::new();
+        for (from, CoreMessage { message }) in messages {
+            if precedes_change(&message) {
+                self.message(from, message, fx);
+            } else if !(is_new && message.is_epoch_scoped()) {
+                kept.push((from, message));
+            }
+        }
+        if is_new {
+            self.core.discard_epoch_scoped(fx);
+        }
+        if self.core.is_leading() {
+            self.roll_back(at);
+        }
+        match requests.role() {
+            Role::Following => self.give_up_lanes(),
+            Role::Leading(epoch) if self.core.is_coordinator() => {
+                self.core.order.serve(epoch, self.resume_revision());
+            }
+            Role::Leading(_) => {}
+        }
+        RoleChange { requests, at, kept }
+    }
+
+    /// Starts the new role, once all cores have left the old one. The next turn must follow, and
+    /// its effects include `fx`.
+    pub fn enter_role(&mut self, change: RoleChange, now_ms: u64, fx: &mut Effects) {
+        self.core.advance(now_ms);
+        let was_leading = self.core.is_leading();
+        if change.requests.role() != Role::Following {
+            // These may include control records that this core received only at the barrier.
+            let resume_revision = self.resume_revision();
+            self.follower.apply_remaining(&mut self.core, resume_revision);
+            self.take_effect(fx);
+        }
+        self.core.set_role(change.requests);
+        if self.core.is_leading() {
+            self.lead(fx);
+        } else if was_leading {
+            self.follow(change.at, fx);
+        }
+        self.run_local(fx);
+        for (from, message) in change.kept {
+            self.message(from, message, fx);
+            self.run_local(fx);
+        }
+    }
+
+    /// P of the latest epoch whose record this core has received.
+    fn resume_revision(&self) -> Revision {
+        self.follower.epochs().last().expect("the starting epoch is recorded").resume_revision
+    }
+
+    /// Steps down in all of this core's lanes. None can be won again in the same term (R5).
+    fn give_up_lanes(&mut self) {
+        let core = &mut self.core;
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.epoch_start = Default::default();
+            if core.lanes[0].group.is_leader() {
+                core.set_step_down_reason("it has lost leadership of one of its logs");
+            }
+        }
+        core.lanes.iter_mut().for_each(LaneState::give_up);
+    }
+
+    /// Drops a leader's work in progress and everything above W (`at`). That was never
+    /// acknowledged, and may become void.
+    fn roll_back(&mut self, at: Revision) {
+        let effective = self.effective_index();
+        let core = &mut self.core;
+        core.waiting.leave();
+        core.control.drop_above(at);
+        self.watches.drop_above(at);
+        self.reads.drop_above(at);
+        self.transactions.leave();
+        self.log.leave();
+        self.backpressure.leave();
+        for state in &mut core.lanes {
+            state.shard.drop_above(at);
+            let covered = state.covered(at, effective);
+            core.order.roles().set_cut(state.lane(), state.group.cut_at(covered));
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.leave();
+            core.order.follow_from(at);
+        }
+    }
+
+    fn lead(&mut self, fx: &mut Effects) {
+        let resume_revision = self.resume_revision();
+        let core = &mut self.core;
+        for state in &mut core.lanes {
+            state.proposals.begin(self.follower.merge().passed(state.lane()).index);
+        }
+        self.follower.end(core, resume_revision);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.begin(core);
+        }
+        self.watches.open(core, &mut self.reads, fx);
+        for (id, request) in self.forwarding.take_over(core, fx) {
+            self.request(id, request, fx);
+        }
+    }
+
+    fn follow(&mut self, at: Revision, fx: &mut Effects) {
+        let cuts = self.core.order.roles().cuts();
+        self.follower.begin(&mut self.core, at, &cuts, fx);
+        self.start_waiting(fx);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.checkpoint.collect_cuts_again(&mut self.core, fx);
+        }
+    }
+}
+
+/// Whether a message carries state that the change acts on, and so must be processed before it:
+/// events that may be above W, entries and control records to apply, and elections to abandon.
+fn precedes_change(message: &Message) -> bool {
+    use epoch::Message::{Committed, Opened, Take};
+    matches!(
+        message,
+        Message::Watches(watches::Message::Events(_))
+            | Message::Reads(reads::Message::ReadReply { .. })
+            | Message::Control(control::Message::TakeEffect { .. })
+            | Message::Epoch(Committed { .. } | Take { .. } | Opened { .. })
+    )
+}

@@ -1,0 +1,92 @@
+//! A member's role, and the requests to change it (R7).
+//!
+//! Cores make requests during their turns. They read the outcome while all of them wait at the
+//! barrier, so they all read the same, and a request never has to be withdrawn or reset.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, PoisonError};
+
+use cored_store::types::LaneId;
+
+use crate::lane::Cut;
+
+/// What all cores of a member do with committed entries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// They apply them in order, as far as the leader allows (R8). The initial role.
+    Following,
+    /// They lead this epoch. Writes are applied when they are evaluated, so commits apply nothing.
+    Leading(u64),
+}
+
+/// The latest requests. Both terms only increase.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct RoleRequests {
+    /// The latest epoch that the member was ready to lead.
+    ready: u64,
+    /// The latest term in which it lost a lane.
+    lost: u64,
+}
+
+impl RoleRequests {
+    /// The resulting role. A lost lane overrides the request to lead in its term.
+    pub fn role(self) -> Role {
+        if self.ready > self.lost { Role::Leading(self.ready) } else { Role::Following }
+    }
+}
+
+/// What a member's cores share to change their role.
+#[derive(Debug)]
+pub struct RoleChanges {
+    ready: AtomicU64,
+    lost: AtomicU64,
+    /// For each lane, the last entry that is fully applied when a leader has stepped down.
+    cuts: Mutex<Vec<Cut>>,
+}
+
+impl RoleChanges {
+    pub fn new(lanes: u16) -> RoleChanges {
+        let cuts = Mutex::new(vec![Cut::default(); usize::from(lanes)]);
+        RoleChanges { ready: AtomicU64::new(0), lost: AtomicU64::new(0), cuts }
+    }
+
+    pub fn request_lead(&self, epoch: u64) {
+        self.ready.fetch_max(epoch, SeqCst);
+    }
+
+    /// Requests a step-down, because a lane that was won in `term` is lost.
+    pub fn request_follow(&self, term: u64) {
+        self.lost.fetch_max(term, SeqCst);
+    }
+
+    pub fn requests(&self) -> RoleRequests {
+        RoleRequests { ready: self.ready.load(SeqCst), lost: self.lost.load(SeqCst) }
+    }
+
+    pub fn set_cut(&self, lane: LaneId, cut: Cut) {
+        self.cuts.lock().unwrap_or_else(PoisonError::into_inner)[usize::from(lane.0)] = cut;
+    }
+
+    pub fn cuts(&self) -> Vec<Cut> {
+        self.cuts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_lane_overrides_the_request_to_lead_in_either_order() {
+        let roles = RoleChanges::new(1);
+        roles.request_lead(2);
+        assert_eq!(roles.requests().role(), Role::Leading(2));
+        roles.request_follow(2);
+        assert_eq!(roles.requests().role(), Role::Following);
+        roles.request_follow(3);
+        roles.request_lead(3);
+        assert_eq!(roles.requests().role(), Role::Following);
+        roles.request_lead(4);
+        assert_eq!(roles.requests().role(), Role::Leading(4));
+    }
+}
