@@ -571,7 +571,7 @@ impl Engine {
         let empty_bytes = coordinator.map_or(0, |_| EMPTY_BYTES);
         let mut stats = CoreStats {
             bytes: empty_bytes,
-            bytes_in_use: empty_bytes,
+            bytes_in_use: empty_bytes as i64,
             compacted: self.core.control.compacted,
             collected: self.garbage.collected,
             leases_expired: coordinator.map_or(0, |it| it.leases.ends.expired),

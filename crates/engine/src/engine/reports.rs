@@ -49,8 +49,7 @@ impl Reports {
         let parts = core.lanes.iter().map(|state| state.shard.store().bytes_in_use());
         // Every core tracks all leases, so only the coordinator counts them.
         let leases = if core.is_coordinator() { core.control.leases.len() } else { 0 };
-        let now = parts.sum::<usize>() + leases * LEASE_MEMORY_BYTES;
-        let now = i64::try_from(now).unwrap_or(i64::MAX);
+        let now = parts.sum::<i64>() + (leases * LEASE_MEMORY_BYTES) as i64;
         core.order.usage().changed(self.bytes_in_use, now);
         self.bytes_in_use = now;
     }

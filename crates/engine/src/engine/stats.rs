@@ -12,7 +12,7 @@ pub struct CoreStats {
     /// operators read the difference from `bytes_in_use` as what defragmentation would free.
     pub bytes: usize,
     /// `dbSizeInUse`: the part of `bytes` that is not garbage.
-    pub bytes_in_use: usize,
+    pub bytes_in_use: i64,
     /// Live keys.
     pub keys: usize,
     pub compacted: Revision,

@@ -47,16 +47,19 @@ impl Store {
             let raised = self.active.live_delta_at(range, at, steps_max)?;
             return Some(raised + self.live_in_lower_layers(range));
         }
-        match self.frozen() {
-            Some(frozen) if at >= self.base.at() => {
-                Some(frozen.live_delta_at(range, at, steps_max)? + self.base.live(range))
-            }
-            _ => self.base.live_at(range, at, steps_max),
+        if at < self.base.at() {
+            return self.base.live_at(range, at, steps_max);
         }
+        let parts = self.frozen_parts(range);
+        parts.iter().try_fold(self.base.live(range), |live, part| {
+            Some(live + part.layer.live_delta_at(&part.clip(range), at, steps_max / parts.len())?)
+        })
     }
 
     fn live_in_lower_layers(&self, range: &KeyRange) -> i64 {
-        self.frozen().map_or(0, |frozen| frozen.live_delta(range)) + self.base.live(range)
+        let parts = self.frozen_parts(range).iter();
+        let frozen: i64 = parts.map(|part| part.layer.live_delta(&part.clip(range))).sum();
+        frozen + self.base.live(range)
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::Store;
 use super::base::{Base, CorruptBlock};
+use super::frozen::FrozenView;
 use super::layer::Layer;
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -18,14 +19,9 @@ use crate::types::{KeyRange, LeaseId, Revision};
 #[derive(Debug)]
 pub struct ReplacedLayers {
     pub layer: Arc<Layer>,
+    /// The remaining references to frozen layers, including those of other stores.
+    pub referenced: Vec<Arc<Layer>>,
     pub base: Option<Arc<Base>>,
-}
-
-/// The frozen layer, while a checkpoint is built from it.
-pub(super) struct FrozenLayer {
-    pub(super) layer: Arc<Layer>,
-    /// Its versions are at or below this revision, those of the active layer above.
-    pub(super) at: Revision,
 }
 
 impl Store {
@@ -43,8 +39,8 @@ impl Store {
         while let Some(popped) = self.active.pop_above(at) {
             above.push(popped);
         }
-        let layer = Arc::new(std::mem::replace(&mut self.active, Layer::new()));
-        self.frozen = Some(FrozenLayer { layer, at });
+        let layer = std::mem::replace(&mut self.active, Layer::new());
+        self.frozen = Some(FrozenView::new(layer, at));
         for popped in above.into_iter().rev() {
             let position = popped.version.position();
             let found = self.active.locate(&popped.key);
@@ -52,6 +48,7 @@ impl Store {
         }
     }
 
+    /// The layer that this store froze, regardless of later range moves.
     pub fn frozen(&self) -> Option<&Arc<Layer>> {
         self.frozen.as_ref().map(|frozen| &frozen.layer)
     }
@@ -62,13 +59,14 @@ impl Store {
     /// # Panics
     /// If no layer was frozen at the checkpoint's revision.
     pub fn swap(&mut self, base: Arc<Base>) -> ReplacedLayers {
-        let FrozenLayer { layer, at } = self.frozen.take().expect("a layer was frozen");
+        let FrozenView { layer, at, parts, .. } = self.frozen.take().expect("a layer was frozen");
         assert_eq!(at, base.at(), "the checkpoint has the revision of the frozen layer");
         // Raise `highest` even if this store wrote nothing: it may later take ownership of keys
         // whose versions exist only in the checkpoint.
         self.highest = self.highest.max(at);
         let before = self.base.set(base, self.collected.upto());
-        ReplacedLayers { layer, base: before }
+        let referenced = parts.into_iter().map(|part| part.layer).collect();
+        ReplacedLayers { layer, referenced, base: before }
     }
 
     /// Sets the initial checkpoint. The store must be empty.

@@ -122,7 +122,8 @@ impl Store {
             walk.base = Some(history.pause());
         }
         if all {
-            self.history_in_memory(&KeyRange::all(), from, through, usize::MAX, &mut take);
+            // A frozen layer may hold many versions of other stores' keys, so bound those as well.
+            next = self.history_in_memory(&KeyRange::all(), from, through, versions_max, &mut take);
         }
         walk.from = next.unwrap_or((through.next(), 0));
     }

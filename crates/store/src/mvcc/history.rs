@@ -3,7 +3,9 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::sync::Arc;
 
+use super::frozen::FrozenView;
 use super::layer::Layer;
 use super::slots::{KeyEntry, SlotId};
 use super::version::VersionId;
@@ -66,9 +68,56 @@ impl Store {
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> Option<VersionId> {
-        let frozen = self.frozen().filter(|_| from.0 <= self.floor());
-        let mut layers = frozen.map(|layer| &**layer).into_iter().chain([&self.active]);
-        layers.find_map(|layer| layer.history(range, from, through, skipped_max, each))
+        let frozen = self.frozen.as_ref().filter(|frozen| from.0 <= frozen.at);
+        let next = frozen.and_then(|it| it.history(range, from, through, skipped_max, each));
+        next.or_else(|| self.active.history(range, from, through, skipped_max, each))
+    }
+}
+
+impl FrozenView {
+    /// Like [`Store::history_some`], for the frozen versions only. If `range` spans several parts,
+    /// merges the revision indexes of their layers.
+    fn history(
+        &self,
+        range: &KeyRange,
+        from: VersionId,
+        through: Revision,
+        skipped_max: usize,
+        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+    ) -> Option<VersionId> {
+        let parts = self.overlapping(range);
+        if let [part] = parts {
+            return part.layer.history(&part.clip(range), from, through, skipped_max, each);
+        }
+        let mut layers: Vec<&Arc<Layer>> = Vec::new();
+        for part in parts {
+            if !layers.iter().any(|layer| Arc::ptr_eq(layer, &part.layer)) {
+                layers.push(&part.layer);
+            }
+        }
+        let mut indexes: Vec<_> = layers.iter().map(|layer| layer.revisions.from(from)).collect();
+        let mut head = |at: usize| indexes[at].next().map(|(id, slot)| Reverse((id, slot, at)));
+        let mut next: BinaryHeap<_> = (0..layers.len()).filter_map(&mut head).collect();
+        let mut skipped = 0;
+        while let Some(Reverse((id, slot, at))) = next.pop()
+            && id.0 <= through
+        {
+            if skipped == skipped_max {
+                return Some(id);
+            }
+            next.extend(head(at));
+            let entry = layers[at].slots.get(slot);
+            let is_read = self.layer_of(entry.key()).is_some_and(|it| Arc::ptr_eq(it, layers[at]));
+            if !is_read || !range.contains(entry.key()) {
+                skipped += 1;
+                continue;
+            }
+            let version = entry.version_at(id).expect("the revision index is exact");
+            if !each(version.view(entry.key())) {
+                return Some(id);
+            }
+        }
+        None
     }
 }
 

@@ -1,12 +1,14 @@
 //! Moves keys and their in-memory history between shards in bounded chunks, for a range move (R10).
-//! The caller ensures that no request reads the keys while they move.
+//! The caller ensures that no request reads the keys while they move. It also ensures that from the
+//! first chunk to the last, both stores stay frozen at the same revision, or both stay unfrozen.
 
 use std::fmt;
 
 use super::Store;
+use super::frozen::FrozenPart;
 use super::layer::LowerVersion;
 use super::slots::KeyEntry;
-use crate::types::KeyRange;
+use crate::types::{KeyRange, Revision};
 
 /// Keys in transit between two stores.
 ///
@@ -14,6 +16,9 @@ use crate::types::KeyRange;
 /// imported in export order.
 pub struct KeyChunk {
     parts: Vec<ChunkPart>,
+    /// The range's frozen versions, by reference. Only the first chunk has any.
+    frozen: Vec<FrozenPart>,
+    frozen_at: Option<Revision>,
     bytes: usize,
 }
 
@@ -34,7 +39,7 @@ impl fmt::Debug for KeyChunk {
 
 impl KeyChunk {
     pub fn is_empty(&self) -> bool {
-        self.parts.is_empty()
+        self.parts.is_empty() && self.frozen.is_empty()
     }
 
     pub fn bytes(&self) -> usize {
@@ -50,8 +55,12 @@ const _: () = {
 impl Store {
     /// Removes the first keys in `range` with their versions, exceeding `max_bytes` by at most one
     /// version. Call it until the range has no [first key](Store::first_key). O(log n) per version.
+    ///
+    /// Frozen versions are not copied and do not count towards `max_bytes`.
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> KeyChunk {
-        let mut chunk = KeyChunk { parts: Vec::new(), bytes: 0 };
+        let frozen = self.frozen.as_mut().map_or(Vec::new(), |frozen| frozen.cut(range));
+        let frozen_at = self.frozen.as_ref().map(|frozen| frozen.at);
+        let mut chunk = KeyChunk { parts: Vec::new(), frozen, frozen_at, bytes: 0 };
         while chunk.bytes <= max_bytes
             && let Some(slot) = self.active.first_slot(range)
         {
@@ -73,7 +82,19 @@ impl Store {
 
     /// Adds the keys that another store exported. Garbage below this store's collection bound is
     /// dropped immediately.
+    ///
+    /// # Panics
+    /// If the two stores are not frozen alike, or if both have frozen keys in the range.
     pub fn import(&mut self, chunk: KeyChunk) {
+        let frozen_at = self.frozen.as_ref().map(|frozen| frozen.at);
+        assert_eq!(frozen_at, chunk.frozen_at, "both stores must be frozen at the same revision");
+        if let Some(frozen) = &mut self.frozen {
+            for part in chunk.frozen {
+                let (latest, _) = part.layer.revisions.last().expect("a part has a version");
+                self.highest = self.highest.max(latest.0);
+                frozen.splice(part);
+            }
+        }
         for ChunkPart { mut entry, lower } in chunk.parts {
             let mut slot = self.active.locate(entry.key());
             while let Some(version) = entry.versions.pop_oldest() {

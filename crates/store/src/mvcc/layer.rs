@@ -351,14 +351,19 @@ impl Layer {
     /// The cursor form of [`Layer::visit`].
     pub(super) fn cursor<'a>(
         &'a self,
-        range: &'a KeyRange,
+        start: &[u8],
+        end: Option<&'a [u8]>,
         relevant_only: bool,
     ) -> LayerCursor<'a> {
         // The index does not support inverted ranges, so use the empty key as the end: nothing
         // sorts below it.
-        let end = if range.is_empty() { Some(&[][..]) } else { range.end.as_deref() };
+        let end = end.map(|end| if end <= start { &[] } else { end });
         let visit = Visit { slots: &self.slots, end, relevant_only };
-        LayerCursor { slots: &self.slots, places: self.index.cursor(&range.start, visit) }
+        LayerCursor { slots: &self.slots, places: self.index.cursor(start, visit) }
+    }
+
+    pub(super) fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
+        self.first_slot(range).map(|slot| self.slots.key(slot))
     }
 
     pub(super) fn first_slot(&self, range: &KeyRange) -> Option<SlotId> {

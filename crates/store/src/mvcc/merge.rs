@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use super::frozen::FrozenCursor;
 use super::layer::LayerCursor;
 use super::owned_base::OwnedKeys;
 use super::slots::KeyEntry;
@@ -11,7 +12,7 @@ use crate::types::{KeyRange, Revision};
 /// Yields each key in a range once, in order, across all layers.
 pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
-    frozen: Option<LayerCursor<'a>>,
+    frozen: FrozenCursor<'a>,
     base: OwnedKeys<'a>,
 }
 
@@ -24,8 +25,8 @@ impl<'a> LayerMerge<'a> {
         relevant_only: bool,
     ) -> LayerMerge<'a> {
         LayerMerge {
-            active: store.active.cursor(range, relevant_only),
-            frozen: store.frozen().map(|layer| layer.cursor(range, relevant_only)),
+            active: store.active.cursor(&range.start, range.end.as_deref(), relevant_only),
+            frozen: FrozenCursor::new(store.frozen_parts(range), range, relevant_only),
             base: store.base.keys(range),
         }
     }
@@ -33,7 +34,7 @@ impl<'a> LayerMerge<'a> {
     /// Peeks at the next key, live or not.
     pub(super) fn next_key(&mut self) -> Option<&'a [u8]> {
         let active = self.active.peek().map(KeyEntry::key);
-        let frozen = self.frozen.as_ref().and_then(LayerCursor::peek).map(KeyEntry::key);
+        let frozen = self.frozen.peek().map(KeyEntry::key);
         let base = self.base.peek().map(|key| key.key());
         [active, frozen, base].into_iter().flatten().min()
     }
@@ -42,7 +43,7 @@ impl<'a> LayerMerge<'a> {
     /// key is not live there, and `None` at the end.
     pub(super) fn next(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
         let active = self.active.peek();
-        let frozen = self.frozen.as_ref().and_then(LayerCursor::peek);
+        let frozen = self.frozen.peek();
         let (first, active, frozen) = match (active, frozen) {
             (None, None) => return self.next_of_base(at),
             (Some(active), None) => (active, Some(active), None),
@@ -55,10 +56,8 @@ impl<'a> LayerMerge<'a> {
         };
         // The lowest in-memory layer that has the key records whether it is live in the base. If it
         // is, the base cursor can usually compare without reading a key.
-        let is_ahead = match &self.frozen {
-            Some(cursor) if frozen.is_some() => cursor.is_below(),
-            _ => self.active.is_below(),
-        };
+        let is_ahead =
+            if frozen.is_some() { self.frozen.is_below() } else { self.active.is_below() };
         let order = self.base.compare(first.key(), is_ahead);
         if order == Some(Ordering::Less) {
             return self.next_of_base(at);
@@ -66,8 +65,8 @@ impl<'a> LayerMerge<'a> {
         if active.is_some() {
             self.active.advance();
         }
-        if let Some(cursor) = self.frozen.as_mut().filter(|_| frozen.is_some()) {
-            cursor.advance();
+        if frozen.is_some() {
+            self.frozen.advance();
         }
         let in_base = order == Some(Ordering::Equal);
         let mut entries = [active, frozen].into_iter().flatten();

@@ -12,7 +12,8 @@
 //! B is the revision of the latest checkpoint. The frozen layer exists only while a new checkpoint
 //! at R is being built from it. A read at a revision uses the topmost layer that has a version of
 //! the key at or below that revision. All of a member's stores share one base, and each reads only
-//! the keys it owns.
+//! the keys it owns. After a range move, the new owner reads the range's frozen versions in the old
+//! owner's frozen layer.
 //!
 //! A version's *position* is its revision and its index within that revision. A deletion adds a
 //! *tombstone* version, and a key is *live* if its visible version is not a tombstone. *Garbage* is
@@ -26,6 +27,7 @@ mod compact;
 mod count;
 mod encode;
 mod freeze;
+mod frozen;
 mod hash;
 mod hidden_bytes;
 mod history;
@@ -55,12 +57,12 @@ use std::fmt;
 use crate::redo::ChangeRef;
 use crate::types::{KeyRange, LeaseId, Revision};
 use compact::GcProgress;
-use freeze::FrozenLayer;
+use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
 use layer::LowerVersion;
 use merge::LayerMerge;
 use owned_base::OwnedBase;
-use slots::SlotId;
+use slots::{KeyEntry, SlotId};
 use version::Version;
 
 /// Memory overhead per version, excluding key and value. Measured with 16-byte keys: from 77 bytes
@@ -73,7 +75,7 @@ pub const VERSION_BYTES: usize = 110;
 /// revision. Returned values borrow from the store.
 pub struct Store {
     active: Layer,
-    frozen: Option<FrozenLayer>,
+    frozen: Option<FrozenView>,
     base: OwnedBase,
     highest: Revision,
     compacted: Revision,
@@ -206,8 +208,8 @@ impl Store {
         if position.0 <= self.base.at() {
             return self.base.version_at(key, position);
         }
-        let layer = if position.0 > self.floor() { &self.active } else { &**self.frozen()? };
-        let entry = layer.entry(key)?;
+        let is_active = position.0 > self.floor();
+        let entry = if is_active { self.active.entry(key) } else { self.frozen_entry(key) }?;
         entry.version_at(position).map(|version| version.view(entry.key()))
     }
 
@@ -296,6 +298,8 @@ impl Store {
     }
 
     /// The number of versions in memory, including tombstones and garbage.
+    ///
+    /// Here and in all sizes, a frozen layer counts for the store that froze it.
     pub fn versions(&self) -> usize {
         self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
     }
@@ -329,17 +333,23 @@ impl Store {
     ///
     /// Exact for versions in memory. Garbage in the base is estimated from averages until the next
     /// checkpoint removes it.
-    pub fn bytes_in_use(&self) -> usize {
+    ///
+    /// After frozen versions have moved, one store may subtract garbage that another store counts.
+    /// Until the swap, the result can then be negative, and only the member's sum is meaningful.
+    pub fn bytes_in_use(&self) -> i64 {
         let layers = self.frozen().map(|layer| &**layer).into_iter().chain([&self.active]);
         let (used, hidden) = layers.fold((self.base.bytes_in_use(), 0), |(used, hidden), l| {
             (used + l.logical_bytes(), hidden + l.hidden_garbage_bytes())
         });
-        used.saturating_sub(hidden)
+        let bytes = used as i64 - hidden as i64;
+        if self.frozen.as_ref().is_some_and(|it| it.is_shared) { bytes } else { bytes.max(0) }
     }
 
-    /// The active layer's first key in `range`. A range move exports keys until this is `None`.
+    /// The first in-memory key in `range`. A range move exports keys until this is `None`.
     pub fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
-        self.active.first_slot(range).map(|slot| self.active.slots.key(slot))
+        let mut parts = self.frozen_parts(range).iter();
+        let frozen = parts.find_map(|part| part.layer.first_key(&part.clip(range)));
+        frozen.into_iter().chain(self.active.first_key(range)).min()
     }
 
     fn push(
@@ -367,6 +377,16 @@ impl Store {
         self.frozen.as_ref().map_or(self.base.at(), |frozen| frozen.at)
     }
 
+    #[inline]
+    fn frozen_entry(&self, key: &[u8]) -> Option<&KeyEntry> {
+        self.frozen.as_ref()?.layer_of(key)?.entry(key)
+    }
+
+    /// The frozen parts that overlap `range`, in key order.
+    fn frozen_parts(&self, range: &KeyRange) -> &[FrozenPart] {
+        self.frozen.as_ref().map_or(&[], |frozen| frozen.overlapping(range))
+    }
+
     /// The latest version of `key` below the active layer; it may be a tombstone.
     fn lower_version(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         if self.is_single() { None } else { self.lower_version_at(key, Revision::MAX) }
@@ -374,8 +394,7 @@ impl Store {
 
     /// The latest version of `key` at or before `at` below the active layer; it may be a tombstone.
     fn lower_version_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
-        if let Some(frozen) = self.frozen()
-            && let Some(entry) = frozen.entry(key)
+        if let Some(entry) = self.frozen_entry(key)
             && let Some(version) = entry.versions.at(at)
         {
             return Some(version.view(entry.key()));
@@ -395,7 +414,7 @@ impl Store {
     /// The size of the version of `key` below the active layer, for a key known to be live there.
     /// Uses the base's average size instead of reading the base.
     fn estimate_lower_version(&self, key: &[u8]) -> LowerVersion {
-        match self.frozen().and_then(|frozen| frozen.entry(key)) {
+        match self.frozen_entry(key) {
             Some(entry) => LowerVersion::of(entry.live()),
             None => self.base.average(),
         }

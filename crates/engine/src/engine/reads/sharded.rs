@@ -262,7 +262,7 @@ impl ShardedReads {
         self.statuses.remove(&op);
         let status = StatusReply {
             db_bytes: stats.bytes as i64,
-            db_in_use_bytes: stats.bytes_in_use as i64,
+            db_in_use_bytes: stats.bytes_in_use.max(0),
             raft_term: core.term(),
             raft_index: stats.raft_index,
             raft_applied_index: stats.raft_applied,

@@ -156,8 +156,8 @@ fn an_alarm_reply_does_not_overtake_an_earlier_change() {
 fn quota_usage_is_published_after_every_turn() {
     let mut node = two();
     let in_use = |node: &Node| {
-        let sizes: usize = node.engines.iter().map(|engine| engine.stats().bytes_in_use).sum();
-        assert_eq!(node.order.usage().bytes_in_use() + 4096, sizes as i64, "with the empty store");
+        let sizes: i64 = node.engines.iter().map(|engine| engine.stats().bytes_in_use).sum();
+        assert_eq!(node.order.usage().bytes_in_use() + 4096, sizes, "with the empty store");
         sizes
     };
     let empty = in_use(&node);

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::super::Store;
 use super::super::base::{Base, MappedBlocks};
+use super::super::{HashWalk, Store};
 use super::Images;
 use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
 use crate::redo::Change;
@@ -186,6 +186,73 @@ fn swap_returns_the_replaced_layers() {
     assert_eq!(before.strong_count(), 1, "the caller holds the last reference");
     drop(replaced);
     assert_eq!(before.strong_count(), 0);
+}
+
+/// Moves `keys` in one chunk.
+fn hand_over(from: &mut Store, to: &mut Store, keys: &KeyRange) {
+    to.import(from.export(keys, usize::MAX));
+    assert_eq!(from.first_key(keys), None);
+}
+
+fn empty_frozen_at(at: i64) -> Store {
+    let mut store = Store::new();
+    store.freeze(Revision(at));
+    store
+}
+
+#[test]
+fn frozen_versions_move_by_reference() {
+    let (mut from, mut to, all) = (frozen_at_5(), empty_frozen_at(5), KeyRange::all());
+    hand_over(&mut from, &mut to, &range("b", "c"));
+    assert_eq!(history(&from, &all, 1, 9), "a=1 2/2/1, c=1 4/4/1, -c 5, a=2 2/6/2, a=3 2/7/3");
+    assert_eq!(history(&to, &all, 1, 9), "b=1 3/3/1, -b 8");
+    assert_eq!((from.versions(), to.versions()), (6, 1), "only the tombstone has moved");
+    hand_over(&mut to, &mut from, &range("b", "c"));
+    assert_eq!(from.frozen_parts(&all).len(), 1, "reads take the fast path again");
+}
+
+#[test]
+fn swap_returns_the_layers_of_other_stores() {
+    let (mut from, mut to) = (frozen_at_5(), empty_frozen_at(5));
+    hand_over(&mut from, &mut to, &range("b", "c"));
+    let layer = Arc::downgrade(from.frozen().expect("frozen"));
+    let base = Images::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
+    drop(from.swap(Arc::clone(&base)));
+    let replaced = to.swap(base);
+    assert_eq!(layer.strong_count(), 1, "the caller holds the last reference");
+    drop(replaced);
+    assert_eq!(layer.strong_count(), 0);
+}
+
+#[test]
+fn garbage_in_the_frozen_layer_of_another_store_does_not_count_as_in_use() {
+    let (mut from, mut to) = (Store::new(), empty_frozen_at(2));
+    from.put((Revision(2), 0), b"a", &[0; 999], NONE);
+    from.freeze(Revision(2));
+    hand_over(&mut from, &mut to, &KeyRange::all());
+    assert_eq!(from.bytes_in_use() + to.bytes_in_use(), 1_000);
+    delete(&mut to, 3, "a");
+    collect_all(&mut to, 3);
+    assert_eq!(from.bytes_in_use() + to.bytes_in_use(), 1, "the tombstone");
+}
+
+#[test]
+fn a_hash_step_skips_a_bounded_number_of_moved_versions() {
+    let (mut from, mut to) = (Store::new(), empty_frozen_at(100));
+    for at in 2..=100 {
+        put(&mut from, at, if at < 99 { "b" } else { ["c", "a"][at as usize % 2] }, "1");
+    }
+    from.freeze(Revision(100));
+    hand_over(&mut from, &mut to, &range("b", "c"));
+    let mut walk = HashWalk::new(Revision(100), Revision(100), Revision::ZERO);
+    from.hash_records(&mut walk, 10, &mut |id, _| panic!("{id:?} has moved"));
+    assert_eq!(walk.next(), (Revision(12), 0));
+}
+
+#[test]
+#[should_panic(expected = "must be frozen at the same revision")]
+fn a_move_from_a_frozen_to_an_unfrozen_store_panics() {
+    hand_over(&mut frozen_at_5(), &mut Store::new(), &range("b", "c"));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Randomized test of the store against a model: a map from each key to all its versions.
 
+mod moves;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -98,6 +100,20 @@ struct World {
 }
 
 impl World {
+    fn new(seed: u64, keys: usize, value_max: usize) -> World {
+        World {
+            random: Random::new(seed),
+            store: Store::new(),
+            model: Model::default(),
+            revision: Revision::FIRST,
+            keys,
+            value_max,
+            floor: Revision::ZERO,
+            checkpoints: 0,
+            images: Images::of(BlockSizes { block: 2 << 10, part: 1 << 10 }),
+        }
+    }
+
     fn key(&mut self) -> Vec<u8> {
         let n = self.random.index(self.keys);
         match n % 4 {
@@ -124,12 +140,13 @@ impl World {
         Revision(self.revision.0 - self.random.index(back + 1) as i64)
     }
 
-    fn write(&mut self) {
+    /// Writes a revision. Skips the keys that are not in `owned`.
+    fn write(&mut self, owned: &[KeyRange]) {
         let revision = self.revision.next();
         let mut done: Vec<Vec<u8>> = Vec::new();
         for sub in 0..1 + self.random.index(3) {
             let (key, at) = (self.key(), (revision, sub as u32));
-            if done.contains(&key) {
+            if done.contains(&key) || !owned.iter().any(|range| range.contains(&key)) {
                 continue;
             }
             let before = self.model.at(&key, revision).cloned();
@@ -182,13 +199,17 @@ impl World {
             assert_eq!(self.store.versions() - frozen, kept.len(), "all garbage is gone");
             if self.floor == Revision::ZERO {
                 let bytes: usize = kept.iter().map(|row| row.key.len() + row.value.len()).sum();
-                assert_eq!(self.store.bytes_in_use(), bytes);
+                assert_eq!(self.store.bytes_in_use(), bytes as i64);
             }
         }
     }
 
     fn drop_above(&mut self) {
         let through = self.readable().max(self.floor);
+        self.drop_above_revision(through);
+    }
+
+    fn drop_above_revision(&mut self, through: Revision) {
         self.store.drop_above(through);
         for rows in self.model.keys.values_mut() {
             rows.retain(|row| row.at.0 <= through);
@@ -234,13 +255,13 @@ impl World {
 
     /// Moves keys to another store and back, in randomly sized chunks.
     fn move_range_and_back(&mut self) {
-        if self.store.frozen().is_some() {
-            return;
-        }
         let (range, at) = (self.range(), self.readable());
         let mut other = Store::new();
         if let Some(base) = self.store.base() {
             other.set_base(base.clone());
+        }
+        if self.store.frozen().is_some() {
+            other.freeze(self.floor);
         }
         other.compact(Revision(self.random.index(self.model.compacted.0 as usize + 1) as i64));
         other.own(vec![range.clone()]);
@@ -316,6 +337,17 @@ impl World {
             self.model.history(&range, from, through),
             "{range:?} {from:?} {through:?}"
         );
+        let (mut next, mut resumed) = (Some((from, 0)), Vec::new());
+        while let Some(from) = next {
+            let (skipped_max, mut left) = (1 + self.random.index(9), 2 + self.random.index(30));
+            next = self.store.history_some(&range, from, through, skipped_max, &mut |v| {
+                left -= 1;
+                resumed.extend((left > 0).then(|| row(v)));
+                left > 0
+            });
+            assert!(next.is_none_or(|next| next > from), "a step must make progress");
+        }
+        assert_eq!(resumed, rows, "{range:?} {from:?} {through:?}");
         for event in rows {
             let version = self.store.version_at(&event.key, event.at).map(row);
             assert_eq!(version.as_ref(), Some(&event));
@@ -358,17 +390,7 @@ fn complement(range: &KeyRange) -> Vec<KeyRange> {
 
 /// `checkpoint` is the chance, per thousand, that a step also advances a checkpoint or restarts.
 fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize) -> usize {
-    let mut world = World {
-        random: Random::new(seed),
-        store: Store::new(),
-        model: Model::default(),
-        revision: Revision::FIRST,
-        keys,
-        value_max,
-        floor: Revision::ZERO,
-        checkpoints: 0,
-        images: Images::of(BlockSizes { block: 2 << 10, part: 1 << 10 }),
-    };
+    let mut world = World::new(seed, keys, value_max);
     let check_every = 1 + keys / 40;
     for step in 0..steps {
         if world.random.index(1_000) < checkpoint {
@@ -382,7 +404,7 @@ fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize
             6..150 => world.collect(),
             150..154 => world.drop_above(),
             154..156 => world.move_range_and_back(),
-            _ => world.write(),
+            _ => world.write(&[KeyRange::all()]),
         }
         if step % check_every == 0 {
             world.check();

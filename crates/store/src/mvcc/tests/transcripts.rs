@@ -332,7 +332,7 @@ fn a_single_version_key_has_little_overhead() {
     }
     let per_key = store.bytes() / 100_000;
     assert!(per_key < 365, "{per_key} bytes for an 8-byte key and a 256-byte value");
-    assert!(store.bytes_in_use() <= store.bytes());
+    assert!(store.bytes_in_use() <= store.bytes() as i64);
 }
 
 #[test]
