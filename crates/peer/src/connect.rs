@@ -24,7 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial backoff between connection attempts, doubled after each failure. The first attempt after
 /// a disconnect is immediate: "connection refused" then reveals that the peer's process has exited.
 const WAIT_MIN: Duration = Duration::from_millis(50);
-const WAIT_MAX: Duration = Duration::from_secs(1);
+/// Well below the election timeout, so that a leader keeps a quorum that needs a returning member.
+const WAIT_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -136,7 +137,7 @@ impl Connector {
             };
             match noticed {
                 Ok(ConnectorEvent::Ended(core)) => missing.extend([core]),
-                // The peer has just started, so skip the backoff of up to a second.
+                // The peer has just started, so skip the backoff.
                 Ok(ConnectorEvent::Reachable) if !missing.is_empty() => next = Instant::now(),
                 Ok(ConnectorEvent::Reachable) => continue,
                 Err(RecvTimeoutError::Timeout) => {}

@@ -8,6 +8,7 @@
 //! missing in the other lanes ([`Group::append_missing`]) and campaigns there in the same term
 //! ([`Group::campaign_in`]).
 
+mod election;
 mod log;
 mod retention;
 mod text;
@@ -23,6 +24,7 @@ use raft::eraftpb::{
 };
 use raft::{CAMPAIGN_TRANSFER, Config, INVALID_ID, RawNode, StateRole};
 
+use election::Election;
 pub use raft::eraftpb::Message as RaftMessage;
 use validate::Validation;
 
@@ -34,7 +36,7 @@ pub use retention::SegmentRetention;
 pub use text::describe;
 pub use validate::Contradiction;
 
-/// Minimum number of ticks without a leader before a voter campaigns.
+/// The election timeout: for this many ticks after a heartbeat, a voter supports no other member.
 pub const ELECTION_TICKS: usize = 10;
 
 /// Limit on the committed entries in one `Ready`, to keep turns short after a restart.
@@ -112,7 +114,7 @@ pub struct Group {
     has_stored: bool,
     /// The latest commit index written to the log.
     logged_commit: u64,
-    campaigns_late: bool,
+    election: Election,
 }
 
 impl Group {
@@ -128,7 +130,6 @@ impl Group {
         let config = Config {
             id,
             election_tick: ELECTION_TICKS,
-            max_election_tick: 3 * ELECTION_TICKS,
             heartbeat_tick: 1,
             check_quorum: true,
             pre_vote: true,
@@ -149,50 +150,12 @@ impl Group {
         let quiet = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, storage, &quiet)
             .expect("the configuration is valid and the log has been checked");
-        Group { lane, node, sequence, has_stored: false, logged_commit, campaigns_late: false }
+        let election = Election::default();
+        Group { lane, node, sequence, has_stored: false, logged_commit, election }
     }
 
     pub fn lane(&self) -> LaneId {
         self.lane
-    }
-
-    /// Advances the election timer, or the leader's heartbeat timer, by one tick.
-    pub fn tick(&mut self) {
-        // raft-rs panics if the only voter wins before all its entries are durable.
-        if self.is_leader() || self.is_durable() {
-            // Derive the election timeout from term and member ID, so that members campaign at
-            // different times. raft-rs's own randomness would make simulation runs irreproducible.
-            let raft = &mut self.node.raft;
-            let mixed = (raft.term ^ raft.id.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let later = (mixed >> 32) as usize % ELECTION_TICKS
-                + if self.campaigns_late { ELECTION_TICKS } else { 0 };
-            raft.set_randomized_election_timeout(ELECTION_TICKS + later);
-            self.node.tick();
-        }
-    }
-
-    /// If `late`, lengthens the election timeout so that all other voters campaign first. Used when
-    /// this member should not become leader.
-    pub fn set_campaigns_late(&mut self, late: bool) {
-        self.campaigns_late = late;
-    }
-
-    pub fn campaigns_late(&self) -> bool {
-        self.campaigns_late
-    }
-
-    /// Whether another election timeout has just elapsed without hearing from a leader.
-    pub fn misses_leader(&self) -> bool {
-        let elapsed = self.node.raft.election_elapsed;
-        elapsed > 0 && elapsed.is_multiple_of(ELECTION_TICKS)
-    }
-
-    /// Starts an ordinary election now, beginning with a pre-vote.
-    pub fn campaign(&mut self) {
-        if self.is_durable() {
-            // This fails only if the member is not a voter.
-            let _ = self.node.campaign();
-        }
     }
 
     /// Whether this member is campaigning and has won the pre-vote.
@@ -206,6 +169,13 @@ impl Group {
         message.msg_type == MessageType::MsgRequestPreVote
             && message.term > self.term()
             && self.last().is_ahead_of(Cut { index: message.index, term: message.log_term })
+    }
+
+    /// Whether `message` is a pre-vote request from the leader, which has therefore stepped down.
+    pub fn is_resignation(&self, message: &Message) -> bool {
+        message.msg_type == MessageType::MsgRequestPreVote
+            && message.term > self.term()
+            && self.leader() == Some(message.from)
     }
 
     /// The term this member is campaigning for, as a candidate or pre-candidate.
@@ -238,20 +208,6 @@ impl Group {
         raft.become_follower(raft.term, INVALID_ID);
     }
 
-    /// Steps down and returns the message that makes `member` campaign immediately. `member` should
-    /// be fully caught up.
-    pub fn transfer_to(&mut self, member: u64) -> Message {
-        let message = Message {
-            msg_type: MessageType::MsgTimeoutNow,
-            from: self.node.raft.id,
-            to: member,
-            term: self.term(),
-            ..Message::default()
-        };
-        self.step_down();
-        message
-    }
-
     /// Handles a message from another member. On [`Contradiction`] the message has no effect, and
     /// this member must exit.
     pub fn step(&mut self, message: Message) -> Result<(), Contradiction> {
@@ -273,8 +229,17 @@ impl Group {
             return Ok(());
         }
         match self.check(&message) {
-            // raft-rs fails only for senders outside the configuration.
-            Validation::Valid => drop(self.node.step(message)),
+            Validation::Valid
+                if message.msg_type == MessageType::MsgTimeoutNow && message.term >= self.term() =>
+            {
+                self.election.transfer = Some(message);
+                self.accept_transfer();
+            }
+            Validation::Valid => {
+                self.observe(&message);
+                // raft-rs fails only for senders outside the configuration.
+                let _ = self.node.step(message);
+            }
             Validation::Ignored => {}
             Validation::Contradicts(contradiction) => return Err(contradiction),
         }
@@ -391,6 +356,7 @@ impl Group {
     /// Reports that everything up to `Ready` `number` is durable.
     pub fn persisted(&mut self, number: u64) {
         self.node.on_persist_ready(number);
+        self.accept_transfer();
     }
 
     /// Reports that the committed entries up to `index` have been applied.

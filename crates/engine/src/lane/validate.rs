@@ -75,8 +75,6 @@ impl Group {
             MessageType::MsgAppend => self.check_append(message),
             MessageType::MsgHeartbeat => self.check_heartbeat(message),
             MessageType::MsgAppendResponse if leads => self.check_response(message),
-            // Campaigning with non-durable entries can panic raft-rs; see `Group::tick`.
-            MessageType::MsgTimeoutNow if !self.is_durable() => Validation::Ignored,
             _ => Validation::Valid,
         }
     }

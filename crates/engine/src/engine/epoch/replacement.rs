@@ -2,10 +2,12 @@
 //! coordinator.
 //!
 //! ```text
-//! this member campaigns                                  and retries until
-//! when the leader's process has exited                   there is a new leader
-//! when it has started and hears no leader                the election timeout takes over
-//! when it rejects a pre-vote because its log is ahead    (one attempt)
+//! this member campaigns
+//! when the leader's process has exited
+//! when it has started and hears no leader
+//! when it rejects a pre-vote because its log is ahead
+//! when it has stepped down without a successor
+//! when it receives a pre-vote from its leader, which may be unable to receive the response
 //! ```
 //!
 //! Each attempt starts with a pre-vote, which fails as long as a majority hears from a leader.
@@ -69,9 +71,16 @@ impl LeaderReplacement {
     }
 
     /// Inspects each lane 0 Raft message before the group receives it.
-    pub fn raft_message(&mut self, core: &Core, message: &RaftMessage) {
-        if core.lanes[0].group.is_ahead_of_candidate(message) && can_campaign(core) {
-            let wait_ticks = steps_to_wait(core, Some(message.from));
+    pub fn raft_message(&mut self, core: &mut Core, message: &RaftMessage) {
+        let has_resigned = core.lanes[0].group.is_resignation(message);
+        if has_resigned {
+            core.lanes[0].group.step_down();
+            core.set_step_down_reason("it has stepped down");
+        }
+        let is_ahead = core.lanes[0].group.is_ahead_of_candidate(message);
+        if (has_resigned || is_ahead) && can_campaign(core) {
+            // A former leader gets a tick to win again.
+            let wait_ticks = usize::from(has_resigned) + steps_to_wait(core, Some(message.from));
             self.planned.take_if(|planned| planned.left == 0);
             self.planned.get_or_insert(PlannedCampaigns { term: core.term(), wait_ticks, left: 1 });
         }
@@ -79,6 +88,10 @@ impl LeaderReplacement {
 
     /// Called on every Raft tick.
     pub fn tick(&mut self, core: &mut Core) {
+        let group = &core.lanes[0].group;
+        if group.has_resigned() && !group.campaigns_late() && can_campaign(core) {
+            start_campaign(core);
+        }
         self.planned.take_if(|it| it.left == 0 || it.term != core.term() || !can_campaign(core));
         let Some(planned) = &mut self.planned else { return };
         if planned.wait_ticks > 0 {

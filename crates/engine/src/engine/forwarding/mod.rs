@@ -34,8 +34,9 @@ const REQUEST_TIMEOUT_MS: u64 = 5000;
 /// The timeout for a digest requested by another member, which is slow to compute on a large store.
 const DIGEST_TIMEOUT_MS: u64 = 600_000;
 
-/// How long a replaced leader has to respond to requests that were forwarded to it.
-const OLD_LEADER_GRACE_MS: u64 = 1000;
+/// How long a replaced leader has to respond to requests that were forwarded to it. A client
+/// of a silent leader waits this long on top of the election.
+const OLD_LEADER_GRACE_TICKS: u64 = 4;
 
 /// If a member finds no leader for this long after startup, it serves what it can from local data
 /// (R15). It waits first because the others may have newer data.
@@ -369,7 +370,8 @@ impl Forwarding {
         for id in old.filter(is_late).map(|(id, _)| *id).collect::<Vec<_>>() {
             core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
         }
-        if self.replaced_ms.take_if(|at_ms| now_ms >= *at_ms + OLD_LEADER_GRACE_MS).is_some() {
+        let grace_ms = OLD_LEADER_GRACE_TICKS * raft_tick_ms;
+        if self.replaced_ms.take_if(|at_ms| now_ms >= *at_ms + grace_ms).is_some() {
             let leader = self.leader();
             core.replies.fail_sent(|to| leader != Some(to), fx);
         }

@@ -1,0 +1,169 @@
+//! A group's timers: when a voter campaigns, and when a leader gives up.
+//!
+//! Voters campaign in a fixed order, one tick apart, instead of after a random timeout. That bounds
+//! the time without a leader and keeps the simulation deterministic. With the default 100 ms ticks:
+//!
+//! ```text
+//! the leader is silent      1.2 s   the first voter campaigns, the second at 1.3 s, and so on
+//! a pre-vote fails          0.2 s   later it is retried, since it disturbs no leader
+//! the vote is split         0.2 s   later only the better candidate retries
+//! the leader hears nothing  1.3 s   it steps down; its pre-vote tells the followers
+//! ```
+
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+
+use super::{Cut, ELECTION_TICKS, Group};
+
+/// When the first voter campaigns. The others ignore pre-votes for [`ELECTION_TICKS`] after the
+/// last heartbeat, and their ticks are not in phase with this member's.
+const CAMPAIGN_TICKS: usize = ELECTION_TICKS + 2;
+
+const RETRY_TICKS: usize = 2;
+
+/// How long lane 0's leader may go without responses from a quorum. raft-rs checks only once per
+/// election timeout, so it can take two, while the heartbeats keep the followers from campaigning.
+const QUORUM_TICKS: usize = ELECTION_TICKS + 3;
+
+#[derive(Default)]
+pub(super) struct Election {
+    campaigns_late: bool,
+    /// The latest term in which this member split the vote with a worse candidate.
+    split_term: u64,
+    /// The latest term in which this member led, unless it has transferred leadership.
+    led_term: u64,
+    /// The members that have responded to this leader in the last `silent_ticks`. Both are reset
+    /// once they form a quorum.
+    responded: Vec<u64>,
+    silent_ticks: usize,
+    /// A `MsgTimeoutNow` that waits until all entries are durable.
+    pub(super) transfer: Option<Message>,
+}
+
+impl Group {
+    /// Advances the election timer, or the leader's heartbeat timer, by one tick.
+    pub fn tick(&mut self) {
+        if self.is_leader() {
+            self.node.tick();
+            self.check_quorum();
+        } else if self.is_durable() {
+            self.node.raft.election_elapsed += 1;
+            if self.node.raft.promotable() && self.node.raft.election_elapsed >= self.timeout() {
+                self.campaign();
+            }
+        }
+    }
+
+    fn check_quorum(&mut self) {
+        let (voters, id, term) = (self.voters(), self.node.raft.id, self.term());
+        let Election { led_term, responded, silent_ticks, .. } = &mut self.election;
+        let heard = voters.iter().filter(|voter| **voter == id || responded.contains(voter));
+        *silent_ticks += 1;
+        if heard.count() > voters.len() / 2 || *led_term != term {
+            (*led_term, *silent_ticks) = (term, 0);
+            responded.clear();
+        }
+        if self.lane.0 == 0 && *silent_ticks >= QUORUM_TICKS {
+            self.step_down();
+        }
+    }
+
+    /// The number of ticks after which this member campaigns.
+    fn timeout(&self) -> usize {
+        let raft = &self.node.raft;
+        let mut order = self.voters();
+        order.retain(|voter| *voter != raft.leader_id);
+        order.sort_unstable();
+        // The order rotates with the term, in case a voter has a fault that shows only as leader.
+        let place = order.iter().position(|voter| *voter == raft.id).unwrap_or(0) as u64;
+        let place = ((place + raft.term) % order.len().max(1) as u64) as usize;
+        let first = match raft.state {
+            StateRole::PreCandidate => RETRY_TICKS,
+            StateRole::Candidate if self.election.split_term == raft.term => RETRY_TICKS,
+            _ => CAMPAIGN_TICKS,
+        };
+        first + place + if self.election.campaigns_late { order.len() } else { 0 }
+    }
+
+    fn voters(&self) -> Vec<u64> {
+        self.node.raft.prs().conf().voters().ids().iter().collect()
+    }
+
+    /// Notes what a valid message means for the timers, before raft-rs handles it.
+    pub(super) fn observe(&mut self, message: &Message) {
+        let Message { msg_type, from, term, index, log_term, .. } = *message;
+        if term != self.term() {
+            return;
+        }
+        if self.is_leader() && !self.election.responded.contains(&from) {
+            self.election.responded.push(from);
+        }
+        if self.is_candidate() && msg_type == MessageType::MsgRequestVote {
+            // If both retried early, a slow network or disk could split every vote.
+            let (own, theirs) = (self.last(), Cut { index, term: log_term });
+            let is_better = own.is_ahead_of(theirs) || own == theirs && self.node.raft.id < from;
+            self.election.split_term = if is_better { term } else { 0 };
+        }
+    }
+
+    /// If `late`, lengthens the election timeout so that all other voters campaign first. Used when
+    /// this member should not become leader.
+    pub fn set_campaigns_late(&mut self, late: bool) {
+        self.election.campaigns_late = late;
+    }
+
+    pub fn campaigns_late(&self) -> bool {
+        self.election.campaigns_late
+    }
+
+    /// Whether another election timeout has just elapsed without hearing from a leader.
+    pub fn misses_leader(&self) -> bool {
+        let elapsed = self.node.raft.election_elapsed;
+        elapsed > 0 && elapsed.is_multiple_of(ELECTION_TICKS)
+    }
+
+    /// Whether this member has stepped down without a successor, and is not campaigning yet.
+    pub fn has_resigned(&self) -> bool {
+        let raft = &self.node.raft;
+        raft.term > 0 && raft.term == self.election.led_term && raft.state == StateRole::Follower
+    }
+
+    /// Starts an ordinary election now, beginning with a pre-vote.
+    pub fn campaign(&mut self) {
+        // raft-rs panics if the only voter wins before all its entries are durable.
+        if self.is_durable() {
+            self.node.raft.election_elapsed = 0;
+            // This fails only if the member is not a voter.
+            let _ = self.node.campaign();
+        }
+    }
+
+    /// Steps down and returns the message that makes `member` campaign immediately. `member` should
+    /// be fully caught up.
+    pub fn transfer_to(&mut self, member: u64) -> Message {
+        let message = Message {
+            msg_type: MessageType::MsgTimeoutNow,
+            from: self.node.raft.id,
+            to: member,
+            term: self.term(),
+            ..Message::default()
+        };
+        self.step_down();
+        self.election.led_term = 0;
+        message
+    }
+
+    /// Campaigns for a pending leadership transfer, once all entries are durable. raft-rs ignores
+    /// the message if the term has changed since.
+    pub(super) fn accept_transfer(&mut self) {
+        if self.is_durable()
+            && let Some(message) = self.election.transfer.take()
+        {
+            // raft-rs fails only for senders outside the configuration.
+            let _ = self.node.step(message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
