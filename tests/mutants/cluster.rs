@@ -402,6 +402,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "(*releases.iter().max()?, ",
     },
     Mutant {
+        name: "entries in the newer format are resent after a downgrade",
+        rule: "version",
+        file: "crates/engine/src/engine/checkpoint/steps.rs",
+        replace: "kept_for_others.max(state.newer_formats_index)",
+        with: "kept_for_others",
+    },
+    Mutant {
         name: "a checkpoint keeps the newer format during a downgrade",
         rule: "version",
         file: "crates/engine/src/checkpoint_format/manifest.rs",

@@ -230,7 +230,8 @@ impl Group {
         }
         match self.check(&message) {
             Validation::Valid
-                if message.msg_type == MessageType::MsgTimeoutNow && message.term >= self.term() =>
+                if message.msg_type == MessageType::MsgTimeoutNow
+                    && message.term >= self.term() =>
             {
                 self.election.transfer = Some(message);
                 self.accept_transfer();

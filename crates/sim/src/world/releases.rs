@@ -5,6 +5,7 @@
 use cored_engine::Input;
 use cored_engine::request::Request;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
+use cored_store::types::LeaseId;
 use cored_wal::disk::memory::Crash;
 
 use super::World;
@@ -145,12 +146,69 @@ impl World {
             };
             was_newer |= has(Release::NEXT);
             if was_newer && has(Release::default()) {
-                return Ok(());
+                return self.downgrade_lagging_member();
             }
             self.operate(false);
             self.run_until_idle()?;
             self.tick_all(100);
         }
         Err(self.stuck("the cluster does not change its release").into())
+    }
+
+    /// Upgrades the cluster once more, and downgrades a follower whose progress the leader has
+    /// missed: either it received nothing in the newer formats, or its acknowledgements were lost.
+    /// The leader must not send it such entries, because it would reject them forever.
+    fn downgrade_lagging_member(&mut self) -> Result<(), EarlyStop> {
+        let Some(leader) = self.leader() else { return Ok(()) };
+        let Some((lagging, _)) = self.two_followers(leader) else { return Ok(()) };
+        for member in self.present().filter(|at| *at != lagging) {
+            self.replace(member, Release::NEXT);
+            self.run_until_idle()?;
+        }
+        let Some(leader) = self.leader().filter(|it| *it != lagging) else { return Ok(()) };
+        self.members[lagging].binary = Release::NEXT;
+        self.crash(lagging, Crash::Kill);
+        let id = self.members[lagging].id;
+        let is_known =
+            |world: &World| world.members[leader].releases.get(&id) == Some(&Release::NEXT);
+        self.work_until("an upgraded member does not connect", is_known)?;
+        let receives = self.random.one_in(2);
+        if receives {
+            self.network.interrupt(lagging, leader);
+        } else {
+            self.isolate(lagging);
+        }
+        let is_upgraded = |world: &World| world.members[leader].has_version(Release::NEXT);
+        // The leader does not upgrade the cluster if it has already lost contact with a member.
+        if !self.work_a_while(is_upgraded)? {
+            return Ok(());
+        }
+        let grant = Request::LeaseGrant { id: LeaseId(1), ttl_s: 30 };
+        for request in [grant, Request::Downgrade { to: Some(Release::default()) }] {
+            self.send_request_to((leader, 0), 0, request);
+            self.work_until("a request gets no response", |world| world.clients[0].is_none())?;
+        }
+        let is_ready = |world: &World| {
+            let mut informed = world.present().filter(|at| receives || *at != lagging);
+            informed.all(|at| world.members[at].is_converted())
+        };
+        if self.work_a_while(is_ready)? && self.leader() == Some(leader) {
+            self.isolate(lagging);
+            self.members[lagging].binary = Release::default();
+            self.crash(lagging, Crash::Kill);
+            // The member misses an entry, so the leader resumes after its last acknowledgement.
+            self.send_request_to((leader, 0), 0, Request::LeaseGrant { id: LeaseId(2), ttl_s: 30 });
+            self.work_until("a request gets no response", |world| world.clients[0].is_none())?;
+        }
+        Ok(())
+    }
+
+    /// Runs until `is_done`, for at most three seconds. Returns whether it is done.
+    fn work_a_while(&mut self, is_done: impl Fn(&World) -> bool) -> Result<bool, EarlyStop> {
+        let by_ms = self.now_ms + 3000;
+        self.work_until("the clock does not advance", |world| {
+            is_done(world) || world.now_ms >= by_ms
+        })?;
+        Ok(is_done(self))
     }
 }

@@ -77,7 +77,7 @@ impl World {
     }
 
     /// Two voters other than the leader, if there are that many.
-    fn two_followers(&self, leader: usize) -> Option<(usize, usize)> {
+    pub(super) fn two_followers(&self, leader: usize) -> Option<(usize, usize)> {
         let voters = Voters::from(&self.configuration).voters;
         let mut others = voters.iter().map(|id| *id as usize - 1).filter(|at| *at != leader);
         others.next().zip(others.next())

@@ -93,6 +93,8 @@ pub fn evict_entries(core: &mut Core, follower: &Follower, effective: u64) {
         // A member that is copying a checkpoint needs the entries after it, even if a newer one
         // completes meanwhile.
         let kept_for_others = state.replicated_index.max(state.older_checkpoint_index);
+        // A downgraded member cannot read the newer formats. It gets a checkpoint instead.
+        let kept_for_others = kept_for_others.max(state.newer_formats_index);
         let upto = if core.members.is_alone { upto } else { upto.min(kept_for_others) };
         state.group.evict(upto);
         core.order.set_evicted(state.lane(), state.group.evicted_index());

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
-//! the newer formats.
+//! the newer formats. It evicts the entries from before `written`, so that a member that still
+//! needs them copies a checkpoint instead.
 
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::redo::Control;

@@ -59,6 +59,8 @@ pub struct LaneState {
     pub checkpoint_index: u64,
     /// The previous checkpoint contains the entries up to this index.
     pub older_checkpoint_index: u64,
+    /// After a downgrade, the entries up to this index may be in the newer release's formats.
+    pub newer_formats_index: u64,
     /// Leader only: the number of Raft ticks since each peer last responded.
     silent_ticks: BTreeMap<u64, u32>,
 }
@@ -78,6 +80,7 @@ impl LaneState {
             replicated_index: 0,
             checkpoint_index: 0,
             older_checkpoint_index: 0,
+            newer_formats_index: 0,
             silent_ticks: BTreeMap::new(),
         }
     }

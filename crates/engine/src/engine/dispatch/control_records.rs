@@ -2,6 +2,7 @@
 //! the control state, and updates what depends on it (R13).
 
 use cored_proto::etcdserverpb as pb;
+use cored_store::format_version::Downgrade;
 use cored_store::redo::{Control, Record};
 use cored_store::types::CoreId;
 
@@ -90,6 +91,11 @@ impl Engine {
             }
             Control::Alarm { .. } | Control::Auth(_) => {}
             Control::Version(version) => {
+                if version.downgrade == Downgrade::Written {
+                    for state in &mut core.lanes {
+                        state.newer_formats_index = state.group.commit_index();
+                    }
+                }
                 if let Some(coordinator) = &mut self.coordinator {
                     coordinator.checkpoint.version_changed();
                     fx.log_events.push(LogEvent::Version(version));
