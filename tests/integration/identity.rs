@@ -104,6 +104,29 @@ fn a_member_without_its_disk_does_not_vote() {
     assert!(!status.success() && log.contains("already been bootstrapped"), "{log}");
 }
 
+/// The survivor cannot tell a first start from a member that served with the failed one and then
+/// lost its disk.
+#[test]
+fn a_founding_member_that_starts_late_votes_once_a_quorum_has_admitted_it() {
+    let (failed, survivor, late) = (0, 1, 2);
+    let mut cluster = empty_cluster();
+    [failed, survivor].into_iter().for_each(|at| cluster.restart(at));
+    [failed, survivor].into_iter().for_each(|at| cluster.wait_ready(at));
+    put(&cluster, survivor, "before");
+    cluster.members[failed].process.kill();
+    cluster.restart(late);
+    for at in [survivor, late] {
+        let output = &cluster.members[at].process.output;
+        assert!(output.wait_for("the cluster does not know it yet", 0), "{}", output.text());
+    }
+    cluster.restart(failed);
+    cluster.wait_ready(late);
+    cluster.members[failed].process.kill();
+    cluster.leader(&[survivor, late]);
+    put(&cluster, late, "two of three");
+    cluster.wait_equal_among(&[survivor, late]);
+}
+
 /// A service manager keeps restarting the member with the same flags, even while an operator
 /// replaces it.
 #[test]
@@ -190,14 +213,19 @@ fn a_member_that_was_away_follows_a_leader_that_was_added_meanwhile() {
     cluster.wait_equal_among(&[away, 3]);
 }
 
+/// A stopped cluster whose members have no data.
+fn empty_cluster() -> Cluster {
+    let mut cluster = Cluster::start();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    (0..3).for_each(|at| remove_data(&cluster, at));
+    cluster
+}
+
 /// A server with one key, and a stopped cluster whose members have no data.
 fn source_and_empty_cluster() -> (common::Server, Cluster) {
     let source = common::Server::start();
     source.put("copied", "x");
-    let mut cluster = Cluster::start();
-    cluster.members.iter_mut().for_each(|member| member.process.kill());
-    (0..3).for_each(|at| remove_data(&cluster, at));
-    (source, cluster)
+    (source, empty_cluster())
 }
 
 fn start_following(cluster: &mut Cluster, at: usize, source: &common::Server) {

@@ -98,7 +98,8 @@ pub enum IdentityError {
     /// It previously participated with a different data directory.
     Replaced,
     /// It has no data, and its directory ID is not in the membership. If it really is new, the
-    /// leader will add the ID.
+    /// leader will add the ID. One member cannot decide that: the others may have admitted it with
+    /// another directory while this one was down.
     Unlisted,
 }
 
