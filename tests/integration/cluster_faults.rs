@@ -4,7 +4,8 @@
 //! In every test, clients contend for a few keys and record what they see. The result must be
 //! linearizable, and all members must have the same history. The random fault test takes its
 //! duration from `CORED_FAULT_SECONDS`, its cluster size from `CORED_FAULT_MEMBERS` and its seed
-//! from `CORED_FAULT_SEED`.
+//! from `CORED_FAULT_SEED`. With `CORED_FAULT_PAUSE_MS`, it fails if writes pause for longer than
+//! that while a majority is healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -395,10 +396,11 @@ impl Faults {
                 what
             }
             5 => {
-                println!("m{at} is killed, and restarted");
+                let what = format!("m{at} is killed, and restarted");
+                println!("{what}");
                 cluster.members[at].process.kill();
                 start_killed(cluster, disks, at);
-                return None;
+                what
             }
             kind @ 6..=8 => {
                 let health = [Health::Stalled, Health::Slow, Health::Full][kind - 6];
@@ -425,8 +427,8 @@ impl Faults {
     }
 }
 
-/// Also prints the longest write stalls while a majority was healthy. They depend on the machine,
-/// so they are not asserted.
+/// Also prints the longest write pauses while a majority was healthy, from the start of a fault to
+/// the start of the next. They depend on the machine, so by default they are not asserted.
 #[test]
 fn random_faults_preserve_linearizability() {
     let duration = Duration::from_secs(common::count("CORED_FAULT_SECONDS", 5) as u64);
@@ -451,11 +453,7 @@ fn random_faults_preserve_linearizability() {
         let part = Instant::now();
         while began.elapsed() < duration && part.elapsed() < Duration::from_secs(60) {
             probe.take_longest_pause();
-            if let Some(what) = faults.inject(&mut cluster) {
-                let pause = probe.take_longest_pause();
-                println!("  the longest pause was {pause:.2?}");
-                pauses.push((pause, what));
-            }
+            let tolerated = faults.inject(&mut cluster);
             // A third of the time, the next fault overlaps this one.
             match faults.random.index(3) {
                 0 => {}
@@ -465,6 +463,11 @@ fn random_faults_preserve_linearizability() {
                     work.wait_for(100);
                 }
             }
+            if let Some(what) = tolerated {
+                let pause = probe.take_longest_pause();
+                println!("  the longest pause was {pause:.2?}");
+                pauses.push((pause, format!("{what}, until {:.0?}", began.elapsed())));
+            }
         }
         faults.heal();
         work.wait_for(100);
@@ -473,6 +476,9 @@ fn random_faults_preserve_linearizability() {
     pauses.sort_unstable();
     println!("the longest pauses of {} faults that left a majority healthy:", pauses.len());
     pauses.iter().rev().take(5).for_each(|(pause, what)| println!("{pause:.2?}: {what}"));
+    let limit = Duration::from_millis(common::count("CORED_FAULT_PAUSE_MS", usize::MAX) as u64);
+    pauses.retain(|(pause, _)| *pause > limit);
+    assert!(pauses.is_empty(), "writes paused for more than {limit:?}: {pauses:.2?}");
 }
 
 /// Tests the linearizability checker itself.
