@@ -1,35 +1,71 @@
-//! Mutation tests. Each mutant changes the engine to violate one of the rules in `docs/design.md`,
-//! and the simulation must detect it. The text that a mutant replaces must occur exactly once in
-//! its file, inside a function; a test checks that.
+//! Mutation tests, and a benchmark of the simulation: the CPU-seconds until it finds each mutant. A
+//! mutant violates one of the rules in `docs/design.md`, or undoes the fix of a bug. The text that
+//! it replaces must occur exactly once in its file, inside a function; a test checks that.
 //!
 //! All mutants share one build. In a copy of the sources, each mutated function starts with its
 //! mutated body, which runs only if `CORED_MUTANT` names that mutant (*mutant schemata*: Untch,
 //! Offutt and Harrold, 1993).
 //!
-//! `cargo test --test mutants -- --ignored --nocapture` runs all of them. To select some, set
-//! `CORED_MUTANTS='part of a name,part of another'`.
+//! `cargo test --test mutants -- --ignored --nocapture` runs them, with these variables:
+//!
+//! ```text
+//! CORED_MUTANTS          'part of a name,part of another'; by default, all
+//! CORED_MUTANT_SECONDS   the CPU-seconds after which a mutant counts as not found
+//! CORED_MUTANTS_RECORD   if set, the results of all mutants are written into docs/
+//! ```
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::Mutex;
+use std::{env, fs, thread};
 
 mod cluster;
+mod fixed;
 mod load;
+mod report;
 mod table;
 
 use table::Mutant;
 
-/// The simulations, each with its mutants. Every mutant must fail within these seeds.
-const SIMULATIONS: [(&[&str], &[Mutant]); 6] = [
-    (&["--seeds", "12000"], table::MUTANTS),
-    (&["--members", "3", "--seeds", "4000"], cluster::MUTANTS),
-    (&["--members", "2", "--seeds", "4000"], cluster::TWO_MEMBERS),
-    (&["--members", "3", "--follow", "--seeds", "1000"], cluster::FOLLOWING),
-    (&["--load", "--seeds", "16"], load::MUTANTS),
-    (&["--load", "--members", "3", "--seeds", "16"], load::OF_CLUSTER),
+const BUDGET_S: u64 = 120;
+
+struct Simulation {
+    flags: &'static [&'static str],
+    /// The test fails unless these are found.
+    required: &'static [Mutant],
+    /// These are only measured.
+    optional: &'static [Mutant],
+}
+
+const SIMULATIONS: &[Simulation] = &[
+    Simulation { flags: &[], required: table::MUTANTS, optional: &[] },
+    Simulation { flags: &["--members", "3"], required: cluster::MUTANTS, optional: fixed::CLUSTER },
+    Simulation { flags: &["--members", "2"], required: cluster::TWO_MEMBERS, optional: &[] },
+    Simulation {
+        flags: &["--members", "3", "--follow"],
+        required: cluster::FOLLOWING,
+        optional: &[],
+    },
+    Simulation { flags: &["--nonsense"], required: &[], optional: fixed::MALFORMED },
+    Simulation { flags: &["--load"], required: load::MUTANTS, optional: fixed::LOAD },
+    Simulation { flags: &["--load", "--members", "3"], required: load::OF_CLUSTER, optional: &[] },
 ];
+
+struct Measurement {
+    mutant: &'static Mutant,
+    simulation: &'static Simulation,
+    found: Option<Failure>,
+}
+
+/// The first seed that fails.
+struct Failure {
+    seed: String,
+    violation: String,
+    /// Of all seeds up to this one.
+    cpu_s: f64,
+}
 
 #[test]
 fn every_mutant_still_applies() {
@@ -43,60 +79,101 @@ fn every_mutant_still_applies() {
 #[test]
 #[ignore = "builds the engine once more"]
 fn the_simulation_finds_every_mutant() {
-    let wanted = std::env::var("CORED_MUTANTS").unwrap_or_default();
+    let wanted = env::var("CORED_MUTANTS").unwrap_or_default();
     for part in wanted.split(',') {
         let is_known = all_mutants().any(|mutant| mutant.name.contains(part));
         assert!(is_known, "CORED_MUTANTS: {part:?} matches no mutant");
     }
-    let is_wanted = |mutant: &&Mutant| wanted.split(',').any(|part| mutant.name.contains(part));
+    let records = env::var_os("CORED_MUTANTS_RECORD").is_some();
+    assert!(!records || wanted.is_empty(), "CORED_MUTANTS_RECORD needs all mutants");
+    let budget_s = env::var("CORED_MUTANT_SECONDS");
+    let budget_s = budget_s.map_or(BUDGET_S, |text| text.parse().expect("a number of seconds"));
     let binary = build();
+    let is_wanted = |mutant: &Mutant| wanted.split(',').any(|part| mutant.name.contains(part));
+    let mut measured = measure(&binary, is_wanted, budget_s);
     let mut faults = Vec::new();
-    for (flags, mutants) in SIMULATIONS {
-        for Mutant { name, rule, .. } in mutants.iter().filter(is_wanted) {
-            let Some((seed, violation)) = simulate(&binary, name, flags) else {
-                println!("{rule:<4} {name}: SURVIVES");
-                faults.push(format!("{name} ({rule}) survives"));
-                continue;
-            };
-            println!("{rule:<4} {name}: seed {seed}: {violation:.150}");
-            // Check that the seed passes without the mutant.
-            let alone = [flags, &["--seed", &seed, "--seeds", "1"]].concat();
-            if let Some((_, violation)) = simulate(&binary, "", &alone) {
-                faults.push(format!("without a mutant, {alone:?}: {violation}"));
+    for Measurement { mutant: Mutant { name, rule, .. }, simulation, found } in &measured {
+        if let Some(Failure { seed, .. }) = found {
+            let alone = [simulation.flags, &["--seed", seed]].concat();
+            if let Some(Failure { violation, .. }) = simulate(&binary, "", &alone) {
+                faults.push(format!("{name}: {alone:?} also fails without it: {violation}"));
             }
+        } else if simulation.required.iter().any(|required| required.name == *name) {
+            faults.push(format!("{name} ({rule}) survives"));
         }
+    }
+    if records {
+        report::record(&mut measured, budget_s);
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-fn all_mutants() -> impl Iterator<Item = &'static Mutant> {
-    SIMULATIONS.iter().flat_map(|(_, mutants)| *mutants)
+fn tree() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Runs the simulation with the mutant of this name. Returns the first seed that fails, and its
-/// violation.
-fn simulate(binary: &Path, name: &str, flags: &[&str]) -> Option<(String, String)> {
+impl Simulation {
+    fn mutants(&self) -> impl Iterator<Item = &'static Mutant> + use<> {
+        self.required.iter().chain(self.optional)
+    }
+}
+
+fn all_mutants() -> impl Iterator<Item = &'static Mutant> {
+    SIMULATIONS.iter().flat_map(Simulation::mutants)
+}
+
+/// Runs one mutant per CPU at a time, and prints each result as it arrives.
+fn measure(binary: &Path, is_wanted: impl Fn(&Mutant) -> bool, budget_s: u64) -> Vec<Measurement> {
+    let all = SIMULATIONS.iter().flat_map(|it| it.mutants().map(move |mutant| (it, mutant)));
+    let queue: Vec<_> = all.filter(|(_, mutant)| is_wanted(mutant)).collect();
+    let queue = Mutex::new(queue.into_iter());
+    let next = || queue.lock().expect("no run holds the lock").next();
+    let seconds = budget_s.to_string();
+    let batch = ["--seed", "0", "--seconds", &seconds, "--threads", "1", "--failures", "1"];
+    let run = |(simulation, mutant): (&'static Simulation, &'static Mutant)| {
+        let Mutant { name, rule, .. } = mutant;
+        let found = simulate(binary, name, &[simulation.flags, &batch].concat());
+        match &found {
+            Some(Failure { seed, violation, cpu_s }) => {
+                println!("{cpu_s:7.1} s {rule:<4} {name}: seed {seed}: {violation:.150}");
+            }
+            None => println!("NOT FOUND {rule:<4} {name}"),
+        }
+        Measurement { mutant, simulation, found }
+    };
+    thread::scope(|scope| {
+        let work = || std::iter::from_fn(next).map(run).collect::<Vec<_>>();
+        let cpus = thread::available_parallelism().map_or(1, usize::from);
+        let workers: Vec<_> = (0..cpus).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("no panic")).collect()
+    })
+}
+
+/// Runs the simulation with the mutant of this name.
+fn simulate(binary: &Path, name: &str, flags: &[&str]) -> Option<Failure> {
     let output = Command::new(binary).args(flags).env("CORED_MUTANT", name).output();
     let Output { status, stdout, .. } = output.expect("the simulation starts");
-    let output_text = String::from_utf8_lossy(&stdout);
-    let failed =
-        output_text.lines().next().and_then(|line| line.strip_prefix("seed ")?.split_once(": "));
-    match (status.code(), failed) {
+    let text = String::from_utf8_lossy(&stdout);
+    let failure = || {
+        let (seed, violation) = text.lines().next()?.strip_prefix("seed ")?.split_once(": ")?;
+        let cpu_s = text.split_once(" CPU-seconds")?.0.rsplit(' ').next()?.parse().ok()?;
+        Some(Failure { seed: seed.into(), violation: violation.into(), cpu_s })
+    };
+    match (status.code(), failure()) {
         (Some(0), _) => None,
-        (Some(1), Some((seed, violation))) => Some((seed.into(), violation.into())),
-        _ => panic!("{name}: the simulation exited with {status}"),
+        (Some(1), Some(failure)) => Some(failure),
+        _ => panic!("{name}: the simulation exited with {status}: {text}"),
     }
 }
 
 /// The new text of each file that has mutants, by its path.
 fn changed_sources() -> BTreeMap<&'static str, String> {
-    let tree = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files: BTreeMap<&str, Vec<(usize, &Mutant)>> = BTreeMap::new();
     for (number, mutant) in all_mutants().enumerate() {
         files.entry(mutant.file).or_default().push((number, mutant));
     }
     let change = |(file, mutants): (&'static str, Vec<(usize, &Mutant)>)| {
-        let mut text = fs::read_to_string(tree.join(file)).expect("a source file");
+        let mut text = fs::read_to_string(tree().join(file)).expect("a source file");
         let branches = mutants.iter().map(|(number, mutant)| branch(&text, *number, mutant));
         let mut branches: Vec<(usize, String)> = branches.collect();
         // Insert from the end, so that the other offsets stay valid.
@@ -151,16 +228,9 @@ fn changed_root(text: &str) -> String {
 
 /// Builds the simulation with all mutants from a copy of the sources, and returns its path.
 fn build() -> PathBuf {
-    let from = Path::new(env!("CARGO_MANIFEST_DIR"));
     let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let root = scratch.join("mutants");
-    if root.exists() {
-        fs::remove_dir_all(&root).expect("the previous copy can be removed");
-    }
-    for name in ["src", "proto", "wal", "crates", "loadgen", "benches"] {
-        copy_directory(&from.join(name), &root.join(name));
-    }
-    let read = |file| fs::read_to_string(from.join(file)).expect("a file of the sources");
+    let read = |file| fs::read_to_string(tree().join(file)).expect("a file of the sources");
     let mut files = changed_sources();
     files.insert("crates/store/src/lib.rs", changed_root(&read("crates/store/src/lib.rs")));
     files.insert("Cargo.lock", read("Cargo.lock"));
@@ -173,9 +243,12 @@ fn build() -> PathBuf {
     );
     let manifest = read("crates/sim/Cargo.toml").replace("name = \"sim\"", "name = \"mutant\"");
     files.insert("crates/sim/Cargo.toml", manifest);
-    for (file, text) in files {
-        fs::write(root.join(file), text).expect("a file of the copy");
+    let mut copy = BTreeMap::new();
+    for name in ["src", "proto", "wal", "crates", "loadgen", "benches"] {
+        read_directory(tree(), Path::new(name), &mut copy);
     }
+    copy.extend(files.into_iter().map(|(file, text)| (file.into(), text.into_bytes())));
+    update_directory(&root, &copy);
     let target = scratch.parent().expect("it is in the target directory");
     let output = Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--offline", "--workspace", "--bin", "mutant"])
@@ -188,15 +261,33 @@ fn build() -> PathBuf {
     target.join("debug/mutant")
 }
 
-fn copy_directory(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a directory");
-    for entry in fs::read_dir(from).expect("a directory") {
+/// File contents, by relative path.
+type Files = BTreeMap<PathBuf, Vec<u8>>;
+
+fn read_directory(root: &Path, directory: &Path, files: &mut Files) {
+    for entry in fs::read_dir(root.join(directory)).expect("a directory") {
         let entry = entry.expect("an entry");
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if from.is_dir() {
-            copy_directory(&from, &to);
+        let path = directory.join(entry.file_name());
+        if entry.path().is_dir() {
+            read_directory(root, &path, files);
         } else {
-            fs::copy(&from, &to).expect("a file");
+            files.insert(path, fs::read(entry.path()).expect("a file"));
         }
+    }
+}
+
+/// Makes `root` contain exactly `files`. Unchanged files keep their modification time, so that
+/// cargo rebuilds only what has changed.
+fn update_directory(root: &Path, files: &Files) {
+    fs::create_dir_all(root).expect("a directory");
+    let mut before = Files::new();
+    read_directory(root, Path::new(""), &mut before);
+    for stale in before.keys().filter(|path| !files.contains_key(*path)) {
+        fs::remove_file(root.join(stale)).expect("a file of the previous copy");
+    }
+    for (path, bytes) in files.iter().filter(|(path, bytes)| before.get(*path) != Some(bytes)) {
+        let path = root.join(path);
+        fs::create_dir_all(path.parent().expect("it is in the root")).expect("a directory");
+        fs::write(path, bytes).expect("a file of the copy");
     }
 }

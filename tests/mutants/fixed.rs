@@ -1,0 +1,98 @@
+//! The fixed bugs of `docs/proof.md`, as mutants. Unlike the other mutants, these are not chosen
+//! because the simulation finds them, so they also show what it misses.
+
+use super::table::Mutant;
+
+/// For each bug that the simulation can run, words that identify its row and the name of its
+/// mutant. The last column of any other row says why it has none.
+pub const BUGS: &[(&str, &str)] = &[
+    ("restart with a large WAL", "an epoch that starts during replay voids revisions"),
+    ("paused while members were removed", "a leader adopts the membership of a peer"),
+    ("After a crash during a write", "the logged commit index covers entries that are"),
+    ("lost its disk voted", "a member that has lost its disk votes"),
+    ("older copy of its data directory", "a member does not notice that it has lost"),
+    ("restarted without its peers", "a leaderless member serves its checkpoint"),
+    ("no longer attached", "a key stays attached to its lease after"),
+    ("leader with a stalled disk", "a leader with a stalled disk keeps"),
+    ("mistook an old membership", "a new member is removed by a membership"),
+    ("recycled old entries", "overwritten entries are recycled before"),
+    ("while the leader's disk was slow", "a restarted member serves without the latest"),
+    ("ahead of the leader", "a restarted follower serves linearizable reads"),
+    ("missed a membership change", "a newer membership is not sent"),
+    ("An invalid message", "peer messages are not validated"),
+    ("Each crash during a checkpoint", "the write limit ignores the versions"),
+];
+
+/// Run with three members.
+pub const CLUSTER: &[Mutant] = &[
+    Mutant {
+        name: "a leader adopts the membership of a peer",
+        rule: "R14",
+        file: "crates/engine/src/engine/members.rs",
+        replace: "if !core.is_leading() && !core.lanes.first().is_some_and(",
+        with: "if true || !core.lanes.first().is_some_and(",
+    },
+    Mutant {
+        name: "the logged commit index covers entries that are being overwritten",
+        rule: "R15",
+        file: "crates/engine/src/lane/mod.rs",
+        replace: "commit: commit.min(before),",
+        with: "commit,",
+    },
+    Mutant {
+        name: "a member does not notice that it has lost acknowledged entries",
+        rule: "R15",
+        file: "crates/engine/src/lane/validate.rs",
+        replace: "if is_here && message.commit <= last {",
+        with: "if true {",
+    },
+    Mutant {
+        name: "a new member is removed by a membership from before it was added",
+        rule: "R14",
+        file: "crates/engine/src/engine/members.rs",
+        replace: "theirs.version >= own.version && !own.replaces(theirs)",
+        with: "!own.replaces(theirs)",
+    },
+    Mutant {
+        name: "overwritten entries are recycled before their replacements are durable",
+        rule: "R15",
+        file: "crates/engine/src/lane/retention.rs",
+        replace: "self.overwritten.map_or(first, |(_, oldest)| oldest.min(first))",
+        with: "first",
+    },
+    Mutant {
+        name: "a restarted follower serves linearizable reads before its first frontier",
+        rule: "R4",
+        file: "crates/engine/src/engine/forwarding/mod.rs",
+        replace: "(Responder::ThisConfirmed, Some(_)) if is_open =>",
+        with: "(Responder::ThisConfirmed, Some(_)) =>",
+    },
+    Mutant {
+        name: "a newer membership is not sent on a new connection",
+        rule: "R14",
+        file: "crates/store/src/cluster/mod.rs",
+        replace: "(list.incarnation != 0 || theirs.incarnation == 0)",
+        with: "false",
+    },
+];
+
+/// Run with a member that sends malformed messages.
+pub const MALFORMED: &[Mutant] = &[Mutant {
+    name: "peer messages are not validated",
+    rule: "peer",
+    file: "crates/engine/src/engine/peer_message/validate.rs",
+    replace: "if let PeerMessage::Raft(lane, _)",
+    with: "if lanes > 0 {
+            return Ok(());
+        }
+        if let PeerMessage::Raft(lane, _)",
+}];
+
+/// Run with clients that write at full speed.
+pub const LOAD: &[Mutant] = &[Mutant {
+    name: "the write limit ignores the versions that a checkpoint has frozen",
+    rule: "load",
+    file: "crates/engine/src/engine/checkpoint/write_limit.rs",
+    replace: "let Growth { log_bytes, memory_bytes } = grown;",
+    with: "let (Growth { log_bytes, memory_bytes }, frozen) = (grown, Growth::default());",
+}];
