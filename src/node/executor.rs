@@ -14,6 +14,7 @@ use cored_api::upstream::Upstream;
 use cored_api::{Api, Settings};
 use cored_config::Config;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
+use cored_disk::checkpoints::transfer::Purpose;
 use cored_disk::data_dir::Identity;
 use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs;
@@ -50,7 +51,7 @@ use super::profile;
 use super::shutdown::Shutdown;
 use super::watchdog::Heartbeat;
 use crate::follow;
-use crate::storage::background::{Background, ReplaceReason};
+use crate::storage::background::Background;
 use crate::storage::backups::Backups;
 
 /// A checkpoint is due once the versions written since the last one occupy this fraction (1/n) of
@@ -86,7 +87,7 @@ pub(super) enum Event {
     /// The result of the initial corruption check.
     Compared(Result<(), Failure>),
     /// The checkpoint was replaced with a peer's, so this member must restart.
-    Replaced(ReplaceReason),
+    Replaced(Purpose),
     Signal(&'static str),
     /// A core has exited.
     Ended(CoreId, Result<(), Failure>),

@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
-use cored_engine::checkpoint_format::Needs;
+use cored_disk::checkpoints::transfer::Purpose;
 use cored_store::cluster::Members;
 
 use super::Failure;
+use crate::storage::background;
 
 /// How long to insist on the leader's checkpoint. After that, any member's will do.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,20 +44,12 @@ pub(super) fn copy_checkpoint(
             // A new standby cluster has no leader yet, so any member will do.
             let must_lead = !follows && began.elapsed() < LEADER_TIMEOUT;
             let from = format!("{:016x}", member.id);
-            let response =
-                peers.request(member.id, &member.peer_ur_ls, &Needs::default(), must_lead);
-            let copied = response.map_err(|error| error.to_string()).and_then(|found| {
-                let Some(mut socket) = found else { return Ok(None) };
-                tracing::info!(
-                    from,
-                    "this member is new; copying a checkpoint from another member"
-                );
-                checkpoints.receive(&mut socket).map(Some).map_err(|error| error.to_string())
-            });
-            match copied {
+            let peer = (member.id, &member.peer_ur_ls[..]);
+            let copied = background::copy(checkpoints, peers, Purpose::Join { must_lead }, peer);
+            match copied.map_err(|error| error.to_string()) {
                 Ok(None) => {}
                 Ok(Some(revision)) => {
-                    tracing::info!(revision, took = ?began.elapsed(), "copied the checkpoint");
+                    tracing::info!(revision = revision.0, from, took = ?began.elapsed(), "copied the checkpoint");
                     return Ok(());
                 }
                 Err(error) if last_errors.get(&member.id) != Some(&error) => {

@@ -65,11 +65,10 @@ use std::time::{Duration, Instant};
 use cored_config::tls::Tls;
 use cored_config::{Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, Url, VERSION};
 use cored_disk::checkpoints::Checkpoints;
-use cored_disk::checkpoints::transfer::{BUILD_TIMEOUT, OutgoingCheckpoint};
+use cored_disk::checkpoints::transfer::{Purpose, Source};
 use cored_disk::convert::convert;
 use cored_disk::data_dir::{DataDirectory, Identity};
 use cored_disk::disk_reserve::DiskReserve;
-use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{self, Logs};
 use cored_engine::order::Order;
 use cored_engine::replay::Recovery;
@@ -84,8 +83,7 @@ use cored_store::mvcc::base::Base;
 use cored_store::types::{CoreId, LaneId};
 
 use crate::follow;
-use crate::storage::CheckpointSender;
-use crate::storage::background::{self, Background, ReplaceReason};
+use crate::storage::background::{self, Background};
 use barrier::Barrier;
 use executor::{CoreSetup, Event, Shared};
 use io_methods::IoMethods;
@@ -152,6 +150,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
     let lanes = data_dir.identity().lanes;
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls));
+    let order = Arc::new(Order::new(lanes, config.cores));
+    let uploads = checkpoints.source(Arc::clone(&order));
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, requests) = standby::start(&config, data_dir.identity().cluster)?;
     let shared = Arc::new(Shared {
@@ -159,7 +159,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
             && members.others().next().is_some(),
         is_repaired,
         clock: Clock::start(),
-        order: Arc::new(Order::new(lanes, config.cores)),
+        order,
         log_bytes: logs.used_bytes,
         memory_bytes: cored_os::memory_bytes(),
         checkpoint_dir,
@@ -178,7 +178,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         config,
     });
 
-    let links = start_links(&shared, &background, peer_listeners, &peer_tls, bell())?;
+    let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
     let (acceptor, incoming) = start_acceptor(&shared, listeners, tls)?;
     let _watchdog = start_watchdog(&shared, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
@@ -230,21 +230,14 @@ fn start_background(
 
 fn start_links(
     shared: &Shared,
-    background: &Background,
+    source: Source,
     listeners: Vec<cored_peer::Listener>,
     tls: &Arc<Tls>,
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Vec<LinksSetup>, Failure> {
-    let outgoing = Arc::new(CheckpointSender(OutgoingCheckpoint {
-        fs: Arc::new(OsFileSystem),
-        path: shared.checkpoint_dir.clone(),
-        latest: shared.latest.clone(),
-        order: Arc::clone(&shared.order),
-        clock: shared.clock,
-        build_timeout: BUILD_TIMEOUT,
-        hurry: background.hurry_handle(),
-        ring: Box::new(ring(bell)),
-    }));
+    let (clock, ring) = (shared.clock, ring(bell));
+    let outgoing =
+        Box::new(move |mut peer, release| source.serve(&mut peer, release, clock, &ring));
     let numbers = (shared.config.cores, shared.identity.lanes);
     cored_peer::start(&shared.members, numbers, logs::salt(), listeners, tls, outgoing)
         .map_err(system("start the peer connection threads"))
@@ -457,7 +450,7 @@ fn begin_shutdown(shared: &Shared, event: &Event) {
     }
     // Transfer leadership before stopping.
     shared.order.leader().hand_to(None);
-    if matches!(event, Event::Replaced(ReplaceReason::Old)) {
+    if matches!(event, Event::Replaced(Purpose::CatchUp { .. })) {
         // This member lacks log entries, so requests that wait for later revisions would never
         // finish.
         shared.shutdown.fail_in_flight();

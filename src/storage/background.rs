@@ -6,25 +6,25 @@
 //! The cores only load a checkpoint at startup, so after fetching one the member shuts down
 //! gracefully and restarts.
 
-use std::error::Error;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use concurrent_queue::ConcurrentQueue;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
-use cored_disk::checkpoints::{Checkpoints, ThrottleOverride};
+use cored_disk::checkpoints::transfer::Purpose;
+use cored_disk::checkpoints::{BuildError, Checkpoints, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
-use cored_engine::checkpoint_format::Needs;
 use cored_engine::{CheckpointBuild, Effects, NeedsCheckpoint};
-use cored_peer::Links;
+use cored_peer::{CheckpointClient, Links};
 use cored_store::mvcc;
 use cored_store::mvcc::base::Base;
+use cored_store::types::Revision;
 
 use crate::node::logging;
 
@@ -40,20 +40,10 @@ const SCRUB_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) enum Job {
     Build(Box<CheckpointBuild>),
     Drop(Vec<mvcc::ReplacedLayers>),
-    /// Fetch the latest checkpoint from the peer at these URLs, and restart from it.
-    Fetch(NeedsCheckpoint, Vec<String>),
-    /// Replace the corrupt checkpoint with the latest one from the given peer, at these URLs.
-    Repair(u64, Vec<String>),
+    /// Copy the latest checkpoint of the given peer, at these URLs, and restart from it.
+    Copy(Purpose, u64, Vec<String>),
     /// Remove the repair marker, now that the `CORRUPT` alarm has been cleared.
     ClearRepairMarker,
-}
-
-/// Why the checkpoint was replaced with a peer's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReplaceReason {
-    /// It was too old: the peer's log no longer has the entries that this member needs.
-    Old,
-    Corrupt,
 }
 
 /// The result of a [`Job::Build`]: the new image, or `None` if it failed.
@@ -74,16 +64,14 @@ impl Background {
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
-        peers: cored_peer::CheckpointClient,
-        replaced: impl Fn(ReplaceReason) + Send + 'static,
+        peers: CheckpointClient,
+        replaced: impl Fn(Purpose) + Send + 'static,
         ring: impl Fn() + Send + 'static,
     ) -> io::Result<Background> {
         let (jobs, received) = mpsc::channel();
         let built = Arc::new(ConcurrentQueue::unbounded());
         let queue = Arc::clone(&built);
-        let latest = LatestCheckpoint::default();
-        latest.set(checkpoints.latest().cloned());
-        let publish = latest.clone();
+        let latest = checkpoints.shared();
         let hurry = checkpoints.hurry();
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
@@ -107,25 +95,26 @@ impl Background {
                     Job::Build(build) => {
                         let built = run(&mut checkpoints, &build, &reserve);
                         drop(build);
-                        publish.set(checkpoints.latest().cloned());
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
                         ring();
                     }
-                    Job::Fetch(behind, urls) => {
-                        if fetch(&mut checkpoints, &peers, behind, &urls) {
-                            replaced(ReplaceReason::Old);
-                            return fail_builds(&received, &queue, &ring);
-                        }
-                        is_copying.store(false, Relaxed);
-                    }
-                    Job::Repair(member, urls) => {
-                        if repair(&mut checkpoints, &peers, member, &urls) {
-                            replaced(ReplaceReason::Corrupt);
-                            return fail_builds(&received, &queue, &ring);
-                        }
-                        is_copying.store(false, Relaxed);
-                    }
+Job::Copy(purpose, member, urls) => {
+match copy(&mut checkpoints, &peers, purpose, (member, &urls)) {
+Ok(Some(revision)) => {
+tracing::info!(revision = revision.0, "copied the checkpoint");
+replaced(purpose);
+}
+// The peer is still building the checkpoint. The engine will retry.
+Ok(None) => {}
+Err(error) => {
+let from = format!("{member:016x}");
+tracing::warn!(%error, from, "cannot fetch a checkpoint from another member");
+thread::sleep(FETCH_RETRY_DELAY);
+}
+}
+is_copying.store(false, Relaxed);
+}
                     Job::ClearRepairMarker => checkpoints.clear_repair_marker(),
                     Job::Drop(layers) => {
                         drop(layers);
@@ -145,11 +134,11 @@ impl Background {
             self.hurry.end();
             self.push(Job::Build(build));
         }
-        if let Some(behind) = fx.needs_checkpoint.take() {
-            self.start_copy(Job::Fetch(behind, links.urls(behind.member)));
+        if let Some(NeedsCheckpoint { member, lane, kept: index }) = fx.needs_checkpoint.take() {
+            self.start_copy(Purpose::CatchUp { lane, index }, member, links);
         }
         if let Some(member) = fx.repair_from.take() {
-            self.start_copy(Job::Repair(member, links.urls(member)));
+            self.start_copy(Purpose::Repair, member, links);
         }
         if fx.build_percent > 0 {
             self.hurry.until(std::mem::take(&mut fx.build_percent));
@@ -165,17 +154,13 @@ impl Background {
     }
 
     /// Queues a checkpoint fetch, unless one is already in progress.
-    fn start_copy(&self, job: Job) {
+    fn start_copy(&self, purpose: Purpose, member: u64, links: &Links) {
         if !self.copying.swap(true, Relaxed) {
-            self.push(job);
+            self.push(Job::Copy(purpose, member, links.urls(member)));
         }
     }
 
-    pub(crate) fn hurry_handle(&self) -> ThrottleOverride {
-        self.hurry.clone()
-    }
-
-    /// The latest checkpoint, for backups and peers.
+    /// The latest checkpoint, for backups.
     pub(crate) fn latest(&self) -> LatestCheckpoint {
         self.latest.clone()
     }
@@ -222,79 +207,18 @@ impl Scrub {
     }
 }
 
-/// Fetches a peer's latest checkpoint, because the entries that this member needs are no longer in
-/// the peer's log. Returns whether it succeeded.
-fn fetch(
+/// Copies a peer's latest checkpoint, and returns its revision. Returns `None` if the peer has none
+/// that serves `purpose` yet, or if none is needed any more.
+pub(crate) fn copy(
     checkpoints: &mut Checkpoints,
-    peers: &cored_peer::CheckpointClient,
-    NeedsCheckpoint { member, lane, kept }: NeedsCheckpoint,
-    urls: &[String],
-) -> bool {
-    let needs = checkpoints.needs().with(lane, kept);
-    copy(checkpoints, peers, (member, urls), &needs, "this member is missing old entries")
-}
-
-/// Replaces the corrupt checkpoint with a peer's latest. Returns whether it succeeded.
-fn repair(
-    checkpoints: &mut Checkpoints,
-    peers: &cored_peer::CheckpointClient,
-    member: u64,
-    urls: &[String],
-) -> bool {
-    let needs = checkpoints.needs();
-    let is_done = copy(checkpoints, peers, (member, urls), &needs, "the checkpoint is corrupt");
-    if is_done {
-        checkpoints.note_repair();
-    }
-    is_done
-}
-
-/// Copies a peer's latest checkpoint if it satisfies `needs`. Returns whether it did.
-fn copy(
-    checkpoints: &mut Checkpoints,
-    peers: &cored_peer::CheckpointClient,
+    peers: &CheckpointClient,
+    purpose: Purpose,
     (member, urls): (u64, &[String]),
-    needs: &Needs,
-    why: &str,
-) -> bool {
-    let from = format!("{member:016x}");
-    let failed = |error: &dyn Error| {
-        tracing::warn!(%error, from, "cannot fetch a checkpoint from another member");
-    };
-    let mut socket = match peers.request(member, urls, needs, false) {
-        Ok(Some(socket)) => socket,
-        // The peer is still building the checkpoint. The engine will retry.
-        Ok(None) => return false,
-        Err(error) => {
-            failed(&error);
-            thread::sleep(FETCH_RETRY_DELAY);
-            return false;
-        }
-    };
-    tracing::info!(from, "{why}; copying a checkpoint from another member");
-    match checkpoints.receive(&mut socket) {
-        Ok(revision) => tracing::info!(revision, "copied the checkpoint"),
-        Err(error) => {
-            // For example, the disk is full.
-            failed(&error);
-            thread::sleep(FETCH_RETRY_DELAY);
-            return false;
-        }
-    }
-    true
-}
-
-/// Fails all builds until the member restarts from the fetched checkpoint. A build would start from
-/// the old, possibly corrupt checkpoint, and supersede the fetched one. `Job::Drop` does not clean
-/// up either, because it would remove the fetched files as unreferenced.
-fn fail_builds(jobs: &Receiver<Job>, built: &ConcurrentQueue<BuildResult>, ring: &impl Fn()) {
-    for job in jobs {
-        if let Job::Build(_) = job {
-            // The queue is only closed when the process exits.
-            let _ = built.push(None);
-            ring();
-        }
-    }
+) -> io::Result<Option<Revision>> {
+    let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
+    let mut peer = peers.connect(member, urls)?;
+    peer.write_all(&request.encode())?;
+    checkpoints.receive(&request, &mut peer).map_err(io::Error::other)
 }
 
 /// Re-executes this binary with the same PID, arguments and environment. Only returns on failure.
@@ -329,6 +253,7 @@ fn run(
             );
             Some(found.base)
         }
+        Err(BuildError::Replaced) => None,
         Err(error) => {
             tracing::error!(error = %error, "cannot create a checkpoint; keeping the logs and retrying later");
             None

@@ -39,6 +39,7 @@ pub mod transfer;
 
 pub use block_file::ThrottleOverride;
 use block_file::{BlockFile, Throttle};
+use latest::LatestCheckpoint;
 
 pub(crate) const DIRECTORY: &str = "checkpoint";
 
@@ -74,6 +75,8 @@ pub enum BuildError {
     /// A block read back differently from how it was written.
     #[error("{path}: the block at {offset} reads back differently from what was written")]
     ReadBack { path: PathBuf, offset: u64 },
+    #[error("the member is about to restart from another member's checkpoint")]
+    Replaced,
 }
 
 impl BuildError {
@@ -94,6 +97,11 @@ pub struct Checkpoints {
     path: PathBuf,
     identity: Identity,
     latest: Option<MappedCheckpoint>,
+    /// `latest`, for other threads.
+    shared: LatestCheckpoint,
+    /// Whether a peer's checkpoint has superseded `latest`. A build would start from the old,
+    /// possibly corrupt image, and supersede the peer's in turn.
+    is_replaced: bool,
     next: u64,
     /// The latest image's block files.
     files: BTreeMap<u64, MappedBlocks>,
@@ -152,6 +160,8 @@ impl Checkpoints {
             path,
             identity: identity.clone(),
             latest: None,
+            shared: LatestCheckpoint::default(),
+            is_replaced: false,
             next: names.iter().map(|(number, _)| number + 1).max().unwrap_or(1),
             files: BTreeMap::new(),
             older: Vec::new(),
@@ -168,6 +178,7 @@ impl Checkpoints {
             }
             None => {}
         }
+        checkpoints.shared.set(checkpoints.latest.clone());
         Ok(checkpoints)
     }
 
@@ -189,6 +200,11 @@ impl Checkpoints {
 
     pub fn latest(&self) -> Option<&MappedCheckpoint> {
         self.latest.as_ref()
+    }
+
+    /// A handle from which other threads get the latest checkpoint.
+    pub fn shared(&self) -> LatestCheckpoint {
+        self.shared.clone()
     }
 
     fn load(&mut self, number: u64) -> Result<MappedCheckpoint, Error> {
@@ -217,6 +233,16 @@ impl Checkpoints {
     /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
     /// and any leftovers of a failed attempt, stay until [`Checkpoints::tidy_up`].
     pub fn build(&mut self, build: &CheckpointBuild) -> Result<MappedCheckpoint, BuildError> {
+        let built = self.build_next(build);
+        // Also after a failure, so that a waiting peer requests another build.
+        self.shared.set(self.latest.clone());
+        built
+    }
+
+    fn build_next(&mut self, build: &CheckpointBuild) -> Result<MappedCheckpoint, BuildError> {
+        if self.is_replaced {
+            return Err(BuildError::Replaced);
+        }
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
         // Never reuse a number: a failed attempt may have left its manifest behind.
         let number = self.next;
@@ -286,29 +312,6 @@ impl Checkpoints {
         self.read_back(number, &base)?;
         self.publish(&manifest)?;
         Ok((manifest, files, base))
-    }
-
-    /// Removes the files of a failed attempt, because on a full disk the next attempt needs the
-    /// space. The manifest is removed first, atomically and durably: startup requires any manifest
-    /// it finds to be complete, along with its blocks.
-    fn discard(&self, number: u64) -> io::Result<()> {
-        let remove =
-            |kind| match reclaim::remove(&*self.fs, &self.name(number, kind), &mut self.pace()) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(()),
-            };
-        self.fs.remove_if_exists(&self.name(number, MANIFEST))?;
-        self.fs.sync_directory(&self.path)?;
-        remove(BLOCKS)?;
-        remove(NEW)
-    }
-
-    /// Removes obsolete files and blocks. Errors are only logged, since they merely waste disk
-    /// space.
-    pub fn tidy_up(&mut self) {
-        if let Err(error) = self.tidy() {
-            tracing::warn!(%error, path = %self.path.display(), "cannot clean up old checkpoints");
-        }
     }
 
     /// Writes the new blocks, and returns the references to all blocks of the image.
@@ -381,6 +384,7 @@ impl Checkpoints {
             let is_corrupt = match error {
                 BuildError::Io { source, .. } => is_corruption(source),
                 BuildError::Corrupt(_) | BuildError::ReadBack { .. } => true,
+                BuildError::Replaced => false,
             };
             if is_corrupt {
                 base.report_corrupt(number);
@@ -450,42 +454,6 @@ impl Checkpoints {
             files.insert(row.file, mapped);
         }
         Ok(files)
-    }
-
-    /// Removes files that are neither referenced by the latest manifest nor mapped, and punches
-    /// holes for blocks that neither the latest manifest nor a live image uses.
-    fn tidy(&mut self) -> io::Result<()> {
-        self.check_in_place()?;
-        let mut pace = self.pace();
-        let latest = self.latest.as_ref().map(|found| &found.manifest);
-        self.retired.retain(|_, mapped| mapped.strong_count() > 0);
-        for (number, kind) in list(&*self.fs, &self.path)? {
-            let named = match kind.as_str() {
-                MANIFEST => latest.is_some_and(|latest| latest.number == number),
-                BLOCKS => self.files.contains_key(&number) || self.retired.contains_key(&number),
-                _ => false,
-            };
-            if !named {
-                reclaim::remove(&*self.fs, &self.name(number, &kind), &mut pace)?;
-            }
-        }
-        let Some(latest) = latest else { return Ok(()) };
-        self.older.retain(|base| base.strong_count() > 0);
-        // Keep the blocks of older images that still have readers. Right after a build, these
-        // include the image from which the new one was built.
-        let older: Vec<Arc<Base>> = self.older.iter().filter_map(Weak::upgrade).collect();
-        let mut used: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
-        for row in older.iter().flat_map(|base| base.blocks()).chain(&latest.blocks) {
-            let end = (row.offset + u64::from(row.len)).next_multiple_of(ALIGN_BYTES);
-            used.entry(row.file).or_default().push((row.offset, end));
-        }
-        // Files that only older images need are removed as a whole, above.
-        used.retain(|number, _| self.files.contains_key(number));
-        for (number, mut used) in used {
-            used.sort_unstable();
-            reclaim::punch(&*self.fs, &self.name(number, BLOCKS), &used, &mut pace)?;
-        }
-        Ok(())
     }
 
     pub fn hurry(&self) -> ThrottleOverride {

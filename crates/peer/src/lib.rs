@@ -16,7 +16,7 @@
 //! connect, listen      threads that dial and accept connections
 //! connection_limit     limits the connections that occupy a thread
 //! join                 fetches the membership when joining a cluster
-//! checkpoint           copies another member's checkpoint
+//! checkpoint           connections for copying a checkpoint
 //! member_list          the membership, shared with these threads
 //! events               events from these threads to the cores
 //! links                all connections of a core
@@ -58,7 +58,7 @@ use hello::Hello;
 use listen::Acceptor;
 use member_list::MemberList;
 
-pub use checkpoint::{CheckpointClient, CheckpointSource};
+pub use checkpoint::{CheckpointClient, CheckpointServer, CheckpointStream};
 pub use join::{ClusterInfo, fetch_cluster_info};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
@@ -79,7 +79,7 @@ pub fn start(
     session: u64,
     listeners: Vec<Listener>,
     tls: &Arc<Tls>,
-    checkpoints: Arc<dyn CheckpointSource>,
+    checkpoints: CheckpointServer,
 ) -> io::Result<Vec<LinksSetup>> {
     let own = Hello::of(members, lanes, session);
     let events = Arc::new(EventQueues::new(cores));

@@ -23,9 +23,10 @@ use std::time::Duration;
 
 use cored_net::fair_queue::Source;
 use cored_net::tls::{self, Handshakes, Priority, Session};
+use cored_store::format_version::Release;
 use socket2::SockRef;
 
-use super::checkpoint::{self, CheckpointSource};
+use super::checkpoint::{self, CheckpointServer, CheckpointStream};
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
 use super::events::EventQueues;
 use super::hello::{Error, Hello};
@@ -70,13 +71,12 @@ pub struct Listener {
     pub tls: Option<tls::Server>,
 }
 
-#[derive(Debug)]
 pub(super) struct Acceptor {
     own: Hello,
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
     sockets: Vec<TcpListener>,
-    checkpoints: Arc<dyn CheckpointSource>,
+    checkpoints: CheckpointServer,
     is_closed: AtomicBool,
     greeting: Arc<ConnectionLimit<Source>>,
     /// Checkpoint transfers, by requesting member ID.
@@ -93,7 +93,7 @@ impl Acceptor {
         list: &Arc<MemberList>,
         events: &Arc<EventQueues>,
         listeners: Vec<Listener>,
-        checkpoints: Arc<dyn CheckpointSource>,
+        checkpoints: CheckpointServer,
     ) -> io::Result<Arc<Acceptor>> {
         let (sockets, servers): (Vec<_>, Vec<_>) =
             listeners.into_iter().map(|Listener { socket, tls }| (socket, tls)).unzip();
@@ -221,7 +221,8 @@ impl Acceptor {
         if theirs.core == checkpoint::CHECKPOINT {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);
-            return Ok(checkpoint::respond(connection, &theirs, &*self.checkpoints)?);
+            let release = Release::from_number(theirs.latest);
+            return Ok((self.checkpoints)(CheckpointStream::new(connection)?, release)?);
         }
         if theirs.core >= CORES_MAX {
             return Err(Error::NotAHello);

@@ -1,21 +1,29 @@
 //! Shares the latest checkpoint between the thread that builds it and those that send it.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use super::MappedCheckpoint;
 
 /// A token that counts its holder as a reader of the checkpoint until it is dropped.
-pub type Slot = Weak<(Mutex<Option<MappedCheckpoint>>, Condvar)>;
+pub type Slot = Weak<(Mutex<Published>, Condvar)>;
 
 /// The latest checkpoint, published by the background thread. Each backup in progress holds a
 /// `Slot`, so the weak count of the `Arc` is the number of backups.
 #[derive(Clone, Debug, Default)]
-pub struct LatestCheckpoint(Arc<(Mutex<Option<MappedCheckpoint>>, Condvar)>);
+pub struct LatestCheckpoint(Arc<(Mutex<Published>, Condvar)>);
+
+#[derive(Debug, Default)]
+pub struct Published {
+    found: Option<MappedCheckpoint>,
+    /// Counts the calls of [`LatestCheckpoint::set`], which follows every build, even a failed one.
+    builds: u64,
+}
 
 impl LatestCheckpoint {
     pub fn set(&self, found: Option<MappedCheckpoint>) {
-        *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = found;
+        let mut published = self.lock();
+        *published = Published { found, builds: published.builds + 1 };
         self.0.1.notify_all();
     }
 
@@ -26,23 +34,19 @@ impl LatestCheckpoint {
     }
 
     pub fn get(&self) -> Option<MappedCheckpoint> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lock().found.clone()
     }
 
-    /// Blocks until the latest checkpoint satisfies `is_enough`, and returns it. Returns `None`
-    /// after the timeout `within`.
-    pub(crate) fn wait_for(
-        &self,
-        within: Duration,
-        is_enough: impl Fn(Option<&MappedCheckpoint>) -> bool,
-    ) -> Option<MappedCheckpoint> {
-        let (latest, changed) = &*self.0;
-        let deadline = Instant::now() + within;
-        let mut found = latest.lock().unwrap_or_else(PoisonError::into_inner);
-        while !is_enough(found.as_ref()) {
-            let left = deadline.checked_duration_since(Instant::now())?;
-            found = changed.wait_timeout(found, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        found.clone()
+    pub(super) fn builds(&self) -> u64 {
+        self.lock().builds
+    }
+
+    /// Blocks until there have been more than `builds` builds, but at most for `timeout`.
+    pub(super) fn wait_for_build(&self, builds: u64, timeout: Duration) {
+        drop(self.0.1.wait_timeout_while(self.lock(), timeout, |it| it.builds == builds));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Published> {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -16,7 +16,7 @@ const UNREADABLE: &str = "unreadable";
 impl Checkpoints {
     /// Records that the latest checkpoint replaced a corrupt one. If this fails, an operator has to
     /// clear the alarm.
-    pub fn note_repair(&self) {
+    pub(super) fn note_repair(&self) {
         let noted = self
             .fs
             .open(&self.path.join(REPAIRED), Access::Create)
@@ -33,6 +33,10 @@ impl Checkpoints {
 
     /// Removes the repair marker, once the alarm has been cleared.
     pub fn clear_repair_marker(&self) {
+        if self.is_replaced {
+            // The marker may be that of another repair, whose alarm the next process has to clear.
+            return;
+        }
         let removed = self
             .fs
             .remove_if_exists(&self.path.join(REPAIRED))

@@ -1,132 +1,134 @@
 //! Transfers checkpoints between members (R16). The sender streams its latest checkpoint in the
-//! backup format. The receiver publishes it as its own latest checkpoint and loads it after a
-//! restart.
+//! backup format, after building a newer one if necessary. The receiver publishes it as its own
+//! latest checkpoint and loads it after a restart.
+//!
+//! ```text
+//! receiver   Request ─▶                                           Checkpoints::receive ─▶ restarts
+//! sender                Upload: waits for a build ─▶ 1, manifest, blocks ─┘
+//!                               or, if none is ready in time ─▶ 0
+//! ```
+//!
+//! This module knows only byte streams. The caller connects, and authenticates the peer.
 
-use std::fmt;
-use std::io::{self, Read, Write};
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+use std::io::{self, Read};
 
 use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Needs, Snapshot};
-use cored_engine::order::Order;
 use cored_engine::replay::CheckpointState;
-use cored_os::Clock;
-use cored_store::format_version::Release;
+use cored_store::types::{LaneId, Revision};
 
-use super::latest::LatestCheckpoint;
-use super::{
-    BLOCKS, BuildError, Checkpoints, MappedCheckpoint, ThrottleOverride, block_file, failed_in,
-    read_block,
-};
-use crate::file_system::{Access, Advice, File, FileSystem};
+use super::{BLOCKS, BuildError, Checkpoints, failed_in};
+use crate::file_system::{Access, Advice};
+
+#[cfg(test)]
+mod tests;
+mod upload;
+
+pub use upload::{BUILD_TIMEOUT_MS, Source, Upload, UploadStep};
 
 /// Maximum accepted manifest size. A manifest has about 100 bytes per 256 KiB block, so this covers
 /// terabytes.
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
-/// How long a peer's request waits for a new checkpoint before the peer has to retry.
-pub const BUILD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first byte of a response.
+const NO_CHECKPOINT: u8 = 0;
+const CHECKPOINT_FOLLOWS: u8 = 1;
 
-/// How long the log entries that follow the checkpoint are retained after each block is sent. This
-/// gives the peer time to receive the next block, or to restart from the checkpoint.
-const ENTRY_RETENTION_MS: u64 = 30_000;
-
-/// Sends the latest checkpoint to peers.
-pub struct OutgoingCheckpoint {
-    pub fs: Arc<dyn FileSystem>,
-    pub path: PathBuf,
-    pub latest: LatestCheckpoint,
-    pub order: Arc<Order>,
-    pub clock: Clock,
-    /// How long a request waits for a new checkpoint.
-    pub build_timeout: Duration,
-    pub hurry: ThrottleOverride,
-    /// Wakes the core that schedules checkpoints.
-    pub ring: Box<dyn Fn() + Send + Sync>,
+/// Why a member needs a peer's checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It is new. With `must_lead`, only the leader may send.
+    Join { must_lead: bool },
+    /// It is missing entries of `lane`, which the peer has evicted up to `index`.
+    CatchUp { lane: LaneId, index: u64 },
+    /// Its own checkpoint is corrupt.
+    Repair,
 }
 
-impl OutgoingCheckpoint {
-    /// Returns a checkpoint that satisfies `needs` and that a peer running `release` can read. This
-    /// member must also still have all log entries after it. Requests a new checkpoint if the
-    /// latest does not qualify.
-    fn checkpoint(&self, needs: &Needs, release: Release) -> Option<MappedCheckpoint> {
-        let awaited = self.hurry.await_checkpoint();
-        let found = self.latest.wait_for(self.build_timeout, |found| {
-            let is_enough = found.is_some_and(|found| {
-                let cuts = found.manifest.cuts.iter().map(|cut| cut.index);
-                found.manifest.has(needs, self.order.watermark())
-                    && found.manifest.release() <= release
-                    && self.order.has_all_after(cuts)
-            });
-            if !is_enough {
-                self.order.request_checkpoint();
-                (self.ring)();
-            }
-            is_enough
-        });
-        drop(awaited);
-        if !self.hurry.is_awaited() {
-            // No peer is waiting any more, so withdraw the request for another checkpoint.
-            let _ = self.order.take_checkpoint_request();
-        }
-        found
-    }
-
-    fn keep_entries(&self) {
-        self.order.keep_for_copy(self.clock.now_ms() + ENTRY_RETENTION_MS);
-    }
+/// A request for a checkpoint.
+///
+/// ```text
+/// offset  size  field, little-endian
+///      0     1  purpose  0: join; 1: join, only from the leader; 2: catch up; 3: repair
+///      1     2  lane     to catch up, else 0
+///      3     8  index    likewise
+///     11     8  at       revision of the requester's checkpoint
+///     19     8  cut      its cut of lane 0
+///     27     4  crc32c   over all preceding bytes
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Request {
+    purpose: Purpose,
+    at: Revision,
+    cut: u64,
 }
 
-impl fmt::Debug for OutgoingCheckpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OutgoingCheckpoint").field("path", &self.path).finish_non_exhaustive()
+impl Request {
+    pub fn encode(&self) -> Vec<u8> {
+        let (purpose, lane, index) = match self.purpose {
+            Purpose::Join { must_lead } => (must_lead.into(), 0, 0),
+            Purpose::CatchUp { lane, index } => (2, lane.0, index),
+            Purpose::Repair => (3, 0, 0),
+        };
+        let mut out = vec![purpose];
+        out.extend(lane.to_le_bytes());
+        out.extend([index, self.at.0 as u64, self.cut].map(u64::to_le_bytes).as_flattened());
+        out.extend(crc32c::crc32c(&out).to_le_bytes());
+        out
     }
-}
 
-impl OutgoingCheckpoint {
-    /// Writes the byte 1, followed by a checkpoint that satisfies `needs` to `to`. Returns false,
-    /// having written nothing, if there is none within `build_timeout`, or if `must_lead` is set
-    /// and this member does not lead.
-    pub fn send(
-        &self,
-        needs: &Needs,
-        release: Release,
-        must_lead: bool,
-        to: &mut dyn Write,
-    ) -> io::Result<bool> {
-        if must_lead && self.order.epoch() == 0 {
-            return Ok(false);
+    pub fn read(from: &mut impl Read) -> io::Result<Request> {
+        let mut bytes = [0; 31];
+        from.read_exact(&mut bytes)?;
+        let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("in range"));
+        let lane = LaneId(u16::from_le_bytes([bytes[1], bytes[2]]));
+        let purpose = match bytes[0] {
+            0 | 1 => Purpose::Join { must_lead: bytes[0] == 1 },
+            2 => Purpose::CatchUp { lane, index: number(3) },
+            _ => Purpose::Repair,
+        };
+        let request = Request { purpose, at: Revision(number(11) as i64), cut: number(19) };
+        // This also verifies the checksum.
+        if request.encode() == bytes { Ok(request) } else { Err(io::ErrorKind::InvalidData.into()) }
+    }
+
+    fn needs(&self) -> Needs {
+        let needs = Needs { at: self.at, cuts: vec![self.cut], lacks_entries: false };
+        match self.purpose {
+            Purpose::CatchUp { lane, index } => needs.with(lane, index),
+            Purpose::Join { .. } | Purpose::Repair => needs,
         }
-        self.keep_entries();
-        let Some(found) = self.checkpoint(needs, release) else { return Ok(false) };
-        tracing::info!(revision = found.manifest.at.0, "sending a checkpoint to another member");
-        to.write_all(&[1])?;
-        to.write_all(&Snapshot::of(&found.manifest).head())?;
-        let mut open: Option<(u64, Box<dyn File>)> = None;
-        for row in &found.manifest.blocks {
-            let path = block_file(&self.path, row.file);
-            let file = match open.take().filter(|(number, _)| *number == row.file) {
-                Some((_, file)) => file,
-                None => self.fs.open(&path, Access::Read)?,
-            };
-            to.write_all(&read_block(&*file, &path, row).map_err(io::Error::other)?)?;
-            self.keep_entries();
-            open = Some((row.file, file));
-        }
-        Ok(true)
     }
 }
 
 impl Checkpoints {
-    /// What a peer's checkpoint must contain to be useful to this member.
-    pub fn needs(&self) -> Needs {
-        self.latest().map_or_else(Needs::default, |found| found.manifest.needs())
+    /// Returns the request to send to a peer, or `None` if this member needs no checkpoint.
+    pub fn request(&self, purpose: Purpose) -> Option<Request> {
+        let own = self.latest().map(|found| (found.manifest.at, found.manifest.cuts[0].index));
+        let (at, cut) = own.unwrap_or_default();
+        (!self.is_replaced).then_some(Request { purpose, at, cut })
     }
 
-    /// Receives a peer's checkpoint, merges it with the local one ([`Manifest::join`]), and
-    /// publishes the result. Returns its revision.
-    pub fn receive(&mut self, from: &mut impl Read) -> Result<i64, BuildError> {
+    /// Reads a peer's response to `request`, merges its checkpoint with the local one
+    /// ([`Manifest::join`]), and publishes the result. Returns its revision, or `None` if the peer
+    /// had none to send.
+    ///
+    /// The new checkpoint is loaded when the directory is next opened. Until then, builds fail.
+    pub fn receive(
+        &mut self,
+        request: &Request,
+        from: &mut impl Read,
+    ) -> Result<Option<Revision>, BuildError> {
+        let mut status = [NO_CHECKPOINT];
+        from.read_exact(&mut status).map_err(failed_in(&self.path))?;
+        if status != [CHECKPOINT_FOLLOWS] {
+            return Ok(None);
+        }
+        let why = match request.purpose {
+            Purpose::Join { .. } => "this member is new",
+            Purpose::CatchUp { .. } => "this member is missing old entries",
+            Purpose::Repair => "the checkpoint is corrupt",
+        };
+        tracing::info!("{why}; copying a checkpoint from another member");
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
         // Do not throttle: the longer the transfer takes, the further behind this member falls.
         self.hurry.until(100);
@@ -138,7 +140,11 @@ impl Checkpoints {
             }
         })?;
         self.record_in_identity()?;
-        Ok(manifest.at.0)
+        self.is_replaced = true;
+        if request.purpose == Purpose::Repair {
+            self.note_repair();
+        }
+        Ok(Some(manifest.at))
     }
 
     fn receive_as(&self, number: u64, from: &mut impl Read) -> Result<Manifest, BuildError> {
@@ -191,74 +197,5 @@ impl Checkpoints {
         file.sync().map_err(failed_in(&path))?;
         self.publish(&manifest)?;
         Ok(manifest)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use cored_store::types::LaneId;
-
-    use super::super::tests::TestDirectory;
-    use super::*;
-
-    #[test]
-    fn a_member_resumes_from_a_peers_checkpoint() {
-        let (from, checkpoints) = TestDirectory::with(3000);
-        let latest = LatestCheckpoint::default();
-        latest.set(checkpoints.latest().cloned());
-        let order = Arc::new(Order::new(2, 1));
-        let source = OutgoingCheckpoint {
-            fs: Arc::new(crate::file_system::OsFileSystem),
-            path: from.file(""),
-            latest,
-            order: Arc::clone(&order),
-            clock: Clock::start(),
-            build_timeout: Duration::ZERO,
-            hurry: ThrottleOverride::default(),
-            ring: Box::new(|| ()),
-        };
-        let sent = |needs: &Needs| {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-            let mut to = std::net::TcpStream::connect(listener.local_addr().expect("bound"))
-                .expect("it listens");
-            let (mut socket, _) = listener.accept().expect("connected");
-            let reader = std::thread::spawn(move || {
-                let mut bytes = Vec::new();
-                socket.read_to_end(&mut bytes).map(|_| bytes).expect("it is closed in the end")
-            });
-            let sent = source.send(needs, Release::OWN, false, &mut to).expect("it is all there");
-            drop(to);
-            (sent, reader.join().expect("no panic"))
-        };
-        let further = Needs { at: cored_store::types::Revision(i64::MAX), ..Needs::default() };
-        assert_eq!(sent(&further), (false, Vec::new()));
-        let _other = source.hurry.await_checkpoint();
-        assert_eq!(sent(&further), (false, Vec::new()));
-        assert!(order.take_checkpoint_request(), "a newer one is requested for a waiting peer");
-        order.set_evicted(LaneId(1), u64::MAX);
-        assert!(!sent(&Needs::default()).0, "the entries after it are gone");
-        order.set_evicted(LaneId(1), 0);
-
-        let (sent, bytes) = sent(&Needs::default());
-        assert!(sent);
-        assert!(order.is_copied(source.clock.now_ms()), "these entries are kept");
-        let (to, mut own) = TestDirectory::with(10);
-        let before = own.latest().expect("made").manifest.number;
-        for torn in [10, HEAD + 10, bytes.len() - 1] {
-            own.receive(&mut &bytes[1..torn]).expect_err("cut short");
-        }
-        let mut corrupt = bytes.clone();
-        let last = corrupt.len() - 5000;
-        corrupt[last] ^= 1;
-        own.receive(&mut &corrupt[1..]).expect_err("a flipped bit");
-        drop(own);
-        let mut own = to.open();
-        assert_eq!(own.latest().expect("still there").manifest.number, before);
-        own.receive(&mut &bytes[1..]).expect("valid");
-        drop(own);
-        let keys = |found: Option<&super::super::MappedCheckpoint>| {
-            found.expect("a checkpoint").base.keys()
-        };
-        assert_eq!(keys(to.open().latest()), keys(checkpoints.latest()));
     }
 }

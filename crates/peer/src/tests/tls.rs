@@ -1,9 +1,8 @@
 //! Tests of peer connections over TLS: who is accepted and who is rejected.
 
-use std::io::{self, Read as _, Write};
+use std::io::{self, Read as _, Write as _};
 
 use cored_config::tls::{CertificateFilter, Pair};
-use cored_engine::checkpoint_format::Needs;
 use cored_net::testing::{Authority, authority, connect_from, issue, rules};
 use cored_net::tls::Server;
 
@@ -189,25 +188,11 @@ fn many_strangers_cannot_abort_a_members_handshake() {
     });
 }
 
-/// A fake checkpoint of 3 MiB.
-#[derive(Debug)]
-struct Bytes3M;
-
-impl CheckpointSource for Bytes3M {
-    fn send(
-        &self,
-        needs: &Needs,
-        _: Release,
-        must_lead: bool,
-        to: &mut dyn Write,
-    ) -> io::Result<bool> {
-        if needs.at.0 > 7 || must_lead {
-            return Ok(false);
-        }
-        to.write_all(&[1])?;
-        (0..3).try_for_each(|n| to.write_all(&vec![n; 1 << 20]))?;
-        Ok(true)
-    }
+/// Sends as many MiB as the first byte of the request says.
+fn serve_mebibytes(mut peer: CheckpointStream, _: Release) -> io::Result<()> {
+    let mut count = [0];
+    peer.read_exact(&mut count)?;
+    (0..count[0]).try_for_each(|n| peer.write_all(&vec![n; 1 << 20]))
 }
 
 #[test]
@@ -226,16 +211,13 @@ fn a_checkpoint_is_copied_with_and_without_tls() {
         let tls = Arc::new(first.clone());
         let numbers = (1, LANES);
         let _contacts =
-            start(&members(1, &all), numbers, 11, vec![listener], &tls, Arc::new(Bytes3M))
+            start(&members(1, &all), numbers, 11, vec![listener], &tls, Box::new(serve_mebibytes))
                 .expect("threads");
         let checkpoints = CheckpointClient::new(&members(2, &all), LANES, Arc::new(second.clone()));
-        let request = |at| {
-            let needs = Needs { at: cored_store::types::Revision(at), ..Needs::default() };
-            checkpoints.request(1, std::slice::from_ref(&url), &needs, false).expect("a response")
-        };
-        assert!(request(8).is_none());
+        let mut peer = checkpoints.connect(1, &[url]).expect("accepted");
+        peer.write_all(&[3]).expect("sent");
         let mut bytes = Vec::new();
-        request(7).expect("a checkpoint").read_to_end(&mut bytes).expect("all of it");
+        peer.read_to_end(&mut bytes).expect("all of it");
         assert!(bytes.chunks(1 << 20).zip(0..).all(|(part, n)| part.iter().all(|byte| *byte == n)));
         assert_eq!(bytes.len(), 3 << 20);
     }

@@ -33,7 +33,8 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
         std::thread::spawn(move || {
             let cores = 1 + own_id as u16 % 2;
             let listeners = vec![cored_peer::Listener { socket: listener, tls: None }];
-            let (tls, checkpoints) = (Arc::default(), Arc::new(()));
+            let (tls, checkpoints): (_, cored_peer::CheckpointServer) =
+                (Arc::default(), Box::new(|_, _| Ok(())));
             let links_setups =
                 cored_peer::start(&members, (cores, 3), own_id, listeners, &tls, checkpoints);
             let links_setups = links_setups.expect("threads").into_iter().map(Some).collect();

@@ -1,0 +1,176 @@
+//! The sending side of a transfer, as a state machine that neither waits nor reads the clock.
+
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cored_engine::checkpoint_format::Snapshot;
+use cored_engine::order::Order;
+use cored_os::Clock;
+use cored_store::format_version::Release;
+
+use super::{CHECKPOINT_FOLLOWS, NO_CHECKPOINT, Purpose, Request};
+use crate::checkpoints::block_file::WaiterGuard;
+use crate::checkpoints::latest::LatestCheckpoint;
+use crate::checkpoints::{Checkpoints, MappedCheckpoint, ThrottleOverride, block_file, read_block};
+use crate::file_system::{Access, FileSystem};
+
+/// How long a peer's request waits for a new checkpoint before the peer has to retry.
+pub const BUILD_TIMEOUT_MS: u64 = 10_000;
+
+/// How long the log entries that follow the checkpoint are retained after each block is sent. This
+/// gives the peer time to receive the next block, or to restart from the checkpoint.
+const ENTRY_RETENTION_MS: u64 = 30_000;
+
+/// What a member needs to send its checkpoints while another thread builds new ones.
+#[derive(Clone)]
+pub struct Source {
+    fs: Arc<dyn FileSystem>,
+    path: PathBuf,
+    latest: LatestCheckpoint,
+    hurry: ThrottleOverride,
+    order: Arc<Order>,
+}
+
+impl Checkpoints {
+    pub fn source(&self, order: Arc<Order>) -> Source {
+        let (fs, path) = (Arc::clone(&self.fs), self.path.clone());
+        Source { fs, path, latest: self.shared(), hurry: self.hurry(), order }
+    }
+}
+
+impl Source {
+    /// Reads a request from a peer that runs `release`, and sends the response. Blocks. `ring`
+    /// wakes the core that schedules checkpoints.
+    pub fn serve(
+        &self,
+        peer: &mut (impl Read + Write),
+        release: Release,
+        clock: Clock,
+        ring: impl Fn(),
+    ) -> io::Result<()> {
+        let mut upload = self.upload(Request::read(peer)?, release, clock.now_ms());
+        loop {
+            let (builds, now_ms) = (self.latest.builds(), clock.now_ms());
+            match upload.step(now_ms)? {
+                UploadStep::Wait { until_ms } => {
+                    ring();
+                    self.latest.wait_for_build(builds, Duration::from_millis(until_ms - now_ms));
+                }
+                UploadStep::Send(bytes) => peer.write_all(&bytes)?,
+                UploadStep::Done => return Ok(()),
+            }
+        }
+    }
+
+    /// Starts the response to a peer that runs `release`.
+    pub fn upload(&self, request: Request, release: Release, now_ms: u64) -> Upload {
+        let must_lead = request.purpose == Purpose::Join { must_lead: true };
+        let stage = if must_lead && self.order.epoch() == 0 {
+            Stage::Declining
+        } else {
+            let until_ms = now_ms + BUILD_TIMEOUT_MS;
+            Stage::Waiting { until_ms, _unthrottled: self.hurry.await_checkpoint() }
+        };
+        Upload { source: self.clone(), request, release, stage }
+    }
+}
+
+/// The response to one request.
+pub struct Upload {
+    source: Source,
+    request: Request,
+    /// The peer's release.
+    release: Release,
+    stage: Stage,
+}
+
+enum Stage {
+    Waiting {
+        until_ms: u64,
+        _unthrottled: WaiterGuard,
+    },
+    Declining,
+    /// Holding the image keeps its blocks on the disk.
+    Sending {
+        found: MappedCheckpoint,
+        next_block: usize,
+    },
+    Done,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum UploadStep {
+    /// A new checkpoint was requested. Wake the core that schedules checkpoints, and take the next
+    /// step after the next build, or at this time.
+    Wait {
+        until_ms: u64,
+    },
+    /// Take the next step once the connection has accepted these bytes.
+    Send(Vec<u8>),
+    Done,
+}
+
+impl Upload {
+    /// Fails if a block cannot be read or is corrupt. The caller then closes the connection.
+    pub fn step(&mut self, now_ms: u64) -> io::Result<UploadStep> {
+        let Source { fs, path, order, .. } = &self.source;
+        match &mut self.stage {
+            Stage::Waiting { until_ms, .. } => {
+                let until_ms = *until_ms;
+                order.keep_for_copy(now_ms + ENTRY_RETENTION_MS);
+                Ok(self.choose(now_ms, until_ms))
+            }
+            Stage::Declining => {
+                self.stage = Stage::Done;
+                Ok(UploadStep::Send(vec![NO_CHECKPOINT]))
+            }
+            Stage::Sending { found, next_block } => {
+                order.keep_for_copy(now_ms + ENTRY_RETENTION_MS);
+                let Some(row) = found.manifest.blocks.get(*next_block) else {
+                    self.stage = Stage::Done;
+                    return Ok(UploadStep::Done);
+                };
+                *next_block += 1;
+                let path = block_file(path, row.file);
+                let block = read_block(&*fs.open(&path, Access::Read)?, &path, row);
+                Ok(UploadStep::Send(block.map_err(io::Error::other)?.to_vec()))
+            }
+            Stage::Done => Ok(UploadStep::Done),
+        }
+    }
+
+    /// Starts to send the latest checkpoint if it will do, or else requests a new one.
+    fn choose(&mut self, now_ms: u64, until_ms: u64) -> UploadStep {
+        let Source { latest, order, hurry, .. } = &self.source;
+        let (stage, bytes) = match latest.get().filter(|found| self.is_enough(found)) {
+            Some(found) => {
+                let revision = found.manifest.at.0;
+                tracing::info!(revision, "sending a checkpoint to another member");
+                let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
+                (Stage::Sending { found, next_block: 0 }, bytes.concat())
+            }
+            None if now_ms < until_ms => {
+                order.request_checkpoint();
+                return UploadStep::Wait { until_ms };
+            }
+            None => (Stage::Done, vec![NO_CHECKPOINT]),
+        };
+        self.stage = stage;
+        if !hurry.is_awaited() {
+            // No peer is waiting any more, so withdraw the request for another checkpoint.
+            let _ = order.take_checkpoint_request();
+        }
+        UploadStep::Send(bytes)
+    }
+
+    /// Whether a checkpoint satisfies the request, the peer can read it, and this member still has
+    /// all log entries after it.
+    fn is_enough(&self, MappedCheckpoint { manifest, .. }: &MappedCheckpoint) -> bool {
+        let order = &self.source.order;
+        manifest.has(&self.request.needs(), order.watermark())
+            && manifest.release() <= self.release
+            && order.has_all_after(manifest.cuts.iter().map(|cut| cut.index))
+    }
+}
