@@ -6,16 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cored_config::tls::Tls;
+use cored_handshake::{CHECKPOINT, Greeter};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
-use cored_store::redo::Configuration;
 
 use super::connect::connect;
-use super::hello::Hello;
 use super::socket::Connection;
-
-/// The hello's `core` value that identifies a checkpoint connection.
-pub(super) const CHECKPOINT: u16 = u16::MAX;
 
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -51,26 +47,27 @@ pub type CheckpointServer = Box<dyn Fn(CheckpointStream, Release) -> io::Result<
 /// Requests checkpoints from other members.
 #[derive(Debug)]
 pub struct CheckpointClient {
-    own: Hello,
-    /// The membership at startup.
-    list: Configuration,
+    /// Has the membership at startup.
+    greeter: Greeter,
     tls: Arc<Tls>,
 }
 
 impl CheckpointClient {
     pub fn new(members: &Members, lanes: u16, tls: Arc<Tls>) -> CheckpointClient {
         // The session ID only detects restarts on core connections, so 0 will do here.
-        let own = Hello { core: CHECKPOINT, ..Hello::of(members, lanes, 0) };
-        CheckpointClient { own, list: members.configuration.clone(), tls }
+        CheckpointClient { greeter: Greeter::new(members, lanes, 0), tls }
     }
 
     /// Connects to `member` at `urls`. Fails if it is unreachable or not a member of this cluster.
     pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<CheckpointStream> {
-        let own = Hello { to: member, ..self.own };
+        let own = self.greeter.hello(member, CHECKPOINT);
         let (connection, theirs) =
             connect(urls, &own, &self.tls, &|_| ()).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
-        theirs.check_data_identity(&self.list).map_err(io::Error::other)?;
+        self.greeter
+            .conclude(own, theirs)
+            .and_then(|greeting| greeting.checked)
+            .map_err(io::Error::other)?;
         CheckpointStream::new(connection)
     }
 }

@@ -11,11 +11,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
+use cored_handshake::{Hello, Rejection};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 
+use super::error::Error;
 use super::events::{Event, EventQueues};
-use super::hello::{Error, Hello, Rejection};
 use super::member_list::MemberList;
 use super::socket::Connection;
 
@@ -55,7 +56,6 @@ impl Peer {
     /// Creates a peer and its connector. The caller runs [`Connector::start`].
     pub(super) fn new(
         member: &pb::Member,
-        own: Hello,
         tls: &Arc<Tls>,
         list: &Arc<MemberList>,
         events: &Arc<EventQueues>,
@@ -64,7 +64,7 @@ impl Peer {
         let (id, is_removed) = (member.id, AtomicBool::new(false));
         let addresses = Arc::new(Addresses { member: Mutex::new(member.clone()), is_removed });
         let connector = Connector {
-            own: Hello { to: id, ..own },
+            to: id,
             tls: Arc::clone(tls),
             addresses: Arc::clone(&addresses),
             list: Arc::clone(list),
@@ -109,7 +109,7 @@ impl Addresses {
 }
 
 pub(super) struct Connector {
-    own: Hello,
+    to: u64,
     /// Used for `https://` URLs.
     tls: Arc<Tls>,
     addresses: Arc<Addresses>,
@@ -156,13 +156,13 @@ impl Connector {
                     self.last_error = None;
                 }
                 Err(error) => {
-                    self.events.disconnected(self.own.to);
+                    self.events.disconnected(self.to);
                     if self.addresses.is_removed.load(SeqCst) {
                         return;
                     }
                     self.log_error(&error);
                     if let Error::Rejected(Rejection::Replaced) = error {
-                        self.events.push(0, Event::Replaced(self.own.to));
+                        self.events.push(0, Event::Replaced(self.to));
                     }
                     wait = WAIT_MAX.min(2 * wait);
                 }
@@ -183,17 +183,16 @@ impl Connector {
     fn connect_all(&self, missing: &mut BTreeSet<u16>) -> Result<(), Error> {
         let urls = self.addresses.urls();
         while let Some(core) = missing.first().copied() {
-            let own = Hello { core, ..self.own.with(&self.list.get(), self.list.version()) };
-            let resolved = |found: &[_]| self.list.add_addresses(self.own.to, found);
+            let own = self.list.greeter().hello(self.to, core);
+            let resolved = |found: &[_]| self.list.add_addresses(self.to, found);
             let (mut connection, theirs) = connect(&urls, &own, &self.tls, &resolved)?;
-            let checked = theirs.check_data_identity(&self.list.get());
-            self.list.report_hello(&theirs, checked, &self.events);
-            let exchanged = self.list.exchange(&mut connection, &own, &theirs);
+            let greeting = self.list.greeter().conclude(own, theirs)?;
+            let exchanged = self.list.follow_up(&mut connection, &greeting, &self.events);
             theirs.verdict()?;
-            checked.map_err(Error::Rejects)?;
+            greeting.checked.map_err(Error::Rejects)?;
             exchanged?;
             connection.prepare_for_core()?;
-            self.events.push(core, Event::Connected(self.own.to, connection));
+            self.events.push(core, Event::Connected(self.to, connection));
             missing.remove(&core);
         }
         Ok(())
@@ -204,7 +203,7 @@ impl Connector {
 /// URL's addresses.
 ///
 /// Also succeeds if the peer rejects us with `Rejection::UnknownMember`, so that memberships can be
-/// exchanged. The caller must check `Hello::verdict` and the peer's directory ID.
+/// exchanged. The caller must still check `Hello::verdict` and call `Greeter::conclude`.
 pub(super) fn connect(
     urls: &[String],
     own: &Hello,
@@ -255,7 +254,10 @@ fn handshake(
         }
         connection.send_hello(own)?;
         let theirs = connection.receive_hello()?;
-        if theirs.is_unknown_member() { Ok(theirs) } else { theirs.verdict().map(|()| theirs) }
+        match theirs.verdict() {
+            Ok(()) | Err(Rejection::UnknownMember) => Ok(theirs),
+            Err(rejection) => Err(rejection.into()),
+        }
     };
     match exchange() {
         Ok(theirs) => Ok((connection, theirs)),

@@ -6,11 +6,11 @@ use std::task::{Context, Poll};
 
 use cored_engine::codec;
 use cored_engine::{InvalidMessage, PeerMessage};
+use cored_handshake::Hello;
 use cored_net::tls::Reader;
 use cored_store::redo::DecodeError;
 
 use super::frame::{CorruptFrame, FrameBuffer};
-use super::hello::Hello;
 use super::socket::Connection;
 
 pub(super) struct Incoming {

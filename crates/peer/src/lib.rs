@@ -11,14 +11,14 @@
 //! core 1 ─ links ─ outgoing ══ frames ══▶ incoming ─ links ─ core 1 …    and the same in the other direction
 //!
 //! frame                one turn's messages, checksummed
-//! hello                the handshake: identities and cluster checks
-//! socket               socket options, TLS, and the hello exchange
+//! socket               socket options, TLS, and the hellos of `cored_handshake`
 //! connect, listen      threads that dial and accept connections
 //! connection_limit     limits the connections that occupy a thread
 //! join                 fetches the membership when joining a cluster
 //! checkpoint           connections for copying a checkpoint
 //! member_list          the membership, shared with these threads
 //! events               events from these threads to the cores
+//! error                why a connection could not be established
 //! links                all connections of a core
 //! outgoing, incoming   one connection of a core
 //! ```
@@ -33,9 +33,9 @@
 mod checkpoint;
 mod connect;
 mod connection_limit;
+mod error;
 mod events;
 mod frame;
-mod hello;
 mod incoming;
 mod join;
 mod links;
@@ -48,18 +48,19 @@ use std::io;
 use std::sync::Arc;
 
 use cored_config::tls::Tls;
+use cored_handshake::Greeter;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 
 use connect::Peer;
 use events::{Event, EventQueues};
-use hello::Hello;
 use listen::Acceptor;
 use member_list::MemberList;
 
 pub use checkpoint::{CheckpointClient, CheckpointServer, CheckpointStream};
-pub use join::{ClusterInfo, fetch_cluster_info};
+pub use cored_handshake::ClusterInfo;
+pub use join::fetch_cluster_info;
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 
@@ -81,14 +82,15 @@ pub fn start(
     tls: &Arc<Tls>,
     checkpoints: CheckpointServer,
 ) -> io::Result<Vec<LinksSetup>> {
-    let own = Hello::of(members, lanes, session);
+    let greeter = Greeter::new(members, lanes, session);
+    let own = greeter.hello(0, 0);
     let events = Arc::new(EventQueues::new(cores));
     events.push(0, Event::DirectoryId(members.own_id, members.directory_id));
     events.push(0, Event::Release(members.own_id, Release::OWN));
-    let list = MemberList::new(&members.configuration);
-    let listening = Acceptor::start(own, &list, &events, listeners, checkpoints)?;
+    let list = MemberList::new(greeter);
+    let listening = Acceptor::start(&list, &events, listeners, checkpoints)?;
     let connect = |member: &pb::Member| {
-        let (peer, connector) = Peer::new(member, own, tls, &list, &events);
+        let (peer, connector) = Peer::new(member, tls, &list, &events);
         connector.start().map(|()| peer)
     };
     let peers = members.others().map(connect).collect::<io::Result<Vec<_>>>()?;

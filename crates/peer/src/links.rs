@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::{Input, PeerMessage};
+use cored_handshake::Hello;
 use cored_store::auth::IssuedToken;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
 use super::connect::Peer;
 use super::events::{Event, EventQueues};
-use super::hello::Hello;
 use super::incoming::Incoming;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
@@ -74,7 +74,10 @@ impl Links {
     /// periodically pings the peers.
     pub fn tick(&mut self) {
         let Some(setup) = self.setup.as_ref().filter(|setup| setup.core == 0) else { return };
-        setup.list.offer_received(&setup.events);
+        let offered = setup.list.greeter().offer_received();
+        if let Some((from, list)) = offered {
+            setup.events.push(0, Event::Members(from, list));
+        }
         if self.pinged.is_none_or(|last| last.elapsed() >= PING_INTERVAL) {
             self.pinged = Some(Instant::now());
             self.to.iter_mut().for_each(Outgoing::ping);
@@ -92,7 +95,7 @@ impl Links {
         if self.version != version {
             self.version = version;
             self.to.iter_mut().for_each(|to| to.version = version);
-            self.setup.iter().for_each(|setup| setup.list.set_version(version));
+            self.setup.iter().for_each(|setup| setup.list.greeter().set_version(version));
         }
     }
 
@@ -101,7 +104,7 @@ impl Links {
         let Some(LinksSetup { own, tls, events, list, peers, .. }) = &mut self.setup else {
             return;
         };
-        list.get().clone_from(configuration);
+        list.greeter().set_list(configuration);
         let members = &configuration.members;
         for peer in &*peers {
             peer.update(members.iter().find(|member| member.id == peer.id));
@@ -114,7 +117,7 @@ impl Links {
             if member.id == own.from || peers.iter().any(|peer| peer.id == member.id) {
                 continue;
             }
-            let (peer, connector) = Peer::new(member, *own, tls, list, events);
+            let (peer, connector) = Peer::new(member, tls, list, events);
             // The cores must learn of the new member before they receive connections to it.
             events.joined(&peer);
             peers.push(peer);

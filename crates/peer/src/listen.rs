@@ -21,15 +21,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use cored_handshake::{CHECKPOINT, CORES_MAX, JOIN};
 use cored_net::fair_queue::Source;
 use cored_net::tls::{self, Handshakes, Priority, Session};
 use cored_store::format_version::Release;
 use socket2::SockRef;
 
-use super::checkpoint::{self, CheckpointServer, CheckpointStream};
+use super::checkpoint::{CheckpointServer, CheckpointStream};
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
+use super::error::Error;
 use super::events::EventQueues;
-use super::hello::{Error, Hello};
 use super::join;
 use super::member_list::MemberList;
 use super::socket::{Connection, HANDSHAKE_TIMEOUT};
@@ -38,8 +39,6 @@ const GREETING_MAX: usize = 64;
 
 /// Maximum number of concurrent checkpoint transfers. A peer needs only one.
 const COPIES_MAX: usize = 16;
-
-const CORES_MAX: u16 = 1024;
 
 const HANDSHAKES_MAX: usize = 512;
 
@@ -72,7 +71,6 @@ pub struct Listener {
 }
 
 pub(super) struct Acceptor {
-    own: Hello,
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
     sockets: Vec<TcpListener>,
@@ -89,7 +87,6 @@ pub(super) struct Acceptor {
 
 impl Acceptor {
     pub(super) fn start(
-        own: Hello,
         list: &Arc<MemberList>,
         events: &Arc<EventQueues>,
         listeners: Vec<Listener>,
@@ -98,7 +95,6 @@ impl Acceptor {
         let (sockets, servers): (Vec<_>, Vec<_>) =
             listeners.into_iter().map(|Listener { socket, tls }| (socket, tls)).unzip();
         let listening = Arc::new(Acceptor {
-            own,
             list: Arc::clone(list),
             events: Arc::clone(events),
             sockets,
@@ -199,26 +195,17 @@ impl Acceptor {
     ) -> Result<(), Error> {
         let mut connection = Connection::new(socket, session)?;
         let theirs = connection.receive_hello()?;
-        if theirs.core == join::JOIN {
-            let known = self.list.get().clone();
-            let own = self.own.with(&known, self.list.version());
-            return join::respond(connection, &own, &theirs, &known);
+        if theirs.core == JOIN {
+            let greeter = self.list.greeter().clone();
+            return join::respond(connection, &greeter, &theirs);
         }
         *member = theirs.from;
-        let (own, checked) = {
-            let list = self.list.get();
-            let own = self.own.with(&list, self.list.version());
-            (own, own.check(&theirs, &list))
-        };
-        let verdict = checked.err().map_or(0, |rejection| rejection as u8);
-        let own = Hello { to: theirs.from, verdict, ..own };
-        connection.send_hello(&own)?;
-        self.list.report_hello(&theirs, checked, &self.events);
-        let has_list = theirs.core < CORES_MAX && (checked.is_ok() || own.is_unknown_member());
-        let exchanged = has_list.then(|| self.list.exchange(&mut connection, &own, &theirs));
-        checked?;
-        exchanged.transpose()?;
-        if theirs.core == checkpoint::CHECKPOINT {
+        let greeting = self.list.greeter().accept(theirs);
+        connection.send_hello(&greeting.own)?;
+        let exchanged = self.list.follow_up(&mut connection, &greeting, &self.events);
+        greeting.checked?;
+        exchanged?;
+        if theirs.core == CHECKPOINT {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);
             let release = Release::from_number(theirs.latest);

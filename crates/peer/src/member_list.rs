@@ -1,64 +1,34 @@
 //! The latest known membership and the members' addresses, shared with the connector and accept
 //! threads.
-//!
-//! A member that was offline must accept a leader that was added in the meantime, and find one that
-//! has moved. So after the hellos, the side with the newer membership sends it, even if the
-//! connection is rejected with "unknown member":
-//!
-//! ```text
-//! new leader    hello, version 7 ─▶              ─▶ membership 7           retries ─▶ accepted
-//! was away              unknown member, version 4 ─┘      the engine adopts it
-//! ```
-//!
-//! The membership is framed like the [`join`](super::join) response, and is empty if the peer may
-//! not see it.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cored_engine::PeerMessage;
-use cored_store::cluster;
-use cored_store::format_version::Release;
-use cored_store::redo::Configuration;
+use cored_handshake::{Exchange, Greeter, Greeting};
 
 use super::events::{Event, EventQueues};
-use super::hello::{Hello, Rejection};
 use super::join;
 use super::socket::Connection;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct MemberList {
-    list: Mutex<Configuration>,
-    /// The cluster version, as a release number.
-    version: AtomicU16,
+    greeter: Mutex<Greeter>,
     /// The addresses that each peer's URLs resolved to, most recent last.
     addresses: Mutex<BTreeMap<u64, Vec<IpAddr>>>,
-    /// A membership received after the hellos, with its sender.
-    received: Mutex<Option<(u64, Arc<Configuration>)>>,
 }
 
 const ADDRESSES_MAX: usize = 16;
 
 impl MemberList {
-    pub(super) fn new(list: &Configuration) -> Arc<MemberList> {
-        let list = MemberList { list: Mutex::new(list.clone()), ..MemberList::default() };
-        list.set_version(Release::OLDEST);
-        Arc::new(list)
+    pub(super) fn new(greeter: Greeter) -> Arc<MemberList> {
+        Arc::new(MemberList { greeter: Mutex::new(greeter), addresses: Mutex::default() })
     }
 
-    pub(super) fn get(&self) -> MutexGuard<'_, Configuration> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn version(&self) -> Release {
-        Release::from_number(self.version.load(SeqCst))
-    }
-
-    pub(super) fn set_version(&self, version: Release) {
-        self.version.store(version.number(), SeqCst);
+    /// Must not be held during I/O, because the cores use it too.
+    pub(super) fn greeter(&self) -> MutexGuard<'_, Greeter> {
+        self.greeter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn add_addresses(&self, member: u64, addresses: &[SocketAddr]) {
@@ -80,71 +50,28 @@ impl MemberList {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends or receives the newer membership after the hellos. Only for core connections that were
-    /// accepted, or rejected with "unknown member".
-    pub(super) fn exchange(
+    /// Reports to the engine what the hellos have revealed, and sends or receives the newer
+    /// membership.
+    pub(super) fn follow_up(
         &self,
         connection: &mut Connection,
-        own: &Hello,
-        theirs: &Hello,
-    ) -> io::Result<()> {
-        // A member that rejects a peer as unknown sends its membership even if the versions are
-        // equal. The peer may have been removed, and exits only when another member tells it so.
-        let sends = |from: &Hello, to: &Hello| {
-            from.list > to.list || from.list == to.list && from.is_unknown_member()
-        };
-        if sends(own, theirs) {
-            let list = self.get().clone();
-            let may_share = cluster::may_share(&list, theirs.from, theirs.data_identity);
-            let bytes = if may_share { join::encode(own, &list) } else { Vec::new() };
-            // An oversized membership must not break the connection.
-            let fits = bytes.len() <= join::RESPONSE_BYTES_MAX as usize;
-            return join::write_framed(connection, if fits { &bytes } else { &[] });
-        }
-        if !sends(theirs, own) {
-            return Ok(());
-        }
-        let bytes = join::read_framed(connection)?;
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        let list = Arc::new(join::decode(&bytes)?.configuration);
-        let checked = PeerMessage::Members(Arc::clone(&list)).check(own.lanes);
-        checked.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_older =
-            |held: &Configuration| held.incarnation == list.incarnation && held.replaces(&list);
-        if !received.as_ref().is_some_and(|(_, held)| is_older(held)) {
-            *received = Some((theirs.from, list));
-        }
-        Ok(())
-    }
-
-    /// Passes the last membership received from a peer to the engine. Every call repeats this until
-    /// the engine adopts it, because a deposed leader ignores it until it steps down.
-    pub(super) fn offer_received(&self, events: &EventQueues) {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some((from, list)) = received.take() else { return };
-        if list.replaces(&self.get()) {
-            *received = Some((from, Arc::clone(&list)));
-        }
-        events.push(0, Event::Members(from, list));
-    }
-
-    /// Reports the peer's release to the engine, and its directory ID if the membership lacks it. A
-    /// leader then logs a membership with that ID. `checked` is our verdict on the connection.
-    pub(super) fn report_hello(
-        &self,
-        theirs: &Hello,
-        checked: Result<(), Rejection>,
+        greeting: &Greeting,
         events: &EventQueues,
-    ) {
-        if checked.is_ok() {
-            events.push(0, Event::Release(theirs.from, Release::from_number(theirs.latest)));
+    ) -> io::Result<()> {
+        let member = greeting.theirs.from;
+        if let Some(release) = greeting.release {
+            events.push(0, Event::Release(member, release));
         }
-        let is_new = !self.get().directory_ids.contains_key(&theirs.from);
-        if is_new && matches!(checked, Ok(()) | Err(Rejection::Unlisted)) {
-            events.push(0, Event::DirectoryId(theirs.from, theirs.data_identity.own));
+        if let Some(directory_id) = greeting.directory_id {
+            events.push(0, Event::DirectoryId(member, directory_id));
+        }
+        match &greeting.exchange {
+            Exchange::Nothing => Ok(()),
+            Exchange::Send(bytes) => join::write_framed(connection, bytes),
+            Exchange::Receive => {
+                let bytes = join::read_framed(connection)?;
+                self.greeter().receive(member, &bytes)
+            }
         }
     }
 }

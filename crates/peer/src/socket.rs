@@ -6,10 +6,13 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
+use cored_handshake::{HELLO_BYTES, Hello};
 use cored_net::tls::{self, Session};
 use socket2::{SockRef, TcpKeepalive};
 
-use super::hello::{Error, HELLO_BYTES, HELLO_TIMEOUT, Hello};
+use super::error::Error;
+
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,7 +61,7 @@ impl Connection {
     pub(super) fn receive_hello(&mut self) -> Result<Hello, Error> {
         let mut bytes = [0; HELLO_BYTES];
         self.read_exact(&mut bytes)?;
-        Hello::decode(&bytes)
+        Hello::decode(&bytes).ok_or(Error::NotAHello)
     }
 
     /// Replaces the deadline with a timeout of `silence` for each read and write.

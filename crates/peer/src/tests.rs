@@ -13,6 +13,7 @@ use cored_engine::codec;
 use cored_engine::lane::{CommittedEntry, Cut};
 use cored_engine::request::{Error, Reply, ReplyBody, Request, RequestId};
 use cored_engine::{Frontier, Input, PeerMessage, RemoteOrigin};
+use cored_handshake::{HELLO_BYTES, Hello, Rejection};
 use cored_net::runtime::{self, Timer};
 use cored_net::testing::driver;
 use cored_proto::etcdserverpb as pb;
@@ -20,7 +21,6 @@ use cored_store::redo::Configuration;
 use cored_store::txn;
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use super::hello::{HELLO_BYTES, Rejection};
 use super::outgoing::{Outgoing, RESPONSE_BYTES_MAX};
 use super::*;
 
@@ -542,7 +542,7 @@ fn idle_connections_do_not_lock_out_a_member() {
         let two = Hello { to: 1, ..Hello::of(&members(2, &urls), LANES, 12) };
         let began = std::time::Instant::now();
         assert_eq!(greet(&url_1, &two).1, 0);
-        assert!(began.elapsed() < hello::HELLO_TIMEOUT, "it has waited for the others");
+        assert!(began.elapsed() < socket::HELLO_TIMEOUT, "it has waited for the others");
         assert!(silent.iter().all(Result::is_ok));
     });
 }

@@ -35,8 +35,14 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
             let listeners = vec![cored_peer::Listener { socket: listener, tls: None }];
             let (tls, checkpoints): (_, cored_peer::CheckpointServer) =
                 (Arc::default(), Box::new(|_, _| Ok(())));
-            let links_setups =
-                cored_peer::start(&members, (cores, 3), own_id, listeners, &tls, checkpoints);
+            let links_setups = cored_peer::start(
+                &members,
+                (cores, 3),
+                own_id,
+                listeners,
+                &tls,
+                Box::new(|_, _| Ok(())),
+            );
             let links_setups = links_setups.expect("threads").into_iter().map(Some).collect();
             let disks: Vec<_> = (0..cores).map(|core| MemoryDisk::new(core.into())).collect();
             let client = move |queue| client(own_id, queue);

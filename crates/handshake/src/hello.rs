@@ -1,5 +1,5 @@
 //! The hello: the first message in each direction of a connection. It identifies the sender, so
-//! that a member can reject connections from outside its cluster. This module does no I/O.
+//! that a member can reject connections from outside its cluster.
 //!
 //! ```text
 //! offset  size  field, little-endian
@@ -23,19 +23,22 @@
 //!
 //! The connecting member sends its hello first, and the accepting member replies with its own. The
 //! magic, versions, verdict and checksum are at the same offsets in every release. If the
-//! membership versions differ, [the newer membership is sent next](super::member_list).
+//! membership versions differ, [the newer membership is sent next](crate).
 
-use std::io;
-use std::time::Duration;
-
-use cored_net::tls;
 use cored_store::cluster::{self, DataIdentity, IdentityError, Members};
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
-pub(super) const HELLO_BYTES: usize = 72;
+pub const HELLO_BYTES: usize = 72;
 
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Values of [`Hello::core`] below this identify a core.
+pub const CORES_MAX: u16 = 1024;
+
+/// The value of [`Hello::core`] for a process that asks for the membership in order to join.
+pub const JOIN: u16 = u16::MAX - 1;
+
+/// The value of [`Hello::core`] for a connection that copies a checkpoint.
+pub const CHECKPOINT: u16 = u16::MAX;
 
 const LIST_MAX: u64 = (1 << 24) - 1;
 
@@ -43,7 +46,7 @@ const MAGIC: &[u8; 8] = b"coredp2p";
 
 /// See the module documentation for the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Hello {
+pub struct Hello {
     pub latest: u16,
     pub oldest: u16,
     pub lanes: u16,
@@ -127,31 +130,11 @@ const REJECTIONS: [Rejection; 8] = [
     Rejection::Unlisted,
 ];
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
-    #[error(transparent)]
-    Rejected(#[from] Rejection),
-    /// The peer accepted us, but we rejected it.
-    #[error("rejected the member at this address as if it had connected: {0}")]
-    Rejects(Rejection),
-    #[error("the other side is not a member of a cored cluster")]
-    NotAHello,
-    #[error(
-        "the other side closed the connection before it identified itself; its log may have the \
-         reason, for example a URL with http:// for a member that expects https://"
-    )]
-    Closed,
-    #[error(transparent)]
-    Certificates(#[from] tls::Error),
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
 impl Hello {
     /// The hello of a process that is not a member yet.
-    pub(super) fn without_id(core: u16) -> Hello {
+    pub fn without_id(core: u16) -> Hello {
         Hello {
-            latest: Release::OWN.number(),
+            latest: Release::own().number(),
             oldest: Release::OLDEST.number(),
             lanes: 0,
             core,
@@ -166,7 +149,7 @@ impl Hello {
     }
 
     /// This member's hello. The caller sets `to` and `core`.
-    pub(super) fn of(members: &Members, lanes: u16, session: u64) -> Hello {
+    pub fn of(members: &Members, lanes: u16, session: u64) -> Hello {
         let Members { cluster_id: cluster, own_id: from, directory_id: own, .. } = *members;
         let data_identity = DataIdentity { own, incarnation: members.configuration.incarnation };
         let list = members.configuration.version.min(LIST_MAX);
@@ -179,7 +162,7 @@ impl Hello {
         Hello { data_identity, list: list.version.min(LIST_MAX), oldest: version.number(), ..*self }
     }
 
-    pub(super) fn encode(&self) -> [u8; HELLO_BYTES] {
+    pub fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut out = [0; HELLO_BYTES];
         out[0..8].copy_from_slice(MAGIC);
         for (at, number) in [(8, self.latest), (10, self.oldest), (12, self.lanes), (14, self.core)]
@@ -199,15 +182,16 @@ impl Hello {
         out
     }
 
-    pub(super) fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, Error> {
+    /// Returns `None` if the bytes are not a hello.
+    pub fn decode(bytes: &[u8; HELLO_BYTES]) -> Option<Hello> {
         let short = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
         let long =
             |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let crc = u32::from_le_bytes(bytes[52..56].try_into().expect("four bytes"));
         if &bytes[0..8] != MAGIC || checksum(bytes) != crc {
-            return Err(Error::NotAHello);
+            return None;
         }
-        Ok(Hello {
+        Some(Hello {
             latest: short(8),
             oldest: short(10),
             lanes: short(12),
@@ -246,7 +230,7 @@ impl Hello {
     }
 
     /// Checks that each member supports the other's cluster version.
-    pub(super) fn check_version(&self, theirs: &Hello) -> Result<(), Rejection> {
+    pub fn check_version(&self, theirs: &Hello) -> Result<(), Rejection> {
         let have_one = theirs.latest >= self.oldest && self.latest >= theirs.oldest;
         if have_one { Ok(()) } else { Err(Rejection::Version) }
     }
@@ -257,15 +241,23 @@ impl Hello {
         self.verdict == Rejection::UnknownMember as u8
     }
 
+    /// Whether memberships are exchanged after this reply.
+    pub(super) fn allows_exchange(&self) -> bool {
+        self.verdict == 0 || self.is_unknown_member()
+    }
+
+    pub fn with_verdict(self, checked: Result<(), Rejection>) -> Hello {
+        Hello { verdict: checked.err().map_or(0, |rejection| rejection as u8), ..self }
+    }
+
     /// The accepting member's decision, with a rejection as an error.
-    pub(super) fn verdict(&self) -> Result<(), Error> {
+    pub fn verdict(&self) -> Result<(), Rejection> {
         match self.verdict {
             0 => Ok(()),
             number => {
                 let rejection = REJECTIONS.iter().find(|rejection| **rejection as u8 == number);
                 // A newer peer may send a code that this release does not know.
-                Err(rejection
-                    .map_or(Error::Rejected(Rejection::Version), |rejection| (*rejection).into()))
+                Err(rejection.copied().unwrap_or(Rejection::Version))
             }
         }
     }
@@ -302,7 +294,7 @@ mod tests {
         for at in 0..HELLO_BYTES {
             let mut corrupt = bytes;
             corrupt[at] ^= 0x10;
-            assert!(matches!(Hello::decode(&corrupt), Err(Error::NotAHello)), "byte {at}");
+            assert!(Hello::decode(&corrupt).is_none(), "byte {at}");
         }
     }
 

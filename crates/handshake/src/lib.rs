@@ -1,0 +1,180 @@
+//! The handshake between members: who may connect, and what each side learns about the other.
+//!
+//! **Invariant.** Two members of a cluster can connect however old the membership of one of them
+//! is (R14). **It must not know** about sockets, threads or clocks, so that the simulation can run
+//! it.
+//!
+//! A member that was offline must accept a leader that was added in the meantime, and find one that
+//! has moved. So after the [hellos](Hello), the side with the newer membership sends it, even if
+//! the connection is rejected with "unknown member":
+//!
+//! ```text
+//! new leader    hello, version 7 ─▶              ─▶ membership 7           retries ─▶ accepted
+//! was away              unknown member, version 4 ─┘      the engine adopts it
+//! ```
+//!
+//! The membership is sent as a [`ClusterInfo`], which is empty if the peer may not see it.
+
+#![forbid(unsafe_code)]
+
+mod cluster_info;
+mod hello;
+
+use std::io;
+use std::sync::Arc;
+
+use cored_engine::PeerMessage;
+use cored_store::cluster::{self, Members};
+use cored_store::format_version::Release;
+use cored_store::redo::Configuration;
+
+pub use cluster_info::{CLUSTER_INFO_BYTES_MAX, ClusterInfo};
+pub use hello::{CHECKPOINT, CORES_MAX, HELLO_BYTES, Hello, JOIN, Rejection};
+
+/// One member's side of all its handshakes.
+#[derive(Clone, Debug)]
+pub struct Greeter {
+    own: Hello,
+    /// The latest membership that the engine has reported.
+    list: Configuration,
+    /// The cluster version.
+    version: Release,
+    /// A membership received after the hellos, with its sender.
+    received: Option<(u64, Arc<Configuration>)>,
+}
+
+/// What one side concludes from the two hellos.
+#[derive(Debug)]
+pub struct Greeting {
+    pub own: Hello,
+    pub theirs: Hello,
+    /// This side's verdict on the peer.
+    pub checked: Result<(), Rejection>,
+    /// The peer's release, to report to the engine.
+    pub release: Option<Release>,
+    /// The peer's directory ID, to report to the engine because the membership lacks it. A leader
+    /// then logs a membership with that ID.
+    pub directory_id: Option<u64>,
+    pub exchange: Exchange,
+}
+
+/// What follows the hellos, even if the connection is then closed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Exchange {
+    Nothing,
+    Send(Vec<u8>),
+    /// Pass the peer's bytes to [`Greeter::receive`].
+    Receive,
+}
+
+impl Greeter {
+    /// `session` must be different on every startup, so that peers can detect a restart.
+    pub fn new(members: &Members, lanes: u16, session: u64) -> Greeter {
+        let (own, list) = (Hello::of(members, lanes, session), members.configuration.clone());
+        Greeter { own, list, version: Release::OLDEST, received: None }
+    }
+
+    pub fn list(&self) -> &Configuration {
+        &self.list
+    }
+
+    pub fn set_list(&mut self, list: &Configuration) {
+        self.list.clone_from(list);
+    }
+
+    pub fn set_version(&mut self, version: Release) {
+        self.version = version;
+    }
+
+    /// The hello with which `core` dials member `to`.
+    pub fn hello(&self, to: u64, core: u16) -> Hello {
+        Hello { to, core, ..self.own.with(&self.list, self.version) }
+    }
+
+    /// Decides on an incoming connection. The reply to send is [`Greeting::own`].
+    pub fn accept(&self, theirs: Hello) -> Greeting {
+        let own = self.hello(theirs.from, 0);
+        let checked = own.check(&theirs, &self.list);
+        let own = own.with_verdict(checked);
+        let may_exchange = theirs.core < CORES_MAX && own.allows_exchange();
+        self.greeting(own, theirs, checked, may_exchange)
+    }
+
+    /// Decides on an outgoing connection, given the reply to `own`. Fails if the peer has rejected
+    /// it and closes it immediately. Otherwise it is established only if both [`Hello::verdict`] of
+    /// the reply and [`Greeting::checked`] agree.
+    pub fn conclude(&self, own: Hello, theirs: Hello) -> Result<Greeting, Rejection> {
+        if !theirs.allows_exchange() {
+            theirs.verdict()?;
+        }
+        let checked = theirs.check_data_identity(&self.list);
+        Ok(self.greeting(own, theirs, checked, own.core < CORES_MAX))
+    }
+
+    fn greeting(
+        &self,
+        own: Hello,
+        theirs: Hello,
+        checked: Result<(), Rejection>,
+        may_exchange: bool,
+    ) -> Greeting {
+        let release = checked.is_ok().then(|| Release::from_number(theirs.latest));
+        let is_new = !self.list.directory_ids.contains_key(&theirs.from)
+            && matches!(checked, Ok(()) | Err(Rejection::Unlisted));
+        let directory_id = is_new.then_some(theirs.data_identity.own);
+        let exchange = if may_exchange { self.exchange(&own, &theirs) } else { Exchange::Nothing };
+        Greeting { own, theirs, checked, release, directory_id, exchange }
+    }
+
+    fn exchange(&self, own: &Hello, theirs: &Hello) -> Exchange {
+        // A member that rejects a peer as unknown sends its membership even if the versions are
+        // equal. The peer may have been removed, and exits only when another member tells it so.
+        let sends = |from: &Hello, to: &Hello| {
+            from.list > to.list || from.list == to.list && from.is_unknown_member()
+        };
+        if sends(own, theirs) {
+            let may_share = cluster::may_share(&self.list, theirs.from, theirs.data_identity);
+            let bytes = may_share.then(|| self.cluster_info());
+            // An oversized membership must not break the connection.
+            let bytes = bytes.filter(|bytes| bytes.len() <= CLUSTER_INFO_BYTES_MAX);
+            Exchange::Send(bytes.unwrap_or_default())
+        } else if sends(theirs, own) {
+            Exchange::Receive
+        } else {
+            Exchange::Nothing
+        }
+    }
+
+    /// The encoded [`ClusterInfo`] of this member.
+    pub fn cluster_info(&self) -> Vec<u8> {
+        let Hello { cluster: cluster_id, lanes, .. } = self.own;
+        ClusterInfo { cluster_id, lanes, configuration: self.list.clone() }.encode(self.version)
+    }
+
+    /// Stores the membership that member `from` sent after the hellos. Fails if it is invalid.
+    pub fn receive(&mut self, from: u64, bytes: &[u8]) -> io::Result<()> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let list = Arc::new(ClusterInfo::decode(bytes)?.configuration);
+        let checked = PeerMessage::Members(Arc::clone(&list)).check(self.own.lanes);
+        checked.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
+        let is_older =
+            |held: &Configuration| held.incarnation == list.incarnation && held.replaces(&list);
+        if !self.received.as_ref().is_some_and(|(_, held)| is_older(held)) {
+            self.received = Some((from, list));
+        }
+        Ok(())
+    }
+
+    /// Returns the last membership received, and its sender, to pass to the engine. Every call
+    /// returns it again until the engine has adopted it, because a deposed leader ignores it until
+    /// it steps down.
+    pub fn offer_received(&mut self) -> Option<(u64, Arc<Configuration>)> {
+        let offered = self.received.take()?;
+        if offered.1.replaces(&self.list) {
+            self.received = Some(offered.clone());
+        }
+        Some(offered)
+    }
+}
