@@ -34,6 +34,13 @@ pub struct Limits {
     /// A follower drops new entries while more than this many bytes wait for its disk, and the
     /// leader resends them. An unbounded backlog would fill its memory and delay its votes.
     pub log_backlog_bytes: usize,
+    /// Soft limit on the bytes of entries in one Raft message.
+    pub raft_message_bytes: u64,
+    /// Raft messages with entries that a follower has not yet acknowledged, per lane.
+    pub raft_in_flight: usize,
+    /// Soft limit on the bytes of committed entries in one Raft `Ready`, to keep turns short after
+    /// a restart.
+    pub raft_committed_bytes: u64,
     /// Versions that a shard adds to a HashKV digest in one step.
     pub digest_versions: usize,
     /// Messages that a core may send to itself in one turn. Exceeding it fails an assertion, so
@@ -55,6 +62,9 @@ impl Limits {
         apply_bytes: 1 << 20,
         election_entries_bytes: 16 << 20,
         log_backlog_bytes: 32 << 20,
+        raft_message_bytes: 1 << 20,
+        raft_in_flight: 256,
+        raft_committed_bytes: 1 << 20,
         digest_versions: 64,
         turn_messages: u64::MAX,
     };
@@ -74,6 +84,7 @@ impl Limits {
         log_backlog_bytes: 1 << 10,
         digest_versions: 8,
         turn_messages: 1 << 20,
+        ..Limits::SERVER
     };
 }
 

@@ -151,7 +151,7 @@ impl Engine {
             shard.compact(control.compacted);
             LaneState::new(
                 shard,
-                Group::new(lane, members.id, &members.voters, group),
+                Group::new(lane, members.id, &members.voters, group, &setup.limits),
                 &setup.limits,
             )
         });

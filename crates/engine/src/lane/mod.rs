@@ -16,6 +16,7 @@ mod validate;
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
+use cored_store::limits::Limits;
 use cored_store::redo::Configuration;
 use cored_store::types::LaneId;
 use raft::eraftpb::{
@@ -38,9 +39,6 @@ pub use validate::Contradiction;
 
 /// The election timeout: for this many ticks after a heartbeat, a voter supports no other member.
 pub const ELECTION_TICKS: usize = 10;
-
-/// Limit on the committed entries in one `Ready`, to keep turns short after a restart.
-const COMMITTED_BYTES_MAX: u64 = 1 << 20;
 
 /// The cluster's members, by Raft ID.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -124,7 +122,13 @@ impl Group {
     /// # Panics
     /// If the recovered log is inconsistent (its checksums matched, so this is a bug rather than
     /// disk corruption), or if the caller skipped [`RecoveredLane::take_reset`].
-    pub fn new(lane: LaneId, id: u64, voters: &Voters, recovered: RecoveredLane) -> Group {
+    pub fn new(
+        lane: LaneId,
+        id: u64,
+        voters: &Voters,
+        recovered: RecoveredLane,
+        limits: &Limits,
+    ) -> Group {
         let (sequence, logged_commit) = (recovered.sequence, recovered.committed());
         assert!(!recovered.needs_reset(), "recovery has logged the reset");
         let config = Config {
@@ -133,9 +137,9 @@ impl Group {
             heartbeat_tick: 1,
             check_quorum: true,
             pre_vote: true,
-            max_inflight_msgs: 256,
-            max_size_per_msg: 1 << 20,
-            max_committed_size_per_ready: COMMITTED_BYTES_MAX,
+            max_inflight_msgs: limits.raft_in_flight,
+            max_size_per_msg: limits.raft_message_bytes,
+            max_committed_size_per_ready: limits.raft_committed_bytes,
             // Requests are throttled before they take a revision (R3). If raft-rs dropped a
             // proposal later, its revision would leave a gap.
             max_uncommitted_size: raft::NO_LIMIT,

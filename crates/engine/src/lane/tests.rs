@@ -2,6 +2,10 @@ use raft::GetEntriesContext;
 
 use super::*;
 
+fn new_group(lane: LaneId, id: u64, voters: &Voters, recovered: RecoveredLane) -> Group {
+    Group::new(lane, id, voters, recovered, &Limits::SERVER)
+}
+
 /// Runs a group until it is idle, on a disk where writes are durable immediately.
 fn settle(group: &mut Group, disk: &mut Vec<(u8, Bytes)>) -> Vec<CommittedEntry> {
     let mut committed = Vec::new();
@@ -21,7 +25,7 @@ fn settle(group: &mut Group, disk: &mut Vec<(u8, Bytes)>) -> Vec<CommittedEntry>
 #[test]
 fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
     let mut disk = Vec::new();
-    let mut group = Group::new(LaneId(3), 7, &Voters::single(7), RecoveredLane::default());
+    let mut group = new_group(LaneId(3), 7, &Voters::single(7), RecoveredLane::default());
     group.propose(b"too early".to_vec()).expect_err("nobody leads yet");
     group.campaign();
     settle(&mut group, &mut disk);
@@ -32,7 +36,7 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
     group.applied(index);
     let term = group.term();
 
-    let mut again = Group::new(
+    let mut again = new_group(
         LaneId(3),
         7,
         &Voters::single(7),
@@ -47,7 +51,7 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
 #[test]
 fn recovery_knows_which_entries_were_committed() {
     let mut disk = Vec::new();
-    let mut group = Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
+    let mut group = new_group(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
     group.campaign();
     settle(&mut group, &mut disk);
     for _ in 0..5 {
@@ -57,7 +61,7 @@ fn recovery_knows_which_entries_were_committed() {
     let commit = group.commit_index();
     let recovered = RecoveredLane::assemble(disk, Cut::default()).expect("valid log");
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
-    let again = Group::new(LaneId(0), 1, &voters, recovered);
+    let again = new_group(LaneId(0), 1, &voters, recovered);
     assert_eq!(
         again.commit_index(),
         commit - 1,
@@ -68,7 +72,7 @@ fn recovery_knows_which_entries_were_committed() {
 #[test]
 fn nothing_is_committed_before_it_is_durable() {
     let mut disk = Vec::new();
-    let mut group = Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
+    let mut group = new_group(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
     group.campaign();
     settle(&mut group, &mut disk);
     group.propose(b"x".to_vec()).expect("leads");
@@ -84,7 +88,7 @@ fn nothing_is_committed_before_it_is_durable() {
 #[test]
 fn a_torn_write_does_not_commit_overwritten_entries() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
-    let mut group = Group::new(LaneId(0), 1, &voters, RecoveredLane::default());
+    let mut group = new_group(LaneId(0), 1, &voters, RecoveredLane::default());
     let entry = |index, term| Entry { index, term, ..Entry::default() };
     let append = |term, commit, entries: Vec<Entry>| Message {
         msg_type: MessageType::MsgAppend,
@@ -105,7 +109,7 @@ fn a_torn_write_does_not_commit_overwritten_entries() {
     for end in before..=disk.len() {
         let recovered =
             RecoveredLane::assemble(disk[..end].to_vec(), Cut::default()).expect("valid log");
-        let again = Group::new(LaneId(0), 1, &voters, recovered);
+        let again = new_group(LaneId(0), 1, &voters, recovered);
         let committed = again.node.raft.raft_log.slice(
             1,
             again.commit_index() + 1,
@@ -208,14 +212,14 @@ fn an_idle_lane_logs_its_sequence_number_for_a_checkpoint() {
         ..Message::default()
     };
     let entry = |index, term| Entry { index, term, ..Entry::default() };
-    let mut group = Group::new(LaneId(0), 1, &voters, RecoveredLane::default());
+    let mut group = new_group(LaneId(0), 1, &voters, RecoveredLane::default());
     let mut old = Vec::new();
     group.step(message(MessageType::MsgAppend, 1, vec![entry(1, 1), entry(2, 1)])).expect("valid");
     settle(&mut group, &mut old);
 
     // After a restart with a different core count, a new leader replaces both entries.
     let recovered = RecoveredLane::assemble(old.clone(), Cut::default()).expect("valid log");
-    let mut group = Group::new(LaneId(0), 1, &voters, recovered);
+    let mut group = new_group(LaneId(0), 1, &voters, recovered);
     let mut new = Vec::new();
     group.step(message(MessageType::MsgAppend, 2, vec![entry(1, 2)])).expect("valid");
     settle(&mut group, &mut new);
@@ -247,7 +251,7 @@ fn a_lane_resumes_from_a_checkpoint() {
         let recovered = RecoveredLane::assemble(log, cut).expect("valid");
         let sequence = recovered.sequence;
         let last = cut.index + recovered.entries().count() as u64;
-        let mut group = Group::new(LaneId(0), 1, &Voters::single(1), recovered);
+        let mut group = new_group(LaneId(0), 1, &Voters::single(1), recovered);
         assert!(group.commit_index() >= cut.index);
         assert_eq!((group.last_index(), group.is_leader()), (last, false));
         group.campaign();
@@ -267,7 +271,7 @@ fn a_lane_resumes_from_a_checkpoint() {
 #[test]
 fn late_entries_of_another_voter_replace_nothing_newer() {
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
-    let mut group = Group::new(LaneId(1), 1, &voters, RecoveredLane::default());
+    let mut group = new_group(LaneId(1), 1, &voters, RecoveredLane::default());
     let entry = |index, term| CommittedEntry { index, term, data: Bytes::new() };
     let (newer, longer) = (Cut { index: 1, term: 3 }, Cut { index: 2, term: 2 });
     assert!(group.append_missing(4, Cut::default(), vec![entry(1, 3)], newer));
@@ -292,7 +296,7 @@ fn contradicting_the_leader_is_an_error_not_a_panic() {
         ..Message::default()
     };
     use MessageType::{MsgAppend, MsgHeartbeat};
-    let mut group = Group::new(LaneId(4), 1, &voters, RecoveredLane::default());
+    let mut group = new_group(LaneId(4), 1, &voters, RecoveredLane::default());
     let three = [entry(1, 1), entry(2, 2), entry(3, 2)];
     group.step(message(MsgAppend, 2, (0, 0), 2, &three)).expect("valid");
     settle(&mut group, &mut Vec::new());
@@ -329,7 +333,7 @@ fn contradicting_the_leader_is_an_error_not_a_panic() {
 #[test]
 fn heartbeats_carry_the_last_acknowledged_entry() {
     let voters = Voters { voters: vec![1, 2], learners: Vec::new() };
-    let mut leader = Group::new(LaneId(0), 1, &voters, RecoveredLane::default());
+    let mut leader = new_group(LaneId(0), 1, &voters, RecoveredLane::default());
     let reply = |msg_type, term, index, reject| Message {
         msg_type,
         from: 2,

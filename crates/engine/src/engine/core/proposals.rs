@@ -294,6 +294,7 @@ impl Proposals {
 
 #[cfg(test)]
 mod tests {
+    use cored_store::limits::Limits;
     use cored_store::types::LaneId;
 
     use super::*;
@@ -301,7 +302,8 @@ mod tests {
 
     #[test]
     fn a_lane_that_was_just_lost_keeps_a_large_batch() {
-        let mut group = Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());
+        let mut group =
+            Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default(), &Limits::SERVER);
         let mut proposals = Proposals::new(32);
         proposals.batch().resize(2 * BATCH_BYTES_MAX, 0);
         proposals.add_revision(&mut group, Revision(2), true);

@@ -1,3 +1,4 @@
+use cored_store::limits::Limits;
 use cored_store::types::LaneId;
 
 use super::*;
@@ -15,7 +16,8 @@ impl Cluster {
     /// Member 1 leads, in `term`.
     fn new(members: u64, term: u64) -> Cluster {
         let voters = Voters { voters: (1..=members).collect(), learners: Vec::new() };
-        let group = |id| Group::new(LaneId(0), id, &voters, RecoveredLane::default());
+        let group =
+            |id| Group::new(LaneId(0), id, &voters, RecoveredLane::default(), &Limits::SERVER);
         let groups = (1..=members).map(group).collect();
         let mut cluster = Cluster { groups, mute: Vec::new(), deaf: Vec::new() };
         assert!(cluster.groups[0].campaign_in(term));
