@@ -198,9 +198,7 @@ impl Checker {
     pub(super) fn on_request(&mut self, id: u64, request: Request, now_ms: u64) {
         let when = self.moment(now_ms);
         match request {
-            Request::Compact { revision, .. } => {
-                self.latest_compaction = self.latest_compaction.max(Revision(revision));
-            }
+            Request::Compact { revision, .. } => self.on_compaction(Revision(revision)),
             Request::LeaseRevoke { id, .. } => self.leases.revoke_started(id, when),
             Request::Import(ref import) => {
                 let last = Revision(import.first.0 + import.revisions.len() as i64 - 1);
@@ -212,6 +210,11 @@ impl Checker {
         let leases = leases.map(|lease| (lease, self.leases.until_ms(lease))).collect();
         let floor = self.highest_seen;
         self.requests.insert(id, RecordedRequest { request, when, leases, floor, reply: None });
+    }
+
+    /// Records that a client, or a member itself, has requested a compaction.
+    pub(super) fn on_compaction(&mut self, at: Revision) {
+        self.latest_compaction = self.latest_compaction.max(at);
     }
 
     fn moment(&mut self, now_ms: u64) -> Moment {

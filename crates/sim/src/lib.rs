@@ -2,7 +2,7 @@
 //! network, clients and crashes.
 //!
 //! **Invariant.** A run depends on nothing but its seed and flags. **It must not know** about
-//! executors, sockets or real files; it runs the server's engine with `Limits::SMALL`.
+//! executors, sockets or real files; it runs the server's engine, with limits that the seed draws.
 //!
 //! A seed determines every choice (which core runs next, which write completes, when the power
 //! fails), so any failure can be reproduced from its seed. Afterwards, `checker` compares
@@ -18,6 +18,7 @@ mod attribution;
 mod checker;
 mod checkpoints;
 mod client;
+mod clock;
 mod history;
 mod leases;
 mod limits;
@@ -27,7 +28,9 @@ mod network;
 mod plan;
 mod restarts;
 mod seeds;
+mod settings;
 mod source;
+mod statistics;
 mod trace;
 mod users;
 mod watch_checker;
@@ -36,16 +39,17 @@ mod world;
 pub use checker::Violation;
 use cored_random::Random;
 pub use plan::Plan;
-pub use seeds::{FailedSeed, run_all};
+pub use seeds::{Batch, FailedSeed, Report};
+pub use settings::Draws;
+pub use statistics::{Category, Statistics};
 pub use world::World;
 
 /// The result of a run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// A hash of all steps, which is the same for the same seed.
     pub fingerprint: u64,
-    pub replied: usize,
-    pub crashes: usize,
+    pub statistics: Statistics,
 }
 
 /// Runs one seed and checks everything that clients observed. Fails with the first violation.

@@ -1,15 +1,18 @@
-//! Checks each member's memory and log usage while clients write at full speed.
+//! A member's limits, and the checks of its memory and log usage while clients write at full speed.
 
 use std::collections::BTreeMap;
 
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
-use cored_store::types::Revision;
+use cored_store::limits::Limits;
+use cored_store::types::{Retention, Revision};
+use cored_store::watch::HubConfig;
 use pb::request_op::Request as Op;
 
 use super::Random;
 use super::checker::Violation;
 use super::member::Member;
+use super::settings::Draws;
 
 /// Memory overhead of a version, beyond its key and value.
 const VERSION_BYTES: u64 = 110;
@@ -17,8 +20,28 @@ const VERSION_BYTES: u64 = 110;
 /// `wal/` may grow to twice the checkpoint threshold, plus this.
 const LOG_HEADROOM_BYTES: u64 = 128 << 20;
 
+/// Limits low enough that watchers fall behind after a few events, and catch up in small steps.
+const HUB: HubConfig = HubConfig {
+    watchers_max: 4000,
+    cluster_id: 1,
+    member_id: 1,
+    max_request_bytes: 3 << 19,
+    progress_notify_ms: 500,
+    waiting_bytes_max: 400,
+    responses_bytes_max: 1000,
+    history_bytes: 200,
+};
+
+/// A member's configuration.
 #[derive(Clone, Copy)]
 pub(super) struct Sizes {
+    /// Each start has between one and this many cores.
+    pub(super) cores_max: u16,
+    pub(super) limits: Limits,
+    pub(super) hub: HubConfig,
+    /// Chunk size for range moves.
+    pub(super) chunk_bytes: usize,
+    pub(super) auto_compaction: Option<Retention>,
     /// Log bytes that trigger a checkpoint.
     pub(super) log_bytes: u64,
     /// Bytes of new versions that trigger a checkpoint.
@@ -28,14 +51,50 @@ pub(super) struct Sizes {
 }
 
 impl Sizes {
-    /// Small enough for frequent checkpoints.
-    pub(super) fn small(random: &mut Random) -> Sizes {
-        let log_bytes = 16_000 << random.below(8);
+    pub(super) fn draw(draws: &mut Draws, cores_max: u16) -> Sizes {
+        let real = HubConfig::default();
+        let hub = HubConfig {
+            waiting_bytes_max: limit(
+                draws,
+                "watch_waiting_bytes",
+                [400, 4000, real.waiting_bytes_max],
+            ),
+            responses_bytes_max: limit(
+                draws,
+                "watch_responses_bytes",
+                [1000, 10_000, real.responses_bytes_max],
+            ),
+            history_bytes: limit(draws, "watch_history_bytes", [200, 2000, real.history_bytes]),
+            ..HUB
+        };
+        let period_ms = draws.one_of("compaction_ms", &[0, 0, 0, 0, 0, 0, 300, 3000]);
+        let revisions = draws.one_of("compaction_revisions", &[0, 0, 0, 0, 0, 0, 0, 10]);
+        let log_bytes = limit(draws, "checkpoint_log_bytes", [16_000, 256_000, 64 << 20]) as u64;
+        let segment_bytes = draws.one_of("segment_bytes", &[16 << 10, 16 << 10, 64 << 10]) as usize;
         Sizes {
+            cores_max,
+            limits: draw_limits(draws),
+            hub,
+            chunk_bytes: limit(draws, "move_chunk_bytes", [50, 200, 256 << 10]),
+            auto_compaction: match (period_ms, revisions) {
+                (0, 0) => None,
+                (0, revisions) => Some(Retention::Revisions(revisions as i64)),
+                (ms, _) => Some(Retention::Period { ms }),
+            },
             log_bytes,
             memory_bytes: log_bytes / 16,
-            segment_bytes: 16 << 10,
-            group_bytes: 4 << 10,
+            segment_bytes,
+            group_bytes: segment_bytes / 4,
+        }
+    }
+
+    /// The sizes for one member. Its checkpoints are up to 16 times as far apart as another's.
+    pub(super) fn vary(self, random: &mut Random) -> Sizes {
+        let shift = random.below(5);
+        Sizes {
+            log_bytes: self.log_bytes << shift,
+            memory_bytes: self.memory_bytes << shift,
+            ..self
         }
     }
 
@@ -44,11 +103,54 @@ impl Sizes {
     pub(super) fn large(has_large_values: bool) -> Sizes {
         let (log_bytes, memory_bytes) =
             if has_large_values { (8 << 20, 256 << 20) } else { (256 << 20, 4 << 20) };
-        Sizes { log_bytes, memory_bytes, segment_bytes: 1 << 20, group_bytes: 64 << 10 }
+        Sizes {
+            cores_max: 3,
+            limits: Limits::SMALL,
+            hub: HUB,
+            chunk_bytes: 200,
+            auto_compaction: None,
+            log_bytes,
+            memory_bytes,
+            segment_bytes: 1 << 20,
+            group_bytes: 64 << 10,
+        }
     }
 
     pub(super) fn suit_large_values(self) -> bool {
         self.memory_bytes > self.log_bytes
+    }
+}
+
+/// Draws a limit: tiny in half of the seeds, otherwise a middle value or the server's.
+fn limit(draws: &mut Draws, name: &'static str, [tiny, middle, real]: [usize; 3]) -> usize {
+    draws.one_of(name, &[tiny, tiny, middle, real].map(|value| value as u64)) as usize
+}
+
+fn draw_limits(draws: &mut Draws) -> Limits {
+    let (tiny, real) = (Limits::SMALL, Limits::SERVER);
+    macro_rules! draw {
+        ($($field:ident: $tiny:expr, $middle:expr;)*) => {
+            Limits {
+                $($field: limit(draws, stringify!($field), [$tiny as _, $middle, real.$field as _]) as _,)*
+                // A transaction beyond one of its limits is rejected, so the model must know them.
+                ..tiny
+            }
+        };
+    }
+    draw! {
+        chunk_writes: tiny.chunk_writes, 4;
+        parts_window_bytes: tiny.parts_window_bytes, 2000;
+        applying_ms: tiny.applying_ms, 1000;
+        lease_keys: tiny.lease_keys, 5;
+        lease_key_bytes: 2, tiny.lease_key_bytes;
+        lease_batch_keys: tiny.lease_batch_keys, 4;
+        apply_bytes: tiny.apply_bytes, 2000;
+        election_entries_bytes: 300, tiny.election_entries_bytes;
+        log_backlog_bytes: tiny.log_backlog_bytes, 16 << 10;
+        raft_message_bytes: 1, 2000;
+        raft_in_flight: 2, 8;
+        raft_committed_bytes: 1, 2000;
+        digest_versions: tiny.digest_versions, 16;
     }
 }
 

@@ -1,10 +1,11 @@
-//! Runs the simulation over many seeds, or over one seed with a trace. If any seed violates an
-//! invariant or fails an assertion, prints the lowest such seed and exits with status 1.
+//! Runs the simulation over many seeds, or over one seed with a trace. Prints the failures, grouped
+//! by their text, and the useful work. Exits with status 1 if any seed failed.
 
 use std::io::Write as _;
 use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
 
-use cored_sim::{FailedSeed, Outcome, Plan, run_all};
+use cored_sim::{Batch, Draws, Plan};
 
 /// Same allocator as the server. Runs take 20% longer with glibc's.
 #[global_allocator]
@@ -18,80 +19,86 @@ usage: sim [flags]
   --load         clients write as fast as they can; checks only the memory and log limits
   --seed N       run seed N
   --seeds N      run N seeds (1000, or 1 with --seed), starting at 0 or at --seed
+  --seconds N    run for N CPU-seconds, summed over all threads, starting at a fresh seed or --seed
+  --failures N   stop once N seeds have failed
+  --threads N    run N seeds in parallel (default: the number of CPUs)
   --steps N      number of random steps before all work is finished
   --until T      stop each run after T simulated milliseconds, skipping the final checks
+  --set NAME=N   replace a value that the seed draws; a trace starts with all of them
   --trace        print what happens; only for a single seed
 ";
 
-struct Options {
-    first: u64,
-    seeds: u64,
-    plan: Plan,
-}
-
 fn main() -> ExitCode {
-    let Some(Options { first, seeds, plan }) = read(std::env::args().skip(1)) else {
+    let Some((batch, plan)) = read(std::env::args().skip(1)) else {
         eprint!("{USAGE}");
         return 2.into();
     };
-    match run_all(first..first.saturating_add(seeds), plan) {
-        Ok(Outcome { fingerprint, replied, crashes }) => {
-            println!("fingerprint {fingerprint:016x}");
-            println!("{seeds} seeds, {replied} responses, {crashes} crashes: no violation");
-            0.into()
-        }
-        Err(FailedSeed { seed, promise }) => {
-            println!("seed {seed}: {promise}");
-            1.into()
-        }
+    let draws = Draws::of(batch.seeds.start, plan);
+    if let Some((name, _)) = plan.overrides.iter().find(|(name, _)| !draws.contains(name)) {
+        eprint!("no value is named {name}; seed {} draws:\n{draws}", batch.seeds.start);
+        return 2.into();
     }
+    if batch.cpu_max < Duration::MAX {
+        eprintln!("starting at seed {}", batch.seeds.start);
+    }
+    let report = batch.run(plan);
+    print(report.to_string().trim_end());
+    u8::from(report.failed() > 0).into()
 }
 
 /// Parses the command line. Returns `None` if it is invalid.
-fn read(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
-    let (mut seed, mut seeds, mut members, mut steps) = (None, None, None, None);
-    let (mut until_ms, mut trace) = (None, None);
+fn read(mut arguments: impl Iterator<Item = String>) -> Option<(Batch, Plan)> {
+    let (mut seed, mut seeds, mut seconds, mut members, mut steps) = (None, None, None, None, None);
+    let (mut until_ms, mut trace, mut overrides) = (u64::MAX, None, Vec::new());
     let (mut malformed, mut load, mut follows) = (false, false, false);
+    let mut batch = Batch::new(0..0);
     while let Some(flag) = arguments.next() {
-        if flag == "--trace" {
-            trace = Some(print as fn(&str));
-            continue;
-        }
-        if flag == "--nonsense" {
-            malformed = true;
-            continue;
-        }
-        if flag == "--follow" {
-            follows = true;
-            continue;
-        }
-        if flag == "--load" {
-            load = true;
-            continue;
-        }
-        let value: u64 = arguments.next()?.parse().ok()?;
+        let mut number = || arguments.next()?.parse::<u64>().ok();
         match flag.as_str() {
-            "--seed" => seed = Some(value),
-            "--seeds" => seeds = Some(value),
-            "--steps" => steps = Some(value),
-            "--members" => members = Some(value),
-            "--until" => until_ms = Some(value),
+            "--trace" => trace = Some(print as fn(&str)),
+            "--nonsense" => malformed = true,
+            "--follow" => follows = true,
+            "--load" => load = true,
+            "--seed" => seed = Some(number()?),
+            "--seeds" => seeds = Some(number()?),
+            "--seconds" => seconds = Some(number()?),
+            "--failures" => batch.failures_max = number().filter(|it| *it > 0)? as usize,
+            "--threads" => batch.threads = number().filter(|it| *it > 0)? as usize,
+            "--steps" => steps = Some(number()?),
+            "--members" => members = Some(number().filter(|it| *it > 0)? as usize),
+            "--until" => until_ms = number()?,
+            "--set" => {
+                let (name, value) = arguments.next()?.leak().split_once('=')?;
+                overrides.push((name, value.parse().ok()?));
+            }
             _ => return None,
         }
     }
-    let seeds = seeds.unwrap_or(if seed.is_some() { 1 } else { 1000 });
+    let (first, seeds) = match seconds {
+        Some(seconds) => {
+            batch.cpu_max = Duration::from_secs(seconds);
+            batch.on_failure = |it| eprintln!("found seed {}: {:.200}", it.seed, it.text);
+            (seed.unwrap_or_else(fresh_seed), seeds.unwrap_or(u64::MAX))
+        }
+        None => (seed.unwrap_or(0), seeds.unwrap_or(if seed.is_some() { 1 } else { 1000 })),
+    };
     if trace.is_some() && seeds != 1 {
         return None;
     }
+    batch.seeds = first..first.saturating_add(seeds);
     let plan = match members {
         _ if malformed => Plan::malformed(),
-        _ if load => Plan::load(members.unwrap_or(1) as usize),
-        Some(members) => Plan::cluster(members as usize),
+        _ if load => Plan::load(members.unwrap_or(1)),
+        Some(members) => Plan::cluster(members),
         None => Plan::default(),
     };
-    let (until_ms, steps) = (until_ms.unwrap_or(plan.until_ms), steps.unwrap_or(plan.steps));
-    let plan = Plan { until_ms, trace, steps, follows, ..plan };
-    Some(Options { first: seed.unwrap_or(0), seeds, plan })
+    let (steps, overrides) = (steps.unwrap_or(plan.steps), &*overrides.leak());
+    Some((batch, Plan { until_ms, trace, steps, follows, overrides, ..plan }))
+}
+
+/// The time in microseconds. A seed takes longer than that, so no earlier batch has reached it.
+fn fresh_seed() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64)
 }
 
 fn print(line: &str) {

@@ -10,24 +10,17 @@ use cored_engine::replay::{recover, recover_drafted};
 use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint, Setup};
 use cored_store::cluster::{DataIdentity, IdentityError, check_data_identity};
 use cored_store::format_version::Release;
-use cored_store::limits::Limits;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Revision};
-use cored_store::watch::HubConfig;
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 use cored_wal::{Log, Options};
 
 use super::checkpoints::Checkpoints;
+use super::clock::Clock;
 use super::history::LoggedEntry;
 use super::limits::Sizes;
 use super::trace::{Actor, Trace};
 use super::{Plan, Random};
-
-/// Number of logs. The core count can change on every restart.
-pub(super) const DISKS: usize = 3;
-
-/// Chunk size for range moves. A key with several versions spans several chunks.
-const CHUNK_BYTES: usize = 200;
 
 /// A core's progress through its turn.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
@@ -59,7 +52,7 @@ pub(super) struct Core {
 }
 
 impl Core {
-    fn wants_turn(&self) -> bool {
+    pub(super) fn wants_turn(&self) -> bool {
         self.woken || self.engine.wants_turn() || !self.inputs.is_empty() || !self.inbox.is_empty()
     }
 
@@ -91,8 +84,7 @@ impl Core {
 
     /// Runs the next step of a turn, except the last, in which `World::act` carries out the
     /// effects. Fails if the log has failed, and the member must then stop.
-    pub(super) fn run(&mut self, trace: Trace) -> Result<(), cored_wal::Error> {
-        let now_ms = trace.now_ms;
+    pub(super) fn run(&mut self, now_ms: u64, trace: Trace) -> Result<(), cored_wal::Error> {
         self.complete_log()?;
         match self.phase {
             Phase::Resting => {
@@ -152,8 +144,7 @@ pub(super) struct Member {
     pub(super) disks: Vec<MemoryDisk>,
     pub(super) checkpoints: Checkpoints,
     pub(super) sizes: Sizes,
-    /// Index of a disk that is much slower than the others, or `DISKS` for none.
-    pub(super) slow_disk: usize,
+    pub(super) clock: Clock,
     pub(super) is_full: bool,
     /// While set, no disk write completes.
     pub(super) disks_stalled: bool,
@@ -191,10 +182,10 @@ impl Member {
             lanes,
             order: Arc::new(Order::new(lanes, 1)),
             cores: Vec::new(),
-            disks: (0..DISKS).map(|_| MemoryDisk::new(random.number())).collect(),
+            disks: (0..sizes.cores_max).map(|_| MemoryDisk::new(random.number())).collect(),
             checkpoints: Checkpoints::default(),
             sizes,
-            slow_disk: DISKS,
+            clock: Clock::default(),
             is_full: false,
             disks_stalled: false,
             builds_stalled: false,
@@ -203,19 +194,14 @@ impl Member {
 
     /// Opens all logs and creates a random number of cores. Returns the membership, if the logs or
     /// the checkpoint contain one.
-    pub(super) fn start(
-        &mut self,
-        plan: Plan,
-        hub: HubConfig,
-        random: &mut Random,
-    ) -> Option<Configuration> {
+    pub(super) fn start(&mut self, plan: Plan, random: &mut Random) -> Option<Configuration> {
         self.release = self.binary;
         self.is_too_early &= self.release < Release::NEXT;
-        self.release.run(|| self.begin(plan, hub, random))
+        self.release.run(|| self.begin(plan, random))
     }
 
-    fn begin(&mut self, plan: Plan, hub: HubConfig, random: &mut Random) -> Option<Configuration> {
-        let cores = 1 + random.below(DISKS as u64) as u16;
+    fn begin(&mut self, plan: Plan, random: &mut Random) -> Option<Configuration> {
+        let cores = 1 + random.below(u64::from(self.sizes.cores_max)) as u16;
         let salt = random.number();
         let (records, mut logs) = open(&self.disks, self.lanes, salt, self.sizes);
         let (checkpoint, base) = self.checkpoints.load();
@@ -265,11 +251,11 @@ impl Member {
                 checkpoint_bytes: self.sizes.log_bytes,
                 scales_wal_limit: true,
                 memory_bytes_max: self.sizes.memory_bytes,
-                chunk_bytes: CHUNK_BYTES,
+                chunk_bytes: self.sizes.chunk_bytes,
                 raft_tick_ms: 100,
-                hub,
-                auto_compaction: None,
-                limits: Limits::SMALL,
+                hub: self.sizes.hub,
+                auto_compaction: self.sizes.auto_compaction,
+                limits: self.sizes.limits,
             })
         };
         for (log, retained) in logs.iter_mut().skip(usize::from(cores)) {

@@ -13,10 +13,11 @@ pub struct Plan {
     pub changes: bool,
     /// Whether the cluster starts as a standby and then takes over.
     pub follows: bool,
-    /// Whether members are upgraded to the next release and downgraded again. If so, none is
-    /// removed.
+    /// Whether members are upgraded to the next release and downgraded again in every seed, instead
+    /// of in a fifth of them. No member is then removed.
     pub releases: bool,
     pub clients: usize,
+    /// Whether a seed may have crashes, and failing disks. Not all of them do.
     pub crashes: bool,
     pub disk_faults: bool,
     /// Whether the first member sends corrupted messages. Responses may then be wrong, so only
@@ -24,27 +25,21 @@ pub struct Plan {
     pub malformed: bool,
     /// Whether clients write at full speed. Only the memory and log limits are then checked.
     pub load: bool,
+    /// Replacements for values that the seed draws, by name. A trace starts with all names.
+    pub overrides: &'static [(&'static str, u64)],
     /// Receives each line of the human-readable trace.
     pub trace: Option<fn(&str)>,
 }
 
 impl Plan {
-    /// Chooses the faults for a seed: half of the seeds have disk faults, two thirds have crashes,
-    /// and a fifth of the clusters change release.
-    pub fn of(self, seed: u64) -> Plan {
-        let releases = self.changes && !self.malformed && !self.follows && seed % 5 == 1;
-        let (disk_faults, crashes) = (seed.is_multiple_of(2), !seed.is_multiple_of(3));
-        Plan { disk_faults, crashes, releases, ..self }
-    }
-
     /// A cluster that starts with `members` members, and later adds and removes some.
     pub fn cluster(members: usize) -> Plan {
-        Plan { members, changes: true, steps: 20_000, clients: 16, ..Plan::default() }
+        Plan { members, changes: true, steps: 10_000, clients: 16, ..Plan::default() }
     }
 
     /// Three members, the first of which sends corrupted messages.
     pub fn malformed() -> Plan {
-        Plan { malformed: true, steps: u64::MAX, until_ms: 30_000, ..Plan::cluster(3) }
+        Plan { malformed: true, steps: 5000, ..Plan::cluster(3) }
     }
 
     /// Clients write at full speed.
@@ -56,7 +51,7 @@ impl Plan {
 impl Default for Plan {
     fn default() -> Plan {
         Plan {
-            steps: 4000,
+            steps: 1500,
             until_ms: u64::MAX,
             members: 1,
             changes: false,
@@ -67,6 +62,7 @@ impl Default for Plan {
             disk_faults: true,
             malformed: false,
             load: false,
+            overrides: &[],
             trace: None,
         }
     }

@@ -2,6 +2,9 @@ use std::cell::RefCell;
 
 use super::*;
 
+/// A cluster without a leader does little that could go wrong.
+const LEADER_PERCENT_MIN: u64 = 50;
+
 thread_local!(static LINES: RefCell<Vec<String>> = RefCell::default());
 
 fn keep(line: &str) {
@@ -14,7 +17,7 @@ fn a_seed_determines_the_run() {
     let two = run(7, Plan::default()).expect("no violation");
     assert_eq!(one, two);
     assert_ne!(one.fingerprint, run(8, Plan::default()).expect("no violation").fingerprint);
-    assert!(one.replied > 50, "{one:?}");
+    assert!(one.statistics.responses > 20, "{one:?}");
 }
 
 #[test]
@@ -49,12 +52,17 @@ fn no_violation_with_one_member() {
 
 #[test]
 fn no_violation_with_three_members() {
-    no_violation(Plan::cluster(3), 200);
+    no_violation(Plan::cluster(3), 100);
+}
+
+#[test]
+fn no_violation_with_five_members() {
+    no_violation(Plan::cluster(5), 20);
 }
 
 #[test]
 fn no_violation_while_a_single_member_grows_into_a_cluster() {
-    no_violation(Plan::cluster(1), 100);
+    no_violation(Plan::cluster(1), 30);
 }
 
 #[test]
@@ -77,8 +85,9 @@ fn sustained_writes_stay_within_the_memory_limits() {
 /// Runs `seeds` seeds, or `COREDSIM_TIMES` times as many.
 fn no_violation(plan: Plan, seeds: u64) {
     let times = std::env::var("COREDSIM_TIMES").map_or(1, |times| times.parse().expect("a number"));
-    match run_all(0..seeds * times, plan) {
-        Ok(outcome) => assert!(outcome.crashes > 0),
-        Err(broken) => panic!("seed {}: {}", broken.seed, broken.promise),
-    }
+    let report = Batch::new(0..seeds * times).run(plan);
+    assert_eq!(report.failed(), 0, "\n{report}");
+    // Malformed messages are meant to disrupt the cluster, and load runs have no random steps.
+    let has_leader = report.statistics.leader_percent() >= LEADER_PERCENT_MIN;
+    assert!(has_leader || plan.malformed || plan.load, "too few steps have a leader\n{report}");
 }

@@ -12,6 +12,7 @@ use cored_wal::disk::memory::{InFlight, MemoryDisk};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Actor {
+    Seed,
     Network,
     Member(u64),
     /// Member ID and core index.
@@ -25,6 +26,7 @@ pub(super) enum Actor {
 impl fmt::Display for Actor {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Actor::Seed => write!(out, "seed"),
             Actor::Network => write!(out, "network"),
             Actor::Member(member) => write!(out, "member {member}"),
             Actor::Core(member, core) => write!(out, "member {member} core {core}"),

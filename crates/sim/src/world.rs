@@ -7,52 +7,48 @@ use std::sync::Arc;
 
 use cored_engine::lane::Contradiction;
 use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request, RequestId};
-use cored_engine::{Input, NeedsCheckpoint};
+use cored_engine::{Input, LogEvent, NeedsCheckpoint, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Revision};
-use cored_store::watch::{HubConfig, StreamId, WatchInput};
+use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::disk::memory::Crash;
 use prost::Message as _;
 
 use super::checker::{Checker, Violation};
 use super::client::Workload;
-use super::limits::{Sizes, WriteVolume};
-use super::member::{DISKS, Member, Phase};
+use super::limits::WriteVolume;
+use super::member::{Member, Phase};
 use super::network::{Network, Packet};
 use super::restarts::Restarts;
+use super::settings::Settings;
+use super::statistics::{Category, Statistics};
 use super::trace::{Actor, Brief, Trace};
 use super::users::Users;
 use super::{Outcome, Plan, Random};
 
 mod clients;
 mod failures;
+mod faults;
 mod finish;
 mod invariants;
 mod load;
 mod messages;
+mod minority;
 mod releases;
 mod roles;
 mod scenarios;
+mod scheduler;
 mod standby;
 
+pub(super) use faults::Fault;
+use faults::Faults;
 use finish::EarlyStop;
 use invariants::Invariants;
 use releases::Operator;
+use scheduler::Scheduler;
 use standby::Standby;
-
-/// Limits low enough that watchers fall behind after a few events, and catch up in small steps.
-const HUB: HubConfig = HubConfig {
-    watchers_max: 4000,
-    cluster_id: 1,
-    member_id: 1,
-    max_request_bytes: 3 << 19,
-    progress_notify_ms: 500,
-    waiting_bytes_max: 400,
-    responses_bytes_max: 1000,
-    history_bytes: 200,
-};
 
 /// A member that copies a checkpoint restarts from it within this time.
 const COPY_MS: u64 = 2000;
@@ -63,6 +59,9 @@ type CoreIndex = (usize, usize);
 pub struct World {
     random: Random,
     plan: Plan,
+    settings: Settings,
+    scheduler: Scheduler,
+    faults: Faults,
     lanes: u16,
     members: Vec<Member>,
     /// The latest membership that any member has reported.
@@ -97,36 +96,38 @@ pub struct World {
     was_full: bool,
     /// Number of writes rejected for lack of space.
     rejected: usize,
-    /// The hashes that members have returned.
-    digests: Vec<u32>,
+    /// The hashes that members have returned, each with its compaction revision.
+    digests: Vec<(i64, u32)>,
     next: u64,
     now_ms: u64,
     fingerprint: u64,
-    crashes: usize,
-    replied: usize,
+    statistics: Statistics,
 }
 
 impl World {
-    /// Creates a cluster from a seed. Each member gets a random number of cores.
-    pub fn new(seed: u64, plan: Plan) -> World {
+    /// Creates a cluster from a seed. Its members start in [`World::run`].
+    pub fn new(seed: u64, mut plan: Plan) -> World {
         let mut random = Random::new(seed);
-        let lanes = 1 + random.below(4) as u16;
+        let (settings, draws) = Settings::draw(seed, &mut plan);
+        let trace = Trace { now_ms: 0, to: plan.trace };
+        if plan.trace.is_some() {
+            draws.lines().for_each(|line| trace.line(Actor::Seed, format_args!("{line}")));
+        }
+        let Settings { lanes, sizes, .. } = settings;
         let all = (1..=plan.members as u64).map(|id| pb::Member { id, ..Default::default() });
         let configuration = Configuration { members: all.collect(), ..Configuration::default() };
         let members = configuration.members.iter().map(|pb::Member { id, .. }| {
-            let sizes = match plan.load {
-                true => Sizes::large(seed.is_multiple_of(2)),
-                false => Sizes::small(&mut random),
-            };
-            let mut member = Member::new(*id, &configuration, lanes, sizes, &mut random);
-            member.start(plan, HUB, &mut random);
-            member
+            let sizes = if plan.load { sizes } else { sizes.vary(&mut random) };
+            Member::new(*id, &configuration, lanes, sizes, &mut random)
         });
         let members = members.collect();
         let workload = Workload::any(&mut random);
         World {
             random,
             plan,
+            settings,
+            scheduler: Scheduler::default(),
+            faults: Faults::default(),
             lanes,
             members,
             configuration,
@@ -153,23 +154,23 @@ impl World {
             next: 1,
             now_ms: 0,
             fingerprint: 0xcbf2_9ce4_8422_2325,
-            crashes: 0,
-            replied: 0,
+            statistics: Statistics::default(),
         }
     }
 
     /// Runs until the cluster is idle or the plan's time is up, and checks the results. Fails with
     /// the first violation.
     pub fn run(mut self) -> Result<Outcome, Violation> {
-        let World { members, plan, .. } = &self;
-        members.iter().for_each(|member| member.trace_startup(Trace { now_ms: 0, to: plan.trace }));
+        (0..self.members.len()).for_each(|member| self.start(member));
         // Each member runs as its own release. Code outside the members, such as the trace, runs as
         // the latest, so that it can read all formats.
         if let Err(EarlyStop::Broken(violation)) = Release::NEXT.run(|| self.run_to_end()) {
             return Err(violation);
         }
-        let World { fingerprint, replied, crashes, .. } = self;
-        Ok(Outcome { fingerprint, replied, crashes })
+        let latest = self.checker.highest_seen().max(self.written.latest());
+        self.statistics.revisions = latest.0 as u64 - 1;
+        self.statistics.simulated_ms = self.now_ms;
+        Ok(Outcome { fingerprint: self.fingerprint, statistics: self.statistics })
     }
 
     fn trace(&self) -> Trace {
@@ -182,8 +183,10 @@ impl World {
 
     /// The members whose cores all serve as leader. There can be several, if some are stale.
     fn leaders(&self) -> impl Iterator<Item = usize> {
-        let serves = |member: &Member| member.cores.iter().all(|core| core.engine.is_serving());
-        self.present().filter(move |at| serves(&self.members[*at]))
+        let serves = |member: &Member| {
+            !member.is_removed && member.cores.iter().all(|core| core.engine.is_serving())
+        };
+        (0..self.members.len()).filter(move |at| serves(&self.members[*at]))
     }
 
     fn leader(&self) -> Option<usize> {
@@ -215,72 +218,13 @@ impl World {
         (member, self.random.index(self.members[member].cores.len()))
     }
 
-    fn step(&mut self) -> Result<(), Violation> {
-        if self.following.is_some() {
-            self.replicator_acts();
-        }
-        let choice = self.random.below(1000);
-        self.note(choice);
-        // With more members, a step does more work, and failures are rarer since each affects
-        // several members.
-        let changes = self.plan.changes;
-        let members = if changes { self.plan.members.max(2) } else { 1 };
-        let injects_failure = !changes || self.random.one_in(3 * members as u64);
-        match choice {
-            0..=2 if self.plan.releases => self.operate(true),
-            0..=549 => {
-                for _ in 0..members {
-                    let place = self.any_core();
-                    self.run_core(place)?;
-                }
-            }
-            550..=699 => (0..members).for_each(|_| self.finish_write()),
-            700..=799 if changes => (0..4 * members).for_each(|_| self.deliver_packet()),
-            700..=889 => self.client_acts(),
-            890..=949 => {
-                if changes && self.random.one_in(2) {
-                    let ms = 20 + self.random.below(80);
-                    self.tick_all(ms);
-                } else {
-                    self.now_ms += 20 + self.random.below(200);
-                    let place = self.any_core();
-                    self.tick(place);
-                }
-            }
-            950..=969 => self.watcher_acts(),
-            970..=979 => self.move_a_range(),
-            980 | 981 if self.plan.crashes && injects_failure => {
-                let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
-                if changes && self.random.one_in(4) {
-                    self.end_all(how);
-                } else {
-                    let member = self.any_member();
-                    self.end(member, how);
-                }
-            }
-            982 if changes => self.pause_or_continue(),
-            983 if changes => self.change_members(),
-            984 if changes => self.fill_or_free(),
-            982..=985 => {
-                let member = self.any_member();
-                self.members[member].slow_disk = self.random.index(DISKS + 1);
-            }
-            986..=995 => self.receive_a_watch_response(),
-            996 | 997 => self.finish_a_checkpoint(),
-            998 if changes => self.interrupt_or_repair(),
-            999 if injects_failure => self.lose_a_lane(),
-            999 if changes => self.change_members(),
-            _ => {}
-        }
-        Ok(())
-    }
-
     /// Has a client add, remove or promote a member.
     fn change_members(&mut self) {
-        let client = self.random.index(self.clients.len());
-        if self.clients[client].is_some() {
+        // Scenarios need a client for each member that there has ever been.
+        if self.members.len() + 2 >= self.clients.len() {
             return;
         }
+        let client = self.clients.iter().position(Option::is_none).unwrap_or(0);
         let any = 1 + self.random.below(self.members.len() as u64);
         let change = match self.random.below(4) {
             0 => MemberChange::Remove(any),
@@ -307,7 +251,7 @@ impl World {
         let latest = configuration.members.last().map_or(0, |latest| latest.id);
         while (self.members.len() as u64) < latest {
             let (id, lanes) = (self.members.len() as u64 + 1, self.lanes);
-            let sizes = Sizes::small(&mut self.random);
+            let sizes = self.settings.sizes.vary(&mut self.random);
             let binary = self.present().map(|at| self.members[at].intended_binary()).max();
             self.members.push(Member::new(id, configuration, lanes, sizes, &mut self.random));
             let new = self.members.len() - 1;
@@ -316,15 +260,17 @@ impl World {
                 let member = self.members[leader].id;
                 self.copy_checkpoint(new, NeedsCheckpoint { member, lane: LaneId(0), kept: 0 });
             }
-            self.members[new].start(self.plan, HUB, &mut self.random);
-            self.members[new].trace_startup(self.trace());
+            self.start(new);
+            if self.has_faults() {
+                self.apply_faults();
+            }
         }
     }
 
     /// Completes or fails a random member's checkpoint build.
     fn finish_a_checkpoint(&mut self) {
         let member = self.any_member();
-        if self.members[member].checkpoints.is_building() {
+        if self.members[member].checkpoints.is_building() && !self.members[member].builds_stalled {
             let works = !self.plan.disk_faults || !self.random.one_in(4);
             let trace = self.trace();
             self.members[member].finish_building(works, trace);
@@ -348,25 +294,22 @@ impl World {
         {
             return;
         }
-        let now_ms = self.now_ms;
+        let now_ms = self.members[member].clock.now_ms(self.now_ms);
         let core = &mut self.members[member].cores[core];
         let logged_bytes = core.take_logged_bytes();
         core.inputs.push_back(Input::Tick { logged_bytes });
         let _ = core.log.tick(now_ms);
     }
 
-    fn finish_write(&mut self) {
-        let trace = self.trace();
-        let (member, disk) = self.any_core();
-        let member = &mut self.members[member];
-        let in_flight = member.disks[disk].in_flight().len();
-        if disk == member.slow_disk && !self.random.one_in(30) {
-            return;
-        }
-        if in_flight > 0 {
-            let place = self.random.index(in_flight);
-            trace.disk_write(Actor::Disk(member.id, disk), &member.disks[disk], place);
-            member.disks[disk].finish(place);
+    /// Counts and traces the events of a core's latest step.
+    fn record_log_events(&mut self, (member, core): CoreIndex) {
+        let (trace, core) = (self.trace(), &mut self.members[member].cores[core]);
+        for event in core.fx.log_events.drain(..) {
+            self.statistics.count(Category::LogEvent, &event);
+            if let LogEvent::AutoCompaction { at, step: Step::Starting, .. } = event {
+                trace.line(core.who, format_args!("compacts automatically below {at}"));
+                self.checker.on_compaction(at);
+            }
         }
     }
 
@@ -382,17 +325,18 @@ impl World {
             return Ok(());
         }
         let trace = self.trace();
-        let Member { cores, order, release, .. } = &mut self.members[member];
+        let Member { cores, order, release, clock, .. } = &mut self.members[member];
         let at = &mut cores[core];
         if at.phase == Phase::Acting {
             return self.act((member, core));
         }
         let (who, watermark) = (at.who, order.watermark());
-        let ran = release.run(|| at.run(trace));
+        let ran = release.run(|| at.run(clock.now_ms(trace.now_ms), trace));
         if order.watermark() != watermark {
             trace.line(who, format_args!("watermark {watermark} → {}", order.watermark()));
         }
         self.check_step((member, core))?;
+        self.record_log_events((member, core));
         if let Err(error) = ran {
             trace.line(who, format_args!("log failed, the member stops: {error}"));
             self.crash(member, Crash::Kill);
@@ -408,6 +352,7 @@ impl World {
         let who = cores[at].who;
         if let Some((to, message)) = cores[at].mesh.pop_front() {
             trace.line(who, format_args!("sends to core {}: {}", to.0, Brief(&message)));
+            self.statistics.count(Category::CoreMessage, &message);
             let from = CoreId(at as u16);
             cores[usize::from(to.0)].inbox.push_back((from, message));
             return Ok(());
@@ -419,6 +364,10 @@ impl World {
         let fx = &mut self.members[member].cores[at].fx;
         for (to, message) in std::mem::take(&mut fx.peers) {
             trace.line(who, format_args!("sends to member {to}: {}", Brief(&message)));
+            self.statistics.count(Category::PeerMessage, &message);
+            if let PeerMessage::Raft(_, raft) = &message {
+                self.statistics.count(Category::RaftMessage, &raft.msg_type);
+            }
             self.network.send(Packet { from: member, core: at, to: to as usize - 1, message });
         }
         let (replies, failed) = (std::mem::take(&mut fx.replies), fx.failed.take());
@@ -531,7 +480,7 @@ impl World {
     /// Returns whether the other member's latest checkpoint was copied.
     fn copy_checkpoint(&mut self, member: usize, behind: NeedsCheckpoint) -> bool {
         let from = &self.members[behind.member as usize - 1];
-        from.order.keep_for_copy(self.now_ms + COPY_MS);
+        from.order.keep_for_copy(from.clock.now_ms(self.now_ms) + COPY_MS);
         let theirs = from.checkpoints.clone();
         let has_rest = theirs.cuts().is_some_and(|cuts| from.order.has_all_after(cuts));
         let order = Arc::clone(&from.order);
@@ -569,17 +518,19 @@ impl World {
             Actor::Client(client),
             format_args!("gets response to request {}, {shown}", id.number),
         );
-        if reply.is_err() {
+        if let Err(error) = &reply {
+            self.statistics.errors += 1;
+            self.statistics.count(Category::Error, error);
             self.failed_requests.insert(id.number);
         }
         match (self.clients.get_mut(client), &mut self.following) {
-            (Some(waits), _) => *waits = None,
+            (Some(waits), _) => drop(waits.take_if(|awaited| *awaited == id.number)),
             (None, Some(following)) => following.on_reply(id.number, &reply),
             (None, None) => unreachable!("there is no such client"),
         }
-        self.replied += 1;
-        if let Ok(Reply { body: ReplyBody::Hash { hash, .. }, .. }) = &reply {
-            self.digests.push(*hash);
+        self.statistics.responses += 1;
+        if let Ok(Reply { body: ReplyBody::Hash { hash, compact_revision, .. }, .. }) = &reply {
+            self.digests.push((*compact_revision, *hash));
         }
         self.written.on_reply(id.number, reply.as_ref().ok().map(|reply| reply.revision));
         if self.plan.malformed || self.plan.load {
@@ -610,12 +561,7 @@ impl World {
 
     fn tick_all(&mut self, ms: u64) {
         self.now_ms += ms;
-        for member in 0..self.members.len() {
-            let Member { is_replaced, stopping, stop_by_ms, .. } = &self.members[member];
-            if *is_replaced || stopping.is_some() && *stop_by_ms <= self.now_ms {
-                self.crash(member, Crash::Kill);
-            }
-        }
+        (0..self.members.len()).for_each(|member| self.exit_if_due(member));
         for member in 0..self.members.len() {
             (0..self.members[member].cores.len()).for_each(|core| self.tick((member, core)));
         }

@@ -13,16 +13,27 @@ use crate::client::{self, Workload};
 use crate::trace::{Actor, Brief};
 use crate::users::Users;
 
+/// Clients send no further request while this many have no response, even after a timeout.
+const PENDING_MAX: usize = 40;
+
 impl World {
     pub(super) fn client_acts(&mut self) {
         let client = self.random.index(self.clients.len());
-        if self.clients[client].is_some() {
+        // Clients time out, so that a paused member cannot block them all.
+        let times_out = self.faults.is_injecting && self.pending.len() < PENDING_MAX;
+        if self.clients[client].is_some() && !(times_out && self.random.one_in(8)) {
             return;
         }
         let latest = self.checker.highest_seen().0;
-        let request = client::request(&mut self.random, self.workload, self.next, latest);
+        let mut request = client::request(&mut self.random, self.workload, self.next, latest);
+        if let Request::Range(range) = &mut request {
+            range.serializable = self.settings.has_serializable_reads && self.random.one_in(3);
+        }
         let Some(request) = self.route_request(request) else { return };
         let place = self.any_core();
+        if self.is_down(place.0) {
+            return;
+        }
         // A standby takes its users from the source.
         let has_users = self.has_taken_over();
         let auth = self.members[place.0].cores[place.1].engine.auth();

@@ -7,21 +7,17 @@ use cored_store::format_version::Release;
 use cored_store::types::LaneId;
 use cored_wal::disk::memory::Crash;
 
-use super::{HUB, World};
+use super::World;
+use crate::clock::Clock;
+use crate::member::Member;
 use crate::trace::Actor;
 
 /// The time a member has to drain on shutdown, as in the server.
 const SHUTDOWN_TIMEOUT_MS: u64 = 15_000;
 
 impl World {
-    pub(super) fn lose_a_lane(&mut self) {
-        let lane = LaneId(self.random.below(u64::from(self.lanes)) as u16);
-        let member = self.any_member();
-        self.lose(member, lane);
-    }
-
     /// Makes a member step down in a lane, at any point in its turn.
-    fn lose(&mut self, member: usize, lane: LaneId) {
+    pub(super) fn lose(&mut self, member: usize, lane: LaneId) {
         let cores = &mut self.members[member].cores;
         let core = usize::from(lane.0) % cores.len();
         cores[core].engine.lose(lane);
@@ -30,74 +26,12 @@ impl World {
         self.log(who, format_args!("is made to step down in lane {}", lane.0));
     }
 
-    /// Partitions two members, isolates one, or heals the network. Healing sometimes also forces an
-    /// election, because that is when the members' logs differ most.
-    pub(super) fn interrupt_or_repair(&mut self) {
-        if self.random.one_in(2) {
-            self.log(Actor::Network, format_args!("is repaired"));
-            self.network.repair();
-            if self.random.one_in(4) {
-                let leaders: Vec<_> = self.leaders().collect();
-                leaders.into_iter().for_each(|leader| self.lose(leader, LaneId(0)));
-            }
-            return;
-        }
-        let (from, to) = (self.any_member(), self.any_member());
-        let (sender, receiver) = (from + 1, to + 1);
-        match self.random.below(4) {
-            0 => {
-                self.log(Actor::Network, format_args!("is interrupted: {sender} → {receiver}"));
-                self.network.interrupt(from, to);
-            }
-            1 => {
-                self.log(Actor::Network, format_args!("is interrupted: {sender} ↔ {receiver}"));
-                self.network.interrupt(from, to);
-                self.network.interrupt(to, from);
-            }
-            2 => {
-                let core = self.random.index(self.members[from].cores.len());
-                let what = format_args!("is interrupted: {sender} → {receiver}, core {core}");
-                self.log(Actor::Network, what);
-                self.network.interrupt_core((from, core), to);
-            }
-            _ => self.isolate(from),
-        }
-    }
-
-    /// Fills a member's disks, possibly so that it can no longer write. If they are already full,
-    /// frees them, directly or by a restart.
-    pub(super) fn fill_or_free(&mut self) {
-        let (member, trace) = (self.any_member(), self.trace());
-        if !self.members[member].is_full {
-            self.was_full = true;
-            self.members[member].fill_disks(self.random.index(20), trace);
-        } else if self.random.one_in(2) {
-            self.members[member].free_disks(trace);
-        } else {
-            self.crash(member, Crash::Kill);
-        }
-    }
-
     pub(super) fn isolate(&mut self, member: usize) {
         self.log(Actor::Network, format_args!("isolates member {}", member + 1));
         for other in 0..self.members.len() {
             self.network.interrupt(member, other);
             self.network.interrupt(other, member);
         }
-    }
-
-    /// Pauses a member or one of its cores, or resumes the paused ones.
-    pub(super) fn pause_or_continue(&mut self) {
-        if !self.paused.is_empty() {
-            self.log(Actor::Network, format_args!("paused cores continue"));
-            return self.paused.clear();
-        }
-        let place = self.any_core();
-        if self.random.one_in(2) {
-            return self.pause_member(place.0);
-        }
-        self.paused.push(place);
-        self.log(self.members[place.0].cores[place.1].who, format_args!("is paused"));
     }
 
     /// Pauses all of a member's cores. Messages already in flight to it arrive, but later ones are
@@ -112,7 +46,7 @@ impl World {
     /// Kills a member, and restarts it unless it was removed.
     pub(super) fn crash(&mut self, member: usize, how: Crash) {
         self.note(99);
-        self.crashes += 1;
+        self.statistics.crashes += 1;
         let what = if how == Crash::Power { "loses power" } else { "exits" };
         self.log(Actor::Member(self.members[member].id), format_args!("{what}"));
         self.restarts.ended(member);
@@ -130,18 +64,47 @@ impl World {
                 );
                 self.members[member].binary = Release::NEXT;
             }
-            let known = self.members[member].start(self.plan, HUB, &mut self.random);
-            self.members[member].trace_startup(self.trace());
-            if let Some(known) = known {
-                self.configured(&known);
-            }
+            self.start(member);
         }
         // Its connections close, and their messages are lost.
         self.network.disconnect(member);
-        for other in self.present().filter(|other| *other != member) {
-            let gone = self.members[member].id;
-            for core in 0..self.members[other].cores.len() {
-                self.input((other, core), Input::PeerGone(gone));
+        self.present().for_each(|other| self.report_gone(member, other));
+        self.update_faults_after_exit(member);
+    }
+
+    /// Starts a member's process, with a new clock.
+    pub(super) fn start(&mut self, member: usize) {
+        let drift_ppm = self.random.below(self.settings.drift_ppm + 1);
+        self.members[member].clock = Clock { started_ms: self.now_ms, drift_ppm };
+        let known = self.members[member].start(self.plan, &mut self.random);
+        self.members[member].trace_startup(self.trace());
+        if let Some(known) = known {
+            self.configured(&known);
+        }
+    }
+
+    /// Restarts a member that has copied a checkpoint, or whose shutdown has timed out.
+    pub(super) fn exit_if_due(&mut self, member: usize) {
+        let Member { is_replaced, stopping, stop_by_ms, .. } = &self.members[member];
+        if *is_replaced || stopping.is_some() && *stop_by_ms <= self.now_ms {
+            self.crash(member, Crash::Kill);
+        }
+    }
+
+    /// Closes the connections between two members, and loses their messages.
+    pub(super) fn reset_connections(&mut self, one: usize, other: usize) {
+        self.log(Actor::Network, format_args!("resets {} ↔ {}", one + 1, other + 1));
+        self.network
+            .drop_where(|from, to| (from, to) == (one, other) || (to, from) == (one, other));
+        self.report_gone(one, other);
+        self.report_gone(other, one);
+    }
+
+    /// Tells the cores of member `to` that they have lost their connections to `gone`.
+    pub(super) fn report_gone(&mut self, gone: usize, to: usize) {
+        if gone != to && !self.is_down(to) {
+            for core in 0..self.members[to].cores.len() {
+                self.input((to, core), Input::PeerGone(self.members[gone].id));
             }
         }
     }

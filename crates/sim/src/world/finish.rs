@@ -9,9 +9,13 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::types::{LeaseId, Revision};
 use cored_wal::disk::memory::{Crash, FaultRates};
 
-use super::World;
+use super::{CoreIndex, World};
 use crate::checker::Violation;
 use crate::client;
+use crate::member::Member;
+
+/// Without failures, the cluster must become idle within this time.
+const IDLE_WITHIN_MS: u64 = 120_000;
 
 pub(super) enum EarlyStop {
     Broken(Violation),
@@ -33,10 +37,15 @@ impl World {
         if self.plan.follows {
             self.become_standby()?;
         }
-        for _ in 0..self.plan.steps {
-            self.check_time()?;
-            self.step()?;
+        self.run_random_phase()?;
+        if self.plan.malformed {
+            return Ok(());
         }
+        // A standby accepts no writes, and a member that was downgraded too early is faulty too.
+        if !self.settings.has_scenarios && self.has_taken_over() && !self.correct_mistakes() {
+            self.write_with_faulty_minority()?;
+        }
+        self.end_faults();
         self.run_until_idle()?;
         self.take_over()?;
         // Wait until all joining members are voters, except removed ones. If two clients add the
@@ -49,6 +58,46 @@ impl World {
         self.run_until_idle()?;
         let any = self.present().next().expect("the last one is never removed");
         self.checker.at_rest(self.members[any].order.watermark())?;
+        if self.settings.has_scenarios {
+            self.run_scenarios()?;
+        }
+        for _ in 1..self.members.len() {
+            // Let followers learn of the last compaction.
+            self.tick_all(100);
+            self.run_until_idle()?;
+        }
+        self.digests.clear();
+        // Pin the revision, since a lease can expire meanwhile and delete keys.
+        let revision = self.members[any].order.watermark().0;
+        for member in self.present() {
+            self.send_request_to((member, 0), 0, Request::HashKv { revision });
+            self.run_until_idle()?;
+        }
+        // An automatic compaction can come between two requests.
+        let compacts = self.settings.sizes.auto_compaction.is_some();
+        let differ =
+            |pair: &[(i64, u32)]| pair[0] != pair[1] && (!compacts || pair[0].0 == pair[1].0);
+        if self.digests.windows(2).any(differ) {
+            return Err(Violation::new(format!("members differ: {:?}", self.digests)).into());
+        }
+        let leader = self.leader().expect("there is a leader after all work");
+        self.crash(leader, Crash::Kill);
+        self.run_until_idle()?;
+        for lease in 1..=client::LEASES {
+            let id = LeaseId(lease as i64);
+            self.send_request(0, Request::LeaseTimeToLive { id, keys: true });
+            self.run_until_idle()?;
+        }
+        self.check_leases_expire()?;
+        let states = self.invariants.history.states();
+        self.checker.finish(states)?;
+        if let Some(following) = &mut self.following {
+            following.finish(states)?;
+        }
+        Ok(())
+    }
+
+    fn run_scenarios(&mut self) -> Result<(), EarlyStop> {
         if Voters::from(&self.configuration).voters.len() > 2 && self.random.one_in(2) {
             self.replace_leader()?;
             self.run_until_idle()?;
@@ -79,60 +128,62 @@ impl World {
             self.change_release()?;
             self.run_until_idle()?;
         }
-        for _ in 1..self.members.len() {
-            // Let followers learn of the last compaction.
-            self.tick_all(100);
-            self.run_until_idle()?;
-        }
-        self.digests.clear();
-        // Pin the revision, since a lease can expire meanwhile and delete keys.
-        let revision = self.members[any].order.watermark().0;
-        for member in self.present() {
-            self.send_request_to((member, 0), 0, Request::HashKv { revision });
-            self.run_until_idle()?;
-        }
-        if self.digests.iter().any(|digest| *digest != self.digests[0]) {
-            return Err(Violation::new(format!("members differ: {:?}", self.digests)).into());
-        }
-        let leader = self.leader().expect("there is a leader after all work");
-        self.crash(leader, Crash::Kill);
-        self.run_until_idle()?;
-        for lease in 1..=client::LEASES {
-            let id = LeaseId(lease as i64);
-            self.send_request(0, Request::LeaseTimeToLive { id, keys: true });
-            self.run_until_idle()?;
-        }
-        self.check_leases_expire()?;
-        let states = self.invariants.history.states();
-        self.checker.finish(states)?;
-        if let Some(following) = &mut self.following {
-            following.finish(states)?;
-        }
         Ok(())
     }
 
-    fn check_time(&self) -> Result<(), EarlyStop> {
+    pub(super) fn check_time(&self) -> Result<(), EarlyStop> {
         if self.now_ms < self.plan.until_ms { Ok(()) } else { Err(EarlyStop::Time) }
     }
 
-    /// Advances one core, its disk and the network a little, without failures.
-    pub(super) fn work(&mut self) -> Result<(), EarlyStop> {
+    /// Advances one core that has work, its disk and the network a little, without failures and
+    /// without advancing the time. Returns whether anything had work.
+    pub(super) fn work(&mut self) -> Result<bool, EarlyStop> {
         self.check_time()?;
-        let place = self.any_core();
-        let (member, core) = place;
-        self.members[member].disks.iter().for_each(|disk| disk.set_odds(FaultRates::default()));
-        if !self.members[member].disks_stalled {
-            self.members[member].disks[core].finish_all();
-        }
+        let mut had_work = !self.network.is_empty() || !self.unreceived.is_empty();
         self.receive_a_watch_response();
-        if !self.network.is_empty() {
-            self.deliver_packet();
-        }
+        self.deliver_packet();
+        let (member, trace) = (self.any_member(), self.trace());
         if self.members[member].checkpoints.is_building() && !self.members[member].builds_stalled {
-            let trace = self.trace();
             self.members[member].finish_building(true, trace);
         }
-        self.run_core(place)?;
+        if let Some((member, core)) = self.any_core_with_work() {
+            had_work = true;
+            let disk = &self.members[member].disks[core];
+            disk.set_odds(FaultRates::default());
+            if !self.members[member].disks_stalled {
+                disk.finish_all();
+            }
+            self.run_core((member, core))?;
+        }
+        Ok(had_work)
+    }
+
+    /// A random core that has work, or whose disk has.
+    fn any_core_with_work(&mut self) -> Option<CoreIndex> {
+        let (first, core) = self.any_core();
+        let members = (first..self.members.len()).chain(0..first);
+        let mut places = members.flat_map(|member| {
+            let cores = self.members[member].cores.len();
+            (0..cores).map(move |offset| (member, (core + offset) % cores))
+        });
+        places.find(|place| self.core_has_work(*place) || self.disk_has_work(*place))
+    }
+
+    /// The number of calls of [`World::work`] after which time advances even if there is more work.
+    /// That is enough for a round of heartbeats.
+    pub(super) fn rounds_per_tick(&self) -> usize {
+        let load = |member: &Member| member.cores.len() + usize::from(self.lanes);
+        16 * self.members.iter().filter(|member| !member.is_removed).map(load).sum::<usize>()
+    }
+
+    /// Works for `ms`, and then ticks.
+    pub(super) fn work_for(&mut self, ms: u64) -> Result<(), EarlyStop> {
+        for _ in 0..self.rounds_per_tick() {
+            if !self.work()? {
+                break;
+            }
+        }
+        self.tick_all(ms);
         Ok(())
     }
 
@@ -146,11 +197,17 @@ impl World {
             (member.disks_stalled, member.builds_stalled) = (false, false);
             member.free_disks(trace);
         }
-        for round in 0..400_000_u64 {
-            self.work()?;
+        let by_ms = self.now_ms + IDLE_WITHIN_MS;
+        for _ in 0..1_000_000 {
+            if self.work()? {
+                continue;
+            }
+            if self.now_ms > by_ms {
+                break;
+            }
             let mut cores = self.members.iter().flat_map(|member| &member.cores);
-            let in_flight = !self.network.is_empty() || !self.unreceived.is_empty();
-            if round % 64 != 0 || in_flight || !cores.all(|core| core.is_idle()) {
+            let is_building = self.members.iter().any(|it| it.checkpoints.is_building());
+            if is_building || !cores.all(|core| core.is_idle()) {
                 continue;
             }
             let reached: BTreeSet<Revision> =

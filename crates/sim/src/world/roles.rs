@@ -22,7 +22,7 @@ impl World {
 
     pub(super) fn change_role(&mut self, member: usize) {
         let trace = self.trace();
-        let Member { id, cores, release, .. } = &mut self.members[member];
+        let Member { id, cores, release, clock, .. } = &mut self.members[member];
         let before = cores[0].engine.role();
         release.run(|| {
             let leave = |core: &mut Core| {
@@ -30,12 +30,13 @@ impl World {
             };
             let changes: Vec<_> = cores.iter_mut().map(leave).collect();
             for (core, change) in cores.iter_mut().zip(changes) {
-                core.engine.enter_role(change, trace.now_ms, &mut core.fx);
+                core.engine.enter_role(change, clock.now_ms(trace.now_ms), &mut core.fx);
             }
         });
         let (who, role) = (Actor::Member(*id), cores[0].engine.role());
         // The role changes nowhere else, so this holds in every turn.
         assert!(cores.iter().all(|core| core.engine.role() == role), "all cores have one role");
+        self.statistics.epochs += u64::from(matches!(role, Role::Leading(_)));
         match (before, role) {
             (_, Role::Leading(epoch)) => trace.line(who, format_args!("leads epoch {epoch}")),
             (Role::Leading(epoch), _) => trace.line(who, format_args!("leaves epoch {epoch}")),

@@ -11,8 +11,8 @@ use cored_wal::disk::memory::Crash;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
+use super::World;
 use super::finish::EarlyStop;
-use super::{HUB, World};
 use crate::client;
 use crate::member::Member;
 use crate::trace::Actor;
@@ -115,7 +115,8 @@ impl World {
         let Some((behind, lost)) = self.two_followers(leader) else { return Ok(()) };
         self.isolate(behind);
         // Write more than the leader retains for an absent member, without causing a checkpoint.
-        for _ in 0..self.members[leader].sizes.memory_bytes * 2 / 3 / 500 {
+        // With the server's limits that would take too long.
+        for _ in 0..(self.members[leader].sizes.memory_bytes * 2 / 3 / 500).min(200) {
             self.write_value_at(leader, vec![b'v'; 500].into())?;
         }
         (0..60).try_for_each(|_| self.work_for(100))?;
@@ -138,14 +139,6 @@ impl World {
             self.tick_all(100);
             self.run_until_idle()?;
         }
-        Ok(())
-    }
-
-    fn work_for(&mut self, ms: u64) -> Result<(), EarlyStop> {
-        for _ in 0..ms {
-            self.work()?;
-        }
-        self.tick_all(ms);
         Ok(())
     }
 
@@ -348,8 +341,7 @@ impl World {
                     member.disks_stalled =
                         if at == old { tick < 5 } else { are_all_slow && tick < 4 };
                 }
-                (0..100 * self.members.len()).try_for_each(|_| self.work())?;
-                self.tick_all(100);
+                self.work_for(100)?;
             }
             if is_replaced(self) {
                 break;
@@ -387,15 +379,12 @@ impl World {
         self.log(Actor::Member(self.members[lost].id), format_args!("loses its disk"));
         self.members[lost].lose_disk(&mut self.random);
         self.restarts.lost_disk(lost);
-        self.members[lost].start(self.plan, HUB, &mut self.random);
+        self.start(lost);
         self.network.repair();
         self.isolate(last);
         let until_ms = self.now_ms + WITHIN_MS;
         while self.now_ms < until_ms {
-            for _ in 0..64 {
-                self.work()?;
-            }
-            self.tick_all(100);
+            self.work_for(100)?;
             if self.leader().is_some() {
                 return Err(self.stuck("an empty member was elected, or has voted").into());
             }
@@ -407,7 +396,8 @@ impl World {
     /// All members restart in isolation. Each must expose at least what it did before, or nothing.
     /// A member that had time to log its commit indexes must serve reads.
     pub(super) fn read_from_isolated_members(&mut self) -> Result<(), EarlyStop> {
-        let had_time = self.random.one_in(2);
+        // An automatic compaction can come at any time.
+        let had_time = self.random.one_in(2) && self.settings.sizes.auto_compaction.is_none();
         if had_time {
             // Revoke all leases, so that none can expire and delete keys.
             for lease in 1..=client::LEASES {
@@ -441,10 +431,7 @@ impl World {
         present.iter().for_each(|member| self.isolate(*member));
         let mut reads = Vec::new();
         for _ in 0..50 {
-            self.tick_all(100);
-            for _ in 0..20 * present.len() {
-                self.work()?;
-            }
+            self.work_for(100)?;
             for &member in &present {
                 if self.clients[member].is_none() {
                     reads.push((member, self.read_alone(member, member)));
@@ -522,7 +509,7 @@ impl World {
         Err(self.stuck("a corrupt checkpoint is not replaced").into())
     }
 
-    fn send_to_member(&mut self, member: usize, client: usize, request: Request) -> u64 {
+    pub(super) fn send_to_member(&mut self, member: usize, client: usize, request: Request) -> u64 {
         let core = self.random.index(self.members[member].cores.len());
         self.send_request_to((member, core), client, request)
     }
@@ -570,16 +557,15 @@ impl World {
         is_done: impl Fn(&World) -> bool,
     ) -> Result<(), EarlyStop> {
         let by_ms = self.now_ms + within_ms;
-        for round in 1_u64.. {
+        let mut rounds = 0;
+        while self.now_ms <= by_ms {
             if is_done(self) {
                 return Ok(());
             }
-            self.work()?;
-            if round.is_multiple_of(64) && self.network.is_empty() {
+            rounds += 1;
+            if !self.work()? || rounds >= self.rounds_per_tick() {
+                rounds = 0;
                 self.tick_all(100);
-            }
-            if self.now_ms > by_ms {
-                break;
             }
         }
         Err(self.stuck(what).into())

@@ -1,5 +1,5 @@
 //! Runs in which the cluster starts as a standby and then takes over from its source. Schedules the
-//! replicators (see `source.rs`), delays and duplicates their calls, and injects failures.
+//! replicators (see `source.rs`), and delays and duplicates their calls.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,16 +10,12 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::redo::FOLLOWS;
 use cored_store::txn::cost;
 use cored_store::types::Revision;
-use cored_wal::disk::memory::Crash;
 
 use super::World;
 use super::finish::EarlyStop;
 use crate::checker::{States, Violation};
 use crate::source::{Call, Replicator, Source};
 use crate::trace::Actor;
-
-/// Number of rounds with failures during the takeover.
-const ROUNDS: u64 = 15_000;
 
 /// A replicator, with the ID of the call it waits for, or that call's response.
 struct RunningReplicator {
@@ -189,25 +185,10 @@ impl World {
         }
     }
 
-    /// Replicates and takes over amid occasional failures. If that does not succeed, the takeover
-    /// must complete once failures stop.
+    /// The takeover must complete once failures stop, if it has not in the random phase.
     pub(super) fn take_over(&mut self) -> Result<(), EarlyStop> {
         if self.following.is_none() {
             return Ok(());
-        }
-        for round in 0..ROUNDS {
-            self.replicator_acts();
-            self.work()?;
-            if round % 256 == 0 || round % 64 == 0 && self.network.is_empty() {
-                self.tick_all(100);
-            }
-            match self.random.below(2000) {
-                0..100 => self.client_acts(),
-                100..110 => self.watcher_acts(),
-                110 => self.move_a_range(),
-                111 | 112 => self.fail(),
-                _ => {}
-            }
         }
         for _ in 0..2000 {
             if self.has_taken_over() {
@@ -218,26 +199,5 @@ impl World {
             self.run_until_idle()?;
         }
         Err(self.stuck("the cluster does not take over").into())
-    }
-
-    /// Injects a failure, or clears all of them.
-    fn fail(&mut self) {
-        let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
-        let leader = self.leader().filter(|_| self.random.one_in(2));
-        let member = leader.unwrap_or_else(|| self.any_member());
-        match self.random.below(10) {
-            0 if self.plan.crashes => self.end_all(how),
-            1 | 2 if self.plan.crashes => self.end(member, how),
-            _ if !self.plan.changes => {}
-            3 | 4 => self.pause_member(member),
-            5 => self.isolate(member),
-            6 => self.lose_a_lane(),
-            7 => self.members[member].disks_stalled = true,
-            _ => {
-                self.network.repair();
-                self.paused.clear();
-                self.members.iter_mut().for_each(|member| member.disks_stalled = false);
-            }
-        }
     }
 }

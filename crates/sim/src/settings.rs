@@ -1,0 +1,192 @@
+//! The values that a seed draws before its run: the shape of the cluster, the engine's limits, the
+//! speed of its parts, and which faults occur how often. Each seed thus tests a different mix
+//! (*swarm testing*: Groce et al., 2012).
+//!
+//! Each value has a name and its own generator. Overriding one therefore changes no other, which
+//! helps to find out which of them a failure needs.
+
+use std::fmt;
+
+use super::limits::Sizes;
+use super::network::Behavior;
+use super::world::Fault;
+use super::{Plan, Random};
+
+/// Core and lane counts. Most are small, because such runs are fast and find most bugs.
+const COUNTS: [u64; 16] = [1, 1, 2, 2, 2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 0, 0];
+
+/// Drawn values, by name.
+pub struct Draws {
+    seed: u64,
+    overrides: &'static [(&'static str, u64)],
+    values: Vec<(&'static str, u64)>,
+}
+
+impl Draws {
+    /// The values that `seed` draws.
+    pub fn of(seed: u64, mut plan: Plan) -> Draws {
+        Settings::draw(seed, &mut plan).1
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.values.iter().any(|(drawn, _)| *drawn == name)
+    }
+
+    pub(super) fn by(&mut self, name: &'static str, draw: impl FnOnce(&mut Random) -> u64) -> u64 {
+        let stream = u64::from(crc32c::crc32c(name.as_bytes()));
+        let value = match self.overrides.iter().rfind(|(fixed, _)| *fixed == name) {
+            Some((_, value)) => *value,
+            None => draw(&mut Random::stream(self.seed, stream)),
+        };
+        self.values.push((name, value));
+        value
+    }
+
+    pub(super) fn one_of(&mut self, name: &'static str, values: &[u64]) -> u64 {
+        self.by(name, |random| values[random.index(values.len())])
+    }
+
+    /// True in `percent` of the seeds.
+    pub(super) fn flag(&mut self, name: &'static str, percent: u64) -> bool {
+        self.by(name, |random| random.percent(percent).into()) != 0
+    }
+
+    /// The mean number of steps between two events, or 0 (never) in `percent_off` of the seeds.
+    fn period(&mut self, name: &'static str, percent_off: u64, least: u64, most: u64) -> u64 {
+        self.by(name, |it| if it.percent(percent_off) { 0 } else { log_uniform(it, least, most) })
+    }
+
+    /// A number of cores or lanes, from 1 to 16.
+    fn count(&mut self, name: &'static str) -> u16 {
+        self.by(name, |random| match COUNTS[random.index(COUNTS.len())] {
+            0 => log_uniform(random, 4, 20).min(16),
+            count => count,
+        }) as u16
+    }
+
+    /// The values as `name=value`, a few per line.
+    pub(super) fn lines(&self) -> impl Iterator<Item = String> {
+        self.values.chunks(6).map(|values| {
+            let values: Vec<_> = values.iter().map(|(name, is)| format!("{name}={is}")).collect();
+            values.join(" ")
+        })
+    }
+}
+
+impl fmt::Display for Draws {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.lines().try_for_each(|line| writeln!(out, "{line}"))
+    }
+}
+
+/// A number in `least..=most`, with each power of two about equally likely. `least` must not be 0.
+/// It uses no floats, whose `powf` differs between platforms.
+pub(super) fn log_uniform(random: &mut Random, least: u64, most: u64) -> u64 {
+    let most = most.max(least);
+    let low = least << random.below(u64::from((most.div_ceil(least) * 2 - 1).ilog2()).max(1));
+    low + random.below((2 * low).min(most) - low + 1)
+}
+
+/// A field whose name ends in `_period` is the mean number of steps between two events, or 0 if
+/// they never occur.
+pub(super) struct Settings {
+    pub(super) lanes: u16,
+    pub(super) sizes: Sizes,
+    pub(super) network: Behavior,
+    /// Whether the run ends with a scripted scenario, instead of a permanently faulty minority.
+    pub(super) has_scenarios: bool,
+    /// The simulated duration of a step.
+    pub(super) step_us: u64,
+    /// One core, disk or the network can be up to 2 to this power times as fast as another.
+    pub(super) skew: u64,
+    /// How often those speeds change.
+    pub(super) skew_period: u64,
+    /// Something else runs after one in this many parts of a core's turn.
+    pub(super) preemption: u64,
+    /// A process's clock is slow by up to this many parts per million.
+    pub(super) drift_ppm: u64,
+    pub(super) request_period: u64,
+    pub(super) watch_period: u64,
+    pub(super) move_period: u64,
+    /// How often a member's background work, such as a checkpoint build, advances.
+    pub(super) background_period: u64,
+    pub(super) has_serializable_reads: bool,
+    pub(super) fault_period: u64,
+    /// The number of faults that can be active at the same time.
+    pub(super) faults_max: usize,
+    pub(super) fault_ms_max: u64,
+    /// The share of exits after which a member stays down for a while.
+    pub(super) downtime_percent: u64,
+    /// Each kind of fault, as many times as its weight.
+    pub(super) faults: Vec<Fault>,
+}
+
+impl Settings {
+    /// Also turns off some of the faults that `plan` allows.
+    pub(super) fn draw(seed: u64, plan: &mut Plan) -> (Settings, Draws) {
+        let mut draws = Draws { seed, overrides: plan.overrides, values: Vec::new() };
+        plan.crashes &= draws.flag("crashes", 75);
+        plan.disk_faults &= draws.flag("disk_faults", 50);
+        if plan.changes && !plan.malformed && !plan.follows {
+            plan.releases |= draws.flag("releases", 20);
+        }
+        let (lanes, sizes) = if plan.load {
+            let sizes = Sizes::large(draws.by("large_values", |_| (seed + 1) % 2) != 0);
+            (draws.one_of("lanes", &[1, 2, 3, 4]) as u16, sizes)
+        } else {
+            let (lanes, cores_max) = (draws.count("lanes"), draws.count("cores_max"));
+            (lanes, Sizes::draw(&mut draws, cores_max))
+        };
+        // At this duration of a step, ticks and heartbeats alone would take all the time.
+        let members = plan.members.max(2) as u64;
+        let saturated_us = 100_000 / (members * u64::from(3 * lanes + sizes.cores_max));
+        let settings = Settings {
+            lanes,
+            sizes,
+            network: Behavior::draw(&mut draws),
+            has_scenarios: draws.flag("scenarios", 50),
+            step_us: draws
+                .by("step_us", |it| log_uniform(it, saturated_us / 60 + 1, saturated_us / 2)),
+            skew: draws.one_of("skew", &[0, 2, 4, 7]),
+            skew_period: draws.period("skew_period", 0, 30, 3000),
+            preemption: draws.one_of("preemption", &[2, 4, 16, 1000]),
+            drift_ppm: draws.one_of("drift_ppm", &[0, 1000, 50_000]),
+            request_period: draws.period("request_period", 0, 5, 100),
+            watch_period: draws.period("watch_period", 25, 40, 1000),
+            move_period: draws.period("move_period", 25, 40, 3000),
+            background_period: draws.period("background_period", 0, 5, 1000),
+            has_serializable_reads: draws.flag("serializable_reads", 50),
+            fault_period: draws.period("fault_period", 0, 150, 3000),
+            faults_max: draws.one_of("faults_max", &[1, 2, 2, 3, 5]) as usize,
+            fault_ms_max: draws.one_of("fault_ms_max", &[300, 3000, 3000, 10_000]),
+            downtime_percent: draws.one_of("downtime_percent", &[0, 30, 80]),
+            faults: Fault::draw_weights(&mut draws, *plan),
+        };
+        (settings, draws)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn log_uniform_covers_its_range() {
+        let mut random = Random::new(1);
+        for (least, most) in [(1, 1), (4, 20), (5, 6), (3, 100)] {
+            let drawn: BTreeSet<_> =
+                (0..20_000).map(|_| log_uniform(&mut random, least, most)).collect();
+            assert_eq!(drawn, (least..=most).collect());
+        }
+    }
+
+    #[test]
+    fn an_override_changes_only_its_own_value() {
+        let drawn = Draws::of(7, Plan::cluster(3)).values;
+        let fixed = Draws::of(7, Plan { overrides: &[("skew", 9)], ..Plan::cluster(3) }).values;
+        let changed: Vec<_> = fixed.iter().filter(|value| !drawn.contains(value)).collect();
+        assert_eq!(changed, [&("skew", 9)]);
+    }
+}

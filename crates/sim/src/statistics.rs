@@ -1,0 +1,159 @@
+//! Measures the simulation itself: how much useful work its runs do, and which messages, events
+//! and errors occur in them. A cluster that is always electing a leader passes every check, and
+//! proves nothing.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::time::Duration;
+
+/// The counts of one run, or their sums over many.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Statistics {
+    /// Steps of the random phase.
+    pub steps: u64,
+    /// Those steps in which a leader served.
+    pub steps_with_leader: u64,
+    pub simulated_ms: u64,
+    pub revisions: u64,
+    pub epochs: u64,
+    /// Faults that the random phase injected.
+    pub faults: u64,
+    /// Exits of a member, for any reason.
+    pub crashes: u64,
+    pub responses: u64,
+    /// Responses that are errors, including expected ones such as "lease not found".
+    pub errors: u64,
+    kinds: BTreeMap<(Category, Name), u64>,
+}
+
+/// A type whose variants are counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Category {
+    Fault,
+    PeerMessage,
+    RaftMessage,
+    CoreMessage,
+    LogEvent,
+    Error,
+}
+
+impl Statistics {
+    /// Counts the variant of `value`. The name comes from `Debug`, so that a new variant is counted
+    /// without any change here, and the engine's private messages stay private.
+    pub(super) fn count(&mut self, category: Category, value: &impl fmt::Debug) {
+        let levels = match category {
+            Category::CoreMessage | Category::LogEvent | Category::Error => 2,
+            _ => 1,
+        };
+        let mut writer = NameWriter { name: Name([0; 48]), len: 0, levels };
+        // The writer fails once it has the name, so the rest is never formatted.
+        let _ = write!(writer, "{value:?}");
+        *self.kinds.entry((category, writer.name)).or_default() += 1;
+    }
+
+    /// The names that have occurred, such as `Frontier` or `Reads::Read`, with their counts.
+    pub fn kinds(&self, category: Category) -> impl Iterator<Item = (&str, u64)> {
+        let kinds = self.kinds.iter().filter(move |((of, _), _)| *of == category);
+        kinds.map(|((_, name), count)| (name.as_str(), *count))
+    }
+
+    pub fn leader_percent(&self) -> u64 {
+        100 * self.steps_with_leader / self.steps.max(1)
+    }
+
+    pub(super) fn add(&mut self, other: &Statistics) {
+        self.steps += other.steps;
+        self.steps_with_leader += other.steps_with_leader;
+        self.simulated_ms += other.simulated_ms;
+        self.revisions += other.revisions;
+        self.epochs += other.epochs;
+        self.faults += other.faults;
+        self.crashes += other.crashes;
+        self.responses += other.responses;
+        self.errors += other.errors;
+        for (kind, count) in &other.kinds {
+            *self.kinds.entry(*kind).or_default() += count;
+        }
+    }
+
+    /// Prints the useful work of `seeds` runs that took `cpu` together, and all counts.
+    pub(super) fn print(&self, out: &mut fmt::Formatter, seeds: u64, cpu: Duration) -> fmt::Result {
+        writeln!(out, "a leader serves in {} % of the random steps", self.leader_percent())?;
+        writeln!(
+            out,
+            "{} % of the responses are errors",
+            100 * self.errors / self.responses.max(1)
+        )?;
+        writeln!(
+            out,
+            "\n{:>30}{:>10}{:>16}{:>14}",
+            "total", "per seed", "per CPU-second", "per CPU-hour"
+        )?;
+        for (name, total) in [
+            ("revisions", self.revisions),
+            ("epochs", self.epochs),
+            ("faults", self.faults),
+            ("exits", self.crashes),
+            ("responses", self.responses),
+            ("errors", self.errors),
+            ("simulated seconds", self.simulated_ms / 1000),
+        ] {
+            let per_seed = total as f64 / seeds.max(1) as f64;
+            let per_s = total as f64 / cpu.as_secs_f64().max(1e-6);
+            writeln!(
+                out,
+                "{name:<18}{total:>12}{per_seed:>10.1}{per_s:>16.1}{:>14.0}",
+                3600.0 * per_s
+            )?;
+        }
+        let (mut previous, mut column) = (None, 0);
+        for ((category, name), count) in &self.kinds {
+            if previous.replace(category) != Some(category) {
+                write!(out, "{}\n{category:?}:", if column > 0 { "\n" } else { "" })?;
+                column = usize::MAX;
+            }
+            let text = format!("  {} {count}", name.as_str());
+            if column > 100 - text.len() {
+                writeln!(out)?;
+                column = 0;
+            }
+            column += text.len();
+            out.write_str(&text)?;
+        }
+        writeln!(out)
+    }
+}
+
+/// A variant's name, padded with zeros. Counting a message thus allocates nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Name([u8; 48]);
+
+impl Name {
+    fn as_str(&self) -> &str {
+        str::from_utf8(&self.0).expect("names are ASCII").trim_end_matches('\0')
+    }
+}
+
+/// Reads `Outer::Inner` from `Outer(Inner…`. A derived `Debug` writes each name in one call.
+struct NameWriter {
+    name: Name,
+    len: usize,
+    /// How many more nested names to read.
+    levels: usize,
+}
+
+impl fmt::Write for NameWriter {
+    fn write_str(&mut self, part: &str) -> fmt::Result {
+        // `CoreMessage` only wraps the enum.
+        let is_name = part.starts_with(|c: char| c.is_ascii_uppercase()) && part != "CoreMessage";
+        if !is_name {
+            return if self.len == 0 || part == "(" { Ok(()) } else { Err(fmt::Error) };
+        }
+        for text in [if self.len == 0 { "" } else { "::" }, part] {
+            self.name.0[self.len..][..text.len()].copy_from_slice(text.as_bytes());
+            self.len += text.len();
+        }
+        self.levels -= 1;
+        if self.levels > 0 { Ok(()) } else { Err(fmt::Error) }
+    }
+}

@@ -1,0 +1,333 @@
+//! The faults of the random phase: their kinds, whom they hit, and when they expire.
+
+use cored_store::types::LaneId;
+use cored_wal::disk::memory::Crash;
+
+use super::{CoreIndex, World};
+use crate::Plan;
+use crate::network::Behavior;
+use crate::settings::{Draws, log_uniform};
+use crate::statistics::Category;
+use crate::trace::Actor;
+
+/// A fault expires after this many steps at the latest, so that it cannot take up the whole run.
+const STEPS_MAX: u64 = 2500;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fault {
+    Kill,
+    PowerLoss,
+    /// A graceful shutdown.
+    Stop,
+    /// All members exit at the same time.
+    ExitAll,
+    /// The time between an exit and the next start. The new process already exists, but it is
+    /// paused and unreachable.
+    Down,
+    PauseCore,
+    PauseMember,
+    Isolate,
+    /// All messages to the member are lost.
+    DropIncoming,
+    /// All messages from the member are lost.
+    DropOutgoing,
+    /// The messages to one peer are lost.
+    CutOneWay,
+    CutBothWays,
+    /// The messages from one core to one peer are lost.
+    CutCore,
+    /// The messages from one core to one peer arrive only after the fault.
+    StallConnection,
+    StallIncoming,
+    StallOutgoing,
+    ResetConnections,
+    StallDisk,
+    StallDisks,
+    FillDisks,
+    /// The member steps down in one lane.
+    LoseLane,
+    TransferLeadership,
+    ChangeMembers,
+    RequestCheckpoint,
+}
+
+/// Each kind, with the name of its weight, and whether it needs several members.
+const KINDS: [(Fault, &str, bool); 23] = [
+    (Fault::Kill, "kill", false),
+    (Fault::PowerLoss, "power_loss", false),
+    (Fault::Stop, "stop", false),
+    (Fault::ExitAll, "exit_all", true),
+    (Fault::PauseCore, "pause_core", false),
+    (Fault::PauseMember, "pause_member", true),
+    (Fault::Isolate, "isolate", true),
+    (Fault::DropIncoming, "drop_incoming", true),
+    (Fault::DropOutgoing, "drop_outgoing", true),
+    (Fault::CutOneWay, "cut_one_way", true),
+    (Fault::CutBothWays, "cut_both_ways", true),
+    (Fault::CutCore, "cut_core", true),
+    (Fault::StallConnection, "stall_connection", true),
+    (Fault::StallIncoming, "stall_incoming", true),
+    (Fault::StallOutgoing, "stall_outgoing", true),
+    (Fault::ResetConnections, "reset_connections", true),
+    (Fault::StallDisk, "stall_disk", false),
+    (Fault::StallDisks, "stall_disks", false),
+    (Fault::FillDisks, "fill_disks", true),
+    (Fault::LoseLane, "lose_lane", false),
+    (Fault::TransferLeadership, "transfer_leadership", true),
+    (Fault::ChangeMembers, "change_members", true),
+    (Fault::RequestCheckpoint, "request_checkpoint", false),
+];
+
+impl Fault {
+    /// Turns each kind on or off. Returns each as many times as its weight.
+    pub(crate) fn draw_weights(draws: &mut Draws, plan: Plan) -> Vec<Fault> {
+        let percent_on = draws.one_of("fault_kinds_percent", &[15, 30, 50]);
+        let mut faults = Vec::new();
+        for (fault, name, _) in KINDS.into_iter().filter(|kind| plan.changes || !kind.2) {
+            // These kinds have found the most bugs, and a single member has few others.
+            let is_favored = !plan.changes
+                || matches!(
+                    fault,
+                    Fault::Kill | Fault::PowerLoss | Fault::PauseCore | Fault::StallDisk
+                )
+                || fault == Fault::ChangeMembers;
+            let factor = if is_favored { 2 } else { 1 };
+            let weight = draws.by(name, |random| {
+                if random.percent(factor * percent_on) { factor << random.below(4) } else { 0 }
+            });
+            let is_exit =
+                matches!(fault, Fault::Kill | Fault::PowerLoss | Fault::Stop | Fault::ExitAll);
+            if plan.crashes || !is_exit {
+                faults.extend((0..weight).map(|_| fault));
+            }
+        }
+        faults
+    }
+}
+
+/// A fault that lasts. It expires at the first of its deadlines.
+#[derive(Clone, Copy)]
+struct ActiveFault {
+    fault: Fault,
+    place: CoreIndex,
+    /// The other member, for a fault between two.
+    peer: usize,
+    until_ms: u64,
+    until_step: u64,
+    /// Once this many epochs have started, the fault expires within a few steps.
+    until_epochs: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Faults {
+    /// Whether the run is in its random phase.
+    pub(super) is_injecting: bool,
+    active: Vec<ActiveFault>,
+    pub(super) stalled_disks: Vec<CoreIndex>,
+}
+
+impl World {
+    /// Injects a fault of a kind that this seed has. Half of the faults hit the leader.
+    pub(super) fn inject_fault(&mut self) {
+        if self.settings.faults.is_empty() {
+            return;
+        }
+        let fault = self.settings.faults[self.random.index(self.settings.faults.len())];
+        let (place, peer) = self.fault_target();
+        let member = place.0;
+        if self.is_down(member) {
+            return;
+        }
+        match fault {
+            Fault::Kill => self.crash(member, Crash::Kill),
+            Fault::PowerLoss => self.crash(member, Crash::Power),
+            Fault::Stop => self.end(member, None),
+            Fault::ExitAll => {
+                let how = [None, Some(Crash::Kill), Some(Crash::Power)][self.random.index(3)];
+                self.end_all(how);
+            }
+            Fault::ResetConnections => self.reset_connections(member, peer),
+            Fault::LoseLane => {
+                let lane = LaneId(self.random.below(u64::from(self.lanes)) as u16);
+                self.lose(member, lane);
+            }
+            Fault::TransferLeadership => {
+                let Some(leader) = self.leader() else { return };
+                let (who, to) = (Actor::Member(self.members[leader].id), self.members[peer].id);
+                self.log(who, format_args!("is told to transfer leadership to member {to}"));
+                self.members[leader].order.leader().hand_to(Some(to));
+                self.members[leader].cores[0].woken = true;
+            }
+            Fault::ChangeMembers => self.change_members(),
+            Fault::RequestCheckpoint => {
+                self.members[member].order.request_checkpoint();
+                self.members[member].cores[0].woken = true;
+            }
+            Fault::FillDisks if self.members[member].is_full => return,
+            _ => return self.start_temporary_fault(fault, place, peer),
+        }
+        self.count_fault(fault);
+    }
+
+    /// A core, and another member if there is one.
+    pub(super) fn fault_target(&mut self) -> (CoreIndex, usize) {
+        let any = self.any_member();
+        let member = self.leader().filter(|_| self.random.coin()).unwrap_or(any);
+        let others: Vec<_> = self.present().filter(|other| *other != member).collect();
+        let peer = others.get(self.random.index(others.len().max(1))).copied().unwrap_or(member);
+        ((member, self.random.index(self.members[member].cores.len())), peer)
+    }
+
+    fn count_fault(&mut self, fault: Fault) {
+        self.note(fault as u64);
+        self.statistics.faults += 1;
+        self.statistics.count(Category::Fault, &fault);
+    }
+
+    /// Called when a member has exited. Ends its pauses, and sometimes keeps it down.
+    pub(super) fn update_faults_after_exit(&mut self, member: usize) {
+        let is_removed = self.members[member].is_removed;
+        let ends = |it: &ActiveFault| {
+            let is_pause = matches!(it.fault, Fault::PauseCore | Fault::PauseMember);
+            it.place.0 == member && (is_removed || is_pause || it.fault == Fault::FillDisks)
+        };
+        // A scenario pauses cores and cuts connections directly, which must stay as it is.
+        if !self.faults.active.is_empty() {
+            self.faults.active.retain(|it| !ends(it));
+            self.apply_faults();
+        }
+        if self.faults.is_injecting
+            && !is_removed
+            && self.random.percent(self.settings.downtime_percent)
+        {
+            self.start_temporary_fault(Fault::Down, (member, 0), member);
+        }
+    }
+
+    pub(super) fn is_down(&self, member: usize) -> bool {
+        self.faults.active.iter().any(|it| it.fault == Fault::Down && it.place.0 == member)
+    }
+
+    /// Starts a fault that expires after a time, after a number of steps, or soon after the next
+    /// epoch has started. Does nothing if too many are active.
+    fn start_temporary_fault(&mut self, fault: Fault, place: CoreIndex, peer: usize) {
+        if self.faults.active.len() >= self.settings.faults_max {
+            return;
+        }
+        let (mut ms, mut steps, mut until_epochs) =
+            (self.settings.fault_ms_max, STEPS_MAX, u64::MAX);
+        match self.random.below(3) {
+            0 => ms = log_uniform(&mut self.random, 20, ms),
+            1 => steps = log_uniform(&mut self.random, 5, steps),
+            // Leave enough time for an election.
+            _ if self.plan.changes => {
+                (ms, until_epochs) = (ms.max(4000), self.statistics.epochs + 1)
+            }
+            _ => steps = log_uniform(&mut self.random, 5, 200),
+        }
+        let (until_ms, until_step) = (self.now_ms + ms, self.scheduler.step + steps);
+        self.start_fault(ActiveFault { fault, place, peer, until_ms, until_step, until_epochs });
+    }
+
+    pub(super) fn start_permanent_fault(&mut self, fault: Fault, place: CoreIndex, peer: usize) {
+        let (until_ms, until_step, until_epochs) = (u64::MAX, u64::MAX, u64::MAX);
+        self.start_fault(ActiveFault { fault, place, peer, until_ms, until_step, until_epochs });
+    }
+
+    fn start_fault(&mut self, active: ActiveFault) {
+        self.count_fault(active.fault);
+        self.log_fault(active, "starts");
+        if active.fault == Fault::FillDisks {
+            let trace = self.trace();
+            self.was_full = true;
+            self.members[active.place.0].fill_disks(self.random.index(20), trace);
+        }
+        self.faults.active.push(active);
+        self.apply_faults();
+    }
+
+    fn log_fault(&self, ActiveFault { fault, place, peer, .. }: ActiveFault, what: &str) {
+        let who = Actor::Core(self.members[place.0].id, place.1);
+        self.log(who, format_args!("fault {fault:?} {what} (peer {})", self.members[peer].id));
+    }
+
+    pub(super) fn expire_faults(&mut self) {
+        let step = self.scheduler.step;
+        for at in (0..self.faults.active.len()).rev() {
+            let active = &mut self.faults.active[at];
+            if active.until_epochs <= self.statistics.epochs {
+                active.until_epochs = u64::MAX;
+                active.until_step = step + log_uniform(&mut self.random, 1, 1000);
+            }
+            if active.until_ms <= self.now_ms || active.until_step <= step {
+                self.end_fault(at);
+            }
+        }
+    }
+
+    /// Ends all faults, and returns the network to its default behavior.
+    pub(super) fn end_faults(&mut self) {
+        (0..self.faults.active.len()).rev().for_each(|at| self.end_fault(at));
+        self.network.behavior = Behavior::default();
+        self.network.release(u64::MAX);
+    }
+
+    fn end_fault(&mut self, at: usize) {
+        let (active, trace) = (self.faults.active.remove(at), self.trace());
+        self.log_fault(active, "expires");
+        if active.fault == Fault::FillDisks {
+            self.members[active.place.0].free_disks(trace);
+        }
+        self.apply_faults();
+    }
+
+    /// Makes cores, disks and network match the active faults. Must also be called when a member
+    /// is added.
+    pub(super) fn apply_faults(&mut self) {
+        self.paused.clear();
+        self.faults.stalled_disks.clear();
+        self.network.repair();
+        for member in &mut self.members {
+            (member.disks_stalled, member.builds_stalled) = (false, false);
+        }
+        for &ActiveFault { fault, place, peer, .. } in &self.faults.active {
+            let (member, network) = (place.0, &mut self.network);
+            for other in (0..self.members.len()).filter(|other| *other != member) {
+                if matches!(fault, Fault::Down | Fault::Isolate | Fault::DropIncoming) {
+                    network.interrupt(other, member);
+                }
+                if matches!(fault, Fault::Down | Fault::Isolate | Fault::DropOutgoing) {
+                    network.interrupt(member, other);
+                }
+                match fault {
+                    Fault::StallIncoming => network.stall(other, None, member),
+                    Fault::StallOutgoing => network.stall(member, None, other),
+                    _ => {}
+                }
+            }
+            let target = &mut self.members[member];
+            match fault {
+                Fault::PauseCore => self.paused.push(place),
+                Fault::PauseMember | Fault::Down => {
+                    self.paused.extend((0..target.cores.len()).map(|core| (member, core)));
+                    target.builds_stalled = true;
+                }
+                Fault::StallDisk => self.faults.stalled_disks.push(place),
+                Fault::StallDisks => (target.disks_stalled, target.builds_stalled) = (true, true),
+                Fault::CutOneWay => network.interrupt(member, peer),
+                Fault::CutBothWays => {
+                    network.interrupt(member, peer);
+                    network.interrupt(peer, member);
+                }
+                Fault::CutCore => network.interrupt_core(place, peer),
+                Fault::StallConnection => network.stall(member, Some(place.1), peer),
+                _ => {}
+            }
+        }
+        self.network.release(self.now_ms);
+    }
+
+    pub(super) fn has_faults(&self) -> bool {
+        !self.faults.active.is_empty()
+    }
+}
