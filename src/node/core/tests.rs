@@ -31,6 +31,13 @@ mod cluster;
 /// A client of core 0. The member stops when it has completed.
 type Client = Box<dyn FnOnce(Rc<RequestQueue>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
+/// What a member's cores share, for clients that interfere with it.
+struct Shared {
+    order: Arc<Order>,
+    shutdown: Arc<Shutdown>,
+    barrier: Arc<Barrier>,
+}
+
 /// Runs a member with `cores` cores and one log per disk until `client` completes. Returns each
 /// core's result.
 fn run<F: Future<Output = ()> + 'static>(
@@ -40,7 +47,7 @@ fn run<F: Future<Output = ()> + 'static>(
     client: impl FnOnce(Rc<RequestQueue>) -> F + Send + 'static,
 ) -> Vec<Result<(), cored_wal::Error>> {
     let links_setups = (0..cores).map(|_| None).collect();
-    run_member(7, &Configuration::single(7), links_setups, lanes, disks, client)
+    run_member(7, &Configuration::single(7), links_setups, lanes, disks, |queue, _| client(queue))
 }
 
 /// Like [`run`], for a cluster member with one core per entry of `links_setups`.
@@ -50,7 +57,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
     links_setups: Vec<Option<LinksSetup>>,
     lanes: u16,
     disks: &[MemoryDisk],
-    client: impl FnOnce(Rc<RequestQueue>) -> F + Send + 'static,
+    client: impl FnOnce(Rc<RequestQueue>, Shared) -> F + Send + 'static,
 ) -> Vec<Result<(), cored_wal::Error>> {
     let cores = u16::try_from(links_setups.len()).expect("a few");
     let mut records = vec![Vec::new(); usize::from(lanes)];
@@ -76,7 +83,9 @@ fn run_member<F: Future<Output = ()> + 'static>(
 
     let mut pasts: Vec<_> = (0..).map(LaneId).zip(recovery.lanes).collect();
     let reserve = DiskReserve::without_reserve();
-    let mut client: Option<Client> = Some(Box::new(move |queue| Box::pin(client(queue))));
+    let shared =
+        Shared { order: order.clone(), shutdown: shutdown.clone(), barrier: barrier.clone() };
+    let mut client: Option<Client> = Some(Box::new(move |queue| Box::pin(client(queue, shared))));
     let executors: Vec<_> = (0..cores)
         .zip(logs)
         .zip(meshes)
@@ -279,6 +288,38 @@ fn a_member_can_stop_immediately_after_startup() {
     let disks = [MemoryDisk::new(5), MemoryDisk::new(6)];
     assert_clean(&run(2, 2, &disks, |_| async {}));
     assert_clean(&run(2, 2, &disks, |_| async {}));
+}
+
+/// Blocks core 0, on which the client runs, until core 1 waits for it to step down.
+async fn stall_during_step_down(queue: &RequestQueue, shared: &Shared) {
+    call_with_retry(queue, put("a".to_owned())).await;
+    shared.order.roles().request_follow(shared.order.epoch());
+    while shared.barrier.waiting() == 0 {
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn a_role_change_waits_for_a_stalled_core() {
+    let (disks, members) = ([MemoryDisk::new(7), MemoryDisk::new(8)], Configuration::single(7));
+    let client = |queue: Rc<RequestQueue>, shared: Shared| async move {
+        stall_during_step_down(&queue, &shared).await;
+        let epoch = shared.order.epoch();
+        call_with_retry(&queue, put("b".to_owned())).await;
+        assert!(shared.order.epoch() > epoch);
+        assert_eq!(count(&queue).await, 2);
+    };
+    assert_clean(&run_member(7, &members, vec![None, None], 2, &disks, client));
+}
+
+#[test]
+fn a_core_that_exits_releases_those_at_the_barrier() {
+    let (disks, members) = ([MemoryDisk::new(7), MemoryDisk::new(8)], Configuration::single(7));
+    let client = |queue: Rc<RequestQueue>, shared: Shared| async move {
+        stall_during_step_down(&queue, &shared).await;
+        shared.shutdown.force();
+    };
+    assert_clean(&run_member(7, &members, vec![None, None], 2, &disks, client));
 }
 
 #[test]
