@@ -493,7 +493,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "drafts are merged in lane order instead of revision order",
         rule: "R8",
         file: "crates/store/src/mvcc/slots.rs",
-        replace: "all.sort_by_key(Version::position);",
+        replace: "all.sort_by_key(Version::id);",
         with: "",
     },
     Mutant {

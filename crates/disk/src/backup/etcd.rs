@@ -224,7 +224,7 @@ impl<'a> Versions<'a> {
         found: Option<VersionRef<'a>>,
     ) -> Result<Option<VersionRef<'a>>, Error> {
         if let Some(version) = &found {
-            let previous = std::mem::replace(&mut self.previous, version.position());
+            let previous = std::mem::replace(&mut self.previous, version.id());
             if previous >= self.previous {
                 return Err(invalid("key", entry, "a put and a delete have the same position"));
             }

@@ -91,7 +91,7 @@ impl Snapshot {
             if version.modified <= compacted {
                 let kept = self.base.get_at(version.key, kept_at)?;
                 let kept = kept.filter(|kept| !kept.is_tombstone());
-                if kept.map(|kept| kept.position()) != Some(version.position()) {
+                if kept.map(|kept| kept.id()) != Some(version.id()) {
                     continue;
                 }
             }

@@ -29,7 +29,7 @@ impl OutgoingEvents {
 
 impl Shard {
     /// Applies changes of revision `at` that were evaluated elsewhere, each with its sub-revision.
-    /// `part` is their position in a large revision.
+    /// `part` is their place in a large revision.
     pub fn apply(
         &mut self,
         at: Revision,
@@ -134,7 +134,7 @@ impl Shard {
 
     /// Builds a version's event, including the previous version if `previous` is set.
     pub(super) fn event(&self, version: VersionRef<'_>, previous: bool) -> Event {
-        let (key, at) = (version.key, version.position());
+        let (key, at) = (version.key, version.id());
         let before = if previous { self.store.before(key, at) } else { None };
         if version.is_tombstone() {
             Event::delete(key, at.0, at.1, before.as_ref())

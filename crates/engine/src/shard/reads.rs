@@ -58,9 +58,9 @@ pub enum Coverage {
 /// The history of a range in one shard.
 #[derive(Debug)]
 pub struct HistoryReply {
-    /// Events in position order.
+    /// Events in version ID order.
     pub events: Vec<Event>,
-    /// `events` is complete up to, but excluding, this position.
+    /// `events` is complete up to, but excluding, this version ID.
     pub next: VersionId,
 }
 
@@ -235,7 +235,7 @@ impl Shard {
         SliceReply { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
     }
 
-    /// Returns about `max_bytes` of the events in `range`, from position `from` through revision
+    /// Returns about `max_bytes` of the events in `range`, from version `from` through revision
     /// `through`. Splits a revision only if it is large.
     pub fn history(
         &self,

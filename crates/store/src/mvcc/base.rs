@@ -293,13 +293,13 @@ impl Base {
         self.parts_of(key, |view, k| view.at(k, at))
     }
 
-    /// The version of `key` at exactly `position`; it may be a tombstone.
+    /// The version of `key` at exactly `id`; it may be a tombstone.
     pub fn version_at(
         &self,
         key: &[u8],
-        position: VersionId,
+        id: VersionId,
     ) -> Result<Option<VersionRef<'_>>, CorruptBlock> {
-        self.parts_of(key, |view, k| view.version_at(k, position))
+        self.parts_of(key, |view, k| view.version_at(k, id))
     }
 
     /// The number of live keys before `key`. Reads at most one block.
@@ -318,7 +318,7 @@ impl Base {
         Cursor::new(self, range)
     }
 
-    /// The versions of keys in `ranges` with revisions in `from..=through`, in position order,
+    /// The versions of keys in `ranges` with revisions in `from..=through`, in version ID order,
     /// including tombstones. The ranges must not overlap.
     pub fn history<'a>(
         &'a self,

@@ -111,7 +111,7 @@ impl<'s, S: Sink> Builder<'s, S> {
     /// # Panics
     /// If keys or versions are not ascending.
     pub fn add(&mut self, key: &[u8], versions: &[VersionRef<'_>]) -> Result<(), S::Error> {
-        let ascend = versions.windows(2).all(|two| two[0].position() < two[1].position());
+        let ascend = versions.windows(2).all(|two| two[0].id() < two[1].id());
         assert!(ascend, "a key's versions must be ascending");
         let continues = self.has_next_part();
         if continues {

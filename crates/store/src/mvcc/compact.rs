@@ -9,7 +9,7 @@ use crate::types::Revision;
 
 /// The progress of garbage collection.
 ///
-/// Every key with a version before position `next` has been collected: of its versions below
+/// Every key with a version before `next` has been collected: of its versions below
 /// `upto`, only the latest remains, and only if it is live and the key has no version at `upto`.
 #[derive(Default)]
 pub(super) struct GcProgress {
@@ -59,7 +59,7 @@ impl Store {
         let mut left = budget;
         loop {
             let next = self.active.revisions.from(self.collected.next).next();
-            let Some((position, slot)) = next.filter(|(p, _)| p.0 <= self.collected.upto) else {
+            let Some((id, slot)) = next.filter(|(p, _)| p.0 <= self.collected.upto) else {
                 return false;
             };
             if left == 0 {
@@ -68,7 +68,7 @@ impl Store {
             let (removed, done) = self.prune(slot, left);
             left = left.saturating_sub(removed + 1);
             if done {
-                self.collected.next = (position.0, position.1 + 1);
+                self.collected.next = (id.0, id.1 + 1);
             }
         }
     }

@@ -76,7 +76,7 @@ impl Layer {
     /// revisions. Returns `None` if that takes more than `steps_max` steps.
     fn live_delta_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
         let latest = self.live_delta(range);
-        if self.revisions.last().is_none_or(|(position, _)| position.0 <= at) {
+        if self.revisions.last().is_none_or(|(id, _)| id.0 <= at) {
             return Some(latest);
         }
         let Some((first, last)) = self.ranks(range) else { return Some(0) };
@@ -100,7 +100,7 @@ impl Layer {
     fn change_since(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
         let mut change = 0;
         let all = *range == KeyRange::all();
-        for (step, (position, slot)) in self.revisions.between(at, Revision::MAX).enumerate() {
+        for (step, (id, slot)) in self.revisions.between(at, Revision::MAX).enumerate() {
             if step > steps_max {
                 return None;
             }
@@ -110,7 +110,7 @@ impl Layer {
             }
             // Count a key only once, at its first version above `at`.
             let above = entry.versions.before((at.next(), 0));
-            if entry.versions.get(above).map(Version::position) == Some(position) {
+            if entry.versions.get(above).map(Version::id) == Some(id) {
                 let before = above.checked_sub(1).and_then(|at| entry.versions.get(at));
                 let before = self.is_live_at(before, entry.key());
                 change += i64::from(entry.is_live()) - i64::from(before);

@@ -42,9 +42,9 @@ impl Store {
         let layer = std::mem::replace(&mut self.active, Layer::new());
         self.frozen = Some(FrozenView::new(layer, at));
         for popped in above.into_iter().rev() {
-            let position = popped.version.position();
+            let id = popped.version.id();
             let found = self.active.locate(&popped.key);
-            self.active.push(position, &popped.key, found, popped.version, popped.lower);
+            self.active.push(id, &popped.key, found, popped.version, popped.lower);
         }
     }
 

@@ -9,7 +9,7 @@
 //! mvccpb.KeyValue                        only the key for a tombstone
 //! ```
 //!
-//! Each store yields the records for its own keys, and the engine merges all shards by position.
+//! Each store yields the records for its own keys, and the engine merges all shards by version ID.
 
 use super::base::HistoryMerge;
 use super::{Store, VersionId, VersionRef};
@@ -20,7 +20,7 @@ pub const REVISION_KEY_BYTES: usize = 17;
 /// The suffix that marks a tombstone's key.
 pub const TOMBSTONE: u8 = b't';
 
-/// CRC-32C over all shards' [`Store::hash_records`], in position order.
+/// CRC-32C over all shards' [`Store::hash_records`], in version ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Digest(u32);
 
@@ -70,7 +70,7 @@ impl HashWalk {
         HashWalk { from: (Revision::FIRST, 0), through, kept_at, compacted, base: None }
     }
 
-    /// All records before this position have been returned.
+    /// All records before this version ID have been returned.
     pub fn next(&self) -> VersionId {
         self.from
     }
@@ -94,15 +94,15 @@ impl Store {
         let mut record = Vec::new();
         let mut take = |version: VersionRef<'_>| {
             if seen == versions_max {
-                next = Some(version.position());
+                next = Some(version.id());
                 return false;
             }
             seen += 1;
-            let kept = || self.get_at(version.key, kept_at).map(|kept| kept.position());
-            if version.modified > compacted || kept() == Some(version.position()) {
+            let kept = || self.get_at(version.key, kept_at).map(|kept| kept.id());
+            if version.modified > compacted || kept() == Some(version.id()) {
                 record.clear();
                 push_record(&version, &mut record);
-                each(version.position(), &record);
+                each(version.id(), &record);
             }
             true
         };
@@ -131,7 +131,7 @@ impl Store {
 
 /// Appends a version's record: its key and value as stored in etcd's backend.
 pub fn push_record(version: &VersionRef<'_>, out: &mut Vec<u8>) {
-    let (key, len) = revision_key(version.position(), version.is_tombstone());
+    let (key, len) = revision_key(version.id(), version.is_tombstone());
     out.extend_from_slice(&key[..len]);
     version.put_value(out);
 }

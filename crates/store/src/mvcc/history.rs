@@ -19,7 +19,7 @@ const MERGE_KEYS_MAX: usize = 1024;
 const KEY_COST: usize = 4;
 
 impl Store {
-    /// Visits the versions in `range` with revisions in `from..=through`, in position order and
+    /// Visits the versions in `range` with revisions in `from..=through`, in version ID order and
     /// including tombstones, until `each` returns false.
     ///
     /// Either scans the revision index or merges the keys' version lists, whichever is cheaper.
@@ -36,7 +36,7 @@ impl Store {
     }
 
     /// Like [`Store::history`], but can start in the middle of a revision, and skips at most
-    /// `skipped_max` versions of other keys per layer. Returns the position to resume from, or
+    /// `skipped_max` versions of other keys per layer. Returns the version ID to resume from, or
     /// `None` when done.
     pub fn history_some(
         &self,
@@ -48,7 +48,7 @@ impl Store {
     ) -> Option<VersionId> {
         let mut rejected = None;
         let mut accepts = |version: VersionRef<'_>| {
-            rejected = (!each(version)).then(|| version.position());
+            rejected = (!each(version)).then(|| version.id());
             rejected.is_none()
         };
         if from.0 > through
@@ -134,7 +134,7 @@ impl Layer {
         if let Some(key) = range.as_single() {
             let entry = self.entry(key)?;
             let mut versions = versions(entry, from, through);
-            return versions.find(|it| !each(it.view(entry.key()))).map(Version::position);
+            return versions.find(|it| !each(it.view(entry.key()))).map(Version::id);
         }
         let (first, last) = self.ranks(range)?;
         let keys = (last.keys - first.keys) as usize;
@@ -160,18 +160,18 @@ impl Layer {
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> Option<VersionId> {
         let (all, mut skipped) = (*range == KeyRange::all(), 0);
-        for (position, slot) in self.revisions.from(from).take_while(|(at, _)| at.0 <= through) {
+        for (id, slot) in self.revisions.from(from).take_while(|(at, _)| at.0 <= through) {
             if skipped == skipped_max {
-                return Some(position);
+                return Some(id);
             }
             let entry = self.slots.get(slot);
             if !all && !range.contains(entry.key()) {
                 skipped += 1;
                 continue;
             }
-            let version = entry.version_at(position).expect("the revision index is exact");
+            let version = entry.version_at(id).expect("the revision index is exact");
             if !each(version.view(entry.key())) {
-                return Some(position);
+                return Some(id);
             }
         }
         None
@@ -186,21 +186,21 @@ impl Layer {
     ) -> Option<VersionId> {
         let mut next: BinaryHeap<Reverse<(VersionId, SlotId, usize)>> = BinaryHeap::new();
         let within = |entry: &KeyEntry, at: usize| {
-            entry.versions.get(at).map(Version::position).filter(|p| p.0 <= through)
+            entry.versions.get(at).map(Version::id).filter(|p| p.0 <= through)
         };
         self.visit(range, false, &mut |slot, entry| {
             let at = entry.versions.before(from);
-            next.extend(within(entry, at).map(|position| Reverse((position, slot, at))));
+            next.extend(within(entry, at).map(|id| Reverse((id, slot, at))));
             true
         });
-        while let Some(Reverse((position, slot, at))) = next.pop() {
+        while let Some(Reverse((id, slot, at))) = next.pop() {
             let entry = self.slots.get(slot);
             let version = entry.versions.get(at).expect("the heap holds valid indexes");
             if !each(version.view(entry.key())) {
-                return Some(position);
+                return Some(id);
             }
             let at = at + 1;
-            next.extend(within(entry, at).map(|position| Reverse((position, slot, at))));
+            next.extend(within(entry, at).map(|id| Reverse((id, slot, at))));
         }
         None
     }

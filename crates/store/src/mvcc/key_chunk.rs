@@ -98,7 +98,7 @@ impl Store {
         for ChunkPart { mut entry, lower } in chunk.parts {
             let mut slot = self.active.locate(entry.key());
             while let Some(version) = entry.versions.pop_oldest() {
-                let at = version.position();
+                let at = version.id();
                 slot = Ok(self.active.push(at, entry.key(), slot, version, lower));
                 self.highest = self.highest.max(at.0);
             }

@@ -177,10 +177,10 @@ impl Layer {
         match found {
             Ok(slot) => {
                 let entry = self.slots.get_mut(slot);
-                let latest = entry.versions.latest().map(Version::position);
+                let latest = entry.versions.latest().map(Version::id);
                 assert!(
                     latest < Some(at),
-                    "{at:?} after {latest:?}: a key's positions must be ascending"
+                    "{at:?} after {latest:?}: a key's version IDs must be ascending"
                 );
                 let was_live = entry.is_live();
                 self.heap_bytes -= entry.frame_bytes();
@@ -209,14 +209,14 @@ impl Layer {
     /// Removes the layer's latest version if it is above `through`. Also removes the key if that
     /// was its only version.
     pub(super) fn pop_above(&mut self, through: Revision) -> Option<PoppedVersion> {
-        let (position, slot) = self.revisions.last().filter(|(at, _)| at.0 > through)?;
-        self.revisions.remove(position);
+        let (id, slot) = self.revisions.last().filter(|(at, _)| at.0 > through)?;
+        self.revisions.remove(id);
         let entry = self.slots.get_mut(slot);
         let was_live = entry.is_live();
         self.heap_bytes -= entry.frame_bytes();
         let version = entry.versions.pop_latest().expect("the revision index is exact");
         self.heap_bytes += entry.frame_bytes();
-        assert_eq!(version.position(), position, "must be its key's latest version");
+        assert_eq!(version.id(), id, "must be its key's latest version");
         self.uncount(slot, &version);
         let entry = self.slots.get(slot);
         if was_live != entry.is_live() {
@@ -239,7 +239,7 @@ impl Layer {
         self.heap_bytes -= entry.frame_bytes();
         let version = entry.versions.pop_oldest().expect("the key has a version");
         self.heap_bytes += entry.frame_bytes();
-        self.revisions.remove(version.position());
+        self.revisions.remove(version.id());
         self.uncount(slot, &version);
         version
     }
@@ -302,7 +302,7 @@ impl Layer {
         let (slot, path, lower) = match self.locate_after(finger, entry.key()) {
             Err(path) => (self.slots.insert(entry), path, lower),
             Ok(slot) => {
-                let oldest = |entry: &KeyEntry| entry.versions.get(0).map(Version::position);
+                let oldest = |entry: &KeyEntry| entry.versions.get(0).map(Version::id);
                 let own = self.slots.get(slot);
                 // Of the two entries, keep the lower version of the one with the older history.
                 let lower = match oldest(&entry) < oldest(own) {

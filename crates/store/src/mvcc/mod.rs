@@ -15,7 +15,7 @@
 //! the keys it owns. After a range move, the new owner reads the range's frozen versions in the old
 //! owner's frozen layer.
 //!
-//! A version's *position* is its revision and its index within that revision. A deletion adds a
+//! A version's *ID* is its revision and its index within that revision. A deletion adds a
 //! *tombstone* version, and a key is *live* if its visible version is not a tombstone. *Garbage* is
 //! the versions that a compaction has made unreadable but that are still stored.
 
@@ -115,9 +115,9 @@ impl Store {
         }
     }
 
-    /// Puts a value at position `at`, and returns the key's create revision and version number.
+    /// Puts a value as version `at`, and returns the key's create revision and version number.
     ///
-    /// Every method that adds versions requires a key's positions to be ascending.
+    /// Every method that adds versions requires a key's version IDs to be ascending.
     pub fn put(
         &mut self,
         at: VersionId,
@@ -139,7 +139,7 @@ impl Store {
         (create, number)
     }
 
-    /// Adds a tombstone for `key` at position `at`, even if the key does not exist.
+    /// Adds a tombstone for `key` as version `at`, even if the key does not exist.
     pub fn delete(&mut self, at: VersionId, key: &[u8]) {
         let found = self.active.locate(key);
         let lower = if found.is_ok() { None } else { self.lower_version(key) };
@@ -203,20 +203,20 @@ impl Store {
         self.lower_version_at(key, at).filter(|v| !v.is_tombstone())
     }
 
-    /// The version of `key` at exactly `position`; it may be a tombstone.
-    pub fn version_at(&self, key: &[u8], position: VersionId) -> Option<VersionRef<'_>> {
-        if position.0 <= self.base.at() {
-            return self.base.version_at(key, position);
+    /// The version of `key` at exactly `id`; it may be a tombstone.
+    pub fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
+        if id.0 <= self.base.at() {
+            return self.base.version_at(key, id);
         }
-        let is_active = position.0 > self.floor();
+        let is_active = id.0 > self.floor();
         let entry = if is_active { self.active.entry(key) } else { self.frozen_entry(key) }?;
-        entry.version_at(position).map(|version| version.view(entry.key()))
+        entry.version_at(id).map(|version| version.view(entry.key()))
     }
 
-    /// The `prev_kv` for the event at `position`: the version of `key` at the preceding revision.
+    /// The `prev_kv` for the event at `id`: the version of `key` at the preceding revision.
     /// Returns `None` if the key did not exist then, or if that revision is compacted.
-    pub fn before(&self, key: &[u8], position: VersionId) -> Option<VersionRef<'_>> {
-        let at = position.0.prev();
+    pub fn before(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
+        let at = id.0.prev();
         if at < self.compacted { None } else { self.get_at(key, at) }
     }
 

@@ -101,8 +101,8 @@ impl OwnedBase {
         found.unwrap_or_default()
     }
 
-    pub(super) fn version_at(&self, key: &[u8], position: VersionId) -> Option<VersionRef<'_>> {
-        self.of(key)?.version_at(key, position).unwrap_or_default()
+    pub(super) fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
+        self.of(key)?.version_at(key, id).unwrap_or_default()
     }
 
     /// The number of live keys in `range`. O(log n).
@@ -150,7 +150,7 @@ impl OwnedBase {
         Some(latest - changed.iter().map(change).sum::<i64>())
     }
 
-    /// Visits versions in position order until `each` returns false. Returns whether to continue
+    /// Visits versions in version ID order until `each` returns false. Returns whether to continue
     /// with the next layer.
     pub(super) fn history(
         &self,
@@ -163,7 +163,7 @@ impl OwnedBase {
         base.history_from(&self.parts(range), from, through.min(base.at())).flatten().all(each)
     }
 
-    /// Iterates over all owned versions in position order, resuming from `left` if given.
+    /// Iterates over all owned versions in version ID order, resuming from `left` if given.
     pub(super) fn walk(
         &self,
         left: Option<HistoryMerge>,

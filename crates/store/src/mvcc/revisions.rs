@@ -1,4 +1,4 @@
-//! A layer's revision index, which maps each version's position to its key's slot.
+//! A layer's revision index, which maps each version's ID to its key's slot.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,12 +15,12 @@ const CHUNK_MIN: usize = 32;
 /// Maximum size of a merged chunk. Less than full, so that the next insert does not split it again.
 const CHUNK_JOINED_MAX: usize = 96;
 
-/// A sorted list of positions, stored in chunks.
+/// A sorted list of version IDs, stored in chunks.
 ///
 /// Nearly all inserts are at or near the end, so chunks are full and an entry takes 17 bytes, half
 /// as much as in a `BTreeMap`. Insert, remove and seek are O(log n).
 pub(super) struct Revisions {
-    /// Each chunk is keyed by a lower bound: at most its first position, and above every position
+    /// Each chunk is keyed by a lower bound: at most its first ID, and above every ID
     /// in the previous chunk.
     chunks: BTreeMap<VersionId, Vec<RevisionEntry>>,
     len: usize,
@@ -36,7 +36,7 @@ struct RevisionEntry {
 const _: () = assert!(size_of::<RevisionEntry>() == 16);
 
 impl RevisionEntry {
-    fn position(&self) -> VersionId {
+    fn id(&self) -> VersionId {
         (self.revision, self.sub)
     }
 }
@@ -50,27 +50,24 @@ impl Revisions {
         self.len
     }
 
-    /// Adds a version. Each position can be added only once.
-    pub(super) fn insert(&mut self, position: VersionId, slot: SlotId) {
+    /// Adds a version. Each version ID can be added only once.
+    pub(super) fn insert(&mut self, id: VersionId, slot: SlotId) {
         self.len += 1;
-        let entry = RevisionEntry { revision: position.0, sub: position.1, slot };
-        // Fast path: the position is almost always the highest. This skips the map search, which
+        let entry = RevisionEntry { revision: id.0, sub: id.1, slot };
+        // Fast path: the version ID is almost always the highest. This skips the map search, which
         // dominates the cost.
         if let Some(mut last) = self.chunks.last_entry()
             && last.get().len() < CHUNK_MAX
-            && last.get().last().is_some_and(|latest| latest.position() < position)
+            && last.get().last().is_some_and(|latest| latest.id() < id)
         {
             last.get_mut().push(entry);
             return;
         }
-        let Some((_, chunk)) = self.chunks.range_mut(..=position).next_back() else {
+        let Some((_, chunk)) = self.chunks.range_mut(..=id).next_back() else {
             return self.insert_first(entry);
         };
-        let at = chunk.partition_point(|e| e.position() < position);
-        assert!(
-            chunk.get(at).is_none_or(|e| e.position() != position),
-            "position {position:?} was used twice"
-        );
+        let at = chunk.partition_point(|e| e.id() < id);
+        assert!(chunk.get(at).is_none_or(|e| e.id() != id), "version ID {id:?} was used twice");
         if chunk.len() < CHUNK_MAX {
             chunk.insert(at, entry);
         } else if at == chunk.len() {
@@ -86,11 +83,10 @@ impl Revisions {
         }
     }
 
-    pub(super) fn remove(&mut self, position: VersionId) {
-        let (&bound, chunk) =
-            self.chunks.range_mut(..=position).next_back().expect("a known position");
-        let at = chunk.partition_point(|e| e.position() < position);
-        assert_eq!(chunk.get(at).map(RevisionEntry::position), Some(position), "a known position");
+    pub(super) fn remove(&mut self, id: VersionId) {
+        let (&bound, chunk) = self.chunks.range_mut(..=id).next_back().expect("a known version");
+        let at = chunk.partition_point(|e| e.id() < id);
+        assert_eq!(chunk.get(at).map(RevisionEntry::id), Some(id), "a known version");
         chunk.remove(at);
         self.len -= 1;
         let left = chunk.len();
@@ -102,7 +98,7 @@ impl Revisions {
     /// Keeps the versions for which the predicate returns true, visiting them in ascending order.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(VersionId, SlotId) -> bool) {
         self.chunks.retain(|_, chunk| {
-            chunk.retain(|entry| keep(entry.position(), entry.slot));
+            chunk.retain(|entry| keep(entry.id(), entry.slot));
             !chunk.is_empty()
         });
         self.len = self.chunks.values().map(Vec::len).sum();
@@ -110,24 +106,23 @@ impl Revisions {
 
     /// Adds versions in any order. O(log n) each if they are few, otherwise O(n) in total.
     pub(super) fn extend(&mut self, mut entries: Vec<(VersionId, SlotId)>) {
-        entries.sort_unstable_by_key(|(position, _)| *position);
+        entries.sort_unstable_by_key(|(id, _)| *id);
         let mut entries = entries.into_iter().peekable();
         if entries.len() > self.len / 16 {
             let all = std::mem::replace(self, Revisions::new());
             for entry in all.chunks.into_values().flatten() {
-                while let Some((position, slot)) = entries.next_if(|(at, _)| *at < entry.position())
-                {
-                    self.insert(position, slot);
+                while let Some((id, slot)) = entries.next_if(|(at, _)| *at < entry.id()) {
+                    self.insert(id, slot);
                 }
-                self.insert(entry.position(), entry.slot);
+                self.insert(entry.id(), entry.slot);
             }
         }
-        entries.for_each(|(position, slot)| self.insert(position, slot));
+        entries.for_each(|(id, slot)| self.insert(id, slot));
     }
 
     pub(super) fn last(&self) -> Option<(VersionId, SlotId)> {
         let (_, chunk) = self.chunks.last_key_value()?;
-        chunk.last().map(|e| (e.position(), e.slot))
+        chunk.last().map(|e| (e.id(), e.slot))
     }
 
     /// The index's memory usage, assuming full chunks.
@@ -162,10 +157,10 @@ impl Revisions {
         let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
         let mut skip = true;
         self.chunks.range(bound..).flat_map(move |(_, chunk)| {
-            let first = if skip { chunk.partition_point(|e| e.position() < from) } else { 0 };
-            // Only the first chunk can have positions below `from`.
+            let first = if skip { chunk.partition_point(|e| e.id() < from) } else { 0 };
+            // Only the first chunk can have version IDs below `from`.
             skip = false;
-            chunk[first..].iter().map(|e| (e.position(), e.slot))
+            chunk[first..].iter().map(|e| (e.id(), e.slot))
         })
     }
 
@@ -176,24 +171,24 @@ impl Revisions {
         through: Revision,
     ) -> impl Iterator<Item = (VersionId, SlotId)> {
         self.from((Revision(above.0.saturating_add(1)), 0))
-            .take_while(move |(position, _)| position.0 > above && position.0 <= through)
+            .take_while(move |(id, _)| id.0 > above && id.0 <= through)
     }
 
     fn insert_first(&mut self, entry: RevisionEntry) {
-        // The position precedes all chunks. If the first chunk has room, insert it there and rekey
+        // The ID precedes all chunks. If the first chunk has room, insert it there and rekey
         // the chunk.
         match self.chunks.first_key_value() {
             Some((_, chunk)) if chunk.len() < CHUNK_MAX => {
                 let (_, mut chunk) = self.chunks.pop_first().expect("the chunk exists");
                 chunk.insert(0, entry);
-                self.chunks.insert(entry.position(), chunk);
+                self.chunks.insert(entry.id(), chunk);
             }
             _ => self.new_chunk(vec![entry]),
         }
     }
 
     fn new_chunk(&mut self, entries: Vec<RevisionEntry>) {
-        let bound = entries.first().expect("a chunk has entries").position();
+        let bound = entries.first().expect("a chunk has entries").id();
         self.chunks.insert(bound, entries);
     }
 

@@ -159,9 +159,9 @@ impl KeyEntry {
         self.versions.latest().is_some_and(Version::is_live)
     }
 
-    pub(super) fn version_at(&self, position: VersionId) -> Option<&Version> {
-        let version = self.versions.get(self.versions.before(position))?;
-        (version.position() == position).then_some(version)
+    pub(super) fn version_at(&self, id: VersionId) -> Option<&Version> {
+        let version = self.versions.get(self.versions.before(id))?;
+        (version.id() == id).then_some(version)
     }
 
     /// Returns the size of all heap allocations, and the key and value bytes of all versions.
@@ -228,12 +228,12 @@ impl Versions {
         after.checked_sub(1).and_then(|index| older.get(index))
     }
 
-    /// The number of versions before `position`, which is the index of the first at or after it.
-    pub(super) fn before(&self, position: VersionId) -> usize {
-        if self.latest().is_some_and(|latest| latest.position() < position) {
+    /// The number of versions before `id`, which is the index of the first at or after it.
+    pub(super) fn before(&self, id: VersionId) -> usize {
+        if self.latest().is_some_and(|latest| latest.id() < id) {
             return self.len();
         }
-        self.older.as_ref().map_or(0, |older| older.partition_point(|v| v.position() < position))
+        self.older.as_ref().map_or(0, |older| older.partition_point(|v| v.id() < id))
     }
 
     pub(super) fn push(&mut self, version: Version) {
@@ -250,7 +250,7 @@ impl Versions {
         for versions in [&mut *self, other] {
             all.extend(std::iter::from_fn(|| versions.pop_oldest()));
         }
-        all.sort_by_key(Version::position);
+        all.sort_by_key(Version::id);
         all.into_iter().for_each(|version| self.push(version));
     }
 

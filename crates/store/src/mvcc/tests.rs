@@ -32,5 +32,5 @@ impl Row {
 
 pub(super) fn row(v: VersionRef<'_>) -> Row {
     let (key, value) = (v.key.to_vec(), v.value.to_vec());
-    Row { key, value, create: v.create, at: v.position(), version: v.version, lease: v.lease }
+    Row { key, value, create: v.create, at: v.id(), version: v.version, lease: v.lease }
 }

@@ -177,11 +177,11 @@ impl Version {
     }
 
     pub(super) fn modified(&self) -> Revision {
-        self.position().0
+        self.id().0
     }
 
-    pub(super) fn position(&self) -> VersionId {
-        self.packed().position()
+    pub(super) fn id(&self) -> VersionId {
+        self.packed().id()
     }
 
     pub(super) fn is_live(&self) -> bool {
@@ -207,7 +207,7 @@ impl Version {
 }
 
 impl<'a> PackedVersion<'a> {
-    fn position(&self) -> VersionId {
+    fn id(&self) -> VersionId {
         let sub = self.0[SUB_AT..FLAGS_AT].try_into().expect("four bytes");
         (Revision(self.number(0)), u32::from_le_bytes(sub))
     }
@@ -226,7 +226,7 @@ impl<'a> PackedVersion<'a> {
     #[inline]
     fn view(&self, key: &'a [u8]) -> VersionRef<'a> {
         let flags = self.0[FLAGS_AT];
-        let (modified, sub) = self.position();
+        let (modified, sub) = self.id();
         let (create, version) = match flags & (FIRST | TOMBSTONE) {
             0 => (Revision(self.number(FIXED_BYTES)), self.number(FIXED_BYTES + 8)),
             FIRST => (modified, 1),
@@ -274,7 +274,7 @@ impl VersionRef<'_> {
         self.version == 0
     }
 
-    pub fn position(&self) -> VersionId {
+    pub fn id(&self) -> VersionId {
         (self.modified, self.sub)
     }
 }

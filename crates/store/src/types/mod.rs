@@ -5,7 +5,7 @@ pub mod set;
 
 use std::fmt;
 
-/// A position in the global order of writes. A new store is at revision 1, and the first write
+/// A number in the global order of writes. A new store is at revision 1, and the first write
 /// gets 2. Stamps, which place control records in that order, use this type too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub i64);

@@ -90,7 +90,7 @@ impl Event {
         }
     }
 
-    pub fn position(&self) -> VersionId {
+    pub fn id(&self) -> VersionId {
         (self.revision, self.sub)
     }
 
@@ -160,7 +160,7 @@ mod tests {
         let long = vec![7; 300];
         let (now, before) = (version(&long, 1 << 40, 2, -1), version(b"", 9, 1, 0));
         let event = Event::put(&now, Some(&before));
-        assert_eq!(event.position(), (Revision(1 << 40), 3));
+        assert_eq!(event.id(), (Revision(1 << 40), 3));
 
         let seen = decoded(&event, true);
         let kv = seen.kv.expect("kv is set");

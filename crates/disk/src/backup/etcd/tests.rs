@@ -17,10 +17,9 @@ fn versions<'a>(snapshot: &Snapshot<'a>) -> Vec<VersionRef<'a>> {
 /// Computes HashKV at the backup's revision.
 fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
     let latest: std::collections::BTreeMap<&[u8], VersionId> =
-        versions.iter().map(|version| (version.key, version.position())).collect();
-    let is_shadowed = |version: &VersionRef<'_>| {
-        version.is_tombstone() || latest[version.key] != version.position()
-    };
+        versions.iter().map(|version| (version.key, version.id())).collect();
+    let is_shadowed =
+        |version: &VersionRef<'_>| version.is_tombstone() || latest[version.key] != version.id();
     let mut digest = cored_store::mvcc::Digest::new();
     for version in versions {
         if version.modified <= compacted && is_shadowed(version) {
@@ -70,7 +69,7 @@ fn reads_an_etcd_snapshot() {
     assert_eq!(latest("key-3").value, b"again");
     assert_eq!((latest("key-3").version, latest("key-3").create), (2, Revision(4)));
     assert_eq!(latest("key-7").version, 1);
-    assert_eq!(latest("tx/b").position(), (latest("tx/a").modified, 1));
+    assert_eq!(latest("tx/b").id(), (latest("tx/a").modified, 1));
     assert!(latest("key-6").is_tombstone() && latest("empty").value.is_empty());
     assert_eq!(latest("large").value.len(), 9000);
     assert_eq!(Some(latest("bound").lease), leases.iter().nth(1).map(|(lease, _)| lease));
@@ -93,7 +92,7 @@ fn writes_what_it_read() {
 fn sorts_by_key() {
     let snapshot = Snapshot::open(of_etcd()).expect("valid");
     let mut sorted = versions(&snapshot);
-    sorted.sort_by(|a, b| (a.key, a.position()).cmp(&(b.key, b.position())));
+    sorted.sort_by(|a, b| (a.key, a.id()).cmp(&(b.key, b.id())));
     let mut by_key = snapshot.by_key().expect("valid");
     let (mut found, mut of_one, mut previous) = (Vec::new(), Vec::new(), Vec::new());
     while let Some(key) = by_key.next_into(&mut of_one) {

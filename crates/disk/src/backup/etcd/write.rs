@@ -59,7 +59,7 @@ fn keys<'v>(
             value.clear();
             version.put_value(&mut value);
         }
-        let (key, len) = revision_key(version.position(), version.is_tombstone());
+        let (key, len) = revision_key(version.id(), version.is_tombstone());
         keys.put(&key[..len], &value)?;
     }
     keys.finish()

@@ -66,7 +66,7 @@ pub(in crate::mvcc) struct Block {
     pub(in crate::mvcc) continues: bool,
 }
 
-/// The position of a version, and the offset of its entry.
+/// The ID of a version, and the offset of its entry.
 #[derive(Archive, Serialize, Clone, Copy)]
 pub(in crate::mvcc) struct VersionPlace {
     pub(in crate::mvcc) modified: i64,
@@ -262,7 +262,7 @@ impl<'a> BlockView<'a> {
     /// Decodes version `v`, which must belong to key `k`.
     #[inline]
     pub(super) fn version(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
-        let (modified, sub) = self.position(v)?;
+        let (modified, sub) = self.id(v)?;
         let entry = self.entry(v)?;
         let first = self.first(k);
         let (key, rest) = split_key(if v == first { entry } else { self.entry(first)? })?;
@@ -305,11 +305,11 @@ impl<'a> BlockView<'a> {
         self.version(k, versions.start + above.checked_sub(1)?)
     }
 
-    pub(super) fn version_at(&self, k: usize, position: VersionId) -> Option<VersionRef<'a>> {
+    pub(super) fn version_at(&self, k: usize, id: VersionId) -> Option<VersionRef<'a>> {
         let mut versions = self.versions_of(k);
         while versions.start < versions.end {
             let middle = versions.start.midpoint(versions.end);
-            match self.position(middle)?.cmp(&position) {
+            match self.id(middle)?.cmp(&id) {
                 Ordering::Less => versions.start = middle + 1,
                 Ordering::Equal => return self.version(k, middle),
                 Ordering::Greater => versions.end = middle,
@@ -319,7 +319,7 @@ impl<'a> BlockView<'a> {
     }
 
     #[inline]
-    pub(super) fn position(&self, v: usize) -> Option<VersionId> {
+    pub(super) fn id(&self, v: usize) -> Option<VersionId> {
         let place = self.block.places.get(v)?;
         Some((Revision(place.modified.to_native()), place.sub.to_native()))
     }
@@ -329,9 +329,9 @@ impl<'a> BlockView<'a> {
         number(&self.block.order, place)
     }
 
-    /// The number of versions before position `from`.
+    /// The number of versions before `from`.
     pub(super) fn older(&self, from: VersionId) -> usize {
-        let older = |v: usize| self.position(v).is_some_and(|position| position < from);
+        let older = |v: usize| self.id(v).is_some_and(|id| id < from);
         self.block.order.partition_point(|v| older(v.to_native() as usize))
     }
 
@@ -420,8 +420,7 @@ impl<'a> BlockView<'a> {
         let (first, numbers) = (self.first(k), self.versions_of(k));
         let mut before: Option<VersionId> = None;
         for v in numbers.clone() {
-            let (position, version, entry) =
-                (self.position(v)?, self.version(k, v)?, self.entry(v)?);
+            let (id, version, entry) = (self.id(v)?, self.version(k, v)?, self.entry(v)?);
             let rest = if v == first { split_key(entry)?.1 } else { entry };
             let flags = *rest.first()?;
             let is_valid = match flags & TOMBSTONE {
@@ -430,23 +429,23 @@ impl<'a> BlockView<'a> {
             };
             let known = flags & !(TOMBSTONE | FIRST | LEASED) == 0;
             let leased = flags & LEASED == 0 || version.lease.is_some();
-            if !(is_valid && known && leased) || position.0.0 <= 0 || before >= Some(position) {
+            if !(is_valid && known && leased) || id.0.0 <= 0 || before >= Some(id) {
                 return None;
             }
-            before = Some(position);
+            before = Some(id);
         }
         Some(BlockStats::of(self.key(k), numbers.map_while(|v| self.version(k, v))))
     }
 
     fn order_ascends(&self) -> Option<bool> {
-        // Strictly ascending positions rule out duplicates, so `order` is a permutation.
+        // Strictly ascending version IDs rule out duplicates, so `order` is a permutation.
         let mut before: Option<VersionId> = None;
         for place in 0..self.versions() {
-            let position = self.position(self.ordered(place)?)?;
-            if before >= Some(position) {
+            let id = self.id(self.ordered(place)?)?;
+            if before >= Some(id) {
                 return Some(false);
             }
-            before = Some(position);
+            before = Some(id);
         }
         Some(true)
     }

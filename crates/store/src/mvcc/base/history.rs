@@ -21,7 +21,7 @@ const PICKED_SHARE: usize = 8;
 const READ_AHEAD_BYTES: usize = 8 << 20;
 const PAGE_BYTES: usize = 4096;
 
-/// Iterates over versions in position order. After an error it skips the corrupt block.
+/// Iterates over versions in version ID order. After an error it skips the corrupt block.
 ///
 /// O(log blocks) per version. Opening a block also costs a search in its revision index, or a sort
 /// of its versions that are in the ranges.
@@ -36,7 +36,7 @@ pub struct HistoryMerge {
     ranges: Vec<KeyRange>,
     from: VersionId,
     through: Revision,
-    /// The position of each source's next version, or a lower bound if its block is not open yet.
+    /// The ID of each source's next version, or a lower bound if its block is not open yet.
     next: BinaryHeap<Reverse<(VersionId, usize)>>,
     sources: Vec<BlockSource>,
 }
@@ -100,8 +100,8 @@ impl HistoryMerge {
             let mut picked: Vec<(VersionId, usize)> = wanted
                 .into_iter()
                 .flatten()
-                .filter_map(|v| Some((view.position(v)?, v)))
-                .filter(|(position, _)| self.from <= *position && position.0 <= self.through)
+                .filter_map(|v| Some((view.id(v)?, v)))
+                .filter(|(id, _)| self.from <= *id && id.0 <= self.through)
                 .collect();
             picked.sort_unstable_by(|a, b| b.cmp(a));
             Walk::Picked(picked.into_iter().map(|(_, v)| v).collect())
@@ -115,10 +115,10 @@ impl HistoryMerge {
         let Some(Reverse((_, at))) = self.next.pop() else { return };
         let walk = self.sources[at].walk.as_mut();
         if let Some(v) = walk.and_then(|walk| walk.settle(view))
-            && let Some(position) = view.position(v)
-            && position.0 <= self.through
+            && let Some(id) = view.id(v)
+            && id.0 <= self.through
         {
-            self.next.push(Reverse((position, at)));
+            self.next.push(Reverse((id, at)));
         }
     }
 }
@@ -211,7 +211,7 @@ impl<'a> Iterator for History<'a> {
     }
 }
 
-/// Iterates in position order over all versions of a base that does not fit in memory.
+/// Iterates in version ID order over all versions of a base that does not fit in memory.
 ///
 /// Version ID order means random disk access. A second [`History`], which reads only the index
 /// columns, therefore runs ahead and prefetches the entries, so that the disk serves many reads

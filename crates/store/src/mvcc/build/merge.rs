@@ -15,7 +15,7 @@ const BATCH_KEYS: usize = 256;
 /// A sorted list of keys with their versions.
 pub trait SortedVersions {
     /// Appends all versions of the first `max` keys at or after `from`, sorted by key and then by
-    /// position. Appends nothing if no keys remain.
+    /// version ID. Appends nothing if no keys remain.
     fn read<'a>(&'a self, from: &[u8], max: usize, out: &mut Vec<VersionRef<'a>>);
 }
 

@@ -368,7 +368,7 @@ impl World {
         let mut walk = HashWalk::new(at, at, self.model.compacted);
         while walk.next().0 <= at {
             let before = walk.next();
-            let mut each = |position, bytes: &[u8]| records.push((position, bytes.to_vec()));
+            let mut each = |id, bytes: &[u8]| records.push((id, bytes.to_vec()));
             self.store.hash_records(&mut walk, 1 + self.random.index(40), &mut each);
             assert!(walk.next() > before);
             if self.random.percent(25) {

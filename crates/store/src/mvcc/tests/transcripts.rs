@@ -84,7 +84,7 @@ fn a_redo_record_is_applied_verbatim() {
     store.apply((Revision(9), 4), b"k", change.borrowed());
     let version = store.latest(b"k").unwrap();
     assert_eq!((version.create, version.version), (Revision(3), 7));
-    assert_eq!((version.position(), version.lease), ((Revision(9), 4), LeaseId(-9)));
+    assert_eq!((version.id(), version.lease), ((Revision(9), 4), LeaseId(-9)));
     assert_eq!(put(&mut store, 10, "k", "y"), (3, 8));
     assert_eq!(store.latest(b"k").unwrap().lease, NONE);
     store.apply((Revision(11), 0), b"k", Change::Delete.borrowed());
@@ -336,8 +336,8 @@ fn a_single_version_key_has_little_overhead() {
 }
 
 #[test]
-#[should_panic(expected = "a key's positions must be ascending")]
-fn a_position_below_the_keys_latest_panics() {
+#[should_panic(expected = "a key's version IDs must be ascending")]
+fn a_version_id_below_the_keys_latest_panics() {
     let mut store = Store::new();
     put(&mut store, 5, "a", "1");
     put(&mut store, 4, "a", "2");

@@ -16,8 +16,8 @@ const READS_MAX: usize = 16;
 const HELD_BYTES_MAX: usize = 1 << 20;
 
 impl Hub {
-    /// Handles the reply to [`Action::History`]: all events from the requested position up to but
-    /// excluding `next`, in position order and not above the watermark. Events at or after `next`
+    /// Handles the reply to [`Action::History`]: all events from the requested version ID up to but
+    /// excluding `next`, in version ID order and not above the watermark. Events at or after `next`
     /// came from only some shards, so they are dropped and read again later.
     pub fn history(
         &mut self,
@@ -29,7 +29,7 @@ impl Hub {
         let assembly = self.end_read(watcher);
         if let Some(index) = self.watchers.find(watcher.number) {
             if next.0 == self.watchers.get(index).next && next.1 > 0 {
-                events.retain(|event| event.position() < next);
+                events.retain(|event| event.id() < next);
                 self.assemble(watcher, index, (&events, next.1), assembly, out);
                 return self.start_reads(out);
             }
@@ -67,7 +67,7 @@ impl Hub {
         let w = self.w;
         let (mut due, later): (Vec<Event>, Vec<Event>) =
             held.into_iter().chain(events).partition(|event| event.revision <= w);
-        due.sort_by_key(Event::position);
+        due.sort_by_key(Event::id);
         self.send_events(index, &due, w, out);
         for event in later {
             self.add_pending(event, &[watcher.number]);

@@ -42,7 +42,7 @@ impl Hub {
     pub(super) fn add_pending(&mut self, event: Event, watchers: &[u64]) {
         let known = self
             .pending
-            .entry(event.position())
+            .entry(event.id())
             .or_insert_with(|| MatchedEvent { event: event.clone(), watchers: Vec::new() });
         let is_better = event.has_previous() || event.lacks_previous;
         if is_better && !known.event.has_previous() {
@@ -192,7 +192,7 @@ impl Hub {
         let wanted =
             |event: &&Event| event.revision >= watcher.next && watcher.wants.accepts(event);
         let mut chosen: Vec<&Event> = events.iter().filter(wanted).collect();
-        chosen.dedup_by_key(|event| event.position());
+        chosen.dedup_by_key(|event| event.id());
         let Some(last) = chosen.last() else { return };
         self.sent_events += chosen.len() as u64;
         watcher.quiet = false;

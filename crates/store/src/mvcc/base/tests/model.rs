@@ -89,9 +89,9 @@ impl World {
         assert_eq!(base.latest(&key).map(|v| v.map(row)), Ok(rows.last().cloned()));
         let at = rows.iter().rfind(|row| row.at.0 <= through).cloned();
         assert_eq!(base.get_at(&key, through).map(|v| v.map(row)), Ok(at));
-        for position in rows.iter().map(|row| row.at).chain([(from, 0), (through, 1)]) {
-            let there = rows.iter().find(|row| row.at == position).cloned();
-            assert_eq!(base.version_at(&key, position).map(|v| v.map(row)), Ok(there));
+        for id in rows.iter().map(|row| row.at).chain([(from, 0), (through, 1)]) {
+            let there = rows.iter().find(|row| row.at == id).cloned();
+            assert_eq!(base.version_at(&key, id).map(|v| v.map(row)), Ok(there));
         }
         let live = |(_, rows): &(&Vec<u8>, &Vec<Row>)| rows.last().is_some_and(Row::is_live);
         let before = self.model.keys.range(..key.clone()).filter(live).count();

@@ -368,7 +368,7 @@ impl World {
             return;
         }
         let mut gather = self.gathers.remove(&op).expect("just looked up");
-        gather.events.sort_by_key(Event::position);
+        gather.events.sort_by_key(Event::id);
         let compacted = Revision(self.hub_compacted);
         match gather.failed {
             Some(Part::TooFar) => self.hub.too_far(gather.watcher, out),
