@@ -15,16 +15,15 @@ use std::time::{Duration, Instant};
 use cored_api::request_queue::{Inbox, RequestQueue};
 use cored_api::tokens::Issuer;
 use cored_disk::disk_reserve::LogReserve;
-use cored_engine::lane::{LogRecord, SegmentRetention};
+use cored_disk::logs::CoreLog;
 use cored_engine::request::{Error, Request, RequestId};
 use cored_engine::{CoreMessage, Effects, Engine, Input, PeerMessage};
 use cored_net::runtime::{self, EventFd, Timer};
 use cored_os::Clock;
 use cored_peer::Links;
 use cored_proto::etcdserverpb::AlarmType;
-use cored_store::types::LaneId;
 use cored_store::watch::{StreamId, WatchInput};
-use cored_wal::{Disk, Log, Sequence, Stats};
+use cored_wal::{Disk, Stats};
 
 use super::alarms;
 use super::barrier::{Barrier, Closed};
@@ -66,9 +65,7 @@ const SLOW_TURN: Duration = Duration::from_millis(1);
 
 pub(super) struct Parts<D> {
     pub engine: Engine,
-    pub log: Log<D>,
-    /// Which entries each segment of the log holds.
-    pub retained: SegmentRetention,
+    pub log: CoreLog<D>,
     pub mesh: Mesh<CoreMessage>,
     pub links: Links,
     /// Receives the tokens that other members issue.
@@ -116,10 +113,6 @@ struct DriveLoop<D> {
     /// Client inputs that no turn has taken yet. At most `IN_FLIGHT_MAX` are requests; the rest
     /// belong to watch streams.
     backlog: Backlog,
-    /// Turns whose records are not durable yet.
-    unpersisted: VecDeque<LoggedTurn>,
-    /// When records last became durable.
-    durable_ms: u64,
     writes: WriteTimes,
     load: Load,
     counting: MetricsSampler,
@@ -139,12 +132,6 @@ struct DriveLoop<D> {
     stopping: bool,
 }
 
-struct LoggedTurn {
-    last: Sequence,
-    turn: u64,
-    at_ms: u64,
-}
-
 impl<D: Disk> DriveLoop<D> {
     fn new(parts: Parts<D>) -> DriveLoop<D> {
         let stats = parts.log.stats();
@@ -157,8 +144,6 @@ impl<D: Disk> DriveLoop<D> {
         DriveLoop {
             effects: Effects::default(),
             backlog: Backlog::default(),
-            unpersisted: VecDeque::new(),
-            durable_ms: 0,
             writes,
             load: Load::default(),
             counting: MetricsSampler::default(),
@@ -302,17 +287,11 @@ impl<D: Disk> DriveLoop<D> {
 
     /// Tells the engine which records have become durable.
     fn take_durable(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
-        let durable = self.parts.log.complete()?;
-        // `complete` may have started the next write.
+        let durable = self.parts.log.take_durable(now_ms)?;
+        // That may have started the next write.
         self.time_writes();
-        let Some(durable) = durable else { return Ok(()) };
-        let mut latest = None;
-        while let Some(logged) = self.unpersisted.pop_front_if(|logged| logged.last <= durable) {
-            latest = Some(logged.turn);
-        }
-        if let Some(turn) = latest {
-            self.durable_ms = now_ms;
-            self.parts.engine.step(Input::Persisted(turn), now_ms, &mut self.effects);
+        if let Some(input) = durable {
+            self.parts.engine.step(input, now_ms, &mut self.effects);
         }
         Ok(())
     }
@@ -320,14 +299,10 @@ impl<D: Disk> DriveLoop<D> {
     /// Executes a turn's effects. Writes are submitted first, because they take longest. Responses
     /// and messages never depend on writes from the same turn.
     fn carry_out(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
-        let Parts { log, retained, .. } = &mut self.parts;
-        let last = append(log, retained, &mut self.effects.records);
-        if let Some(turn) = self.effects.turn.take() {
-            let last = last.expect("a numbered turn has records");
-            self.unpersisted.push_back(LoggedTurn { last, turn, at_ms: now_ms });
+        if self.effects.turn.is_some() {
             self.load.logged();
         }
-        log.submit()?;
+        self.parts.log.write_turn(&mut self.effects, now_ms)?;
         self.send_messages();
         self.maintain_log(now_ms)?;
         self.deliver();
@@ -381,7 +356,7 @@ impl<D: Disk> DriveLoop<D> {
 
     /// Runs per-turn log maintenance, and recycles segments that a checkpoint has made obsolete.
     fn maintain_log(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
-        let Parts { log, retained, metrics, reserve, .. } = &mut self.parts;
+        let Parts { log, metrics, reserve, .. } = &mut self.parts;
         reserve.turn(log, now_ms)?;
         if log.next_tick_ms().is_some_and(|due_ms| due_ms <= now_ms) {
             log.tick(now_ms)?;
@@ -389,12 +364,9 @@ impl<D: Disk> DriveLoop<D> {
         // Must run after `submit` and `tick`, which can both start a write. A write whose start is
         // missed here would be recorded with zero latency.
         self.writes.note(&log.stats(), metrics);
-        if let Some(cuts) = self.effects.recycle.take()
-            && let Some(first) = retained.first_needed(&cuts, log.durable().0)
-        {
+        if let Some(cuts) = self.effects.recycle.take() {
             reserve.end_cycle(log)?;
-            log.recycle_below(first)?;
-            retained.recycled_below(log.oldest_segment());
+            log.recycle(&cuts)?;
         }
         Ok(())
     }
@@ -522,11 +494,11 @@ impl<D: Disk> DriveLoop<D> {
         let took = began.elapsed();
         self.worked += took;
         self.turns += 1;
-        let Parts { engine, queue, metrics, .. } = &self.parts;
+        let Parts { engine, log, queue, metrics, .. } = &self.parts;
         let ended = began + took;
         queue.set_turn_ended(ended);
         metrics.in_flight.set(queue.in_flight() as u64);
-        self.load.note_turn(metrics, engine.order(), self.unpersisted.len(), ended);
+        self.load.note_turn(metrics, engine.order(), log.unpersisted_turns(), ended);
         self.counting.turn(engine, (began, took), metrics);
         metrics.turns.add(1);
         if took > SLOW_TURN {
@@ -537,31 +509,8 @@ impl<D: Disk> DriveLoop<D> {
         metrics.wal_bytes.set(stats.bytes);
         metrics.wal_groups.set(stats.groups_finished);
         metrics.wal_segment_waits.set(stats.segment_waits);
-        // Records queued behind another write are timed from when that write completed.
-        let since_ms = |logged: &LoggedTurn| logged.at_ms.max(self.durable_ms).max(1);
-        metrics.wal_unfinished_since_ms.set(self.unpersisted.front().map_or(0, since_ms));
+        metrics.wal_unfinished_since_ms.set(log.waiting_since_ms().map_or(0, |ms| ms.max(1)));
     }
-}
-
-/// Appends `records` and returns the sequence of the last one.
-fn append<D: Disk>(
-    log: &mut Log<D>,
-    retained: &mut SegmentRetention,
-    records: &mut Vec<(LaneId, LogRecord)>,
-) -> Option<Sequence> {
-    let mut last = None;
-    for (lane, stored) in records.drain(..) {
-        let segment = log.position().segment;
-        let sequence = log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
-        if let Some(index) = stored.entry_index() {
-            retained.append(segment, lane, index, sequence.0);
-        }
-        last = Some(sequence);
-        if stored.is_hard_state() {
-            log.set_carry(lane.0, stored.kind as u8, &stored.head);
-        }
-    }
-    last
 }
 
 #[derive(Default)]

@@ -17,10 +17,8 @@ use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::transfer::Purpose;
 use cored_disk::data_dir::Identity;
 use cored_disk::disk_reserve::{DiskReserve, LogReserve};
-use cored_disk::logs;
-use cored_engine::lane::SegmentRetention;
+use cored_disk::logs::{self, CoreLog, EngineSettings};
 use cored_engine::order::Order;
-use cored_engine::replay::{InitialState, LaneRecovery};
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, Setup};
 use cored_frontend::{FrontEvent, Incoming, Limits};
@@ -31,10 +29,8 @@ use cored_peer::{Links, LinksSetup};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::cluster::Members;
-use cored_store::mvcc::base::Base;
-use cored_store::types::{CoreId, LaneId};
+use cored_store::types::CoreId;
 use cored_store::watch::HubConfig;
-use cored_wal::Log;
 use cored_wal::disk::direct::DirectDisk;
 
 use super::alarms;
@@ -101,8 +97,6 @@ pub(super) struct Shared {
     pub is_repaired: bool,
     pub clock: Clock,
     pub order: Arc<Order>,
-    /// Log bytes after the latest checkpoint, as of startup.
-    pub log_bytes: u64,
     pub memory_bytes: u64,
     pub checkpoint_dir: PathBuf,
     pub latest: LatestCheckpoint,
@@ -122,17 +116,10 @@ pub(super) struct Shared {
 }
 
 pub(super) struct CoreSetup {
-    pub core: CoreId,
     /// The CPU it is pinned to, if any.
     pub cpu: Option<usize>,
-    /// The recovered state of the member.
-    pub start: InitialState,
-    /// The latest checkpoint, which the shards read from.
-    pub base: Option<Arc<Base>>,
-    /// The recovered logs of its lanes, in ascending order.
-    pub groups: Vec<(LaneId, LaneRecovery)>,
-    pub log: Log<DirectDisk>,
-    pub retained: SegmentRetention,
+    pub engine: Setup,
+    pub log: CoreLog<DirectDisk>,
     pub mesh: Mesh<CoreMessage>,
     pub links_setup: LinksSetup,
     pub incoming: Incoming,
@@ -149,7 +136,8 @@ pub(super) fn start(
     setup: CoreSetup,
     events: Sender<Event>,
 ) -> Result<(), Failure> {
-    let CoreSetup { core, cpu, .. } = setup;
+    let (core, cpu) = (setup.engine.core, setup.cpu);
+    let log = shared.identity.logs.start + core.0;
     let failed = move |what: &str| {
         let what = format!("{what} core {}", core.0);
         |source| Failure::System { what, source }
@@ -158,7 +146,7 @@ pub(super) fn start(
         let live = live(&shared, setup, events.clone());
         let result = runtime::run(shared.io.sockets, cpu, shared.config.spin, live);
         let result = result.map_err(failed("run an executor for")).and_then(|result| {
-            result.map_err(|source| cored_disk::Error::Log { log: core.0, source }.into())
+            result.map_err(|source| cored_disk::Error::Log { log, source }.into())
         });
         // The receiver is only dropped when the process exits.
         let _ = events.send(Event::Ended(core, result));
@@ -172,14 +160,14 @@ async fn live(
     setup: CoreSetup,
     events: Sender<Event>,
 ) -> Result<(), cored_wal::Error> {
-    let CoreSetup { core, log, retained, mesh, links_setup, incoming, background, reserve, .. } =
-        setup;
+    let core = setup.engine.core;
+    let CoreSetup { log, mesh, links_setup, incoming, background, reserve, .. } = setup;
     let links = Links::new(links_setup);
     let Identity { cluster, member, .. } = shared.identity;
     let queue =
         RequestQueue::new(request_queue::Identity { cluster_id: cluster, member_id: member });
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
-    let engine = engine(shared, core, (setup.start, setup.groups, setup.base), logs::salt());
+    let engine = Engine::new(setup.engine);
     let linger = Rc::new(Linger::new(mesh.socket_waiter(), Rc::clone(&queue)));
     let backups = Rc::new(Backups::new(shared.checkpoint_dir.clone(), shared.latest.clone()));
     let api = Api::new(settings(shared), Rc::clone(&queue), Some(backups), Arc::clone(&metrics));
@@ -214,7 +202,6 @@ async fn live(
     core::drive(Parts {
         engine,
         log,
-        retained,
         mesh,
         links,
         issuer: Arc::clone(&shared.issuer),
@@ -238,25 +225,13 @@ async fn live(
     .await
 }
 
-fn engine(
-    shared: &Shared,
-    core: CoreId,
-    (start, groups, base): (InitialState, Vec<(LaneId, LaneRecovery)>, Option<Arc<Base>>),
-    session: u64,
-) -> Engine {
-    let Identity { cluster, member, lanes, .. } = shared.identity;
-    Engine::new(Setup {
-        core,
-        cores: shared.config.cores,
-        lanes,
+pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
+    let Identity { cluster, member, .. } = shared.identity;
+    EngineSettings {
         member,
-        session,
+        session: logs::salt(),
         order: Arc::clone(&shared.order),
         members: shared.members.configuration.clone(),
-        start,
-        groups,
-        base,
-        log_bytes: shared.log_bytes,
         checkpoint_bytes: shared.config.checkpoint_wal_bytes,
         scales_wal_limit: shared.config.scales_wal_limit,
         memory_bytes_max: shared.memory_bytes / VERSIONS_SHARE,
@@ -275,7 +250,7 @@ fn engine(
         },
         auto_compaction: shared.config.auto_compaction,
         limits: cored_store::limits::Limits::SERVER,
-    })
+    }
 }
 
 fn front_config(

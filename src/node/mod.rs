@@ -71,7 +71,6 @@ use cored_disk::data_dir::{DataDirectory, Identity};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::logs::{self, Logs};
 use cored_engine::order::Order;
-use cored_engine::replay::Recovery;
 use cored_engine::{CoreMessage, STOP_MS};
 use cored_frontend::{Acceptor, Incoming, Limits};
 use cored_net::runtime::{self, Driver};
@@ -79,8 +78,7 @@ use cored_net::tls::Server;
 use cored_os::Clock;
 use cored_peer::LinksSetup;
 use cored_store::cluster::Members;
-use cored_store::mvcc::base::Base;
-use cored_store::types::{CoreId, LaneId};
+use cored_wal::disk::direct::DirectDisk;
 
 use crate::follow;
 use crate::storage::background::{self, Background};
@@ -139,8 +137,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let (reserve, reserve_thread) =
         DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);
 
-    let StoredState { data_dir, checkpoints, base, logs, members, took } =
-        StoredState::read(data_dir, &config, io, &peer_tls)?;
+    let StoredState { data_dir, checkpoints, logs, members, took } =
+        StoredState::read(data_dir, &config, io, &peer_tls, &reserve)?;
     banner(&config, data_dir.identity(), &machine);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
@@ -160,7 +158,6 @@ pub fn run(config: Config) -> Result<(), Failure> {
         is_repaired,
         clock: Clock::start(),
         order,
-        log_bytes: logs.used_bytes,
         memory_bytes: cored_os::memory_bytes(),
         checkpoint_dir,
         latest: background.latest(),
@@ -183,7 +180,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let _watchdog = start_watchdog(&shared, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
-    start_cores(&shared, (logs, base), connections, (background, requests, reserve), &events)?;
+    start_cores(&shared, logs, connections, (background, requests, reserve), &events)?;
     drop(events);
     supervise(&shared, acceptor, &received)
 }
@@ -269,30 +266,19 @@ fn start_watchdog(
 /// Starts one thread per core and hands each its share of the recovered state.
 fn start_cores(
     shared: &Arc<Shared>,
-    (logs, base): (Logs, Option<Arc<Base>>),
+    logs: Logs<DirectDisk>,
     connections: impl Iterator<Item = ((Mesh<CoreMessage>, LinksSetup), Incoming)>,
     (background, mut requests, reserve): (Background, Option<follow::EngineRequests>, DiskReserve),
     events: &Sender<Event>,
 ) -> Result<(), Failure> {
     let mut background = Some(background);
-    let Recovery { start, lanes, .. } = logs.recovery;
-    let mut lanes: Vec<_> = (0..).map(LaneId).zip(lanes).collect();
     let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus());
-    let opened = logs.open.into_iter().zip(logs.retained).zip(places);
-    for ((number, ((log, retained), cpu)), ((mesh, links_setup), incoming)) in
-        (0..).zip(opened).zip(connections)
-    {
-        // Lane k runs on core `k % cores`.
-        let own = |(lane, _): &mut (LaneId, _)| lane.0 % shared.config.cores == number;
-        let groups: Vec<_> = lanes.extract_if(.., own).collect();
+    let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter().zip(places);
+    for (((engine, log), cpu), ((mesh, links_setup), incoming)) in cores.zip(connections) {
         let setup = CoreSetup {
-            core: CoreId(number),
             cpu,
-            start: start.clone(),
-            base: base.clone(),
-            groups,
+            engine,
             log,
-            retained,
             mesh,
             links_setup,
             incoming,

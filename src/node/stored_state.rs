@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
-use cored_disk::data_dir::DataDirectory;
+use cored_disk::data_dir::{self, DataDirectory};
+use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::file_system::OsFileSystem;
-use cored_disk::logs::Logs;
+use cored_disk::logs::{Logs, WalDirectory};
 use cored_disk::mapped;
-use cored_engine::replay::InitialState;
+use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
 use cored_store::mvcc::base::Base;
+use cored_wal::disk::direct::DirectDisk;
 
 use super::failure::Failure;
 use super::io_methods::IoMethods;
@@ -25,8 +27,7 @@ pub(super) struct StoredState {
     /// Locked as long as this value lives.
     pub data_dir: DataDirectory,
     pub checkpoints: Checkpoints,
-    pub base: Option<Arc<Base>>,
-    pub logs: Logs,
+    pub logs: Logs<DirectDisk>,
     /// The last known membership.
     pub members: Arc<Members>,
     /// How long it took to read checkpoint and logs.
@@ -40,6 +41,7 @@ impl StoredState {
         config: &Config,
         io: IoMethods,
         peer_tls: &Arc<Tls>,
+        reserve: &DiskReserve,
     ) -> Result<StoredState, Failure> {
         let huge_pages = cored_os::allow_huge_pages(false);
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
@@ -66,12 +68,43 @@ impl StoredState {
             mapped::note_failures_in(&checkpoints.unreadable());
         }
         let base = checkpoints.latest().map(|found| Arc::clone(&found.base));
-        let logs =
-            force_new_cluster::open(&mut data_dir, config, io.log, &checkpoint, base.as_ref());
+        // As in etcd, the flag has no effect on a member's first startup.
+        let is_forced = config.force_new_cluster && data_dir.has_data();
+        let directory = WalDirectory::open(&config.wal_dir, io.log)?;
+        let mut open = || {
+            open_logs(&mut data_dir, config, &directory, (&checkpoint, base.as_ref()), is_forced)
+        };
+        let logs = match open() {
+            Err(Failure::Disk(cored_disk::Error::Rewrite { source }))
+                if source.is_full() && reserve.release() =>
+            {
+                open()
+            }
+            opened => opened,
+        };
         let logs = logs.map_err(corrupt)?;
         checkpoints.set_identity(data_dir.identity());
         cored_os::allow_huge_pages(huge_pages);
         let members = Arc::new(data_dir.members(config, &logs.recovery.start)?);
-        Ok(StoredState { data_dir, checkpoints, base, logs, members, took: began.elapsed() })
+        Ok(StoredState { data_dir, checkpoints, logs, members, took: began.elapsed() })
     }
+}
+
+fn open_logs(
+    data_dir: &mut DataDirectory,
+    config: &Config,
+    directory: &WalDirectory,
+    (checkpoint, base): (&CheckpointState, Option<&Arc<Base>>),
+    is_forced: bool,
+) -> Result<Logs<DirectDisk>, Failure> {
+    let logs = data_dir.startup(config, directory, checkpoint, base).open()?;
+    if !is_forced {
+        return Ok(logs);
+    }
+    let members = data_dir.members(config, &logs.recovery.start)?;
+    if !force_new_cluster::check(config, &members)? {
+        return Ok(logs);
+    }
+    let mut startup = data_dir.startup(config, directory, checkpoint, base);
+    Ok(startup.force_new_cluster(logs, &members.configuration, data_dir::random())?)
 }

@@ -283,11 +283,11 @@ pub const MUTANTS: &[Mutant] = &[
         with: "self.at > needs.at",
     },
     Mutant {
-        name: "a lane reset after a checkpoint is not logged",
+        name: "a log that conflicts with a copied checkpoint is kept",
         rule: "R16",
         file: "crates/engine/src/lane/log.rs",
-        replace: "self.conflict.take().map(",
-        with: "self.conflict.take().filter(|_| false).map(",
+        replace: "is_some_and(|last| last != self.cut)",
+        with: "is_some_and(|last| last.index != self.cut.index)",
     },
     Mutant {
         name: "the next membership change does not wait for all lanes",

@@ -366,7 +366,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "the log recycles a segment that the checkpoint does not cover",
         rule: "R13",
-        file: "crates/engine/src/lane/retention.rs",
+        file: "crates/disk/src/logs/retention.rs",
         replace: "first.or(self.segments.last_key_value()).map(|(&segment, _)| segment)",
         with: "first.or(self.segments.last_key_value()).map(|(&segment, _)| segment + 1)",
     },

@@ -8,12 +8,12 @@
 //!
 //! ```text
 //! cored: member
-//! format: 4                     see `release::IDENTITIES`
+//! format: 5                     see `release::IDENTITIES`
 //! cluster: cdf818194e3a8c32     16 hexadecimal digits
 //! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
 //! mark: 5be1f0c98d21a743        the random directory ID
 //! lanes: 2                      never changes
-//! logs: 2                       logs 0…1 exist; startup fails if one is missing
+//! logs: 0..2                    logs 0 and 1 are in use; startup fails if one is missing
 //! checkpoint: made              a checkpoint exists; startup fails if it is missing
 //! name: default                 --name at first startup
 //! members: [{"id":…}, …]        JSON; omitted if created as a single member
@@ -29,20 +29,24 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use cored_config::{Config, MEMBER_DIR, Url};
-use cored_engine::replay::InitialState;
+use cored_engine::replay::{CheckpointState, InitialState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::{IDENTITIES, Release};
+use cored_store::mvcc::base::Base;
 use cored_store::redo::Configuration;
 use cored_wal::Owner;
 use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
-use super::{checkpoints, files, logs};
+use super::logs::{self, Startup, WalDirectory};
+use super::{checkpoints, files};
 use crate::Error;
 use crate::file_system::{FileSystem, OsFileSystem};
 
@@ -51,7 +55,7 @@ const FORMAT: u8 = Release::OLDEST.latest(IDENTITIES);
 const FORMAT_MAX: u32 = Release::OWN.latest(IDENTITIES) as u32;
 
 /// The oldest format that this release reads.
-const FORMAT_MIN: u32 = 4;
+const FORMAT_MIN: u32 = 5;
 
 /// A new single member defaults to one lane per core, up to this many.
 const LANES_DEFAULT_MAX: u16 = 16;
@@ -89,8 +93,8 @@ pub struct Identity {
     /// member.
     pub directory_id: u64,
     pub lanes: u16,
-    /// Logs 0 to `logs - 1` exist.
-    pub logs: u16,
+    /// The IDs of the logs in use; see [`logs`]. Empty until the first startup has created them.
+    pub logs: Range<u16>,
     /// Whether a checkpoint exists, in which case the logs alone are incomplete.
     pub checkpoint: bool,
     /// `--name` when the directory was created.
@@ -234,40 +238,29 @@ impl DataDirectory {
 
     /// Returns whether there is data from an earlier run or a restore.
     pub fn has_data(&self) -> bool {
-        self.identity.logs > 0 || self.identity.checkpoint
+        !self.identity.logs.is_empty() || self.identity.checkpoint
     }
 
-    /// Durably removes all other members from the membership. `version` must exceed every earlier
-    /// membership version.
-    pub fn force_new_cluster(&mut self, own: &pb::Member, version: u64) -> Result<(), Error> {
-        let own = pb::Member { is_learner: false, client_ur_ls: Vec::new(), ..own.clone() };
-        let directory_ids = [(own.id, self.identity.directory_id)].into();
-        let (members, joining) = (vec![own], Vec::new());
-        // The new incarnation ID makes the old members ignore this membership, which removes them.
-        self.identity.configuration =
-            Configuration { version, members, joining, directory_ids, incarnation: random() };
-        self.write()
-    }
-
-    /// Returns the membership from [`DataDirectory::force_new_cluster`] if it is not in the logs
-    /// yet. `logged` is the latest membership in the logs.
-    pub fn unlogged_forced_membership(
-        &self,
-        logged: Option<&Configuration>,
-    ) -> Option<&Configuration> {
-        // Only a forced membership has exactly one member here: a directory that was created for a
-        // single member stores an empty list.
-        let own = Some(&self.identity.configuration).filter(|it| it.members.len() == 1);
-        own.filter(|own| logged.is_none_or(|logged| logged.version < own.version))
-    }
-
-    /// Records that logs 0 to `logs - 1` exist, so that startup fails if one goes missing.
-    pub(crate) fn note_logs(&mut self, logs: u16) -> Result<(), Error> {
-        if logs > self.identity.logs {
-            self.identity.logs = logs;
-            self.write()?;
+    /// Prepares to open the logs in `directory`, on top of the latest checkpoint.
+    pub fn startup<'a>(
+        &'a mut self,
+        config: &Config,
+        directory: &'a WalDirectory,
+        checkpoint: &'a CheckpointState,
+        base: Option<&'a Arc<Base>>,
+    ) -> Startup<'a, WalDirectory> {
+        Startup {
+            directory,
+            fs: &OsFileSystem,
+            path: &self.path,
+            identity: &mut self.identity,
+            checkpoint,
+            base,
+            cores: config.cores,
+            options: logs::options(config),
+            memory_bytes: cored_os::memory_bytes(),
+            is_concurrent: true,
         }
-        Ok(())
     }
 
     /// Writes the identity file.
@@ -284,7 +277,7 @@ impl DataDirectory {
 }
 
 /// A nonzero random number.
-fn random() -> u64 {
+pub fn random() -> u64 {
     logs::salt().max(1)
 }
 
@@ -296,11 +289,14 @@ pub fn write(fs: &dyn FileSystem, path: &Path, identity: &Identity) -> io::Resul
 
 /// Returns the path of the `member` directory, which need not exist.
 ///
-/// Fails with [`Error::Preview`] for the layout of 0.1 and 0.2, which kept their files directly
-/// in the data directory, and with [`Error::NotOurs`] if `data_dir` is itself a `member`
-/// directory.
+/// Fails with [`Error::Preview`] for a format that is too old, including the layout of 0.1 and 0.2,
+/// which kept their files directly in the data directory. Fails with [`Error::NotOurs`] if
+/// `data_dir` is itself a `member` directory.
 pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     let member = data_dir.join(MEMBER_DIR);
+    if let Err(too_old @ Error::Preview { .. }) = read_identity(&OsFileSystem, &member) {
+        return Err(too_old);
+    }
     let is_ours = |text: Vec<u8>| text.starts_with(b"cored: member\n");
     if member.join(SNAP).exists() || !fs::read(data_dir.join(IDENTITY)).is_ok_and(is_ours) {
         return Ok(member);
@@ -386,7 +382,7 @@ fn encode(identity: &Identity) -> String {
     let checkpoint = if *checkpoint { "checkpoint: made\n" } else { "" };
     let text = format!(
         "cored: member\nformat: {FORMAT}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
-         mark: {directory_id:016x}\nlanes: {lanes}\nlogs: {logs}\n{checkpoint}name: {}\n{members}{joined}{incarnation}",
+         mark: {directory_id:016x}\nlanes: {lanes}\nlogs: {logs:?}\n{checkpoint}name: {}\n{members}{joined}{incarnation}",
         name.escape_default()
     );
     let check = crc32c::crc32c(text.as_bytes());
@@ -434,12 +430,14 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
     let incarnation = if line("birth").is_some() { hex("birth")? } else { 0 };
     let directory_ids =
         if incarnation == 0 { BTreeMap::new() } else { [(member, directory_id)].into() };
+    let logs = line("logs")?;
+    let (first_log, end_log) = logs.split_once("..")?;
     Some(Identity {
         cluster: hex("cluster")?,
         member,
         directory_id,
         lanes: line("lanes")?.parse().ok().filter(|lanes| *lanes > 0)?,
-        logs: line("logs")?.parse().ok()?,
+        logs: first_log.parse().ok()?..end_log.parse().ok()?,
         checkpoint: line("checkpoint").is_some(),
         name: line("name")?,
         configuration: Configuration { version, members, joining, directory_ids, incarnation },
@@ -470,7 +468,7 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
         member: own_id,
         directory_id: random(),
         lanes: joined.or(config.lanes).unwrap_or(default),
-        logs: 0,
+        logs: 0..0,
         checkpoint: false,
         name: config.name.clone(),
         configuration,

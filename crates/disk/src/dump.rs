@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use cored_config::WAL_DIR;
 use cored_engine::checkpoint_format::Manifest;
-use cored_engine::lane::describe;
+use cored_engine::lane::{LogRecord, describe};
 use cored_store::redo::Reader;
 use cored_store::types::{LaneId, Revision};
 use cored_wal::disk::direct::IoBackend;
@@ -21,7 +21,7 @@ use cored_wal::{Error as LogError, Owner};
 use super::checkpoints::{DIRECTORY, block_file, manifest_file, published, read_manifest};
 use super::data_dir::{self, Identity};
 use super::file_system::OsFileSystem;
-use super::logs::Disks;
+use super::logs::{LogDirectory as _, WalDirectory};
 use crate::Error;
 
 pub const USAGE: &str = "\
@@ -123,7 +123,7 @@ impl<W: Write> Dump<W> {
     fn identity(&mut self, identity: &Identity) {
         let Identity { cluster, member, lanes, logs, name, configuration, .. } = identity;
         self.line(format_args!("member {member:x} of cluster {cluster:x}: name {name:?}"));
-        self.line(format_args!("identity: {lanes} lanes, {logs} logs"));
+        self.line(format_args!("identity: {lanes} lanes, {} logs", logs.len()));
         for member in &configuration.members {
             let (id, name, urls) = (member.id, &member.name, member.peer_ur_ls.join(" "));
             self.line(format_args!("identity: initial member {id:x} {name:?} at {urls}"));
@@ -200,17 +200,22 @@ impl<W: Write> Dump<W> {
         identity: Option<&Identity>,
         options: &Options,
     ) -> Result<(), Error> {
-        let expected = identity.map_or(0, |identity| identity.logs);
-        if expected == 0 && !path.exists() {
+        let current = identity.map_or(0..0, |identity| identity.logs.clone());
+        if current.is_empty() && !path.exists() {
             self.line(format_args!("no logs"));
             return Ok(());
         }
-        let (disks, found) = Disks::open(path, IoBackend::Threads)?;
-        for log in (0..expected).filter(|log| !found.contains(log)) {
+        let disks = WalDirectory::open(path, IoBackend::Threads)?;
+        let found = disks.logs()?;
+        for log in current.clone().filter(|log| !found.contains(log)) {
             self.fail(&format!("log {log}"), Error::LogMissing { path: path.to_owned(), log });
         }
         let mut owner = identity.map(Identity::owner);
         for log in found {
+            if !current.is_empty() && !current.contains(&log) {
+                self.line(format_args!("log {log}: not in use, the next startup removes it"));
+                continue;
+            }
             let mut read = self.log(&disks, log, owner.unwrap_or_default(), options);
             if let (None, Err(LogError::Foreign { found, .. })) = (owner, &read) {
                 owner = Some(*found);
@@ -225,7 +230,7 @@ impl<W: Write> Dump<W> {
 
     fn log(
         &mut self,
-        disks: &Disks,
+        disks: &WalDirectory,
         log: u16,
         owner: Owner,
         options: &Options,
@@ -237,7 +242,13 @@ impl<W: Write> Dump<W> {
                 return;
             }
             let repeated = if record.carry { " (repeated)" } else { "" };
-            describe(LaneId(record.lane), record.kind, record.payload, |at, line| {
+            let decoded = match LogRecord::decode(record.kind, record.payload) {
+                Ok(decoded) => decoded,
+                Err(why) => {
+                    return self.line(format_args!("log {log}: lane {}: {why}", record.lane));
+                }
+            };
+            describe(LaneId(record.lane), &decoded, |at, line| {
                 if at >= Some(options.from) {
                     begun.insert(record.lane);
                 }

@@ -44,12 +44,13 @@ pub enum Error {
         commands: String,
     },
     #[error(
-        "{path} contains data from cored 0.1 or 0.2, which this release cannot open. Nothing was \
-         changed. Start the old release again, and migrate the data in one of two ways. With \
-         downtime: stop all clients, `coredctl snapshot save FILE`, `coredctl snapshot restore \
-         FILE --data-dir NEW` with this release, `cored --data-dir NEW`. Without downtime, from \
-         0.2: start this release on other ports with `--data-dir NEW --follow OLD_ENDPOINTS`, move \
-         the clients, `coredctl follow take-over`. See docs/operations/upgrades.md"
+        "{path} contains data from cored 0.1 or 0.2, or from a pre-release build of 0.3, which \
+         this release cannot open. Nothing was changed. Start the old release again, and migrate \
+         the data in one of two ways. With downtime: stop all clients, `coredctl snapshot save \
+         FILE`, `coredctl snapshot restore FILE --data-dir NEW` with this release, `cored \
+         --data-dir NEW`. Without downtime, from 0.2 on: start this release on other ports with \
+         `--data-dir NEW --follow OLD_ENDPOINTS`, move the clients, `coredctl follow take-over`. \
+         See docs/operations/upgrades.md"
     )]
     Preview { path: PathBuf },
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
@@ -80,12 +81,19 @@ pub enum Error {
     /// A log could not be opened, or failed later.
     #[error("log {log}: {source}{}", remedy(.source.is_full()))]
     Log { log: u16, source: LogError },
+    /// A new generation of logs could not be written, and has been removed again.
+    #[error(
+        "cannot rewrite the logs, which is necessary after a change of --cores, after copying a \
+         checkpoint, and for --force-new-cluster. The old logs are intact. {source}{}",
+        remedy(.source.is_full())
+    )]
+    Rewrite { source: LogError },
     #[error("checkpoint {path}: {why}; its data cannot be recovered from the WAL")]
     Checkpoint { path: PathBuf, why: String },
     #[error("the logs contradict each other: {0}")]
     Recover(RecoverError),
-    #[error("log {log} holds records of lane {lane}, this member has {lanes} lanes")]
-    Lane { log: u16, lane: u16, lanes: u16 },
+    #[error("log {log} holds records of lane {lane}, which does not belong there")]
+    Lane { log: u16, lane: u16 },
 }
 
 impl Error {
@@ -100,7 +108,7 @@ impl Error {
             Error::NewerFormat { .. } | Error::NewerRecord { .. } | Error::Preview { .. } => 16,
             Error::Lanes { .. } => 17,
             Error::LogMissing { .. } => 18,
-            Error::Log { source, .. } => match source {
+            Error::Log { source, .. } | Error::Rewrite { source } => match source {
                 LogError::Unsupported { .. } => 10,
                 LogError::Foreign { .. } | LogError::WrongLog { .. } => 15,
                 LogError::NewerFormat { .. } => 16,

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use cored_engine::lane::LogRecord;
 use cored_store::redo::{Reader, Record, RecordRef, Write, Writes};
 use cored_store::types::{LaneId, LeaseId, Revision};
@@ -29,7 +29,7 @@ pub(super) struct LoggedEntry {
 impl LoggedEntry {
     pub(super) fn of(lane: LaneId, record: &LogRecord) -> Option<LoggedEntry> {
         let index = record.entry_index()?;
-        let term = (&record.head[8..]).get_u64_le();
+        let [term, ..] = record.fields();
         Some(LoggedEntry { lane, term, index, data: record.body.clone() })
     }
 }

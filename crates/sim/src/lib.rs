@@ -19,6 +19,9 @@ mod checker;
 mod checkpoints;
 mod client;
 mod clock;
+mod data_directory;
+#[expect(dead_code, reason = "checkpoints do not use it yet")]
+mod file_system;
 mod history;
 mod leases;
 mod limits;

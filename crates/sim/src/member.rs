@@ -3,20 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use cored_engine::lane::{SegmentRetention, entry_index};
+use cored_disk::data_dir::Identity;
+use cored_disk::logs::{CoreLog, EngineSettings, Logs};
 use cored_engine::order::Order;
-use cored_engine::replay::{recover, recover_drafted};
-use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint, Setup};
+use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint};
 use cored_store::cluster::{DataIdentity, IdentityError, check_data_identity};
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::types::{CoreId, Revision};
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
-use cored_wal::{Log, Options};
 
 use super::checkpoints::Checkpoints;
 use super::clock::Clock;
+use super::data_directory::{DataDirectory, StartupInput};
 use super::history::LoggedEntry;
 use super::limits::Sizes;
 use super::trace::{Actor, Trace};
@@ -34,8 +33,7 @@ pub(super) enum Phase {
 pub(super) struct Core {
     pub(super) who: Actor,
     pub(super) engine: Engine,
-    pub(super) log: Log<MemoryDisk>,
-    pub(super) retained: SegmentRetention,
+    pub(super) log: CoreLog<MemoryDisk>,
     pub(super) phase: Phase,
     pub(super) inputs: VecDeque<Input>,
     pub(super) inbox: VecDeque<(CoreId, CoreMessage)>,
@@ -46,8 +44,6 @@ pub(super) struct Core {
     pub(super) mesh: VecDeque<(CoreId, CoreMessage)>,
     /// The entries that the last step logged, for `World::check_step`.
     pub(super) entries: Vec<LoggedEntry>,
-    /// Turns whose records are not yet durable, as (last record's sequence number, turn number).
-    unpersisted: VecDeque<(u64, u64)>,
     logged_bytes: u64,
 }
 
@@ -61,7 +57,7 @@ impl Core {
             && !self.wants_turn()
             && !self.is_at_barrier()
             && !self.log.pending()
-            && self.unpersisted.is_empty()
+            && self.log.unpersisted_turns() == 0
     }
 
     pub(super) fn take_logged_bytes(&mut self) -> u64 {
@@ -69,23 +65,10 @@ impl Core {
         bytes - std::mem::replace(&mut self.logged_bytes, bytes)
     }
 
-    /// Tells the engine which turns have become durable.
-    fn complete_log(&mut self) -> Result<(), cored_wal::Error> {
-        self.log.complete()?;
-        let durable = self.log.durable().0;
-        while let Some(&(sequence, turn)) = self.unpersisted.front()
-            && sequence <= durable
-        {
-            self.unpersisted.pop_front();
-            self.inputs.push_back(Input::Persisted(turn));
-        }
-        Ok(())
-    }
-
     /// Runs the next step of a turn, except the last, in which `World::act` carries out the
     /// effects. Fails if the log has failed, and the member must then stop.
     pub(super) fn run(&mut self, now_ms: u64, trace: Trace) -> Result<(), cored_wal::Error> {
-        self.complete_log()?;
+        self.inputs.extend(self.log.take_durable(now_ms)?);
         match self.phase {
             Phase::Resting => {
                 if self.wants_turn() {
@@ -108,7 +91,13 @@ impl Core {
                 self.engine.check();
                 self.phase = Phase::Acting;
                 self.mesh.extend(self.fx.mesh.drain(..));
-                write_records(self, trace);
+                for (lane, record) in &self.fx.records {
+                    trace.stored(self.who, *lane, record);
+                    self.entries.extend(LoggedEntry::of(*lane, record));
+                }
+                self.is_open |= std::mem::take(&mut self.fx.serves);
+                // Any error resurfaces in the core's next step.
+                let _ = self.log.write_turn(&mut self.fx, now_ms);
             }
             Phase::Acting => unreachable!("`World::act` runs this step"),
         }
@@ -141,7 +130,11 @@ pub(super) struct Member {
     lanes: u16,
     pub(super) order: Arc<Order>,
     pub(super) cores: Vec<Core>,
+    pub(super) directory: DataDirectory,
+    /// The disk of each core's log.
     pub(super) disks: Vec<MemoryDisk>,
+    /// Whether the next start has `--force-new-cluster`.
+    pub(super) is_forced: bool,
     pub(super) checkpoints: Checkpoints,
     pub(super) sizes: Sizes,
     pub(super) clock: Clock,
@@ -166,9 +159,20 @@ impl Member {
             incarnation: 0,
             ..configuration.clone()
         };
+        let is_single = configuration == Configuration::single(id);
+        let identity = Identity {
+            cluster: 1,
+            member: id,
+            directory_id: random.number() | 1,
+            lanes,
+            logs: 0..0,
+            checkpoint: false,
+            name: String::new(),
+            configuration: if is_single { Configuration::default() } else { configuration.clone() },
+        };
         Member {
             id,
-            directory_id: random.number() | 1,
+            directory_id: identity.directory_id,
             list: configuration.clone(),
             configuration,
             release: Release::default(),
@@ -182,7 +186,9 @@ impl Member {
             lanes,
             order: Arc::new(Order::new(lanes, 1)),
             cores: Vec::new(),
-            disks: (0..sizes.cores_max).map(|_| MemoryDisk::new(random.number())).collect(),
+            directory: DataDirectory::new(&identity, random),
+            disks: Vec::new(),
+            is_forced: false,
             checkpoints: Checkpoints::default(),
             sizes,
             clock: Clock::default(),
@@ -201,78 +207,38 @@ impl Member {
     }
 
     fn begin(&mut self, plan: Plan, random: &mut Random) -> Option<Configuration> {
-        let cores = 1 + random.below(u64::from(self.sizes.cores_max)) as u16;
-        let salt = random.number();
-        let (records, mut logs) = open(&self.disks, self.lanes, salt, self.sizes);
-        let (checkpoint, base) = self.checkpoints.load();
-        let began_alone = self.configuration == Configuration::single(self.id);
-        let others = checkpoint.members.as_ref().map_or(0, |known| known.members.len() - 1);
-        let drafted = if began_alone && others == 0 {
-            let drafted = recover_drafted(records.clone(), &checkpoint, base.as_ref());
-            drafted.expect("logs and checkpoint are valid")
-        } else {
-            None
-        };
-        let replayed = || {
-            let recovery = recover(records, &checkpoint).expect("logs and checkpoint are valid");
-            if began_alone { recovery.check_complete().expect("nothing is lost") } else { recovery }
-        };
-        let mut recovery = drafted.unwrap_or_else(replayed);
-        for (lane, reset) in recovery.take_resets() {
-            let (log, _) = &mut logs[usize::from(lane.0 % cores)];
-            log.append(lane.0, reset.kind as u8, &[&reset.head]);
-            log.flush().expect("the disks work while logs are opened");
-        }
+        let logs = self.open_logs(plan, random);
+        self.disks = self.directory.disks();
         for disk in &self.disks {
             disk.set_pace(Pace::Stepwise);
             if plan.disk_faults && random.one_in(4) {
                 disk.set_odds(FaultRates { failed: 3000, short: 1000, ..FaultRates::default() });
             }
         }
-        let known = recovery.start.members.clone();
-        self.order = Arc::new(Order::new(self.lanes, cores));
-        let mut groups: Vec<Vec<_>> = (0..cores).map(|_| Vec::new()).collect();
-        for (lane, recovered) in (0..).map(LaneId).zip(recovery.lanes) {
-            groups[usize::from(lane.0 % cores)].push((lane, recovered));
-        }
-        let engine = |core, groups| {
-            Engine::new(Setup {
-                core,
-                cores,
-                lanes: self.lanes,
-                member: self.id,
-                session: salt,
-                members: self.configuration.clone(),
-                order: Arc::clone(&self.order),
-                start: recovery.start.clone(),
-                groups,
-                base: base.clone(),
-                log_bytes: recovery.bytes,
-                checkpoint_bytes: self.sizes.log_bytes,
-                scales_wal_limit: true,
-                memory_bytes_max: self.sizes.memory_bytes,
-                chunk_bytes: self.sizes.chunk_bytes,
-                raft_tick_ms: 100,
-                hub: self.sizes.hub,
-                auto_compaction: self.sizes.auto_compaction,
-                limits: self.sizes.limits,
-            })
-        };
-        for (log, retained) in logs.iter_mut().skip(usize::from(cores)) {
-            // No core writes to this log, so this is the only time to recycle its segments.
-            if let Some(first) = retained.first_needed(&checkpoint.lanes, 0) {
-                log.recycle_below(first).expect("the disks work while logs are opened");
-            }
-        }
+        let known = logs.recovery.start.members.clone();
+        self.order = Arc::new(Order::new(self.lanes, self.disks.len() as u16));
+        let cores = logs.into_cores(&EngineSettings {
+            member: self.id,
+            session: random.number(),
+            members: self.configuration.clone(),
+            order: Arc::clone(&self.order),
+            checkpoint_bytes: self.sizes.log_bytes,
+            scales_wal_limit: true,
+            memory_bytes_max: self.sizes.memory_bytes,
+            chunk_bytes: self.sizes.chunk_bytes,
+            raft_tick_ms: 100,
+            hub: self.sizes.hub,
+            auto_compaction: self.sizes.auto_compaction,
+            limits: self.sizes.limits,
+        });
         let latest = known.as_ref().filter(|it| it.replaces(&self.configuration));
         self.list = latest.unwrap_or(&self.configuration).clone();
-        let cores = (0..cores).map(CoreId).zip(groups).zip(logs);
         self.cores = cores
-            .map(|((core, groups), (log, retained))| Core {
-                who: Actor::Core(self.id, usize::from(core.0)),
-                engine: engine(core, groups),
+            .into_iter()
+            .map(|(setup, log)| Core {
+                who: Actor::Core(self.id, usize::from(setup.core.0)),
+                engine: Engine::new(setup),
                 log,
-                retained,
                 phase: Phase::Resting,
                 inputs: VecDeque::new(),
                 inbox: VecDeque::new(),
@@ -281,7 +247,6 @@ impl Member {
                 fx: Effects::default(),
                 mesh: VecDeque::new(),
                 entries: Vec::new(),
-                unpersisted: VecDeque::new(),
                 logged_bytes: 0,
             })
             .collect();
@@ -292,6 +257,24 @@ impl Member {
             self.cores[0].inputs.push_back(Input::Release { member, release });
         }
         known
+    }
+
+    /// Runs the server's startup, possibly after some that crash.
+    fn open_logs(&mut self, plan: Plan, random: &mut Random) -> Logs<MemoryDisk> {
+        let (checkpoint, base) = &self.checkpoints.load();
+        let (sizes, is_forced) = (self.sizes, std::mem::take(&mut self.is_forced));
+        loop {
+            // Another core count rewrites the logs, so keep it often enough for them to grow old.
+            let cores = match self.directory.identity().logs.len() as u16 {
+                same @ 1.. if random.coin() => same,
+                _ => 1 + random.below(u64::from(sizes.cores_max)) as u16,
+            };
+            let input = StartupInput { checkpoint, base: base.as_ref(), cores, sizes, is_forced };
+            if !plan.crashes || !random.one_in(3) {
+                return self.directory.start(input).expect("logs and checkpoint are valid");
+            }
+            self.directory.interrupt_startup(input, random);
+        }
     }
 
     /// Resets the member to an empty disk, keeping its ID.
@@ -383,15 +366,19 @@ impl Member {
     pub(super) fn can_start(&self) -> bool {
         self.binary.run(|| {
             let Some(checkpoint) = self.checkpoints.known() else { return false };
-            let disks: Vec<_> = self.disks.iter().map(|disk| disk.crash(Crash::Kill)).collect();
-            let (records, _) = open(&disks, self.lanes, 0, self.sizes);
-            !recover(records, &checkpoint).is_err_and(|error| error.is_newer())
+            let (cores, sizes) = (self.disks.len() as u16, self.sizes);
+            let (checkpoint, base) = (&checkpoint, self.checkpoints.load().1);
+            let input =
+                StartupInput { checkpoint, base: base.as_ref(), cores, sizes, is_forced: false };
+            let started = self.directory.crash(Crash::Kill).start(input);
+            !matches!(started, Err(cored_disk::Error::NewerRecord { .. }))
         })
     }
 
     /// Kills the process, or cuts the power.
     pub(super) fn crash(&mut self, how: Crash) {
-        self.disks = self.disks.iter().map(|disk| disk.crash(how)).collect();
+        self.directory = self.directory.crash(how);
+        self.disks = self.directory.disks();
         self.checkpoints.fail();
         self.is_replaced = false;
         self.cores.clear();
@@ -416,61 +403,4 @@ impl Member {
 
 fn used_bytes(disk: &MemoryDisk) -> usize {
     disk.segments().into_iter().map(|segment| disk.content(segment).len()).sum()
-}
-
-fn write_records(core: &mut Core, trace: Trace) {
-    let mut last = None;
-    for (lane, stored) in core.fx.records.drain(..) {
-        trace.stored(core.who, lane, &stored);
-        core.entries.extend(LoggedEntry::of(lane, &stored));
-        let segment = core.log.position().segment;
-        let sequence = core.log.append(lane.0, stored.kind as u8, &[&stored.head, &stored.body]);
-        if let Some(index) = stored.entry_index() {
-            core.retained.append(segment, lane, index, sequence.0);
-        }
-        last = Some(sequence);
-        if stored.is_hard_state() {
-            core.log.set_carry(lane.0, stored.kind as u8, &stored.head);
-        }
-    }
-    if let Some(turn) = core.fx.turn.take() {
-        let sequence = last.expect("a turn with a number has records").0;
-        core.unpersisted.push_back((sequence, turn));
-    }
-    core.is_open |= std::mem::take(&mut core.fx.serves);
-    // Any error resurfaces in the core's next step.
-    let _ = core.log.submit();
-}
-
-type Records = Vec<Vec<(u8, Bytes)>>;
-
-type OpenLog = (Log<MemoryDisk>, SegmentRetention);
-
-/// Opens the logs on `disks`, and groups their records by lane.
-fn open(disks: &[MemoryDisk], lanes: u16, salt: u64, sizes: Sizes) -> (Records, Vec<OpenLog>) {
-    let mut records: Records = vec![Vec::new(); usize::from(lanes)];
-    let mut logs = Vec::new();
-    for (number, disk) in (0..).zip(disks) {
-        disk.set_pace(Pace::Immediate);
-        disk.set_odds(FaultRates::default());
-        disk.set_capacity(None);
-        let options = Options {
-            log: number,
-            segment_bytes: sizes.segment_bytes as u64,
-            group_bytes_max: sizes.group_bytes,
-            second_write_bytes: 512,
-            salt,
-            ..Options::default()
-        };
-        let mut retained = SegmentRetention::default();
-        let opened = Log::open(disk.clone(), options, |record| {
-            if let Some(index) = entry_index(record.kind, record.payload) {
-                retained.append(record.segment, LaneId(record.lane), index, 0);
-            }
-            records[usize::from(record.lane)].push((record.kind, record.payload.clone()));
-        });
-        let (log, _) = opened.expect("no acknowledged record is lost");
-        logs.push((log, retained));
-    }
-    (records, logs)
 }

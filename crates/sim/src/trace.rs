@@ -52,8 +52,7 @@ impl Trace {
 
     pub(super) fn stored(self, who: Actor, lane: LaneId, stored: &LogRecord) {
         if self.to.is_some() {
-            let record = [&stored.head[..], &stored.body[..]].concat();
-            describe(lane, stored.kind as u8, &record, |_, line| {
+            describe(lane, stored, |_, line| {
                 self.line(who, format_args!("logs {line}"));
             });
         }

@@ -422,12 +422,11 @@ impl World {
             }
         }
         let core = &mut member.cores[at];
-        let durable = core.log.durable().0;
-        if let Some(first) = recycle.and_then(|cuts| core.retained.first_needed(&cuts, durable)) {
-            trace.line(who, format_args!("removes the segments of its log below {first}"));
+        if let Some(cuts) = recycle {
             // Any error resurfaces in the core's next step.
-            let _ = core.log.recycle_below(first);
-            core.retained.recycled_below(core.log.oldest_segment());
+            let _ = core.log.recycle(&cuts);
+            let first = core.log.oldest_segment();
+            trace.line(who, format_args!("removes the segments of its log below {first}"));
         }
         core.phase = Phase::Resting;
         let configuration = core.fx.members.take();

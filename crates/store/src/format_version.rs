@@ -46,7 +46,7 @@ pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_4, 2)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
 /// cluster version, so every release that can be in the cluster must be able to read it.
-pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 4)];
+pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 5)];
 
 impl Release {
     pub const OWN: Release = if cfg!(feature = "next-release") { V0_4 } else { V0_3 };

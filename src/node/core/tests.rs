@@ -3,15 +3,18 @@
 
 use std::cell::Cell;
 use std::future::Future;
+use std::ops::Range;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use bytes::Bytes;
+use cored_disk::data_dir::{Identity, read_identity};
 use cored_disk::disk_reserve::DiskReserve;
-use cored_engine::Setup;
-use cored_engine::lane::SegmentRetention;
+use cored_disk::file_system::OsFileSystem;
+use cored_disk::logs::{EngineSettings, LogDirectory, Logs, Startup};
 use cored_engine::order::Order;
-use cored_engine::replay::{CheckpointState, recover};
+use cored_engine::replay::CheckpointState;
 use cored_engine::request::{Reply, ReplyBody};
 use cored_net::testing::{driver, task};
 use cored_peer::LinksSetup;
@@ -19,7 +22,6 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::limits::Limits;
 use cored_store::redo::Configuration;
-use cored_store::types::CoreId;
 use cored_store::watch::HubConfig;
 use cored_wal::Options;
 use cored_wal::disk::memory::{Fault, MemoryDisk, Pace};
@@ -38,12 +40,73 @@ struct Shared {
     barrier: Arc<Barrier>,
 }
 
-/// Runs a member with `cores` cores and one log per disk until `client` completes. Returns each
+/// A member's logs, indexed by ID, and a directory for its identity file.
+struct Disks(Vec<MemoryDisk>, tempfile::TempDir);
+
+impl Disks {
+    fn new() -> Disks {
+        Disks((0..8).map(MemoryDisk::new).collect(), tempfile::tempdir().expect("a directory"))
+    }
+
+    fn open(&self, member: u64, cores: u16, lanes: u16) -> Logs<MemoryDisk> {
+        let found = read_identity(&OsFileSystem, self.path()).expect("readable");
+        let mut identity = found.unwrap_or_else(|| Identity {
+            cluster: 1,
+            member,
+            directory_id: 1,
+            lanes,
+            logs: 0..0,
+            checkpoint: false,
+            name: String::new(),
+            // With a membership, startup does not treat every entry as committed.
+            configuration: Configuration::single(member),
+        });
+        let mut startup = Startup {
+            directory: self,
+            fs: &OsFileSystem,
+            path: self.path(),
+            identity: &mut identity,
+            checkpoint: &CheckpointState::default(),
+            base: None,
+            cores,
+            options: Options { segment_bytes: 1 << 20, ..Options::default() },
+            memory_bytes: u64::MAX,
+            is_concurrent: true,
+        };
+        startup.open().expect("valid logs")
+    }
+}
+
+impl LogDirectory for Disks {
+    type Disk = MemoryDisk;
+
+    fn path(&self) -> &Path {
+        self.1.path()
+    }
+
+    fn logs(&self) -> Result<Vec<u16>, cored_disk::Error> {
+        let used = (0..).zip(&self.0).filter(|(_, disk)| !disk.segments().is_empty());
+        Ok(used.map(|(log, _)| log).collect())
+    }
+
+    fn disk(&self, log: u16) -> Result<MemoryDisk, cored_wal::Error> {
+        Ok(self.0[usize::from(log)].clone())
+    }
+
+    fn retain(&self, logs: Range<u16>) -> Result<(), cored_disk::Error> {
+        for (_, disk) in (0..).zip(&self.0).filter(|(log, _)| !logs.contains(log)) {
+            disk.segments().into_iter().for_each(|segment| disk.remove(segment));
+        }
+        Ok(())
+    }
+}
+
+/// Runs a member with `cores` cores until `client` completes. Returns each
 /// core's result.
 fn run<F: Future<Output = ()> + 'static>(
     cores: u16,
     lanes: u16,
-    disks: &[MemoryDisk],
+    disks: &Disks,
     client: impl FnOnce(Rc<RequestQueue>) -> F + Send + 'static,
 ) -> Vec<Result<(), cored_wal::Error>> {
     let links_setups = (0..cores).map(|_| None).collect();
@@ -56,23 +119,10 @@ fn run_member<F: Future<Output = ()> + 'static>(
     members: &Configuration,
     links_setups: Vec<Option<LinksSetup>>,
     lanes: u16,
-    disks: &[MemoryDisk],
+    disks: &Disks,
     client: impl FnOnce(Rc<RequestQueue>, Shared) -> F + Send + 'static,
 ) -> Vec<Result<(), cored_wal::Error>> {
     let cores = u16::try_from(links_setups.len()).expect("a few");
-    let mut records = vec![Vec::new(); usize::from(lanes)];
-    let logs: Vec<_> = (0..)
-        .zip(disks)
-        .map(|(log, disk)| {
-            let options = Options { log, segment_bytes: 1 << 20, ..Options::default() };
-            let keep = |record: cored_wal::Record<'_>| {
-                let payload = record.payload.clone();
-                records[usize::from(record.lane)].push((record.kind, payload));
-            };
-            Log::open(disk.clone(), options, keep).expect("a valid log").0
-        })
-        .collect();
-    let recovery = recover(records, &CheckpointState::default()).expect("valid records");
     let meshes = Mesh::new(cores, CoreMessage::peer_bytes);
     let bell = meshes[0].bell();
     let shutdown = Shutdown::new(cores, move || bell.ring());
@@ -81,41 +131,29 @@ fn run_member<F: Future<Output = ()> + 'static>(
     let pulses: Arc<[Heartbeat]> = (0..cores).map(|_| Heartbeat::default()).collect();
     let clock = Clock::start();
 
-    let mut pasts: Vec<_> = (0..).map(LaneId).zip(recovery.lanes).collect();
+    let settings = EngineSettings {
+        member,
+        session: 1,
+        members: members.clone(),
+        order,
+        checkpoint_bytes: u64::MAX,
+        scales_wal_limit: true,
+        memory_bytes_max: u64::MAX,
+        chunk_bytes: usize::MAX,
+        raft_tick_ms: 100,
+        hub: HubConfig::default(),
+        auto_compaction: None,
+        limits: Limits::SMALL,
+    };
     let reserve = DiskReserve::without_reserve();
     let shared =
         Shared { order: order.clone(), shutdown: shutdown.clone(), barrier: barrier.clone() };
     let mut client: Option<Client> = Some(Box::new(move |queue| Box::pin(client(queue, shared))));
     let executors: Vec<_> = (0..cores)
-        .zip(logs)
+        .zip(disks.open(member, cores, lanes).into_cores(&settings))
         .zip(meshes)
         .zip(links_setups)
-        .map(|(((core, log), mesh), links_setup)| {
-            let groups = pasts.extract_if(.., |(lane, _)| lane.0 % cores == core).collect();
-            let (order, start) = (Arc::clone(&order), recovery.start.clone());
-            let hub = HubConfig::default();
-            let core_id = CoreId(core);
-            let setup = Setup {
-                core: core_id,
-                cores,
-                lanes,
-                session: 1,
-                member,
-                order,
-                members: members.clone(),
-                start,
-                groups,
-                base: None,
-                log_bytes: 0,
-                checkpoint_bytes: u64::MAX,
-                scales_wal_limit: true,
-                memory_bytes_max: u64::MAX,
-                chunk_bytes: usize::MAX,
-                raft_tick_ms: 100,
-                hub,
-                auto_compaction: None,
-                limits: Limits::SMALL,
-            };
+        .map(|(((core, (setup, log)), mesh), links_setup)| {
             let (shutdown, pulses) = (Arc::clone(&shutdown), Arc::clone(&pulses));
             let (client, barrier) = (client.take(), Arc::clone(&barrier));
             let reserve = reserve.clone();
@@ -128,7 +166,6 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     background: None,
                     reserve: LogReserve::new(reserve, Box::new(|| ())),
                     disk_watch: None,
-                    retained: SegmentRetention::default(),
                     engine: Engine::new(setup),
                     log,
                     mesh,
@@ -212,7 +249,7 @@ fn assert_clean(results: &[Result<(), cored_wal::Error>]) {
 
 #[test]
 fn acknowledged_writes_survive_a_restart_with_any_core_count() {
-    let disks = [MemoryDisk::new(1), MemoryDisk::new(2)];
+    let disks = Disks::new();
     let results = run(2, 3, &disks, |queue| async move {
         let puts: Vec<_> = (0..300)
             .map(|n| {
@@ -241,9 +278,9 @@ fn acknowledged_writes_survive_a_restart_with_any_core_count() {
 
 #[test]
 fn no_response_is_sent_while_the_write_is_in_flight() {
-    let disk = MemoryDisk::new(3);
-    let handle = disk.clone();
-    let results = run(1, 1, &[disk], move |queue| async move {
+    let disks = Disks::new();
+    let handle = disks.0[0].clone();
+    let results = run(1, 1, &disks, move |queue| async move {
         handle.set_pace(Pace::Stepwise);
         let replied = Rc::new(Cell::new(false));
         let pending = task({
@@ -270,11 +307,11 @@ fn no_response_is_sent_while_the_write_is_in_flight() {
 
 #[test]
 fn a_failed_write_stops_the_core_without_responding() {
-    let disk = MemoryDisk::new(4);
-    let handle = disk.clone();
+    let disks = Disks::new();
+    let handle = disks.0[0].clone();
     let replied = Arc::new(AtomicBool::new(false));
     let has_responded = Arc::clone(&replied);
-    let results = run(1, 1, &[disk], move |queue| async move {
+    let results = run(1, 1, &disks, move |queue| async move {
         handle.plan(handle.operations(), Fault::Failed);
         drop(queue.call(Permit::MEMBER, put("a".to_owned())).await);
         has_responded.store(true, SeqCst);
@@ -285,7 +322,7 @@ fn a_failed_write_stops_the_core_without_responding() {
 
 #[test]
 fn a_member_can_stop_immediately_after_startup() {
-    let disks = [MemoryDisk::new(5), MemoryDisk::new(6)];
+    let disks = Disks::new();
     assert_clean(&run(2, 2, &disks, |_| async {}));
     assert_clean(&run(2, 2, &disks, |_| async {}));
 }

@@ -38,7 +38,7 @@ impl TestDirectory {
                 directory_id: 1,
                 lanes: LANES,
                 checkpoint: false,
-                logs: 1,
+                logs: 0..1,
                 configuration: Configuration::default(),
                 name: "n".to_owned(),
             },

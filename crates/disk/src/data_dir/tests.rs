@@ -27,8 +27,9 @@ fn a_new_directory_is_private_and_keeps_its_identity() {
     let mut data_dir = open(&path, &[]).expect("a new directory");
     let mode = fs::metadata(&path).expect("it exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
-    assert_eq!((data_dir.identity().lanes, data_dir.identity().logs), (2, 0));
-    data_dir.note_logs(2).expect("written");
+    assert_eq!((data_dir.identity().lanes, &data_dir.identity().logs), (2, &(0..0)));
+    data_dir.identity.logs = 3..5;
+    data_dir.write().expect("written");
     let first = data_dir.identity().clone();
     drop(data_dir);
     // Changing the name or URLs does not change the identity.
@@ -140,6 +141,18 @@ fn an_interrupted_first_startup_starts_over() {
         fs::write(member.join(name), "cored: mem").expect("written");
     }
     assert!(open(directory.path(), &[]).is_ok());
+}
+
+#[test]
+fn an_older_format_is_rejected_before_anything_is_written() {
+    let directory = temporary();
+    let member = directory.path().join(MEMBER_DIR);
+    fs::create_dir(&member).expect("made");
+    fs::write(member.join(IDENTITY), "cored: member\nformat: 4\n").expect("written");
+    let failure = open(directory.path(), &[]).expect_err("too old");
+    let text = failure.to_string();
+    assert!(text.contains("snapshot restore") && text.contains("--follow"), "{text}");
+    assert_eq!((failure.code(), fs::read_dir(&member).expect("it exists").count()), (16, 1));
 }
 
 #[test]

@@ -1,15 +1,66 @@
 //! Tests of opening logs in various states.
 
+use std::fs;
+
+use bytes::Bytes;
+use cored_engine::Effects;
+use cored_engine::lane::LogRecord;
+use cored_engine::order::Order;
+use cored_engine::replay::CheckpointState;
+use cored_store::limits::Limits;
+use cored_store::redo::Configuration;
+use cored_store::types::LaneId;
+use cored_wal::disk::direct::DirectDisk;
+
 use super::*;
 use crate::data_dir;
+use crate::file_system::OsFileSystem;
+use crate::files::steps::{self, Fault};
 
 fn config(path: &Path, cores: &str) -> Config {
     let flags = ["--data-dir", &path.display().to_string(), "--cores", cores].map(str::to_owned);
     cored_config::read(flags, [], 2).expect("valid flags").0
 }
 
-fn start(data_dir: &mut DataDirectory, config: &Config) -> Result<Logs, Error> {
-    open(data_dir, config, IoBackend::Threads, &CheckpointState::default(), None)
+fn start(data_dir: &mut DataDirectory, config: &Config) -> Result<Logs<DirectDisk>, Error> {
+    let directory = WalDirectory::open(&config.wal_dir, IoBackend::Threads)?;
+    data_dir.startup(config, &directory, &CheckpointState::default(), None).open()
+}
+
+/// Makes a vote for member 7 in term 3 durable in each of the first lanes, one per log.
+fn vote(logs: Logs<DirectDisk>) {
+    let settings = EngineSettings {
+        member: 1,
+        session: 1,
+        members: Configuration::single(1),
+        order: Order::new(1, 1).into(),
+        checkpoint_bytes: 0,
+        scales_wal_limit: false,
+        memory_bytes_max: 0,
+        chunk_bytes: 0,
+        raft_tick_ms: 0,
+        hub: Default::default(),
+        auto_compaction: None,
+        limits: Limits::SMALL,
+    };
+    let head = Bytes::from([3_u64, 7, 0].map(u64::to_le_bytes).concat());
+    for (setup, mut log) in logs.into_cores(&settings) {
+        let mut fx = Effects::default();
+        fx.records.push((LaneId(setup.core.0), LogRecord::decode(2, &head).expect("a hard state")));
+        log.write_turn(&mut fx, 0).and_then(|()| log.close()).expect("written");
+    }
+}
+
+fn has_votes(logs: &Logs<DirectDisk>) -> bool {
+    let mut lanes = logs.recovery.lanes.iter();
+    lanes.all(|lane| lane.group.records().map(|record| record.fields()).eq([[3, 7, 0]]))
+}
+
+/// The IDs of the logs that have any file.
+fn files(config: &Config) -> Vec<u16> {
+    let names = fs::read_dir(&config.wal_dir).expect("logs").flatten().map(|it| it.file_name());
+    let logs = names.filter_map(|name| Some(cored_wal::segment::parse_name(name.to_str()?)?.0));
+    logs.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
 /// If the identity file records no logs, empty logs are accepted as left by an interrupted first
@@ -28,24 +79,56 @@ fn a_new_member_rejects_an_earlier_members_records() {
             .expect("written");
         DataDirectory::open_founding(&config).expect("ours")
     };
-    let mut logs = start(&mut again(), &config).expect("logs without records");
-    logs.open[1].append(1, 0, &[b"a record"]);
-    logs.open[1].flush().expect("written");
-    drop(logs);
+    vote(start(&mut again(), &config).expect("logs without records"));
     let failure = start(&mut again(), &config).err().expect("a record");
     assert!(matches!(failure, Error::EarlierLogs { .. }), "{failure}");
 }
 
 #[test]
-fn a_log_without_a_core_keeps_no_spare_segments() {
+fn another_core_count_replaces_the_generation() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let [two, one] = ["2", "1"].map(|cores| config(directory.path(), cores));
     let mut data_dir = DataDirectory::open_founding(&two).expect("a new directory");
-    drop(start(&mut data_dir, &two).expect("no logs"));
-    let spares = [0, 1].map(|log| two.wal_dir.join(format!("{log:05}-000000000009.spare")));
-    spares.iter().for_each(|spare| std::fs::write(spare, [0; 4096]).expect("written"));
-    drop(start(&mut data_dir, &one).expect("logs"));
-    assert_eq!(spares.map(|spare| spare.exists()), [true, false]);
+    vote(start(&mut data_dir, &two).expect("no logs"));
+    fs::write(two.wal_dir.join("00001-000000000009.spare"), [0; 4096]).expect("written");
+    for (config, expected) in [(&two, &[0, 1][..]), (&one, &[2]), (&one, &[2]), (&two, &[3, 4])] {
+        assert!(has_votes(&start(&mut data_dir, config).expect("logs")));
+        assert_eq!(files(config), expected);
+    }
+}
+
+#[test]
+fn a_rewrite_that_fails_at_any_step_of_the_switch_loses_nothing() {
+    for step in 0.. {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let [two, one] = ["2", "1"].map(|cores| config(directory.path(), cores));
+        let start =
+            |config| start(&mut DataDirectory::open_founding(config).expect("ours"), config);
+        vote(start(&two).expect("no logs"));
+        steps::plan(Some((step, Fault::Full)));
+        let has_failed = start(&one).is_err();
+        steps::plan(None);
+        assert!(has_votes(&start(&two).expect("logs")), "step {step}");
+        assert_eq!(files(&two).len(), 2);
+        if !has_failed {
+            return assert!(step > 4, "only {step} steps");
+        }
+    }
+}
+
+#[test]
+fn another_generation_does_not_replace_a_missing_log() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let [two, one] = ["2", "1"].map(|cores| config(directory.path(), cores));
+    let mut data_dir = DataDirectory::open_founding(&two).expect("a new directory");
+    vote(start(&mut data_dir, &two).expect("no logs"));
+    let old = data_dir.identity().clone();
+    drop((start(&mut data_dir, &one).expect("logs"), data_dir));
+    data_dir::write(&OsFileSystem, &two.member_dir(), &old).expect("written");
+    let mut data_dir = DataDirectory::open_founding(&two).expect("ours");
+    let failure = start(&mut data_dir, &two).err().expect("its logs are gone");
+    assert!(matches!(failure, Error::LogMissing { log: 0, .. }), "{failure}");
+    assert_eq!(files(&two), [2], "nothing is removed");
 }
 
 #[test]

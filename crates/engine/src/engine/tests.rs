@@ -32,7 +32,8 @@ use cored_store::watch::{HubConfig, StreamId, WatchInput};
 
 use super::*;
 use crate::order::Order;
-use crate::replay::{CheckpointState, recover};
+use crate::replay::CheckpointState;
+use crate::replay::tests::recover;
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 
 struct Node {

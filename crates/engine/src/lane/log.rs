@@ -4,42 +4,27 @@
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum LogRecordKind {
+    /// An entry. It replaces all earlier entries from its index on.
     Entry = 1,
     /// Term, vote and commit index.
     HardState = 2,
-    /// The lane restarts after a checkpoint's cut, and all entries logged before this record are
-    /// void.
-    Reset = 3,
 }
 
-impl LogRecordKind {
-    pub fn from_number(number: u8) -> Option<LogRecordKind> {
-        match number {
-            1 => Some(LogRecordKind::Entry),
-            2 => Some(LogRecordKind::HardState),
-            3 => Some(LogRecordKind::Reset),
-            _ => None,
-        }
-    }
-}
-
-/// A log record, written as `head` followed by `body`.
+/// A log record, written as `head` followed by `body`. All of a lane's records are in one log.
 ///
 /// ```text
 /// offset  size  field, little-endian
-///      0     8  sequence   consecutive within the lane, even across the logs of different cores; a
-///                         hard state repeats the previous record's number, with the top bit set
-///      8     8  term
-///     16     8  index      entry: its index; hard state: the commit index
-///     24     8  vote       hard state: the vote; entry: the commit index when it was written
-///     32   len  the entry's data
+///      0     8  term
+///      8     8  index      entry: its index; hard state: the vote
+///     16     8  commit     the commit index when the record was written
+///     24   len  the entry's data
 /// ```
 #[derive(Clone, Debug)]
 pub struct LogRecord {
@@ -48,68 +33,43 @@ pub struct LogRecord {
     pub body: Bytes,
 }
 
-impl LogRecord {
-    pub fn is_hard_state(&self) -> bool {
-        self.kind == LogRecordKind::HardState
-    }
-}
-
-/// Flag in the sequence number of a hard state, which reuses the number of the record before it.
-/// From that number, recovery knows that the record existed even if its segment was recycled.
-const REPEATED: u64 = 1 << 63;
-
 /// Size of the fixed fields of a `LogRecord`.
-pub const HEAD_BYTES: usize = 32;
-
-/// The entry index in an encoded record, or `None` if the record is not an entry.
-pub fn entry_index(kind: u8, record: &[u8]) -> Option<u64> {
-    let mut fixed = record.get(16..HEAD_BYTES)?;
-    (kind == LogRecordKind::Entry as u8).then(|| fixed.get_u64_le())
-}
-
-pub fn record_sequence(record: &[u8]) -> Option<u64> {
-    (record.len() >= HEAD_BYTES).then(|| (&record[..]).get_u64_le())
-}
+pub const HEAD_BYTES: usize = 24;
 
 impl LogRecord {
+    fn new(kind: LogRecordKind, fields: [u64; 3], body: Bytes) -> LogRecord {
+        let head = fields.map(u64::to_le_bytes).as_flattened().try_into().expect("three fields");
+        LogRecord { kind, head, body }
+    }
+
+    /// Encodes an entry along with the current commit index, so that recovery knows what is
+    /// committed and other members need not resend it.
+    pub(super) fn entry(entry: &Entry, commit: u64) -> LogRecord {
+        LogRecord::new(LogRecordKind::Entry, [entry.term, entry.index, commit], entry.data.clone())
+    }
+
+    /// `commit` must not exceed the entries that precede this record in the log.
+    pub(super) fn hard_state(state: &HardState, commit: u64) -> LogRecord {
+        LogRecord::new(LogRecordKind::HardState, [state.term, state.vote, commit], Bytes::new())
+    }
+
+    /// Decodes a record as it was appended to the log, without copying its body.
+    pub fn decode(kind: u8, record: &Bytes) -> Result<LogRecord, CorruptLane> {
+        let mut kinds = [LogRecordKind::Entry, LogRecordKind::HardState].into_iter();
+        let kind = kinds.find(|known| *known as u8 == kind).ok_or(CorruptLane::Kind(kind))?;
+        let head = *record.first_chunk().ok_or(CorruptLane::Short(record.len()))?;
+        Ok(LogRecord { kind, head, body: record.slice(HEAD_BYTES..) })
+    }
+
+    /// The term, the index or vote, and the commit index.
+    pub fn fields(&self) -> [u64; 3] {
+        [0, 8, 16].map(|at| (&self.head[at..]).get_u64_le())
+    }
+
+    /// The entry's index, or `None` for a hard state.
     pub fn entry_index(&self) -> Option<u64> {
-        entry_index(self.kind as u8, &self.head)
+        (self.kind == LogRecordKind::Entry).then(|| self.fields()[1])
     }
-}
-
-fn head(sequence: u64, term: u64, index: u64, vote: u64) -> [u8; HEAD_BYTES] {
-    let mut head = [0; HEAD_BYTES];
-    let mut out = &mut head[..];
-    out.put_u64_le(sequence);
-    out.put_u64_le(term);
-    out.put_u64_le(index);
-    out.put_u64_le(vote);
-    head
-}
-
-/// Encodes an entry along with the current commit index, so that recovery knows what is committed
-/// and other members need not resend it.
-pub(super) fn entry(sequence: &mut u64, entry: &Entry, commit: u64) -> LogRecord {
-    *sequence += 1;
-    LogRecord {
-        kind: LogRecordKind::Entry,
-        head: head(*sequence, entry.term, entry.index, commit),
-        body: entry.data.clone(),
-    }
-}
-
-pub(super) fn hard_state(sequence: u64, state: &HardState) -> LogRecord {
-    LogRecord {
-        kind: LogRecordKind::HardState,
-        head: head(sequence | REPEATED, state.term, state.commit, state.vote),
-        body: Bytes::new(),
-    }
-}
-
-fn reset(sequence: &mut u64, cut: Cut) -> LogRecord {
-    *sequence += 1;
-    let head = head(*sequence, cut.term, cut.index, 0);
-    LogRecord { kind: LogRecordKind::Reset, head, body: Bytes::new() }
 }
 
 /// An inconsistency among a lane's records, although each passed its checksum.
@@ -121,6 +81,8 @@ pub enum CorruptLane {
     Short(usize),
     #[error("entry {index} follows entry {last}")]
     Gap { index: u64, last: u64 },
+    #[error("entries up to {commit} were committed, the last one is {last}")]
+    Truncated { commit: u64, last: u64 },
     /// The log and the checkpoint disagree about the entry at the cut.
     #[error("entry {index} has term {term}, the checkpoint was made in term {expected}")]
     Term { index: u64, term: u64, expected: u64 },
@@ -143,131 +105,117 @@ impl Cut {
     }
 }
 
-/// The state of a lane, rebuilt from its records in all logs.
+/// The state of a lane, rebuilt from its records in the log.
 #[derive(Default, Debug)]
 pub struct RecoveredLane {
-    pub sequence: u64,
+    /// The latest hard state.
     state: HardState,
     /// The highest commit index in any record.
     commit: u64,
     cut: Cut,
-    /// Set if the log and the checkpoint disagree about the entry at the cut.
-    conflict: Option<CorruptLane>,
+    /// The last logged entry up to the cut, unless they were all recycled.
+    last_covered: Option<Cut>,
     /// All entries after the cut.
     entries: VecDeque<Entry>,
 }
 
 impl RecoveredLane {
-    /// Rebuilds a lane from its records, given in any order. Entries up to the cut are ignored and
-    /// may be missing, since segments are recycled after a checkpoint.
-    ///
-    /// A checkpoint copied from another member may disagree with the log at the cut. In that case
-    /// nothing in the log from there on was committed, and the lane restarts empty after the cut
-    /// (R16).
-    ///
-    /// # Errors
-    /// [`CorruptLane`] if a record is unknown or too short, or if entries after the cut are
-    /// missing.
-    pub fn assemble(mut records: Vec<(u8, Bytes)>, cut: Cut) -> Result<RecoveredLane, CorruptLane> {
-        if let Some((_, short)) = records.iter().find(|(_, bytes)| bytes.len() < HEAD_BYTES) {
-            return Err(CorruptLane::Short(short.len()));
+    /// A lane without records, of which a checkpoint contains the entries up to `cut`.
+    pub fn new(cut: Cut) -> RecoveredLane {
+        RecoveredLane { cut, ..RecoveredLane::default() }
+    }
+
+    /// Adds the lane's next record. The first entry may have any index, because earlier segments
+    /// may have been recycled. Fails if a later one leaves a gap.
+    pub fn add(&mut self, record: &LogRecord) -> Result<(), CorruptLane> {
+        let [term, index, commit] = record.fields();
+        self.commit = self.commit.max(commit);
+        if record.kind == LogRecordKind::HardState {
+            self.state = HardState { term, vote: index, commit, ..HardState::default() };
+            return Ok(());
         }
-        // Sequence numbers restore the order even if a restart moved the lane to another core's
-        // log. A hard state sorts after the record whose number it repeats.
-        records.sort_by_key(|(_, bytes)| (&bytes[..]).get_u64_le().rotate_left(1));
-        let mut recovered = RecoveredLane { cut, ..RecoveredLane::default() };
-        // Scan backwards. A later leader may have overwritten uncommitted entries, so an entry is
-        // valid only if its index is below `above`, the lowest index written after it. A forward
-        // scan could hit gaps among overwritten entries whose segments were recycled.
-        let mut above = u64::MAX;
-        // The sequence number that the next (older) record should have.
-        let mut expected = 0;
-        for (kind, bytes) in records.into_iter().rev() {
-            let number = (&bytes[..]).get_u64_le();
-            let sequence = number & !REPEATED;
-            // A gap in the sequence numbers means that a segment was recycled. All entries before
-            // the gap are then in the checkpoint or were overwritten, so ignore them. They still
-            // exist only because the lane was writing to another core's log at the time.
-            if sequence < expected {
-                above = 0;
-            }
-            expected = if sequence == number { sequence.saturating_sub(1) } else { sequence };
-            recovered.add(kind, bytes, &mut above)?;
+        let last = self.entries.back().map(|it| it.index).or(self.last_covered.map(|it| it.index));
+        if index == 0 || last.is_some_and(|last| index - 1 > last) {
+            return Err(CorruptLane::Gap { index, last: last.unwrap_or(0) });
         }
-        match recovered.entries.front() {
-            Some(first) if first.index - 1 != cut.index => {
-                Err(CorruptLane::Gap { index: first.index, last: cut.index })
+        while self.entries.pop_back_if(|replaced| replaced.index >= index).is_some() {}
+        if index <= self.cut.index {
+            self.last_covered = Some(Cut { index, term });
+        } else {
+            // Copy, because a slice would keep the whole log segment in memory, padding included.
+            let data = Bytes::copy_from_slice(&record.body);
+            self.entries.push_back(Entry { term, index, data, ..Entry::default() });
+        }
+        Ok(())
+    }
+
+    /// Call after the last record. Fails if entries after the cut are missing.
+    pub fn finish(&mut self) -> Result<(), CorruptLane> {
+        if self.needs_rewrite() {
+            self.entries.clear();
+        }
+        let (commit, last) = (self.state.commit, self.last_index());
+        match self.entries.front() {
+            Some(first) if first.index - 1 != self.cut.index => {
+                Err(CorruptLane::Gap { index: first.index, last: self.cut.index })
             }
-            _ => Ok(recovered),
+            _ if commit > last => Err(CorruptLane::Truncated { commit, last }),
+            _ => Ok(()),
         }
     }
 
-    fn add(&mut self, kind: u8, mut bytes: Bytes, above: &mut u64) -> Result<(), CorruptLane> {
-        self.sequence = self.sequence.max(bytes.get_u64_le() & !REPEATED);
-        let (term, index, vote) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u64_le());
-        match LogRecordKind::from_number(kind).ok_or(CorruptLane::Kind(kind))? {
-            LogRecordKind::HardState => {
-                self.commit = self.commit.max(index);
-                // Hard states can share a sequence number, so order them by term and vote instead.
-                // This works because a member votes only once per term.
-                if (term, vote) > (self.state.term, self.state.vote) {
-                    self.state = HardState { term, vote, ..Default::default() };
-                }
+    /// Whether the log ends before the cut or has another entry there, which can happen with a
+    /// checkpoint from another member. Nothing in the log from there on was committed, so the lane
+    /// restarts empty after the cut, in a new log (R16).
+    pub fn needs_rewrite(&self) -> bool {
+        self.last_covered.is_some_and(|last| last != self.cut)
+    }
+
+    /// Fails if the log has another entry at the cut. In a single-member cluster, that means
+    /// corruption.
+    pub fn check_cut(&self) -> Result<(), CorruptLane> {
+        match self.last_covered {
+            Some(Cut { index, term }) if index == self.cut.index && term != self.cut.term => {
+                Err(CorruptLane::Term { index, term, expected: self.cut.term })
             }
-            LogRecordKind::Reset => *above = 0,
-            LogRecordKind::Entry if index == 0 => return Err(CorruptLane::Gap { index, last: 0 }),
-            // `vote` is the commit index here.
-            LogRecordKind::Entry if index >= *above => self.commit = self.commit.max(vote),
-            LogRecordKind::Entry => {
-                self.commit = self.commit.max(vote);
-                *above = index;
-                if index > self.cut.index {
-                    if let Some(next) = self.entries.front()
-                        && next.index - 1 != index
-                    {
-                        return Err(CorruptLane::Gap { index: next.index, last: index });
-                    }
-                    let entry = Entry { term, index, data: bytes, ..Default::default() };
-                    self.entries.push_front(entry);
-                } else if index == self.cut.index && term != self.cut.term {
-                    self.conflict =
-                        Some(CorruptLane::Term { index, term, expected: self.cut.term });
-                    self.entries.clear();
-                    *above = 0;
-                }
-            }
+            _ => Ok(()),
         }
-        Ok(())
+    }
+
+    /// The records that recover this lane from a new log. The last one is its hard state.
+    pub fn records(&self) -> impl DoubleEndedIterator<Item = LogRecord> {
+        let commit = self.committed();
+        let entries = self.entries.iter().map(move |entry| LogRecord::entry(entry, commit));
+        entries.chain([LogRecord::hard_state(&self.state, commit)])
     }
 
     /// Drops the entries because they have already been applied. Valid only for a sole voter, whose
     /// entries are all committed and needed by no other member.
     pub fn without_applied_entries(mut self) -> RecoveredLane {
         if let Some(Entry { index, term, .. }) = self.entries.back() {
-            self.cut = Cut { index: *index, term: *term };
+            (self.cut, self.last_covered) = (Cut { index: *index, term: *term }, None);
             self.entries.clear();
         }
         self
     }
 
-    /// Returns the records that replace all entries from `index` on with one committed entry
-    /// holding `data`. `term` must be above [`RecoveredLane::term`].
-    pub fn replace_from(&self, index: u64, term: u64, data: Vec<u8>) -> Vec<LogRecord> {
-        let mut sequence = self.sequence;
-        let state = HardState { term, commit: index - 1, ..Default::default() };
-        let entry = Entry { term, index, data: data.into(), ..Default::default() };
-        let state = hard_state(sequence, &state);
-        vec![state, self::entry(&mut sequence, &entry, index)]
+    /// Drops the entries of later terms than `term`.
+    pub fn truncate_after(&mut self, term: u64) {
+        self.entries.retain(|entry| entry.term <= term);
     }
 
-    pub fn commit_index(&self) -> u64 {
-        self.commit.max(self.state.commit)
+    /// Appends a committed entry. `term` must be above [`RecoveredLane::term`].
+    pub fn commit(&mut self, term: u64, data: Vec<u8>) {
+        self.raise_term(term);
+        self.commit = self.last_index() + 1;
+        let entry = Entry { term, index: self.commit, data: data.into(), ..Entry::default() };
+        self.entries.push_back(entry);
     }
 
     /// The logged commit index, clamped to the entries present. It can exceed the last entry if a
     /// crash lost the log's tail, and be below the cut if the checkpoint came from another member.
     pub fn committed(&self) -> u64 {
-        self.commit_index().clamp(self.cut.index, self.last_index())
+        self.commit.clamp(self.cut.index, self.last_index())
     }
 
     pub fn term(&self) -> u64 {
@@ -279,24 +227,6 @@ impl RecoveredLane {
         if term > self.state.term {
             (self.state.term, self.state.vote) = (term, 0);
         }
-    }
-
-    /// Takes the conflict between log and checkpoint at the cut, if any. In a single-member
-    /// cluster, a conflict means corruption.
-    pub fn take_conflict(&mut self) -> Option<CorruptLane> {
-        self.conflict.take()
-    }
-
-    /// Whether all logged entries are void, so that the lane restarts after the cut.
-    pub fn needs_reset(&self) -> bool {
-        self.conflict.is_some()
-    }
-
-    /// Returns the reset record if the log conflicts with the checkpoint, so that the lane restarts
-    /// after the cut. The record must be durable before the lane writes anything else, and before
-    /// the segment with the conflicting entry is recycled.
-    pub fn take_reset(&mut self) -> Option<LogRecord> {
-        self.conflict.take().map(|_| reset(&mut self.sequence, self.cut))
     }
 
     /// The entries after the cut as (index, term, data), oldest first.

@@ -10,7 +10,6 @@
 
 mod election;
 mod log;
-mod retention;
 mod text;
 mod validate;
 
@@ -20,8 +19,7 @@ use cored_store::limits::Limits;
 use cored_store::redo::Configuration;
 use cored_store::types::LaneId;
 use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, HardState, Message,
-    MessageType,
+    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, Message, MessageType,
 };
 use raft::{CAMPAIGN_TRANSFER, Config, INVALID_ID, RawNode, StateRole};
 
@@ -29,11 +27,7 @@ use election::Election;
 pub use raft::eraftpb::Message as RaftMessage;
 use validate::Validation;
 
-pub use log::{
-    CorruptLane, Cut, HEAD_BYTES, LogRecord, LogRecordKind, RecoveredLane, entry_index,
-    record_sequence,
-};
-pub use retention::SegmentRetention;
+pub use log::{CorruptLane, Cut, HEAD_BYTES, LogRecord, LogRecordKind, RecoveredLane};
 pub use text::describe;
 pub use validate::Contradiction;
 
@@ -105,11 +99,6 @@ pub struct ProposalRejected;
 pub struct Group {
     lane: LaneId,
     node: RawNode<log::Storage>,
-    /// The sequence number of this lane's last record, continuous across logs and restarts.
-    sequence: u64,
-    /// False if the next output must include the hard state, even if it is unchanged. Starts as
-    /// false, because the WAL copies a hard state into new segments only if this process wrote it.
-    has_stored: bool,
     /// The latest commit index written to the log.
     logged_commit: u64,
     election: Election,
@@ -121,7 +110,7 @@ impl Group {
     ///
     /// # Panics
     /// If the recovered log is inconsistent (its checksums matched, so this is a bug rather than
-    /// disk corruption), or if the caller skipped [`RecoveredLane::take_reset`].
+    /// disk corruption), or if the log [needs a rewrite](RecoveredLane::needs_rewrite).
     pub fn new(
         lane: LaneId,
         id: u64,
@@ -129,8 +118,8 @@ impl Group {
         recovered: RecoveredLane,
         limits: &Limits,
     ) -> Group {
-        let (sequence, logged_commit) = (recovered.sequence, recovered.committed());
-        assert!(!recovered.needs_reset(), "recovery has logged the reset");
+        let logged_commit = recovered.committed();
+        assert!(!recovered.needs_rewrite(), "startup has rewritten the log");
         let config = Config {
             id,
             election_tick: ELECTION_TICKS,
@@ -155,7 +144,7 @@ impl Group {
         let node = RawNode::new(&config, storage, &quiet)
             .expect("the configuration is valid and the log has been checked");
         let election = Election::default();
-        Group { lane, node, sequence, has_stored: false, logged_commit, election }
+        Group { lane, node, logged_commit, election }
     }
 
     pub fn lane(&self) -> LaneId {
@@ -463,31 +452,21 @@ impl Group {
             let commit = state.commit;
             let entries = ready.take_entries();
             // A change of only the commit index needs no record, since the next entries carry it.
-            if !std::mem::replace(&mut self.has_stored, true)
-                || self.node.store().must_store(&state)
-            {
+            if self.node.store().must_store(&state) {
                 // Log a commit index below the new entries. If a crash loses them, recovery would
                 // otherwise treat the entries that they overwrite as committed.
                 let before = entries.first().map_or(u64::MAX, |first| first.index - 1);
-                let logged = HardState { commit: commit.min(before), ..state.clone() };
-                out.stored.push(log::hard_state(self.sequence, &logged));
+                out.stored.push(LogRecord::hard_state(&state, commit.min(before)));
                 self.node.mut_store().set_hard_state(state);
             }
             for entry in &entries {
-                out.stored.push(log::entry(&mut self.sequence, entry, commit));
+                out.stored.push(LogRecord::entry(entry, commit));
                 self.logged_commit = commit;
             }
             self.node.mut_store().append(entries);
             self.node.advance_append_async(ready);
         }
         out.behind.extend(self.node.mut_store().take_behind());
-    }
-
-    /// Logs the hard state again with the next output. Checkpoints call this for idle lanes. After
-    /// the lane's segments are recycled, this record still holds its latest sequence number, so
-    /// recovery can recognize the lane's older records in other cores' logs as stale.
-    pub fn relog_hard_state(&mut self) {
-        self.has_stored = false;
     }
 
     /// Returns a record that logs the last [applied](Group::applied) index as committed, unless the
@@ -499,8 +478,7 @@ impl Group {
             return None;
         }
         self.logged_commit = commit;
-        let state = HardState { commit, ..self.node.raft.hard_state() };
-        Some(log::hard_state(self.sequence, &state))
+        Some(LogRecord::hard_state(&self.node.raft.hard_state(), commit))
     }
 
     /// Returns the index and term of entry `index`, which must be in memory or be the last one

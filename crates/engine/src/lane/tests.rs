@@ -1,4 +1,5 @@
 use raft::GetEntriesContext;
+use raft::eraftpb::HardState;
 
 use super::*;
 
@@ -7,19 +8,22 @@ fn new_group(lane: LaneId, id: u64, voters: &Voters, recovered: RecoveredLane) -
 }
 
 /// Runs a group until it is idle, on a disk where writes are durable immediately.
-fn settle(group: &mut Group, disk: &mut Vec<(u8, Bytes)>) -> Vec<CommittedEntry> {
+fn settle(group: &mut Group, disk: &mut Vec<LogRecord>) -> Vec<CommittedEntry> {
     let mut committed = Vec::new();
     loop {
         let mut out = Output::default();
         group.drain(&mut out);
         let Some(ready) = out.ready else { return committed };
-        for stored in out.stored {
-            let bytes = [&stored.head[..], &stored.body].concat();
-            disk.push((stored.kind as u8, bytes.into()));
-        }
+        disk.append(&mut out.stored);
         group.persisted(ready);
         committed.append(&mut out.committed);
     }
+}
+
+fn assemble(records: &[LogRecord], cut: Cut) -> Result<RecoveredLane, CorruptLane> {
+    let mut recovered = RecoveredLane::new(cut);
+    records.iter().try_for_each(|record| recovered.add(record))?;
+    recovered.finish().map(|()| recovered)
 }
 
 #[test]
@@ -40,7 +44,7 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
         LaneId(3),
         7,
         &Voters::single(7),
-        RecoveredLane::assemble(disk.clone(), Cut::default()).expect("valid log"),
+        assemble(&disk, Cut::default()).expect("valid log"),
     );
     again.campaign();
     let committed = settle(&mut again, &mut disk);
@@ -59,7 +63,7 @@ fn recovery_knows_which_entries_were_committed() {
         settle(&mut group, &mut disk);
     }
     let commit = group.commit_index();
-    let recovered = RecoveredLane::assemble(disk, Cut::default()).expect("valid log");
+    let recovered = assemble(&disk, Cut::default()).expect("valid log");
     let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
     let again = new_group(LaneId(0), 1, &voters, recovered);
     assert_eq!(
@@ -107,8 +111,7 @@ fn a_torn_write_does_not_commit_overwritten_entries() {
     let before = disk.len();
     settle(&mut group, &mut disk);
     for end in before..=disk.len() {
-        let recovered =
-            RecoveredLane::assemble(disk[..end].to_vec(), Cut::default()).expect("valid log");
+        let recovered = assemble(&disk[..end], Cut::default()).expect("valid log");
         let again = new_group(LaneId(0), 1, &voters, recovered);
         let committed = again.node.raft.raft_log.slice(
             1,
@@ -121,24 +124,25 @@ fn a_torn_write_does_not_commit_overwritten_entries() {
     }
 }
 
-/// Encodes a log record.
-fn stored(kind: LogRecordKind, sequence: u64, term: u64, index: u64) -> (u8, Bytes) {
-    let mut bytes: Vec<u8> =
-        [sequence, term, index, 0].into_iter().flat_map(u64::to_le_bytes).collect();
-    bytes.extend_from_slice(format!("{index}@{term}").as_bytes());
-    (kind as u8, bytes.into())
+/// Log records for entries, given as (term, index).
+fn entries(of: &[(u64, u64)]) -> Vec<LogRecord> {
+    let record = |&(term, index): &(u64, u64)| {
+        let data = format!("{index}@{term}").into();
+        LogRecord::entry(&Entry { term, index, data, ..Entry::default() }, 0)
+    };
+    of.iter().map(record).collect()
 }
 
-fn entries(of: &[(u64, u64, u64)]) -> Vec<(u8, Bytes)> {
-    of.iter().map(|&(s, term, index)| stored(LogRecordKind::Entry, s, term, index)).collect()
+fn hard_state(term: u64, vote: u64, commit: u64) -> LogRecord {
+    LogRecord::hard_state(&HardState { term, vote, ..HardState::default() }, commit)
 }
 
-fn kept(records: &[(u64, u64, u64)], index: u64, term: u64) -> Result<String, String> {
-    let recovered = RecoveredLane::assemble(entries(records), Cut { index, term });
+fn kept(records: &[(u64, u64)], index: u64, term: u64) -> Result<String, String> {
+    let recovered = assemble(&entries(records), Cut { index, term });
     let recovered = recovered.map_err(|corrupt| corrupt.to_string())?;
-    if recovered.needs_reset() {
+    if recovered.needs_rewrite() {
         assert_eq!(recovered.entries().count(), 0);
-        return Ok("reset".to_owned());
+        return Ok("rewrite".to_owned());
     }
     let kept = recovered.entries().map(|(index, _, data)| {
         let data = std::str::from_utf8(data).expect("text").to_owned();
@@ -150,93 +154,45 @@ fn kept(records: &[(u64, u64, u64)], index: u64, term: u64) -> Result<String, St
 
 #[test]
 fn entries_up_to_the_cut_are_skipped_and_may_be_missing() {
-    let log = [(1, 1, 1), (2, 1, 2), (3, 1, 3), (4, 2, 4)];
+    let log = [(1, 1), (1, 2), (1, 3), (2, 4)];
     assert_eq!(kept(&log, 0, 0).as_deref(), Ok("1@1 2@1 3@1 4@2"));
     assert_eq!(kept(&log, 2, 1).as_deref(), Ok("3@1 4@2"));
     assert_eq!(kept(&log[1..], 2, 1).as_deref(), Ok("3@1 4@2"));
     assert_eq!(kept(&log[2..], 2, 1).as_deref(), Ok("3@1 4@2"));
     assert_eq!(kept(&log, 4, 2).as_deref(), Ok(""));
-    assert_eq!(kept(&log, 9, 2).as_deref(), Ok(""), "a checkpoint that came from elsewhere");
     assert_eq!(kept(&[], 9, 2).as_deref(), Ok(""));
+    assert_eq!(kept(&log, 9, 2).as_deref(), Ok("rewrite"), "a copied checkpoint is ahead");
+    assert_eq!(kept(&log, 3, 2).as_deref(), Ok("rewrite"), "it disagrees at the cut");
+}
+
+#[test]
+fn every_gap_is_corruption() {
+    let log = [(1, 1), (1, 2), (1, 3), (2, 4)];
     assert_eq!(kept(&log[3..], 2, 1), Err("entry 4 follows entry 2".to_owned()));
     assert_eq!(kept(&log[1..], 0, 0), Err("entry 2 follows entry 0".to_owned()));
-    let hole = [log[0], log[1], log[3]];
-    assert_eq!(kept(&hole, 1, 1), Err("entry 4 follows entry 1".to_owned()));
-    assert_eq!(
-        kept(&log, 3, 2).as_deref(),
-        Ok("reset"),
-        "a copied checkpoint disagrees at the cut"
-    );
-}
-
-/// Restarting with a different core count moves a lane to another log, whose older segments may
-/// have been recycled.
-#[test]
-fn old_entries_in_another_log_do_not_come_back() {
-    let (old, new) = ([(1, 1, 5), (2, 1, 6), (3, 1, 7)], [(9, 3, 6), (10, 3, 7)]);
-    let all = [&old[..], &new[..]].concat();
-    assert_eq!(kept(&all, 5, 3).as_deref(), Ok("6@3 7@3"), "entry 5 of term 3 was recycled");
-    assert_eq!(kept(&all[..4], 5, 3).as_deref(), Ok("6@3"));
-    let cut = Cut { index: 6, term: 3 };
-    for last in [4, 10] {
-        let idle = [entries(&old[2..]), vec![hard_state(last, 3)]].concat();
-        let recovered = RecoveredLane::assemble(idle, cut).expect("valid log");
-        assert_eq!(recovered.entries().count(), 0, "entry 7 was never committed");
+    for cut in 0..=4 {
+        let hole = [log[0], log[1], log[3]];
+        assert_eq!(kept(&hole, cut, 1), Err("entry 4 follows entry 2".to_owned()));
     }
-    // A quiet lane has one hard state and one entry per term. Only entry 6 of term 3 was recycled.
-    let quiet = [entries(&old), vec![hard_state(3, 3), hard_state(4, 4)], entries(&[(5, 4, 7)])];
-    let recovered = RecoveredLane::assemble(quiet.concat(), cut).expect("valid log");
-    assert!(!recovered.needs_reset());
-    assert_eq!(
-        recovered.entries().map(|(index, term, _)| (index, term)).collect::<Vec<_>>(),
-        [(7, 4)]
-    );
-}
-
-/// Encodes the hard state that follows record `sequence`.
-fn hard_state(sequence: u64, term: u64) -> (u8, Bytes) {
-    let state = HardState { term, ..HardState::default() };
-    let stored = super::log::hard_state(sequence, &state);
-    (stored.kind as u8, Bytes::copy_from_slice(&stored.head))
+    // A lost segment held all of an idle lane's entries. The next one repeats its hard state.
+    let lost = assemble(&[hard_state(2, 1, 4)], Cut { index: 2, term: 1 }).expect_err("corrupt");
+    assert_eq!(lost.to_string(), "entries up to 4 were committed, the last one is 2");
 }
 
 #[test]
-fn an_idle_lane_logs_its_sequence_number_for_a_checkpoint() {
-    let voters = Voters { voters: vec![1, 2, 3], learners: Vec::new() };
-    let message = |msg_type, term, entries: Vec<Entry>| Message {
-        msg_type,
-        from: 2,
-        to: 1,
-        term,
-        entries: entries.into(),
-        ..Message::default()
-    };
-    let entry = |index, term| Entry { index, term, ..Entry::default() };
-    let mut group = new_group(LaneId(0), 1, &voters, RecoveredLane::default());
-    let mut old = Vec::new();
-    group.step(message(MessageType::MsgAppend, 1, vec![entry(1, 1), entry(2, 1)])).expect("valid");
-    settle(&mut group, &mut old);
-
-    // After a restart with a different core count, a new leader replaces both entries.
-    let recovered = RecoveredLane::assemble(old.clone(), Cut::default()).expect("valid log");
-    let mut group = new_group(LaneId(0), 1, &voters, recovered);
-    let mut new = Vec::new();
-    group.step(message(MessageType::MsgAppend, 2, vec![entry(1, 2)])).expect("valid");
-    settle(&mut group, &mut new);
-    group.relog_hard_state();
-    group.step(message(MessageType::MsgHeartbeat, 2, Vec::new())).expect("valid");
-    settle(&mut group, &mut new);
-
-    // The checkpoint covers the new entry, so the new log keeps only the last hard state.
-    old.extend(new.pop());
-    let recovered = RecoveredLane::assemble(old, Cut { index: 1, term: 2 }).expect("valid log");
-    assert!(!recovered.needs_reset());
-    assert_eq!((recovered.entries().count(), recovered.term()), (0, 2));
+fn a_rewritten_log_keeps_the_vote_and_only_valid_entries() {
+    let log = [vec![hard_state(2, 7, 0)], entries(&[(1, 1), (1, 2), (1, 3), (2, 3), (2, 4)])];
+    for (term, expected) in [(1, &[[2, 3, 2], [2, 4, 2], [2, 7, 2]][..]), (2, &[[2, 7, 2]])] {
+        let cut = Cut { index: 2, term };
+        let records: Vec<_> = assemble(&log.concat(), cut).expect("valid").records().collect();
+        assert_eq!(records.iter().map(LogRecord::fields).collect::<Vec<_>>(), expected);
+        assert!(!assemble(&records, cut).expect("valid").needs_rewrite());
+    }
 }
 
 #[test]
 fn an_overwritten_tail_stays_overwritten_after_recycling() {
-    let log = [(1, 1, 1), (2, 1, 2), (3, 1, 3), (4, 1, 4), (5, 2, 2), (6, 2, 3)];
+    let log = [(1, 1), (1, 2), (1, 3), (1, 4), (2, 2), (2, 3)];
     assert_eq!(kept(&log, 0, 0).as_deref(), Ok("1@1 2@2 3@2"));
     // The first segments are recycled, so only the end of the overwritten tail remains.
     assert_eq!(kept(&log[3..], 1, 1).as_deref(), Ok("2@2 3@2"));
@@ -247,9 +203,8 @@ fn an_overwritten_tail_stays_overwritten_after_recycling() {
 #[test]
 fn a_lane_resumes_from_a_checkpoint() {
     let cut = Cut { index: 10, term: 4 };
-    for log in [vec![], vec![stored(LogRecordKind::HardState, 1, 3, 2)], entries(&[(7, 4, 11)])] {
-        let recovered = RecoveredLane::assemble(log, cut).expect("valid");
-        let sequence = recovered.sequence;
+    for log in [vec![], vec![hard_state(3, 0, 2)], entries(&[(4, 11)])] {
+        let recovered = assemble(&log, cut).expect("valid");
         let last = cut.index + recovered.entries().count() as u64;
         let mut group = new_group(LaneId(0), 1, &Voters::single(1), recovered);
         assert!(group.commit_index() >= cut.index);
@@ -264,7 +219,6 @@ fn a_lane_resumes_from_a_checkpoint() {
             "checkpointed entries are not delivered again"
         );
         assert_eq!(group.commit_index(), last + 1);
-        assert!(disk.iter().all(|(_, bytes)| bytes[..8] >= sequence.to_le_bytes()[..]));
     }
 }
 

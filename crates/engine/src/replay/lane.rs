@@ -1,35 +1,27 @@
-//! Reads one lane's records from the logs at startup, and collects its revisions, control records,
+//! Reads one lane's records from its log at startup, and collects its revisions, control records,
 //! epochs and memberships.
 //!
 //! A reader either keeps the entries for a later replay, or passes their writes directly to a
 //! *draft*: a shard's store that is built while the logs are being read (see `draft.rs`).
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use cored_store::mvcc::Batch;
 use cored_store::redo::{Configuration, Reader, Record, RecordRef};
 use cored_store::types::{LaneId, Revision};
 
 use super::draft::Collector;
 use super::recovery::{CheckpointState, RecoverError};
-use crate::lane::{Cut, HEAD_BYTES, LogRecordKind, RecoveredLane, entry_index, record_sequence};
+use crate::lane::{LogRecord, RecoveredLane};
 use crate::order::{EpochRecord, Epochs, Runs};
 
-/// Consumes one lane's records in any order. Different lanes can be read in parallel.
-///
-/// Records almost always arrive in write order, and are then decoded immediately. If the lane moved
-/// between logs or entries were overwritten, [`LaneReader::finish`] sorts and decodes them.
-pub struct LaneReader<'a> {
+/// Consumes one lane's records in the order of its log. Different lanes can be read in parallel.
+pub struct LaneReader {
     lane: LaneId,
-    checkpoint: &'a CheckpointState,
-    cut: Cut,
-    records: Vec<(u8, Bytes)>,
+    /// The checkpoint's revision.
+    base: Revision,
     /// Whether the writes go to a draft, in which case entry data is not kept.
     is_drafting: bool,
-    /// The last record's sequence number, and the index of the last entry or the cut.
-    latest: (u64, u64),
-    is_in_order: bool,
     read: LaneRead,
-    failed: Option<RecoverError>,
 }
 
 /// The result of a [`LaneReader`].
@@ -59,62 +51,34 @@ struct Section {
     latest: Revision,
 }
 
-enum RecordOrder {
-    /// The record needs no decoding: it is a hard state, or an entry that the checkpoint contains.
-    NotNeeded,
-    /// The next entry, with its index.
-    Next(u64),
-    OutOfOrder,
-}
-
-impl<'a> LaneReader<'a> {
-    /// Creates a reader that keeps the entries.
-    pub fn new(lane: LaneId, checkpoint: &'a CheckpointState) -> LaneReader<'a> {
+impl LaneReader {
+    /// With `is_drafting`, the reader returns the writes for a [`Draft`](super::Draft), and keeps
+    /// only each entry's index and term.
+    pub fn new(lane: LaneId, checkpoint: &CheckpointState, is_drafting: bool) -> LaneReader {
         let cut = checkpoint.lanes.get(usize::from(lane.0)).copied().unwrap_or_default();
-        LaneReader {
-            lane,
-            checkpoint,
-            cut,
-            records: Vec::new(),
-            is_drafting: false,
-            latest: (0, cut.index),
-            is_in_order: true,
-            read: LaneRead::default(),
-            failed: None,
-        }
+        let (recovered, collector) =
+            (RecoveredLane::new(cut), is_drafting.then(Collector::default));
+        let read = LaneRead { recovered, collector, ..LaneRead::default() };
+        LaneReader { lane, base: checkpoint.at, is_drafting, read }
     }
 
-    /// Creates a reader that returns the writes for a [`Draft`](super::Draft), and keeps only each
-    /// entry's index and term.
-    pub fn drafting(lane: LaneId, checkpoint: &'a CheckpointState) -> LaneReader<'a> {
-        let mut reader = LaneReader::new(lane, checkpoint);
-        reader.is_drafting = true;
-        reader.read.collector = Some(Collector::default());
-        reader
-    }
-
-    /// Adds a record as it was appended to the log. May return a batch of writes to apply to the
-    /// draft.
-    pub fn record(&mut self, kind: u8, bytes: Bytes) -> Option<Batch> {
-        let mut kept_bytes = if self.is_drafting { HEAD_BYTES } else { bytes.len() };
-        if self.is_in_order && self.failed.is_none() {
-            match self.classify(kind, &bytes) {
-                RecordOrder::NotNeeded => kept_bytes = HEAD_BYTES,
-                RecordOrder::OutOfOrder => {
-                    self.is_in_order = false;
-                    self.read.collector = None;
-                }
-                RecordOrder::Next(index) => {
-                    let (data, base) = (bytes.slice(HEAD_BYTES..), self.checkpoint.at);
-                    let term = (&bytes[8..]).get_u64_le();
-                    self.failed = self.read.entry(self.lane, (index, term), &data, base).err();
-                }
-            }
+    /// Adds the next record. May return a batch of writes to apply to the draft.
+    pub fn record(&mut self, mut record: LogRecord) -> Result<Option<Batch>, RecoverError> {
+        let LaneReader { lane, base, read, .. } = self;
+        if let Some(index) = record.entry_index().filter(|_| self.is_drafting) {
+            let (data, last) = (std::mem::take(&mut record.body), read.recovered.last_index());
+            // Only a full replay can undo an entry, or tell whether an invalid one is replaced.
+            let is_drafted = if index == last + 1 {
+                read.entry(*lane, (index, record.fields()[0]), &data, *base).is_ok()
+            } else {
+                index.max(last) <= read.recovered.cut().index
+            };
+            read.collector.take_if(|_| !is_drafted);
         }
-        // Copy, because a slice would keep the whole log segment in memory, padding included.
-        let kept = Bytes::copy_from_slice(&bytes[..bytes.len().min(kept_bytes)]);
-        self.records.push((kind, kept));
-        self.read.collector.as_mut()?.take(false)
+        read.recovered
+            .add(&record)
+            .map_err(|source| RecoverError::Lane { lane: lane.0, source })?;
+        Ok(read.collector.as_mut().and_then(|collector| collector.take(false)))
     }
 
     /// Returns the remaining writes for the draft, once all records have been added.
@@ -122,49 +86,17 @@ impl<'a> LaneReader<'a> {
         self.read.collector.as_mut()?.take(true)
     }
 
-    fn classify(&mut self, kind: u8, bytes: &[u8]) -> RecordOrder {
-        let (sequence, latest) = self.latest;
-        match (record_sequence(bytes), entry_index(kind, bytes)) {
-            (Some(_), None) if kind == LogRecordKind::Reset as u8 => RecordOrder::OutOfOrder,
-            (Some(_), None) => RecordOrder::NotNeeded,
-            (Some(number), Some(index)) if number > sequence && index <= self.cut.index => {
-                // The log may start anywhere up to the cut, but must not go back below the cut once
-                // it has passed it.
-                self.latest.0 = number;
-                if latest > self.cut.index {
-                    RecordOrder::OutOfOrder
-                } else {
-                    RecordOrder::NotNeeded
-                }
-            }
-            (Some(number), Some(index)) if number > sequence && index == latest + 1 => {
-                self.latest = (number, index);
-                RecordOrder::Next(index)
-            }
-            _ => RecordOrder::OutOfOrder,
-        }
-    }
-
     /// Call after the last record. Fails if the records contradict each other or the checkpoint.
     pub fn finish(self) -> Result<LaneRead, RecoverError> {
-        let LaneReader { lane, checkpoint, cut, mut read, .. } = self;
-        let recovered = RecoveredLane::assemble(self.records, cut)
-            .map_err(|source| RecoverError::Lane { lane: lane.0, source })?;
-        // `assemble` may have dropped the last entries read, because records in another core's log,
-        // since recycled, overwrote them.
-        let is_in_order = self.is_in_order && recovered.last_index() == self.latest.1;
-        if self.is_drafting {
-            read.collector.take_if(|_| !is_in_order);
-            let recovered = recovered.without_applied_entries();
-            return self.failed.map_or(Ok(LaneRead { recovered, ..read }), Err);
+        let LaneReader { lane, base, is_drafting, mut read } = self;
+        let mut recovered = std::mem::take(&mut read.recovered);
+        recovered.finish().map_err(|source| RecoverError::Lane { lane: lane.0, source })?;
+        if is_drafting {
+            read.collector.take_if(|_| recovered.needs_rewrite());
+            return Ok(LaneRead { recovered: recovered.without_applied_entries(), ..read });
         }
-        if !is_in_order || recovered.needs_reset() {
-            read = LaneRead::default();
-            for (index, term, data) in recovered.entries() {
-                read.entry(lane, (index, term), data, checkpoint.at)?;
-            }
-        } else if let Some(failed) = self.failed {
-            return Err(failed);
+        for (index, term, data) in recovered.entries() {
+            read.entry(lane, (index, term), data, base)?;
         }
         Ok(LaneRead { recovered, ..read })
     }

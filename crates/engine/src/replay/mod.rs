@@ -29,7 +29,6 @@ pub use draft::Draft;
 pub use lane::{LaneRead, LaneReader};
 pub use recovery::{
     CheckpointState, InitialState, LaneRecovery, RecoverError, Recovery, join, join_drafts,
-    recover, recover_drafted,
 };
 
 use cored_store::redo::{self, Reader, Record, RecordRef, Writes};
@@ -365,4 +364,4 @@ pub fn epochs_in(entries: &[CommittedEntry]) -> impl Iterator<Item = EpochRecord
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -10,10 +10,10 @@
 //! ```
 
 use cored_store::redo::{self, Configuration, Reader, Record, RecordRef};
-use cored_store::types::{LaneId, Revision};
+use cored_store::types::Revision;
 
 use super::{RecoverError, Recovery, epochs_in};
-use crate::lane::LogRecord;
+use crate::lane::RecoveredLane;
 use crate::order::EpochRecord;
 
 /// The latest membership version in lane 0, committed or not, or 0 if there is none.
@@ -26,38 +26,23 @@ pub fn latest_version(recovery: &Recovery) -> u64 {
     versions.max().unwrap_or(0)
 }
 
-/// Returns the log records that drop the unusable epochs and record `configuration`, whose only
-/// member is this one. They must become durable in order. Lane 0's records come last: its epoch
-/// records determine what to drop, so a retry after a crash makes the same decision.
+/// Returns the lanes without the unusable epochs, and with `configuration` committed, whose only
+/// member is this one. They must replace the logs atomically.
 ///
 /// # Errors
 /// [`RecoverError::Lost`] if the checkpoint's own epoch resumes above a missing revision.
 pub fn force_new_cluster(
-    recovery: &Recovery,
+    recovery: Recovery,
     configuration: &Configuration,
-) -> Result<Vec<(LaneId, LogRecord)>, RecoverError> {
-    let kept = latest_usable_epoch(recovery)?;
-    let terms = recovery.lanes.iter().map(|lane| lane.group.term());
-    let term = terms.max().unwrap_or(0) + 1;
-    let mut records = Vec::new();
-    let lanes: Vec<_> = (0..).map(LaneId).zip(&recovery.lanes).collect();
-    for (lane, past) in lanes.into_iter().rev() {
-        let mut entries = past.group.entries();
-        let dropped = entries.find(|(_, term, _)| *term > kept).map(|(index, ..)| index);
-        let (index, data) = if lane == LaneId(0) {
-            let mut data = Vec::new();
-            let release = recovery.start.control.version.release;
-            redo::encode(&mut data, &Record::Members(configuration.clone()), release);
-            (dropped.unwrap_or_else(|| past.group.last_index() + 1), data)
-        } else if let Some(index) = dropped {
-            (index, Vec::new())
-        } else {
-            continue;
-        };
-        let replaced = past.group.replace_from(index, term, data);
-        records.extend(replaced.into_iter().map(|record| (lane, record)));
-    }
-    Ok(records)
+) -> Result<Vec<RecoveredLane>, RecoverError> {
+    let kept = latest_usable_epoch(&recovery)?;
+    let mut lanes: Vec<_> = recovery.lanes.into_iter().map(|lane| lane.group).collect();
+    let term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0) + 1;
+    lanes.iter_mut().for_each(|lane| lane.truncate_after(kept));
+    let (mut data, release) = (Vec::new(), recovery.start.control.version.release);
+    redo::encode(&mut data, &Record::Members(configuration.clone()), release);
+    lanes[0].commit(term, data);
+    Ok(lanes)
 }
 
 /// The latest epoch with no revision missing up to its resume revision.

@@ -10,20 +10,16 @@
 //! they are read. With other members, or if drafting turns out to be impossible after all logs have
 //! been read, the member starts from the checkpoint and applies entries as they become committed.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use cored_store::mvcc::base::Base;
 use cored_store::redo::{Configuration, Control, DecodeError, Reader, Record, RecordRef};
 use cored_store::types::{LaneId, Revision};
 
 use super::committed::CommittedState;
 use super::draft::Draft;
-use super::lane::{LaneRead, LaneReader};
+use super::lane::LaneRead;
 use super::{Merge, epochs_in};
 use crate::checkpoint_format::Manifest;
 use crate::control_state::ControlState;
-use crate::lane::{CommittedEntry, CorruptLane, Cut, LogRecord, RecoveredLane};
+use crate::lane::{CommittedEntry, CorruptLane, Cut, RecoveredLane};
 use crate::order::{EpochRecord, Epochs, OutOfOrder};
 
 /// Why the logs are unusable, although every frame passed its checksum.
@@ -149,13 +145,6 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Takes the reset records of lanes whose log conflicts with the checkpoint. They must be
-    /// durable before the lanes write anything else; see `RecoveredLane::take_reset`.
-    pub fn take_resets(&mut self) -> Vec<(LaneId, LogRecord)> {
-        let lanes = (0..).map(LaneId).zip(&mut self.lanes);
-        lanes.filter_map(|(lane, past)| Some((lane, past.group.take_reset()?))).collect()
-    }
-
     /// Merges the entries of all lanes, ignoring epochs after `epoch`.
     pub fn merge(&self, epoch: u64) -> Merge {
         let InitialState { at, cuts, epochs, .. } = &self.start;
@@ -180,10 +169,8 @@ impl Recovery {
         if self.has_others {
             return Ok(self);
         }
-        for (lane, past) in (0..).zip(&mut self.lanes) {
-            if let Some(source) = past.group.take_conflict() {
-                return Err(RecoverError::Lane { lane, source });
-            }
+        for (lane, past) in (0..).zip(&self.lanes) {
+            past.group.check_cut().map_err(|source| RecoverError::Lane { lane, source })?;
         }
         if let Some(disorder) = self.disorder.take() {
             return Err(disorder);
@@ -210,47 +197,10 @@ impl LaneRecovery {
     }
 }
 
-/// Recovers the state from each lane's (kind, bytes) log records, in any order. Records covered by
-/// `checkpoint` are ignored.
+/// Combines the lanes.
 ///
-/// Fails if the records contradict each other or the checkpoint, which indicates a bug, a newer
+/// Fails if their records contradict each other or the checkpoint, which indicates a bug, a newer
 /// format, or mismatched files.
-pub fn recover(
-    records: Vec<Vec<(u8, Bytes)>>,
-    checkpoint: &CheckpointState,
-) -> Result<Recovery, RecoverError> {
-    let lanes = (0..).map(LaneId).zip(records);
-    let read = lanes.map(|(lane, records)| {
-        let mut reader = LaneReader::new(lane, checkpoint);
-        for (kind, bytes) in records {
-            reader.record(kind, bytes);
-        }
-        reader.finish()
-    });
-    join(read.collect::<Result<_, _>>()?, checkpoint)
-}
-
-/// Like [`recover`], but builds drafts on top of `base`, for a single-member cluster. Returns
-/// `None` if drafting is impossible.
-pub fn recover_drafted(
-    records: Vec<Vec<(u8, Bytes)>>,
-    checkpoint: &CheckpointState,
-    base: Option<&Arc<Base>>,
-) -> Result<Option<Recovery>, RecoverError> {
-    let lanes = (0..).map(LaneId).zip(records);
-    let read = lanes.map(|(lane, records)| {
-        let mut reader = LaneReader::drafting(lane, checkpoint);
-        let mut draft = Draft::new(base);
-        for (kind, bytes) in records {
-            reader.record(kind, bytes).into_iter().for_each(|writes| draft.apply(writes));
-        }
-        reader.rest().into_iter().for_each(|writes| draft.apply(writes));
-        Ok((reader.finish()?, draft))
-    });
-    join_drafts(read.collect::<Result<_, RecoverError>>()?, checkpoint)
-}
-
-/// The second half of [`recover`]: combines the lanes.
 pub fn join(
     mut lanes: Vec<LaneRead>,
     checkpoint: &CheckpointState,
@@ -282,7 +232,8 @@ pub fn join(
     Ok(Recovery { start, lanes, bytes, served, held, has_others, disorder })
 }
 
-/// The second half of [`recover_drafted`]: combines the lanes and their completed drafts.
+/// Combines the lanes and their completed drafts, for a single-member cluster. Returns `None` if
+/// drafting is impossible.
 pub fn join_drafts(
     lanes: Vec<(LaneRead, Draft)>,
     checkpoint: &CheckpointState,
@@ -349,7 +300,7 @@ fn members(
     is_alone: bool,
 ) -> Option<Configuration> {
     let LaneRead { members, recovered, .. } = lanes.first()?;
-    let commit = if is_alone { u64::MAX } else { recovered.commit_index() };
+    let commit = if is_alone { u64::MAX } else { recovered.committed() };
     let logged = members.iter().filter(|(index, _)| *index <= commit);
     let logged = logged.map(|(_, configuration)| configuration);
     logged.chain(&checkpoint.members).max_by_key(|configuration| configuration.version).cloned()

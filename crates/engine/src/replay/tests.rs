@@ -7,7 +7,7 @@ use cored_store::types::KeyRange;
 
 use super::*;
 use crate::control_state::ControlState;
-use crate::lane::LogRecordKind;
+use crate::lane::{LogRecord, LogRecordKind};
 use crate::route::RangeMap;
 use crate::shard::Shard;
 
@@ -32,7 +32,7 @@ impl Lane {
 
     fn entry(mut self, records: &[Record]) -> Lane {
         self.index += 1;
-        let fields = [self.records.len() as u64 + 1, self.term, self.index, 0];
+        let fields = [self.term, self.index, 0];
         let mut bytes: Vec<u8> = fields.into_iter().flat_map(u64::to_le_bytes).collect();
         records.iter().for_each(|record| redo::encode(&mut bytes, record, Release::OWN));
         self.records.push((LogRecordKind::Entry as u8, bytes.into()));
@@ -81,6 +81,33 @@ fn checkpoint(at: i64, cuts: &[(u64, u64)], epoch: Option<EpochRecord>) -> Check
     let mut epochs = Epochs::default();
     epoch.into_iter().for_each(|epoch| epochs.push(epoch).expect("the first"));
     CheckpointState { at: Revision(at), lanes, epochs, ..CheckpointState::default() }
+}
+
+/// Recovers the state from each lane's (kind, bytes) log records.
+pub(crate) fn recover(
+    records: Vec<Vec<(u8, Bytes)>>,
+    checkpoint: &CheckpointState,
+) -> Result<Recovery, RecoverError> {
+    let lanes = read_lanes(records, checkpoint, false)?;
+    join(lanes.into_iter().map(|(read, _)| read).collect(), checkpoint)
+}
+
+fn read_lanes(
+    records: Vec<Vec<(u8, Bytes)>>,
+    checkpoint: &CheckpointState,
+    is_drafting: bool,
+) -> Result<Vec<(LaneRead, Draft)>, RecoverError> {
+    let read = |(lane, records): (u16, Vec<(u8, Bytes)>)| {
+        let mut reader = LaneReader::new(LaneId(lane), checkpoint, is_drafting);
+        let mut draft = Draft::new(None);
+        for (kind, bytes) in records {
+            let record = LogRecord::decode(kind, &bytes).expect("a record");
+            reader.record(record)?.into_iter().for_each(|writes| draft.apply(writes));
+        }
+        reader.rest().into_iter().for_each(|writes| draft.apply(writes));
+        Ok((reader.finish()?, draft))
+    };
+    (0..).zip(records).map(read).collect()
 }
 
 fn read(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Result<Recovery, RecoverError> {
@@ -272,7 +299,8 @@ fn leased(revision: i64, key: &str, lease: i64) -> Record {
 /// 5, or `None` if drafting is impossible.
 fn drafted(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Option<(String, Vec<Bytes>)> {
     let records = lanes.into_iter().map(|lane| lane.records).collect();
-    let recovery = recover_drafted(records, checkpoint, None).expect("valid logs")?;
+    let lanes = read_lanes(records, checkpoint, true).expect("valid logs");
+    let recovery = join_drafts(lanes, checkpoint).expect("valid logs")?;
     let map = recovery.start.control.map;
     let (mut seen, mut held) = (Vec::new(), Vec::new());
     for (lane, past) in (0..).map(LaneId).zip(recovery.lanes) {
@@ -364,24 +392,15 @@ fn there_are_no_drafts_where_an_epoch_voided_something() {
     }
 }
 
-/// Recovers after appending the records from [`new_cluster::force_new_cluster`].
-fn without_others(mut lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Recovery {
+/// Recovers from the logs that [`new_cluster::force_new_cluster`] leaves.
+fn without_others(lanes: Vec<Lane>, checkpoint: &CheckpointState) -> Recovery {
     let own = Configuration { version: 9, ..Configuration::single(1) };
-    let recover = |lanes: &[Lane]| {
-        let records = lanes.iter().map(|lane| lane.records.clone()).collect();
-        recover(records, checkpoint).expect("valid logs")
-    };
-    let records =
-        new_cluster::force_new_cluster(&recover(&lanes), &own).expect("a state without gaps");
-    assert!(records.iter().rev().map_while(|(lane, _)| (lane.0 == 0).then_some(())).count() > 0);
-    // The operation can be redone after a crash that kept only some of the records.
-    for (lane, record) in records {
-        let again = new_cluster::force_new_cluster(&recover(&lanes), &own).expect("as before");
-        assert!(!again.is_empty());
-        let bytes = [&record.head[..], &record.body].concat();
-        lanes[usize::from(lane.0)].records.push((record.kind as u8, bytes.into()));
-    }
-    let recovery = recover(&lanes);
+    let before = recover(lanes.into_iter().map(|lane| lane.records).collect(), checkpoint);
+    let lanes = new_cluster::force_new_cluster(before.expect("valid logs"), &own);
+    let encode = |it: LogRecord| (it.kind as u8, [&it.head[..], &it.body].concat().into());
+    let lanes = lanes.expect("a state without gaps");
+    let records = lanes.iter().map(|lane| lane.records().map(encode).collect()).collect();
+    let recovery = recover(records, checkpoint).expect("valid logs");
     assert_eq!(recovery.start.members, Some(own));
     recovery
 }

@@ -44,7 +44,7 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
                 Box::new(|_, _| Ok(())),
             );
             let links_setups = links_setups.expect("threads").into_iter().map(Some).collect();
-            let disks: Vec<_> = (0..cores).map(|core| MemoryDisk::new(core.into())).collect();
+            let disks = Disks::new();
             let client = move |queue, _| client(own_id, queue);
             run_member(own_id, &configuration, links_setups, 3, &disks, client)
         })

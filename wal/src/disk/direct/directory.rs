@@ -2,6 +2,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -101,6 +102,14 @@ impl Directory {
         logs.sort_unstable();
         logs.dedup();
         Ok(logs)
+    }
+
+    /// Durably removes the files of all other logs, none of which may be open.
+    pub fn retain(&self, logs: Range<u16>) -> io::Result<()> {
+        let mut names = self.names()?;
+        names.retain(|name| segment::parse_name(name).is_some_and(|it| !logs.contains(&it.0)));
+        names.iter().try_for_each(|name| self.remove(name))?;
+        if names.is_empty() { Ok(()) } else { self.sync() }
     }
 
     /// The names of all entries, ascending. Names that are not valid UTF-8 are skipped: they are

@@ -36,7 +36,6 @@ pub fn collect_cuts(
             }
         };
         cuts.push((lane, cut));
-        state.group.relog_hard_state();
     }
     let reach = if core.is_leading() { watermark } else { follower.reached() };
     core.send(from, Message::Cuts { cuts, reach }, fx);

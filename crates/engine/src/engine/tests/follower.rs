@@ -7,7 +7,7 @@ use raft::eraftpb::{Entry, MessageType};
 use super::corruption::build_corrupt_checkpoint;
 use super::*;
 use crate::engine::message::{Message, Origin, checkpoint, transfer};
-use crate::lane::{Cut, ELECTION_TICKS, LogRecordKind, RaftMessage};
+use crate::lane::{Cut, ELECTION_TICKS, RaftMessage};
 use crate::request::{MemberChange, MemberError};
 
 const LEADER: u64 = 2;
@@ -68,10 +68,9 @@ impl Node {
 
 /// Removes the commit indexes from the records of all lanes.
 fn clear_commit_indexes(log: &mut [Vec<(u8, Bytes)>]) {
-    for (kind, record) in log.iter_mut().flatten() {
-        let at = if *kind == LogRecordKind::HardState as u8 { 16 } else { 24 };
+    for (_, record) in log.iter_mut().flatten() {
         let mut bytes = record.to_vec();
-        bytes[at..at + 8].fill(0);
+        bytes[16..24].fill(0);
         *record = bytes.into();
     }
 }

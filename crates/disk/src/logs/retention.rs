@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use cored_engine::lane::Cut;
 use cored_store::types::LaneId;
-
-use super::Cut;
 
 /// The last entry of each lane in each segment of one log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct SegmentRetention {
+pub(super) struct SegmentRetention {
     /// For each segment and lane, the highest index of a valid entry that starts in the segment, or
     /// 0.
     segments: BTreeMap<u64, Vec<u64>>,
@@ -27,7 +26,7 @@ impl SegmentRetention {
     /// sequence number, and may be 0 if it is already durable.
     ///
     /// O(log segments), or O(segments) when overwriting entries.
-    pub fn append(&mut self, segment: u64, lane: LaneId, index: u64, sequence: u64) {
+    pub(super) fn append(&mut self, segment: u64, lane: LaneId, index: u64, sequence: u64) {
         let lane = usize::from(lane.0);
         if self.latest.len() <= lane {
             self.latest.resize(lane + 1, 0);
@@ -56,7 +55,7 @@ impl SegmentRetention {
     ///
     /// Entries overwritten by a record after sequence number `durable` are kept too: a crash would
     /// make them valid again, and recycling some of them would leave a gap.
-    pub fn first_needed(&mut self, cuts: &[Cut], durable: u64) -> Option<u64> {
+    pub(super) fn first_needed(&mut self, cuts: &[Cut], durable: u64) -> Option<u64> {
         self.overwritten.take_if(|(sequence, _)| *sequence <= durable);
         let needed = |lanes: &[u64]| {
             let mut lanes = lanes.iter().enumerate();
@@ -67,7 +66,7 @@ impl SegmentRetention {
         Some(self.overwritten.map_or(first, |(_, oldest)| oldest.min(first)))
     }
 
-    pub fn recycled_below(&mut self, segment: u64) {
+    pub(super) fn recycled_below(&mut self, segment: u64) {
         self.segments = self.segments.split_off(&segment);
     }
 }

@@ -1,0 +1,396 @@
+//! A member's startup, from its latest checkpoint and its logs to the [`Setup`] of each engine. It
+//! does not know whether the disks are real.
+//!
+//! To start faster, a single member applies each lane's writes to a *draft*, a provisional shard
+//! store, while the logs are still being read. If the drafts prove unusable, it reads the logs
+//! again.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use cored_engine::Setup;
+use cored_engine::lane::{LogRecord, RecoveredLane};
+use cored_engine::order::Order;
+use cored_engine::replay::{
+    CheckpointState, Draft, LaneRead, LaneReader, RecoverError, Recovery, join, join_drafts,
+    new_cluster,
+};
+use cored_proto::etcdserverpb as pb;
+use cored_store::limits::Limits;
+use cored_store::mvcc::Batch;
+use cored_store::mvcc::base::Base;
+use cored_store::redo::Configuration;
+use cored_store::types::{CoreId, LaneId, Retention};
+use cored_store::watch::HubConfig;
+use cored_wal::{Log, Options, Record, RecoverySummary};
+
+use super::core_log::CoreLog;
+use super::directory::LogDirectory;
+use super::retention::SegmentRetention;
+use crate::Error;
+use crate::data_dir::{self, IDENTITY, Identity};
+use crate::file_system::FileSystem;
+
+/// Memory that recovery needs on top of the versions, capped at the size of the versions
+/// themselves.
+const RECOVERY_OVERHEAD_BYTES: u64 = 128 << 20;
+
+/// A rewrite waits for the disk whenever this much is queued.
+const REWRITE_QUEUE_BYTES: usize = 4 << 20;
+
+pub struct Startup<'a, L> {
+    pub directory: &'a L,
+    pub fs: &'a dyn FileSystem,
+    /// The locked `member` directory.
+    pub path: &'a Path,
+    /// The contents of its identity file. Startup keeps both equal.
+    pub identity: &'a mut Identity,
+    /// The state and the keys of the latest checkpoint.
+    pub checkpoint: &'a CheckpointState,
+    pub base: Option<&'a Arc<Base>>,
+    pub cores: u16,
+    /// The options of all logs, apart from ID and owner.
+    pub options: Options,
+    /// The process's memory limit.
+    pub memory_bytes: u64,
+    /// Whether each log is read by a thread of its own.
+    pub is_concurrent: bool,
+}
+
+/// One open log per core, and the state recovered from them.
+pub struct Logs<D> {
+    open: Vec<CoreLog<D>>,
+    base: Option<Arc<Base>>,
+    pub recovery: Recovery,
+    pub records: u64,
+    /// Total size of those records.
+    pub bytes: u64,
+    /// Size of the logs including padding, or 0 if the latest checkpoint covers everything in them.
+    used_bytes: u64,
+}
+
+/// The fields of [`Setup`] that are not recovered, and are the same for all cores.
+pub struct EngineSettings {
+    pub member: u64,
+    pub session: u64,
+    pub members: Configuration,
+    pub order: Arc<Order>,
+    pub checkpoint_bytes: u64,
+    pub scales_wal_limit: bool,
+    pub memory_bytes_max: u64,
+    pub chunk_bytes: usize,
+    pub raft_tick_ms: u64,
+    pub hub: HubConfig,
+    pub auto_compaction: Option<Retention>,
+    pub limits: Limits,
+}
+
+/// An open log and its lanes. The drafts are empty unless the log was read for drafting.
+struct LogRead<D> {
+    log: CoreLog<D>,
+    summary: RecoverySummary,
+    lanes: Vec<(LaneId, (LaneRead, Draft))>,
+}
+
+impl<L: LogDirectory> Startup<'_, L> {
+    /// Opens one log per core, and recovers the lanes from them and the checkpoint. Replaces the
+    /// generation if necessary, which takes disk space and memory for one copy of the entries after
+    /// the checkpoint.
+    ///
+    /// # Errors
+    /// A log is missing, corrupt, unusable, or belongs to another or an earlier member. No record
+    /// is lost. Only after [`Error::Rewrite`] may the caller retry without reading the identity
+    /// file again.
+    pub fn open(&mut self) -> Result<Logs<L::Disk>, Error> {
+        // The previous process may have been killed before its identity file was durable.
+        let synced = self.fs.sync_directory(self.path);
+        synced.map_err(|source| Error::Directory { path: self.path.to_owned(), source })?;
+        check_generation(self.directory, self.identity)?;
+        if self.identity.logs.is_empty() {
+            let logs = self.read(0..self.cores)?;
+            self.switch(Identity { logs: 0..self.cores, ..self.identity.clone() })?;
+            return Ok(logs);
+        }
+        let logs = self.read(self.identity.logs.clone())?;
+        let mut lanes = logs.recovery.lanes.iter();
+        if logs.open.len() == usize::from(self.cores)
+            && !lanes.any(|lane| lane.group.needs_rewrite())
+        {
+            return Ok(logs);
+        }
+        let lanes = logs.recovery.lanes.into_iter().map(|lane| lane.group).collect();
+        self.rewrite(logs.open, lanes, self.identity.configuration.clone())
+    }
+
+    /// Atomically removes all other members from `members`, the current membership. `logs` is the
+    /// result of [`Startup::open`], and `incarnation` a new random number other than 0, which makes
+    /// the old members and the new cluster reject each other.
+    pub fn force_new_cluster(
+        &mut self,
+        logs: Logs<L::Disk>,
+        members: &Configuration,
+        incarnation: u64,
+    ) -> Result<Logs<L::Disk>, Error> {
+        let Identity { member, directory_id, .. } = *self.identity;
+        let own = members.members.iter().find(|it| it.id == member).expect("it is a member");
+        let configuration = Configuration {
+            version: members.version.max(new_cluster::latest_version(&logs.recovery)) + 1,
+            members: vec![pb::Member {
+                is_learner: false,
+                client_ur_ls: Vec::new(),
+                ..own.clone()
+            }],
+            joining: Vec::new(),
+            directory_ids: [(member, directory_id)].into(),
+            incarnation,
+        };
+        let lanes = new_cluster::force_new_cluster(logs.recovery, &configuration)?;
+        self.rewrite(logs.open, lanes, configuration)
+    }
+
+    /// Replaces the logs `old` with a new generation that holds `lanes`, and opens it.
+    fn rewrite(
+        &mut self,
+        old: Vec<CoreLog<L::Disk>>,
+        lanes: Vec<RecoveredLane>,
+        configuration: Configuration,
+    ) -> Result<Logs<L::Disk>, Error> {
+        let current = self.identity.logs.clone();
+        // IDs wrap only after thousands of rewrites, so old files are not mistaken for new ones.
+        let first = current.end.checked_add(self.cores).map_or(0, |_| current.end);
+        let next = first..first + self.cores;
+        tracing::info!(from = ?current, to = ?next, "rewriting the logs");
+        for (log, mut old) in current.clone().zip(old) {
+            // Free the space of its spare files.
+            let closed = old.keep_spares(false).and_then(|()| old.close());
+            closed.map_err(|source| Error::Log { log, source })?;
+        }
+        for log in next.clone() {
+            let own = (0..).map(LaneId).zip(&lanes).skip(usize::from(log - first));
+            if let Err(source) = self.write_log(log, own.step_by(self.cores.into())) {
+                self.directory.retain(current)?;
+                return Err(Error::Rewrite { source });
+            }
+        }
+        drop(lanes);
+        self.switch(Identity { logs: next.clone(), configuration, ..self.identity.clone() })?;
+        self.read(next)
+    }
+
+    fn write_log<'a>(
+        &self,
+        id: u16,
+        lanes: impl Iterator<Item = (LaneId, &'a RecoveredLane)>,
+    ) -> Result<(), cored_wal::Error> {
+        let (log, found) = Log::open(self.directory.disk(id)?, self.options(id), |_| ())?;
+        assert_eq!(found.segments, 0, "reading the current generation has removed all other logs");
+        let mut log = CoreLog::new(log, SegmentRetention::default());
+        for (lane, recovered) in lanes {
+            for record in recovered.records() {
+                log.append_record(lane, &record);
+                if log.waiting_bytes() >= REWRITE_QUEUE_BYTES {
+                    log.flush()?;
+                }
+            }
+        }
+        log.close()
+    }
+
+    fn switch(&mut self, identity: Identity) -> Result<(), Error> {
+        let written = data_dir::write(self.fs, self.path, &identity);
+        written.map_err(|source| Error::Directory { path: self.path.join(IDENTITY), source })?;
+        *self.identity = identity;
+        Ok(())
+    }
+
+    /// Opens and recovers a generation. If it is intact, removes all other logs.
+    fn read(&self, generation: Range<u16>) -> Result<Logs<L::Disk>, Error> {
+        let was_single = self.identity.configuration.members.is_empty();
+        let has_others = self.checkpoint.members.as_ref().is_some_and(|it| it.members.len() > 1);
+        // Drafts apply every entry, and only a single member knows that all of them are committed.
+        // They keep no entries for a rewrite.
+        let mut is_drafting =
+            was_single && !has_others && generation.len() == usize::from(self.cores);
+        loop {
+            let memory = VersionsMemory { limit: self.memory_bytes, versions: AtomicU64::new(0) };
+            let read = |log| self.read_log(log, &generation, is_drafting.then_some(&memory));
+            let mut logs = self.map(generation.clone(), read)?;
+            memory.check()?;
+            let mut lanes: Vec<_> = logs.iter_mut().flat_map(|log| log.lanes.drain(..)).collect();
+            lanes.sort_by_key(|(lane, _)| *lane);
+            let lanes = lanes.into_iter().map(|(_, read)| read);
+            let recovery = if is_drafting {
+                join_drafts(lanes.collect(), self.checkpoint)?
+            } else {
+                let recovery = join(lanes.map(|(read, _)| read).collect(), self.checkpoint)?;
+                Some(if was_single { recovery.check_complete()? } else { recovery })
+            };
+            if let Some(recovery) = recovery {
+                self.directory.retain(generation)?;
+                return Ok(Logs::new(logs, recovery, self.base.cloned()));
+            }
+            // The logs are dropped without closing them, as in a crash.
+            tracing::info!("reading the logs again, in the order of their revisions");
+            is_drafting = false;
+        }
+    }
+
+    /// Reads one log of a generation. With `drafting`, applies its writes to drafts for as long as
+    /// they fit in memory.
+    fn read_log(
+        &self,
+        id: u16,
+        generation: &Range<u16>,
+        drafting: Option<&VersionsMemory>,
+    ) -> Result<LogRead<L::Disk>, Error> {
+        let own = (id - generation.start..self.identity.lanes).step_by(generation.len());
+        let reader = |lane| LaneReader::new(lane, self.checkpoint, drafting.is_some());
+        let mut lanes: Vec<_> =
+            own.map(LaneId).map(|lane| (lane, reader(lane), Draft::new(self.base))).collect();
+        let apply = |draft: &mut Draft, batch: Option<Batch>| {
+            let fits = |batch: &Batch| drafting.is_some_and(|it| it.add(batch.memory_bytes()));
+            batch.filter(fits).into_iter().for_each(|batch| draft.apply(batch));
+        };
+        let mut retained = SegmentRetention::default();
+        let mut add = |Record { lane, kind, segment, payload, .. }: Record<'_>| {
+            let found = lanes.iter_mut().find(|(own, ..)| own.0 == lane);
+            let (_, reader, draft) = found.ok_or(Error::Lane { log: id, lane })?;
+            let record = LogRecord::decode(kind, payload);
+            let record = record.map_err(|source| RecoverError::Lane { lane, source })?;
+            if let Some(index) = record.entry_index() {
+                retained.append(segment, LaneId(lane), index, 0);
+            }
+            apply(draft, reader.record(record)?);
+            Ok::<(), Error>(())
+        };
+        let mut added = Ok(());
+        let opened = self.directory.disk(id).and_then(|disk| {
+            Log::open(disk, self.options(id), |record| {
+                if added.is_ok() {
+                    added = add(record);
+                }
+            })
+        });
+        let (log, summary) = opened.map_err(|source| Error::Log { log: id, source })?;
+        added?;
+        let finish = |(lane, mut reader, mut draft): (LaneId, LaneReader, Draft)| {
+            apply(&mut draft, reader.rest());
+            Ok((lane, (reader.finish()?, draft)))
+        };
+        let lanes = lanes.into_iter().map(finish).collect::<Result<_, Error>>()?;
+        Ok(LogRead { log: CoreLog::new(log, retained), summary, lanes })
+    }
+
+    /// Calls `job` for each log. Returns the results, or the first failure.
+    fn map<T: Send>(
+        &self,
+        logs: Range<u16>,
+        job: impl Fn(u16) -> Result<T, Error> + Sync,
+    ) -> Result<Vec<T>, Error> {
+        if !self.is_concurrent {
+            return logs.map(job).collect();
+        }
+        let job = &job;
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = logs.map(|log| scope.spawn(move || job(log))).collect();
+            threads.into_iter().map(|it| it.join().expect("a thread has panicked")).collect()
+        })
+    }
+
+    fn options(&self, log: u16) -> Options {
+        Options { log, owner: self.identity.owner(), ..self.options.clone() }
+    }
+}
+
+impl<D: cored_wal::Disk> Logs<D> {
+    fn new(read: Vec<LogRead<D>>, recovery: Recovery, base: Option<Arc<Base>>) -> Logs<D> {
+        let sum = |of: fn(&RecoverySummary) -> u64| read.iter().map(|it| of(&it.summary)).sum();
+        let (records, bytes) = (sum(|it| it.records), sum(|it| it.bytes));
+        let used_bytes = if recovery.bytes > 0 { sum(|it| it.used_bytes) } else { 0 };
+        let mut open: Vec<_> = read.into_iter().map(|read| read.log).collect();
+        let count = open.len();
+        for (lane, past) in (0..).map(LaneId).zip(&recovery.lanes) {
+            let hard_state = past.group.records().next_back().expect("the last record");
+            open[usize::from(lane.0) % count].carry(lane, &hard_state);
+        }
+        Logs { open, base, recovery, records, bytes, used_bytes }
+    }
+
+    /// Gives each core its lanes and its log.
+    pub fn into_cores(self, settings: &EngineSettings) -> Vec<(Setup, CoreLog<D>)> {
+        let Logs { open, base, recovery: Recovery { start, lanes, .. }, used_bytes, .. } = self;
+        let (cores, lane_count) = (open.len() as u16, lanes.len() as u16);
+        let mut lanes: Vec<_> = (0..).map(LaneId).zip(lanes).collect();
+        let setup = |core| Setup {
+            core: CoreId(core),
+            cores,
+            lanes: lane_count,
+            start: start.clone(),
+            groups: lanes.extract_if(.., |(lane, _)| lane.0 % cores == core).collect(),
+            base: base.clone(),
+            log_bytes: used_bytes,
+            member: settings.member,
+            session: settings.session,
+            members: settings.members.clone(),
+            order: Arc::clone(&settings.order),
+            checkpoint_bytes: settings.checkpoint_bytes,
+            scales_wal_limit: settings.scales_wal_limit,
+            memory_bytes_max: settings.memory_bytes_max,
+            chunk_bytes: settings.chunk_bytes,
+            raft_tick_ms: settings.raft_tick_ms,
+            hub: settings.hub,
+            auto_compaction: settings.auto_compaction,
+            limits: settings.limits,
+        };
+        (0..cores).map(setup).zip(open).collect()
+    }
+}
+
+/// Checks that none of the member's logs is missing, and that a new member finds no records.
+///
+/// A member names its logs in the identity file before it first writes to them. Until then, records
+/// belong to an earlier member that had the same IDs because it was created with the same flags or
+/// from the same backup.
+pub(super) fn check_generation(
+    directory: &impl LogDirectory,
+    identity: &Identity,
+) -> Result<(), Error> {
+    let (found, path) = (directory.logs()?, directory.path().to_owned());
+    if let Some(log) = identity.logs.clone().find(|log| !found.contains(log)) {
+        return Err(Error::LogMissing { path, log });
+    }
+    for log in found.into_iter().filter(|_| identity.logs.is_empty()) {
+        let read = directory.verify(log, identity.owner(), |_| ());
+        let read = read.map_err(|source| Error::Log { log, source })?;
+        if read.records + read.carries > 0 {
+            return Err(Error::EarlierLogs { path });
+        }
+    }
+    Ok(())
+}
+
+/// Tracks the memory needed to replay the key versions in the logs. A member that restarts with an
+/// unchanged memory limit always has enough.
+struct VersionsMemory {
+    limit: u64,
+    /// Memory needed by the versions read so far.
+    versions: AtomicU64,
+}
+
+impl VersionsMemory {
+    /// Accounts for more versions. Returns whether they fit.
+    fn add(&self, bytes: u64) -> bool {
+        Self::needed(self.versions.fetch_add(bytes, Relaxed) + bytes) <= self.limit
+    }
+
+    fn needed(versions: u64) -> u64 {
+        versions + versions.min(RECOVERY_OVERHEAD_BYTES)
+    }
+
+    fn check(self) -> Result<(), Error> {
+        let (limit, needed) = (self.limit, Self::needed(self.versions.into_inner()));
+        if needed <= limit { Ok(()) } else { Err(Error::Memory { limit, needed }) }
+    }
+}

@@ -1,0 +1,360 @@
+//! A file system in memory, for checkpoints and the identity file. It loses what was not synced
+//! when the power fails, and any call can fail or be the last one before a crash.
+//!
+//! After a power loss, each file has a prefix of its unsynced changes, the last one possibly torn.
+//! Each unsynced change of a directory is kept or lost independently of the others, since POSIX
+//! promises no order.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use cored_disk::file_system::{Access, Advice, File, FileSystem};
+use cored_store::mvcc::base::{Image, MappedBlocks};
+use cored_wal::disk::memory::Crash;
+
+use super::Random;
+
+/// A handle. Clones share the files.
+#[derive(Clone, Debug)]
+pub(super) struct MemoryFileSystem(Arc<Mutex<State>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// The call fails with an I/O error, and has no effect.
+    Error,
+    /// The call fails for lack of space, and has no effect.
+    Full,
+    /// The process dies before the call. It and all later calls fail without effect, until the
+    /// caller notices and calls [`MemoryFileSystem::crash`].
+    Crash(Crash),
+}
+
+type Names = BTreeMap<PathBuf, usize>;
+
+#[derive(Clone, Debug)]
+struct State {
+    random: Random,
+    /// The inode number of each file and directory.
+    names: Names,
+    durable_names: Names,
+    /// The changes that lead from `durable_names` to `names`, oldest first.
+    unsynced_names: Vec<NameChange>,
+    inodes: Vec<Inode>,
+    /// A fault, and the number of calls that succeed before it.
+    planned: Option<(u64, Fault)>,
+}
+
+/// Atomically removes one name and adds another, in the same directory.
+#[derive(Clone, Debug)]
+struct NameChange {
+    removed: Option<PathBuf>,
+    added: Option<(PathBuf, usize)>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Inode {
+    content: Content,
+    durable: Content,
+    /// The changes that lead from `durable` to `content`, oldest first.
+    unsynced: Vec<Change>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Content(Arc<Vec<u8>>);
+
+#[derive(Clone, Debug)]
+enum Change {
+    Write { offset: usize, bytes: Vec<u8> },
+    Truncate(usize),
+}
+
+impl MemoryFileSystem {
+    /// A file system with one empty directory, `root`.
+    pub(super) fn new(root: &Path, seed: u64) -> MemoryFileSystem {
+        let names = Names::from([(root.to_owned(), 0)]);
+        MemoryFileSystem(Arc::new(Mutex::new(State {
+            random: Random::new(seed),
+            durable_names: names.clone(),
+            names,
+            unsynced_names: Vec::new(),
+            inodes: vec![Inode::default()],
+            planned: None,
+        })))
+    }
+
+    /// Schedules a fault after `calls` more calls.
+    pub(super) fn plan(&self, calls: u64, fault: Fault) {
+        self.state().planned = Some((calls, fault));
+    }
+
+    /// Cancels the planned fault. Returns the crash, if the process has died.
+    pub(super) fn end_plan(&self) -> Option<Crash> {
+        match self.state().planned.take() {
+            Some((0, Fault::Crash(how))) => Some(how),
+            _ => None,
+        }
+    }
+
+    /// Returns the files that the next process finds. Leaves these ones unchanged.
+    pub(super) fn crash(&self, how: Crash) -> MemoryFileSystem {
+        let mut state = State { planned: None, ..self.state().clone() };
+        if how == Crash::Power {
+            state.lose_power();
+        }
+        state.free_unnamed();
+        MemoryFileSystem(Arc::new(Mutex::new(state)))
+    }
+
+    /// Flips a bit of a file on the disk. Existing mappings keep the old content.
+    pub(super) fn flip_bit(&self, path: &Path, offset: usize) {
+        let mut state = self.state();
+        let number = state.find(path).expect("the file exists");
+        let inode = &mut state.inodes[number];
+        for content in [&mut inode.content, &mut inode.durable] {
+            Arc::make_mut(&mut content.0)[offset] ^= 1;
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("one thread uses it")
+    }
+
+    /// Starts a call, which fails if a fault is due.
+    fn call(&self) -> io::Result<MutexGuard<'_, State>> {
+        let mut state = self.state();
+        match &mut state.planned {
+            None => {}
+            Some((calls @ 1.., _)) => *calls -= 1,
+            Some((0, Fault::Crash(_))) => return Err(io::Error::other("the process has died")),
+            Some((0, fault)) => {
+                let is_full = *fault == Fault::Full;
+                state.planned = None;
+                let kind = if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+                return Err(kind.into());
+            }
+        }
+        Ok(state)
+    }
+}
+
+impl State {
+    fn find(&self, path: &Path) -> io::Result<usize> {
+        self.names.get(path).copied().ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn create(&mut self, path: &Path) -> io::Result<usize> {
+        self.find(path.parent().unwrap_or(path))?;
+        let number = self.inodes.len();
+        self.inodes.push(Inode::default());
+        self.change_names(NameChange { removed: None, added: Some((path.to_owned(), number)) });
+        Ok(number)
+    }
+
+    fn change_names(&mut self, change: NameChange) {
+        change.apply(&mut self.names);
+        self.unsynced_names.push(change);
+    }
+
+    fn lose_power(&mut self) {
+        let State { random, durable_names, .. } = self;
+        for change in self.unsynced_names.drain(..).filter(|_| random.coin()) {
+            change.apply(durable_names);
+        }
+        // A lost directory takes its files with it. Parents sort before their children.
+        self.names.clear();
+        for (path, number) in std::mem::take(durable_names) {
+            if number == 0 || path.parent().is_some_and(|it| durable_names.contains_key(it)) {
+                durable_names.insert(path, number);
+            }
+        }
+        self.names.clone_from(durable_names);
+        for inode in self.inodes.iter_mut().filter(|inode| !inode.unsynced.is_empty()) {
+            inode.unsynced.truncate(random.index(inode.unsynced.len() + 1));
+            if let Some(Change::Write { bytes, .. }) = inode.unsynced.last_mut()
+                && random.coin()
+            {
+                bytes.truncate(random.index(bytes.len() + 1));
+            }
+            inode.unsynced.drain(..).for_each(|change| inode.durable.apply(&change));
+            inode.content = inode.durable.clone();
+        }
+    }
+
+    /// Frees the content of files that have no name, and cannot get one back by a power loss.
+    fn free_unnamed(&mut self) {
+        let mut is_named = vec![false; self.inodes.len()];
+        let added = self.unsynced_names.iter().filter_map(|change| change.added.as_ref());
+        for number in self.durable_names.values().chain(added.map(|(_, number)| number)) {
+            is_named[*number] = true;
+        }
+        for (inode, _) in self.inodes.iter_mut().zip(is_named).filter(|(_, is_named)| !is_named) {
+            *inode = Inode::default();
+        }
+    }
+}
+
+impl NameChange {
+    fn apply(&self, names: &mut Names) {
+        if let Some(path) = &self.removed {
+            names.remove(path);
+        }
+        names.extend(self.added.clone());
+    }
+
+    fn is_in(&self, directory: &Path) -> bool {
+        let path = self.removed.as_ref().or(self.added.as_ref().map(|(path, _)| path));
+        path.and_then(|path| path.parent()) == Some(directory)
+    }
+}
+
+impl Inode {
+    fn change(&mut self, change: Change) {
+        self.content.apply(&change);
+        self.unsynced.push(change);
+    }
+}
+
+impl Content {
+    fn apply(&mut self, change: &Change) {
+        let content = Arc::make_mut(&mut self.0);
+        match change {
+            Change::Write { offset, bytes } => {
+                let end = offset + bytes.len();
+                content.resize(content.len().max(end), 0);
+                content[*offset..end].copy_from_slice(bytes);
+            }
+            Change::Truncate(len) => content.resize(*len, 0),
+        }
+    }
+}
+
+impl Image for Content {
+    fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl FileSystem for MemoryFileSystem {
+    fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>> {
+        let mut state = self.call()?;
+        let number = match state.find(path) {
+            Ok(number) if access == Access::Create => {
+                state.inodes[number].change(Change::Truncate(0));
+                number
+            }
+            Err(_) if access == Access::Create => state.create(path)?,
+            found => found?,
+        };
+        Ok(Box::new(MemoryFile { fs: self.clone(), number }))
+    }
+
+    fn map(&self, path: &Path) -> io::Result<MappedBlocks> {
+        let state = self.call()?;
+        Ok(Arc::new(state.inodes[state.find(path)?].content.clone()))
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.call()?;
+        match state.find(path) {
+            Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
+            Err(_) => state.create(path).map(drop),
+        }
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        let state = self.call()?;
+        state.find(path)?;
+        let inside = state.names.keys().filter(|name| name.parent() == Some(path));
+        Ok(inside.filter_map(|name| Some(name.file_name()?.to_str()?.to_owned())).collect())
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        assert_eq!(from.parent(), to.parent(), "files are renamed within their directory");
+        let mut state = self.call()?;
+        let added = Some((to.to_owned(), state.find(from)?));
+        state.change_names(NameChange { removed: Some(from.to_owned()), added });
+        Ok(())
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.call()?;
+        state.find(path)?;
+        state.change_names(NameChange { removed: Some(path.to_owned()), added: None });
+        Ok(())
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.call()?;
+        state.find(path)?;
+        let State { unsynced_names, durable_names, .. } = &mut *state;
+        for change in unsynced_names.extract_if(.., |change| change.is_in(path)) {
+            change.apply(durable_names);
+        }
+        Ok(())
+    }
+
+    fn cache_bytes(&self) -> u64 {
+        u64::MAX
+    }
+}
+
+struct MemoryFile {
+    fs: MemoryFileSystem,
+    number: usize,
+}
+
+impl MemoryFile {
+    fn call<T>(&self, call: impl FnOnce(&mut Inode) -> T) -> io::Result<T> {
+        Ok(call(&mut self.fs.call()?.inodes[self.number]))
+    }
+}
+
+impl File for MemoryFile {
+    fn id(&self) -> io::Result<(u64, u64)> {
+        Ok((0, self.number as u64))
+    }
+
+    fn len_bytes(&self) -> io::Result<u64> {
+        self.call(|inode| inode.content.0.len() as u64)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let range = offset as usize..offset as usize + buffer.len();
+        let read = self.call(|it| it.content.0.get(range).map(|it| buffer.copy_from_slice(it)))?;
+        read.ok_or(io::ErrorKind::UnexpectedEof.into())
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let change = Change::Write { offset: offset as usize, bytes: bytes.to_vec() };
+        self.call(|inode| inode.change(change))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.call(|inode| {
+            inode.unsynced.clear();
+            inode.durable = inode.content.clone();
+        })
+    }
+
+    fn truncate(&self, len_bytes: u64) -> io::Result<()> {
+        self.call(|inode| inode.change(Change::Truncate(len_bytes as usize)))
+    }
+
+    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
+        self.write_at(&vec![0; len_bytes as usize], offset)
+    }
+
+    /// Treats every page of zeros as a hole.
+    fn next_data(&self, from: u64) -> io::Result<Option<u64>> {
+        const HOLE: [u8; 4096] = [0; 4096];
+        self.call(|inode| {
+            let mut pages = inode.content.0.get(from as usize..)?.chunks(HOLE.len());
+            let found = pages.position(|page| *page != HOLE[..page.len()])?;
+            Some(from + (found * HOLE.len()) as u64)
+        })
+    }
+
+    fn advise(&self, _: Advice) {}
+}
