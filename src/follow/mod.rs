@@ -43,7 +43,6 @@ pub use seed::copy;
 use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
-use cored_engine::order::Epoch;
 use cored_engine::request::{self, Reply, Request};
 use cored_net::client::{Client, Settings};
 use cored_net::runtime as executor;
@@ -106,7 +105,7 @@ struct EngineReply {
     reply: Result<Reply, request::Error>,
     follows: bool,
     /// The epoch, if this member leads.
-    epoch: Epoch,
+    epoch: u64,
     users: Arc<Store>,
 }
 

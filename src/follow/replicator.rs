@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cored_engine::order::Epoch;
 use cored_engine::request::{self, Import, Request};
 use cored_net::client::Client;
 use cored_net::client::revisions::{self, Changes, KnownRevision, Revisions, Step};
@@ -47,8 +46,8 @@ pub(super) struct Replicator {
     /// `reported_epoch` is from the engine's last reply; `epoch` is the one in which this member
     /// started replicating. If they differ, another leader may have let the source accept writes
     /// again, so this member must start over.
-    reported_epoch: Epoch,
-    pub(super) epoch: Epoch,
+    reported_epoch: u64,
+    pub(super) epoch: u64,
     /// The last imported revision.
     pub(super) revision: Revision,
     /// The source's latest known revision, and when changes were last received.

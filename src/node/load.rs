@@ -125,7 +125,7 @@ impl Load {
         let sample = ProgressSample {
             at,
             taken: self.taken,
-            counter: order.counter().0,
+            counter: order.counter().revision.0,
             logged: self.logged,
             durable: self.logged - unpersisted as u64,
             watermark: order.watermark().0,

@@ -148,7 +148,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
     let lanes = data_dir.identity().lanes;
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls));
-    let order = Arc::new(Order::new(lanes, config.cores));
+    let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
     let uploads = checkpoints.source(Arc::clone(&order));
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, requests) = standby::start(&config, data_dir.identity().cluster)?;

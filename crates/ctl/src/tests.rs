@@ -66,6 +66,7 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
         cluster: 8,
         member: 9,
         at: REVISION,
+        others: 0,
         compacted: COMPACTED,
         cuts: Vec::new(),
         control: backup.records(),

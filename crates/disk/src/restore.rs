@@ -16,7 +16,7 @@ use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 use cored_store::mvcc::base::BlockRef;
 use cored_store::mvcc::build::Sink;
-use cored_store::redo::{self, Record};
+use cored_store::redo::{self, Control, Epoch};
 use cored_store::types::Revision;
 use sha2::{Digest as _, Sha256};
 
@@ -138,14 +138,15 @@ fn write<E: From<Error>>(
     let lanes = usize::from(identity.lanes);
     // Record the restored state as epoch 1 (R6). A cluster that started empty can have first
     // entries with the same index and term, and only its epoch records tell it apart.
-    let barriers = vec![(CUT.index, CUT.term); lanes];
-    let epoch = Record::Epoch { epoch: CUT.term, resume_revision: at, barriers };
-    redo::encode(&mut control, &epoch, Release::OLDEST);
+    let epoch = Epoch { number: CUT.term, resume: at.into(), barriers: vec![CUT.index; lanes] };
+    let position = epoch.resume.next_control();
+    redo::encode_control(&mut control, position, &Control::Epoch(epoch), Release::OLDEST);
     let manifest = Manifest {
         number: CHECKPOINT_NUMBER,
         cluster: identity.cluster,
         member: identity.member,
         at,
+        others: position.others,
         compacted,
         cuts: vec![CUT; lanes],
         control,

@@ -259,7 +259,7 @@ impl Links {
 }
 
 fn rejected((member, (requester, error)): (u64, UnsentRequest)) -> Input {
-    Input::Peer(member, PeerMessage::Reply { requester, reply: Err(error) })
+    Input::Peer(member, PeerMessage::Reply { requester, reply: Err(error), others: 0 })
 }
 
 impl LinksSetup {

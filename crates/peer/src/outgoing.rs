@@ -413,7 +413,11 @@ fn encode(out: &mut Vec<u8>, message: &PeerMessage, version: Release) -> bool {
     {
         out.truncate(from);
         let reply = Err(TxnError::ResponseTooLarge.into());
-        codec::encode(out, &PeerMessage::Reply { requester: *requester, reply }, version);
+        codec::encode(
+            out,
+            &PeerMessage::Reply { requester: *requester, reply, others: 0 },
+            version,
+        );
     } else if bytes > MESSAGE_BYTES_MAX {
         out.truncate(from);
         return false;

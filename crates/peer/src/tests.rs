@@ -155,7 +155,7 @@ fn formatted(from: u64, messages: impl IntoIterator<Item = PeerMessage>) -> Vec<
 fn responded(id: u64, bytes: usize) -> PeerMessage {
     let PeerMessage::Forward { requester, .. } = forward(id) else { unreachable!() };
     let body = ReplyBody::TimeToLive { ttl_s: 1, granted_s: 1, keys: vec![vec![7; bytes].into()] };
-    PeerMessage::Reply { requester, reply: Ok(Reply { revision: Revision(2), body }) }
+    PeerMessage::Reply { requester, reply: Ok(Reply { revision: Revision(2), body }), others: 0 }
 }
 
 /// Waits until both members can send to each other from every core.
@@ -264,7 +264,10 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
         let PeerMessage::Forward { requester, .. } = forward(1) else { unreachable!() };
         let reply = Err(Error::NoLeader);
-        assert_eq!(one.messages(0), formatted(2, [PeerMessage::Reply { requester, reply }]));
+        assert_eq!(
+            one.messages(0),
+            formatted(2, [PeerMessage::Reply { requester, reply, others: 0 }])
+        );
         let listener_2 = TcpListener::bind(address).expect("the port is free again");
         let mut two = TestMember::start(&members(2, &urls), 1, 13, listener_2);
         connected(&mut one, &mut two).await;
@@ -425,7 +428,7 @@ fn an_invalid_message_closes_only_the_connection() {
         let (mut one, mut two) = pair(1).await;
         let short = Frontier {
             epoch: 1,
-            at: Revision(2),
+            at: Revision(2).into(),
             commits: Arc::new([1; LANES as usize]),
             replicated: Arc::new([1]),
         };
@@ -478,7 +481,10 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
         let PeerMessage::Forward { requester, .. } = forward(1) else { unreachable!() };
         let reply = Err(Error::TooManyRequests);
-        assert_eq!(one.messages(0), formatted(2, [PeerMessage::Reply { requester, reply }]));
+        assert_eq!(
+            one.messages(0),
+            formatted(2, [PeerMessage::Reply { requester, reply, others: 0 }])
+        );
         // The peer resumes reading.
         let mut reader = socket.try_clone().expect("a descriptor");
         let reading = std::thread::spawn(move || reader.read_exact(&mut vec![0; 8 << 20]));
@@ -526,7 +532,7 @@ fn an_oversized_response_becomes_an_error() {
         let reply = Err(txn::TxnError::ResponseTooLarge.into());
         assert_eq!(
             two.messages(0),
-            formatted(1, [PeerMessage::Reply { requester, reply }, fetch_entries(1)])
+            formatted(1, [PeerMessage::Reply { requester, reply, others: 0 }, fetch_entries(1)])
         );
     });
 }

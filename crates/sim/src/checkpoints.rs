@@ -35,7 +35,7 @@ impl Checkpoints {
     }
 
     pub(super) fn building_at(&self) -> Option<Revision> {
-        self.building.as_ref().map(|build| build.at)
+        self.building.as_ref().map(|build| build.at.revision)
     }
 
     /// Aborts the build.

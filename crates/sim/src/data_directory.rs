@@ -84,7 +84,15 @@ impl DataDirectory {
     }
 
     pub(super) fn start(&self, input: StartupInput<'_>) -> Result<Logs<MemoryDisk>, Error> {
-        let (mut identity, salt) = (self.identity(), self.files().random.number());
+        self.start_as(self.identity(), input)
+    }
+
+    fn start_as(
+        &self,
+        mut identity: Identity,
+        input: StartupInput<'_>,
+    ) -> Result<Logs<MemoryDisk>, Error> {
+        let salt = self.files().random.number();
         let mut startup = Startup {
             directory: self,
             fs: &self.fs,
@@ -117,9 +125,9 @@ impl DataDirectory {
     /// Runs a startup that crashes at a random point, at the latest when it has finished.
     pub(super) fn interrupt_startup(&mut self, input: StartupInput<'_>, random: &mut Random) {
         let how = if random.coin() { Crash::Power } else { Crash::Kill };
-        let before = self.identity().logs;
+        let identity = self.identity();
         // A rewrite opens each old log once and each new one twice, and removes logs twice.
-        let calls = (before.len() + 2 * usize::from(input.cores) + 2) as u64;
+        let calls = (identity.logs.len() + 2 * usize::from(input.cores) + 2) as u64;
         match random.below(4) {
             0 => self.fs.plan(random.below(10), file_system::Fault::Crash(how)),
             1 => {
@@ -129,7 +137,7 @@ impl DataDirectory {
             _ => self.files().calls_left = 1 + random.below(calls),
         }
         // The next startup fails, too, if this one has lost anything.
-        let result = self.start(input);
+        let result = self.start_as(identity, input);
         if matches!(result, Err(Error::Rewrite { source }) if source.is_full()) {
             let (found, current) = (self.logs().expect("it is alive"), self.identity().logs);
             assert!(found.into_iter().eq(current), "a failed rewrite frees its space");

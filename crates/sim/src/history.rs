@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cored_engine::lane::LogRecord;
-use cored_store::redo::{Reader, Record, RecordRef, Write, Writes};
+use cored_store::redo::{Control, Reader, Record, RecordRef, Write, Writes};
 use cored_store::types::{LaneId, LeaseId, Revision};
 
 use crate::checker::{States, Violation, expect_equal, keys_of_lease};
@@ -75,13 +75,11 @@ impl History {
         let mut reader = Reader::new(&entry.data);
         while let Some(record) = reader.record().expect("an entry of a correct member") {
             match record {
-                RecordRef::Write { revision, writes } => {
-                    self.propose((revision, entry.term), None, writes)?;
+                RecordRef::Write { at, ends, writes } => {
+                    self.propose((at.revision, entry.term), ends, writes)?;
                 }
-                RecordRef::Revoke { at, lease, writes } if !writes.is_empty() => {
-                    self.propose((at, entry.term), Some(lease), writes)?;
-                }
-                RecordRef::Other(Record::Epoch { epoch, resume_revision, .. }) => {
+                RecordRef::Other(Record::Control { control: Control::Epoch(epoch), .. }) => {
+                    let (epoch, resume_revision) = (epoch.number, epoch.resume.revision);
                     self.resumed = self.resumed.max(resume_revision);
                     let latest = self.states.latest();
                     if epoch > self.epoch && resume_revision < latest {
@@ -90,7 +88,7 @@ impl History {
                         return Err(Violation::new(format!("epoch {epoch} {text}")));
                     }
                 }
-                RecordRef::Revoke { .. } | RecordRef::Other(_) => {}
+                RecordRef::Other(_) => {}
             }
         }
         Ok(())

@@ -42,7 +42,7 @@ pub(super) fn corrupt_message(message: &mut PeerMessage, random: &mut Random) {
             1 => requester.core.0 = random.number() as u16,
             _ => number(&mut requester.id.number, random),
         },
-        PeerMessage::Reply { requester, reply } => match (random.below(5), reply) {
+        PeerMessage::Reply { requester, reply, .. } => match (random.below(5), reply) {
             (0, _) => number(&mut requester.session, random),
             (1, _) => requester.core.0 = random.number() as u16,
             (2, _) => number(&mut requester.id.number, random),
@@ -89,7 +89,7 @@ fn corrupt_frontier(frontier: &mut Frontier, random: &mut Random) {
     let place = random.index(changed.len());
     match random.below(5) {
         0 => return number(epoch, random),
-        1 => return corrupt_revision(at, random),
+        1 => return corrupt_revision(&mut at.revision, random),
         2 => drop(changed.pop()),
         3 => changed.push(1),
         _ => number(&mut changed[place], random),

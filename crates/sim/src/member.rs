@@ -10,6 +10,7 @@ use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint};
 use cored_store::cluster::{DataIdentity, IdentityError, check_data_identity};
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
+use cored_store::types::Position;
 use cored_store::types::{CoreId, Revision};
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 
@@ -184,7 +185,7 @@ impl Member {
             stopping: None,
             stop_by_ms: 0,
             lanes,
-            order: Arc::new(Order::new(lanes, 1)),
+            order: Arc::new(Order::new(lanes, 1, Position::START)),
             cores: Vec::new(),
             directory: DataDirectory::new(&identity, random),
             disks: Vec::new(),
@@ -216,7 +217,8 @@ impl Member {
             }
         }
         let known = logs.recovery.start.members.clone();
-        self.order = Arc::new(Order::new(self.lanes, self.disks.len() as u16));
+        self.order =
+            Arc::new(Order::new(self.lanes, self.disks.len() as u16, logs.recovery.start.at));
         let cores = logs.into_cores(&EngineSettings {
             member: self.id,
             session: random.number(),

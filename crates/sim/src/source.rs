@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use cored_engine::order::{Epoch, Order};
+use cored_engine::order::Order;
 use cored_engine::request::{Error, Import, Reply, ReplyBody, Request};
 use cored_store::limits::Limits;
 use cored_store::redo::Chunks;
@@ -162,7 +162,7 @@ impl Replicator {
 
 struct Steps {
     order: Arc<Order>,
-    epoch: Epoch,
+    epoch: u64,
     slot: Rc<RefCell<Slot>>,
     source: Rc<RefCell<Source>>,
     /// The latest imported revision.

@@ -113,7 +113,7 @@ impl fmt::Display for Brief<'_, PeerMessage> {
             PeerMessage::Forward { requester, request } => {
                 write!(out, "Forward of request {}: {}", requester.id.number, Brief(request))
             }
-            PeerMessage::Reply { requester, reply } => {
+            PeerMessage::Reply { requester, reply, .. } => {
                 write!(out, "Reply to request {}: {}", requester.id.number, Brief(reply))
             }
             other => out.write_str(first_word(&debug_prefix(other))),

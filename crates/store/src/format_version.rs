@@ -25,7 +25,7 @@ const V0_4: Release = Release::new(0, 4);
 pub type Formats = &'static [(Release, u8)];
 
 /// Redo record tags (`redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 15), (V0_4, 20)];
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 19), (V0_4, 20)];
 
 /// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[
@@ -42,7 +42,7 @@ pub const REPLIES: Formats = &[(V0_2, 13)];
 /// Error codes in peer replies.
 pub const ERRORS: Formats = &[(V0_3, 37)];
 
-pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_4, 2)];
+pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
 /// cluster version, so every release that can be in the cluster must be able to read it.

@@ -22,6 +22,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::limits::Limits;
 use cored_store::redo::Configuration;
+use cored_store::types::Position;
 use cored_store::watch::HubConfig;
 use cored_wal::Options;
 use cored_wal::disk::memory::{Fault, MemoryDisk, Pace};
@@ -127,7 +128,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
     let bell = meshes[0].bell();
     let shutdown = Shutdown::new(cores, move || bell.ring());
     let barrier = Arc::new(Barrier::new(cores));
-    let order = Arc::new(Order::new(lanes, cores));
+    let order = Arc::new(Order::new(lanes, cores, Position::START));
     let pulses: Arc<[Heartbeat]> = (0..cores).map(|_| Heartbeat::default()).collect();
     let clock = Clock::start();
 
@@ -135,7 +136,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
         member,
         session: 1,
         members: members.clone(),
-        order,
+        order: Arc::clone(&order),
         checkpoint_bytes: u64::MAX,
         scales_wal_limit: true,
         memory_bytes_max: u64::MAX,
@@ -338,7 +339,7 @@ async fn stall_during_step_down(queue: &RequestQueue, shared: &Shared) {
 
 #[test]
 fn a_role_change_waits_for_a_stalled_core() {
-    let (disks, members) = ([MemoryDisk::new(7), MemoryDisk::new(8)], Configuration::single(7));
+    let (disks, members) = (Disks::new(), Configuration::single(7));
     let client = |queue: Rc<RequestQueue>, shared: Shared| async move {
         stall_during_step_down(&queue, &shared).await;
         let epoch = shared.order.epoch();
@@ -351,7 +352,7 @@ fn a_role_change_waits_for_a_stalled_core() {
 
 #[test]
 fn a_core_that_exits_releases_those_at_the_barrier() {
-    let (disks, members) = ([MemoryDisk::new(7), MemoryDisk::new(8)], Configuration::single(7));
+    let (disks, members) = (Disks::new(), Configuration::single(7));
     let client = |queue: Rc<RequestQueue>, shared: Shared| async move {
         stall_during_step_down(&queue, &shared).await;
         shared.shutdown.force();

@@ -414,7 +414,7 @@ fn divide(command: &Command) {
     let ranges = RANGES.map(|(start, lane)| (start.into(), LaneId(lane))).to_vec();
     let map = Control::Map { version: 1, ranges };
     let mut control = Vec::new();
-    let map = Record::Control { stamp: Revision::FIRST, control: map };
+    let map = Record::Control { at: Revision::FIRST.into(), control: map };
     redo::encode(&mut control, &map, Release::OLDEST);
     let (at, compacted) = (Revision::FIRST, Revision::NEVER);
     let beginning = InitialState { at, compacted, control, fingerprint: None };

@@ -21,7 +21,7 @@ pub struct Backup {
     /// The store revision. The backup contains all writes up to it.
     pub revision: Revision,
     /// Leases, alarms, users and the last compaction. The range map is left at its default, because
-    /// it is local to each member.
+    /// the restored cluster may have other lanes.
     pub control: ControlState,
 }
 
@@ -38,11 +38,14 @@ impl Backup {
         while let Some(record) = records.record()? {
             let RecordRef::Other(Record::Control { control, .. }) = record else { continue };
             match control {
-                // The range map, the membership and the cluster version describe the cluster that
-                // was backed up, not its data.
-                Control::Map { .. } | Control::Member(_) | Control::Version(_) => {}
+                // The range map, the epoch, the membership and the cluster version describe the
+                // cluster that was backed up, not its data.
+                Control::Map { .. }
+                | Control::Epoch(_)
+                | Control::Member(_)
+                | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
-                // The control state may contain a compaction above the checkpoint's revision.
+                // Before release 0.3, it could contain a compaction above the checkpoint's revision.
                 Control::Compact(at) => backup.control.change(&Control::Compact(at.min(revision))),
                 control => backup.control.change(&control),
             }
@@ -52,12 +55,11 @@ impl Backup {
 
     /// Encodes the control state as redo records, for a new member's checkpoint.
     pub fn records(&self) -> Vec<u8> {
-        let stamp = self.revision;
         let mut out = Vec::new();
-        for control in self.control.controls(stamp) {
+        for control in self.control.controls() {
             if !matches!(control, Control::Map { .. }) {
                 // A new cluster starts at the oldest cluster version.
-                redo::encode(&mut out, &Record::Control { stamp, control }, Release::OLDEST);
+                redo::encode_control(&mut out, self.revision.into(), &control, Release::OLDEST);
             }
         }
         out

@@ -129,7 +129,7 @@ fn changes(
     }
     store.freeze(at);
     CheckpointBuild {
-        at,
+        at: at.into(),
         compacted: if compact { at } else { Revision::ZERO },
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
         control: Vec::new(),
@@ -178,7 +178,10 @@ fn a_built_checkpoint_can_be_reopened() {
     let again = disk.open();
     assert_eq!(latest(&again).manifest, built.manifest);
     let checkpoint = again.state().expect("valid");
-    assert_eq!((checkpoint.at, checkpoint.lanes), (Revision(5_001), built.manifest.cuts.clone()));
+    assert_eq!(
+        (checkpoint.at.revision, checkpoint.lanes),
+        (Revision(5_001), built.manifest.cuts.clone())
+    );
     assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
     assert_eq!((value(latest(&again), 0), value(latest(&again), 4_999)), (Some(1), Some(1)));
     assert_eq!(value(latest(&again), 5_000), None);

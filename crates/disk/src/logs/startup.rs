@@ -1,9 +1,5 @@
 //! A member's startup, from its latest checkpoint and its logs to the [`Setup`] of each engine. It
 //! does not know whether the disks are real.
-//!
-//! To start faster, a single member applies each lane's writes to a *draft*, a provisional shard
-//! store, while the logs are still being read. If the drafts prove unusable, it reads the logs
-//! again.
 
 use std::ops::Range;
 use std::path::Path;
@@ -13,15 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use cored_engine::Setup;
 use cored_engine::lane::{LogRecord, RecoveredLane};
 use cored_engine::order::Order;
-use cored_engine::replay::{
-    CheckpointState, Draft, LaneRead, LaneReader, RecoverError, Recovery, join, join_drafts,
-    new_cluster,
-};
+use cored_engine::replay::{CheckpointState, RecoverError, Recovery, new_cluster};
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
-use cored_store::mvcc::Batch;
 use cored_store::mvcc::base::Base;
-use cored_store::redo::Configuration;
+use cored_store::redo::{self, Configuration};
 use cored_store::types::{CoreId, LaneId, Retention};
 use cored_store::watch::HubConfig;
 use cored_wal::{Log, Options, Record, RecoverySummary};
@@ -87,11 +79,11 @@ pub struct EngineSettings {
     pub limits: Limits,
 }
 
-/// An open log and its lanes. The drafts are empty unless the log was read for drafting.
+/// An open log and its lanes.
 struct LogRead<D> {
     log: CoreLog<D>,
     summary: RecoverySummary,
-    lanes: Vec<(LaneId, (LaneRead, Draft))>,
+    lanes: Vec<(LaneId, RecoveredLane)>,
 }
 
 impl<L: LogDirectory> Startup<'_, L> {
@@ -115,13 +107,10 @@ impl<L: LogDirectory> Startup<'_, L> {
         }
         let logs = self.read(self.identity.logs.clone())?;
         let mut lanes = logs.recovery.lanes.iter();
-        if logs.open.len() == usize::from(self.cores)
-            && !lanes.any(|lane| lane.group.needs_rewrite())
-        {
+        if logs.open.len() == usize::from(self.cores) && !lanes.any(RecoveredLane::needs_rewrite) {
             return Ok(logs);
         }
-        let lanes = logs.recovery.lanes.into_iter().map(|lane| lane.group).collect();
-        self.rewrite(logs.open, lanes, self.identity.configuration.clone())
+        self.rewrite(logs.open, logs.recovery.lanes, self.identity.configuration.clone())
     }
 
     /// Atomically removes all other members from `members`, the current membership. `logs` is the
@@ -146,7 +135,7 @@ impl<L: LogDirectory> Startup<'_, L> {
             directory_ids: [(member, directory_id)].into(),
             incarnation,
         };
-        let lanes = new_cluster::force_new_cluster(logs.recovery, &configuration)?;
+        let lanes = new_cluster::force_new_cluster(logs.recovery, &configuration);
         self.rewrite(logs.open, lanes, configuration)
     }
 
@@ -208,62 +197,41 @@ impl<L: LogDirectory> Startup<'_, L> {
     /// Opens and recovers a generation. If it is intact, removes all other logs.
     fn read(&self, generation: Range<u16>) -> Result<Logs<L::Disk>, Error> {
         let was_single = self.identity.configuration.members.is_empty();
-        let has_others = self.checkpoint.members.as_ref().is_some_and(|it| it.members.len() > 1);
-        // Drafts apply every entry, and only a single member knows that all of them are committed.
-        // They keep no entries for a rewrite.
-        let mut is_drafting =
-            was_single && !has_others && generation.len() == usize::from(self.cores);
-        loop {
-            let memory = VersionsMemory { limit: self.memory_bytes, versions: AtomicU64::new(0) };
-            let read = |log| self.read_log(log, &generation, is_drafting.then_some(&memory));
-            let mut logs = self.map(generation.clone(), read)?;
-            memory.check()?;
-            let mut lanes: Vec<_> = logs.iter_mut().flat_map(|log| log.lanes.drain(..)).collect();
-            lanes.sort_by_key(|(lane, _)| *lane);
-            let lanes = lanes.into_iter().map(|(_, read)| read);
-            let recovery = if is_drafting {
-                join_drafts(lanes.collect(), self.checkpoint)?
-            } else {
-                let recovery = join(lanes.map(|(read, _)| read).collect(), self.checkpoint)?;
-                Some(if was_single { recovery.check_complete()? } else { recovery })
-            };
-            if let Some(recovery) = recovery {
-                self.directory.retain(generation)?;
-                return Ok(Logs::new(logs, recovery, self.base.cloned()));
-            }
-            // The logs are dropped without closing them, as in a crash.
-            tracing::info!("reading the logs again, in the order of their revisions");
-            is_drafting = false;
-        }
+        let memory = VersionsMemory { limit: self.memory_bytes, versions: AtomicU64::new(0) };
+        let mut logs =
+            self.map(generation.clone(), |log| self.read_log(log, &generation, &memory))?;
+        memory.check()?;
+        let mut lanes: Vec<_> = logs.iter_mut().flat_map(|log| log.lanes.drain(..)).collect();
+        lanes.sort_by_key(|(lane, _)| *lane);
+        let recovery =
+            Recovery::new(lanes.into_iter().map(|(_, it)| it).collect(), self.checkpoint)?;
+        let recovery = if was_single { recovery.check_complete()? } else { recovery };
+        self.directory.retain(generation)?;
+        Ok(Logs::new(logs, recovery, self.base.cloned()))
     }
 
-    /// Reads one log of a generation. With `drafting`, applies its writes to drafts for as long as
-    /// they fit in memory.
+    /// Reads one log of a generation. Once `memory` runs out, further entries are only counted.
     fn read_log(
         &self,
         id: u16,
         generation: &Range<u16>,
-        drafting: Option<&VersionsMemory>,
+        memory: &VersionsMemory,
     ) -> Result<LogRead<L::Disk>, Error> {
         let own = (id - generation.start..self.identity.lanes).step_by(generation.len());
-        let reader = |lane| LaneReader::new(lane, self.checkpoint, drafting.is_some());
-        let mut lanes: Vec<_> =
-            own.map(LaneId).map(|lane| (lane, reader(lane), Draft::new(self.base))).collect();
-        let apply = |draft: &mut Draft, batch: Option<Batch>| {
-            let fits = |batch: &Batch| drafting.is_some_and(|it| it.add(batch.memory_bytes()));
-            batch.filter(fits).into_iter().for_each(|batch| draft.apply(batch));
-        };
+        let empty = |lane| (lane, RecoveredLane::new(self.checkpoint.cut(lane)));
+        let mut lanes: Vec<_> = own.map(LaneId).map(empty).collect();
         let mut retained = SegmentRetention::default();
         let mut add = |Record { lane, kind, segment, payload, .. }: Record<'_>| {
             let found = lanes.iter_mut().find(|(own, ..)| own.0 == lane);
-            let (_, reader, draft) = found.ok_or(Error::Lane { log: id, lane })?;
-            let record = LogRecord::decode(kind, payload);
-            let record = record.map_err(|source| RecoverError::Lane { lane, source })?;
-            if let Some(index) = record.entry_index() {
-                retained.append(segment, LaneId(lane), index, 0);
-            }
-            apply(draft, reader.record(record)?);
-            Ok::<(), Error>(())
+            let (_, past) = found.ok_or(Error::Lane { log: id, lane })?;
+            let corrupt = |source| Error::from(RecoverError::Lane { lane, source });
+            let record = LogRecord::decode(kind, payload).map_err(corrupt)?;
+            let index = record.entry_index();
+            index.into_iter().for_each(|index| retained.append(segment, LaneId(lane), index, 0));
+            let is_replayed = index > Some(past.cut().index);
+            let fits =
+                memory.add(if is_replayed { redo::version_bytes(&record.body) as u64 } else { 0 });
+            if fits { past.add(&record).map_err(corrupt) } else { Ok(()) }
         };
         let mut added = Ok(());
         let opened = self.directory.disk(id).and_then(|disk| {
@@ -275,11 +243,6 @@ impl<L: LogDirectory> Startup<'_, L> {
         });
         let (log, summary) = opened.map_err(|source| Error::Log { log: id, source })?;
         added?;
-        let finish = |(lane, mut reader, mut draft): (LaneId, LaneReader, Draft)| {
-            apply(&mut draft, reader.rest());
-            Ok((lane, (reader.finish()?, draft)))
-        };
-        let lanes = lanes.into_iter().map(finish).collect::<Result<_, Error>>()?;
         Ok(LogRead { log: CoreLog::new(log, retained), summary, lanes })
     }
 
@@ -308,11 +271,13 @@ impl<D: cored_wal::Disk> Logs<D> {
     fn new(read: Vec<LogRead<D>>, recovery: Recovery, base: Option<Arc<Base>>) -> Logs<D> {
         let sum = |of: fn(&RecoverySummary) -> u64| read.iter().map(|it| of(&it.summary)).sum();
         let (records, bytes) = (sum(|it| it.records), sum(|it| it.bytes));
-        let used_bytes = if recovery.bytes > 0 { sum(|it| it.used_bytes) } else { 0 };
+        let has_entries =
+            recovery.lanes.iter().flat_map(RecoveredLane::entries).any(|it| !it.2.is_empty());
+        let used_bytes = if has_entries { sum(|it| it.used_bytes) } else { 0 };
         let mut open: Vec<_> = read.into_iter().map(|read| read.log).collect();
         let count = open.len();
         for (lane, past) in (0..).map(LaneId).zip(&recovery.lanes) {
-            let hard_state = past.group.records().next_back().expect("the last record");
+            let hard_state = past.records().next_back().expect("the last record");
             open[usize::from(lane.0) % count].carry(lane, &hard_state);
         }
         Logs { open, base, recovery, records, bytes, used_bytes }

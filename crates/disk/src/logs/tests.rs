@@ -33,7 +33,7 @@ fn vote(logs: Logs<DirectDisk>) {
         member: 1,
         session: 1,
         members: Configuration::single(1),
-        order: Order::new(1, 1).into(),
+        order: Order::new(1, 1, cored_store::types::Position::START).into(),
         checkpoint_bytes: 0,
         scales_wal_limit: false,
         memory_bytes_max: 0,
@@ -53,7 +53,7 @@ fn vote(logs: Logs<DirectDisk>) {
 
 fn has_votes(logs: &Logs<DirectDisk>) -> bool {
     let mut lanes = logs.recovery.lanes.iter();
-    lanes.all(|lane| lane.group.records().map(|record| record.fields()).eq([[3, 7, 0]]))
+    lanes.all(|lane| lane.records().map(|record| record.fields()).eq([[3, 7, 0]]))
 }
 
 /// The IDs of the logs that have any file.

@@ -4,7 +4,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     1
+//!     12     4  version     2
 //!     16     8  bytes       of the whole manifest
 //!     24     8  number      of the checkpoint, consecutive
 //!     32     8  cluster
@@ -12,8 +12,9 @@
 //!     48     8  revision    R: the checkpoint contains everything up to this revision
 //!     56     8  compacted   revision of the last compaction; -1 if there was none
 //!     64     …  cuts        count (4), then per lane index (8) and term (8) of the last entry that it contains
-//!      .     …  control     length (4), then redo records: epochs, range map, leases and all other control state
+//!      .     …  control     length (4), then redo records: epoch, range map, leases and all other control state
 //!      .     …  blocks      count (4), then each as below, in key order
+//!      .     8  others      the number of control records up to the checkpoint's position; not in version 1
 //! ```
 //!
 //! Each block entry: file (8), offset (8), length (4), crc32c (4), keys (4), live keys (4),
@@ -25,7 +26,7 @@ use bytes::BufMut;
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
 use cored_store::mvcc::base::BlockRef;
 use cored_store::redo::{Control, Reader, Record, RecordRef};
-use cored_store::types::Revision;
+use cored_store::types::{Position, Revision};
 
 use super::coding::{self, DecodeError, put_string};
 use crate::lane::Cut;
@@ -48,12 +49,13 @@ pub struct Manifest {
     pub member: u64,
     /// R: the blocks contain exactly the versions up to this revision.
     pub at: Revision,
+    /// The other half of the checkpoint's [position](Manifest::position).
+    pub others: u64,
     /// The revision of the last compaction.
     pub compacted: Revision,
     /// For each lane, the last entry up to which the checkpoint contains every record.
     pub cuts: Vec<Cut>,
-    /// Redo records that rebuild the control state from empty. The result reflects every record up
-    /// to lane 0's cut, and possibly later ones.
+    /// Redo records that rebuild the control state at that position from empty.
     pub control: Vec<u8>,
     /// The blocks, in key order.
     pub blocks: Vec<BlockRef>,
@@ -77,6 +79,11 @@ pub enum ManifestError {
 impl Manifest {
     /// The latest format this release supports.
     pub const VERSION: u32 = Release::OWN.latest(MANIFESTS) as u32;
+
+    /// The position whose state the checkpoint holds.
+    pub fn position(&self) -> Position {
+        Position { revision: self.at, others: self.others }
+    }
 
     /// Iterates over the control state's records, each with its encoded bytes.
     pub(super) fn records(&self) -> impl Iterator<Item = (RecordRef<'_>, &[u8])> {
@@ -125,7 +132,8 @@ impl Manifest {
         for block in &self.blocks {
             put_block(&mut out, block);
         }
-        if format > 1 {
+        out.put_u64_le(self.others);
+        if format > 2 {
             // A dummy field, to test format upgrades.
             out.put_u64_le(0);
         }
@@ -167,8 +175,9 @@ impl Manifest {
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
             control: reader.string()?.to_vec(),
             blocks: reader.many(BLOCK_BYTES, block)?,
+            others: if version > 1 { reader.u64()? } else { 0 },
         };
-        if version > 1 {
+        if version > 2 {
             reader.u64()?;
         }
         reader.end()?;

@@ -7,7 +7,7 @@
 //! message   tag (1), then its fields
 //! raft      tag, lane, kind (1), mask, the integers selected by the mask, context, entries
 //! members   the membership as a redo record
-//! response  0, revision, reply; or an error code
+//! response  0, revision, reply; or an error code. Then the count of control records
 //! ```
 //!
 //! Raft messages omit sender and recipient, which the connection implies. Passwords are only ever
@@ -34,7 +34,7 @@ variants! { PeerMessage {
     3 SendEntries { lane, term, previous, entries, last },
     4 Frontier(frontier),
     5 Forward { requester, request },
-    6 Reply { requester, reply as outcome },
+    6 Reply { requester, reply as outcome, others },
     7 NeedsCheckpoint { lane, kept },
     8 Members(members),
     9 Token(credentials),

@@ -9,6 +9,7 @@ use cored_random::Random;
 use cored_store::auth::{AuthError, Command, ForbiddenKeys, Hash, IssuedToken, Permit, Principal};
 use cored_store::redo::Configuration;
 use cored_store::txn::TxnError;
+use cored_store::types::Position;
 use cored_store::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
 
 use super::raft::KINDS;
@@ -264,7 +265,7 @@ impl Generator {
             },
             3 => PeerMessage::Frontier(Frontier {
                 epoch: self.number(),
-                at: Revision(self.signed()),
+                at: Position { revision: Revision(self.signed()), others: self.number() },
                 commits: self.many(Generator::number).into(),
                 replicated: self.many(Generator::number).into(),
             }),
@@ -285,7 +286,11 @@ impl Generator {
             8 => PeerMessage::Ping(self.number()),
             9 => PeerMessage::Pong(self.number()),
             10 => PeerMessage::Disk { is_full: self.flag() },
-            _ => PeerMessage::Reply { requester, reply: self.reply_or_error() },
+            _ => PeerMessage::Reply {
+                requester,
+                reply: self.reply_or_error(),
+                others: self.number(),
+            },
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Control state: leases, alarms, users, the last compaction, and the range map.
+//! Control state: leases, alarms, users, the last compaction, the range map and the epoch.
 //!
-//! Only lane 0's redo records change it, in log order, so all cores and members agree on it,
-//! including after a restart or a restore. A checkpoint stores it as the records returned by
-//! [`ControlState::controls`].
+//! Only control records change it, each exactly once and in the order of their positions. It is
+//! therefore a function of the position, on all cores and members (R13). A checkpoint stores it as
+//! the records returned by [`ControlState::controls`].
 
 mod alarms;
 
@@ -14,9 +14,9 @@ pub use alarms::{Alarms, cost_bytes};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
-use cored_store::lease::{self, LoggedLease};
-use cored_store::redo::{Configuration, Control, Record};
-use cored_store::types::{LeaseId, Revision};
+use cored_store::lease;
+use cored_store::redo::{Configuration, Control, Epoch};
+use cored_store::types::Revision;
 
 use crate::route::RangeMap;
 
@@ -33,10 +33,7 @@ pub struct ControlState {
     pub compacted: Revision,
     /// Determines which formats the members may write and send.
     pub version: ClusterVersion,
-    /// Revoked leases, indexed by the revision that deleted their keys. A lease is removed from
-    /// `leases` before the watermark reaches that revision, so it is kept here for rollbacks and
-    /// for checkpoints at a lower revision.
-    ended: BTreeMap<Revision, (LeaseId, LoggedLease)>,
+    pub epoch: Epoch,
 }
 
 impl Default for ControlState {
@@ -49,7 +46,7 @@ impl Default for ControlState {
             auth: Arc::default(),
             compacted: Revision::NEVER,
             version: ClusterVersion::default(),
-            ended: BTreeMap::new(),
+            epoch: Epoch::default(),
         }
     }
 }
@@ -69,34 +66,18 @@ impl ControlState {
         Configuration { members, ..configuration.clone() }
     }
 
-    /// Applies a record of lane 0.
-    pub fn apply(&mut self, record: &Record) {
-        match record {
-            Record::Control { control, .. } => self.change(control),
-            Record::Revoke { lease, .. } => {
-                self.leases.revoke(*lease);
-            }
-            Record::Write { .. }
-            | Record::NoOp { .. }
-            | Record::Epoch { .. }
-            | Record::Members(_) => {}
-        }
-    }
-
-    /// Applies a control record. Idempotent.
+    /// Applies a control record.
     pub fn change(&mut self, control: &Control) {
         match control {
             Control::Grant { lease, ttl_s } => self.leases.grant(*lease, *ttl_s),
             Control::Remaining(leases) => {
                 leases.iter().for_each(|(lease, left_s)| self.leases.set_left(*lease, *left_s));
             }
-            Control::Compact(at) => self.compacted = self.compacted.max(*at),
+            Control::Revoke(leases) => leases.iter().for_each(|it| _ = self.leases.revoke(*it)),
+            Control::Compact(at) => self.compacted = *at,
             Control::Alarm { member, alarm, on } => {
                 self.alarms.set(*alarm, *member, *on);
             }
-            // A checkpoint may hold newer users than the records replayed after it, which must not
-            // roll them back. On a standby the auth revision is the source's, and may decrease.
-            Control::Auth(change) if self.auth.is_after(change) && !self.alarms.is_standby() => {}
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
             Control::Member(member) => {
                 self.published.insert(member.id, member.clone());
@@ -105,46 +86,23 @@ impl ControlState {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
             Control::Version(version) => self.version = *version,
+            Control::Move { range, to } => {
+                if self.map.source(range, *to).is_some() {
+                    self.map = self.map.moved(range, *to);
+                }
+            }
+            Control::Epoch(epoch) => self.epoch = epoch.clone(),
+            Control::NoOp => {}
         }
     }
 
-    /// Revokes a lease whose keys are deleted at revision `at`, which is still above the watermark.
-    pub fn revoke_lease_at(&mut self, lease: LeaseId, at: Revision) {
-        if let Some(logged) = self.leases.revoke(lease) {
-            self.ended.insert(at, (lease, logged));
-        }
-    }
-
-    /// Restores the leases revoked above `watermark`.
-    pub fn drop_above(&mut self, watermark: Revision) {
-        for (lease, logged) in self.ended.split_off(&watermark.next()).into_values() {
-            self.leases.insert(lease, logged);
-        }
-    }
-
-    /// The highest revision passed to [`ControlState::revoke_lease_at`], or zero if
-    /// [`ControlState::prune_revoked`] has discarded them all.
-    pub fn latest_revocation(&self) -> Revision {
-        self.ended.last_key_value().map_or(Revision::ZERO, |(at, _)| *at)
-    }
-
-    /// Discards the leases revoked at or below `watermark`, since no earlier state is needed.
-    pub fn prune_revoked(&mut self, watermark: Revision) {
-        if self.ended.first_key_value().is_some_and(|(at, _)| *at <= watermark) {
-            self.ended = self.ended.split_off(&watermark.next());
-        }
-    }
-
-    /// Returns the control records that rebuild the state as of revision `at`, which must not be
-    /// below the watermark last passed to [`ControlState::prune_revoked`].
-    pub fn controls(&self, at: Revision) -> Vec<Control> {
+    /// Returns the control records that rebuild this state.
+    pub fn controls(&self) -> Vec<Control> {
         let (version, ranges) = (self.map.version(), self.map.starts().to_vec());
-        let later = self.ended.range(at.next()..).map(|(_, lease)| *lease);
-        let leases: BTreeMap<LeaseId, LoggedLease> = self.leases.iter().chain(later).collect();
-        let left = leases.iter().filter(|(_, logged)| logged.left_s > 0);
-        let left = left.map(|(lease, logged)| (*lease, logged.left_s)).collect();
+        let left = self.leases.iter().filter(|(_, logged)| logged.left_s > 0);
+        let left = left.map(|(lease, logged)| (lease, logged.left_s)).collect();
         let mut controls = vec![Control::Map { version, ranges }, Control::Compact(self.compacted)];
-        let grants = leases.iter().map(|(lease, logged)| (*lease, logged.ttl_s));
+        let grants = self.leases.iter().map(|(lease, logged)| (lease, logged.ttl_s));
         controls.extend(grants.map(|(lease, ttl_s)| Control::Grant { lease, ttl_s }));
         controls.push(Control::Remaining(left));
         let raised = |(alarm, member)| Control::Alarm { member, alarm, on: true };
@@ -156,6 +114,9 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
+        if self.epoch != Epoch::default() {
+            controls.push(Control::Epoch(self.epoch.clone()));
+        }
         controls
     }
 }
@@ -166,7 +127,7 @@ mod tests {
     use cored_proto::authpb;
     use cored_store::format_version::Downgrade;
     use cored_store::redo::{Auth, FULL_DISK};
-    use cored_store::types::LaneId;
+    use cored_store::types::{KeyRange, LaneId, LeaseId};
 
     use super::*;
 
@@ -188,51 +149,33 @@ mod tests {
             Control::Member(pb::Member { id: 3, name: "old".into(), ..Default::default() }),
             Control::Member(pb::Member { id: 3, name: "new".into(), ..Default::default() }),
             Control::Compact(Revision(5)),
-            Control::Compact(Revision(4)),
+            Control::Grant { lease: LeaseId(3), ttl_s: 10 },
+            Control::Revoke(vec![LeaseId(3)]),
+            Control::Move { range: KeyRange::single(b"a"), to: LaneId(1) },
+            Control::Epoch(Epoch { number: 3, ..Epoch::default() }),
             Control::Auth(auth),
             Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),
         ] {
             state.change(&control);
         }
         let mut again = ControlState::default();
-        state.controls(Revision(9)).iter().for_each(|control| again.change(control));
+        state.controls().iter().for_each(|control| again.change(control));
         assert_eq!(again, state);
         assert_eq!((state.leases.len(), state.compacted), (2, Revision(5)));
     }
 
     #[test]
-    fn replaying_a_record_does_not_roll_back_users() {
-        let auth = |revision, enabled| Control::Auth(Auth { revision, enabled, ..Auth::default() });
-        let records = [auth(2, false), auth(2, true), auth(3, false), auth(3, true)];
+    fn a_move_needs_exactly_one_other_owner() {
         let mut state = ControlState::default();
-        for record in &records {
-            let before = state.clone();
-            state.change(record);
-            assert_ne!(state, before);
-        }
-        for record in &records {
-            state.change(record);
-            assert_eq!((state.auth.revision(), state.auth.is_enabled()), (3, true));
-        }
-        state.change(&Control::Alarm { member: 0, alarm: cored_store::redo::FOLLOWS, on: true });
-        state.change(&records[0]);
-        assert_eq!(state.auth.revision(), 2, "the source was restored");
-    }
-
-    #[test]
-    fn a_revoked_lease_is_still_part_of_earlier_states() {
-        let mut state = ControlState::default();
-        state.leases.insert(LeaseId(1), LoggedLease { ttl_s: 60, left_s: 20 });
-        let before = state.controls(Revision(4));
-        state.revoke_lease_at(LeaseId(1), Revision(5));
-        assert_eq!((state.leases.len(), state.latest_revocation()), (0, Revision(5)));
-        assert_eq!(state.controls(Revision(4)), before);
-        assert!(
-            !state.controls(Revision(5)).contains(&Control::Grant { lease: LeaseId(1), ttl_s: 60 })
-        );
-        state.prune_revoked(Revision(4));
-        assert_eq!(state.controls(Revision(4)), before);
-        state.prune_revoked(Revision(5));
-        assert_eq!(state.latest_revocation(), Revision::ZERO);
+        let mut version_after = |start: &[u8], end: &[u8], to| {
+            state.change(&Control::Move {
+                range: KeyRange::from_request(start, end),
+                to: LaneId(to),
+            });
+            state.map.version()
+        };
+        assert_eq!(version_after(b"m", b"x", 1), 1);
+        assert_eq!([version_after(b"m", b"x", 1), version_after(b"a", b"n", 2)], [1, 1]);
+        assert_eq!(version_after(b"c", b"a", 2), 1, "an empty range");
     }
 }

@@ -1,9 +1,9 @@
 //! Cluster membership and membership changes (R14).
 //!
 //! ```text
-//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed ─▶ responds
+//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed
 //! any member  all its lanes switch to it
-//! leader      logs an entry in each lane ─▶ all are committed ─▶ the next change starts
+//! leader      logs a no-op in each lane ─▶ W passes them ─▶ responds, and the next change starts
 //! ```
 //!
 //! A new member is *joining*: it becomes a voter only once it has caught up and the membership
@@ -18,8 +18,8 @@
 //! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
 //! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.
 //!
-//! The client's response waits only for lane 0. When a single-member cluster grows, the other lanes
-//! commit only after the second member starts, and the operator starts it only after the response.
+//! The membership has no position, but the no-ops do. A linearizable read after the response
+//! therefore sees the change on any member.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,9 +27,9 @@ use std::sync::Arc;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 use cored_store::redo::{Configuration, Reader, Record, RecordRef};
-use cored_store::types::{CoreId, LaneId};
+use cored_store::types::CoreId;
 
-use crate::engine::core::{Core, TrackedRecord};
+use crate::engine::core::Core;
 use crate::engine::message::members::Message;
 use crate::engine::turn::{Effects, LogEvent, MembershipChange};
 use crate::engine::{message::Origin, peer_message::PeerMessage};
@@ -129,12 +129,7 @@ impl MemberChanges {
         add_directory_ids(core, &mut configuration);
         configuration.version += 1;
         self.running = Some(MemberChangeProgress { requester, lanes: core.lane_count });
-        // The configuration must be the first record of its entry. If this member has just lost the
-        // lane, it cannot propose, and the epoch ends in this turn anyway.
-        if core.lanes[0].group.is_leader() {
-            core.lanes[0].propose();
-        }
-        core.log(LaneId(0), TrackedRecord::Members, &Record::Members(configuration));
+        core.log_members(configuration);
     }
 
     /// On the leader, logs directory IDs that the membership is missing, unless a change is in
@@ -171,9 +166,9 @@ impl MemberChanges {
         }
     }
 
-    /// Responds to the client whose configuration was just committed. The response to a promotion
+    /// Responds to the client whose change is complete. The response to a promotion
     /// waits until the member can vote.
-    pub fn reply(&mut self, core: &mut Core, fx: &mut Effects) {
+    fn reply(&mut self, core: &mut Core, fx: &mut Effects) {
         self.requesters.extend(self.running.as_mut().and_then(|running| running.requester.take()));
         let configuration = Arc::clone(&core.members.configuration);
         let done = |requester: &mut (Origin, Option<u64>)| {
@@ -181,7 +176,7 @@ impl MemberChanges {
         };
         for (origin, _) in self.requesters.extract_if(.., done) {
             let members = core.control.known_members(&configuration).members;
-            let (revision, body) = (core.order.watermark(), ReplyBody::Members(members));
+            let (revision, body) = (core.revision(), ReplyBody::Members(members));
             core.respond(origin, Ok(Reply { revision, body }), fx);
         }
     }
@@ -194,6 +189,7 @@ impl MemberChanges {
         if *lanes > 0 {
             return;
         }
+        self.reply(core, fx);
         self.running = None;
         self.proceed(core, fx);
     }

@@ -59,14 +59,14 @@ use std::sync::Arc;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::types::{CoreId, LaneId, Position, Revision};
 use cored_store::watch::{Counts, Hub};
 
 use self::core::{Core, LaneState, Membership};
 use crate::control_state::ControlState;
 use crate::lane::Group;
 use crate::order::{Order, Role};
-use crate::replay::{InitialState, LaneRecovery, Merge};
+use crate::replay::{InitialState, Merge};
 use crate::shard::Shard;
 use checkpoint::director::CheckpointDirector;
 use checkpoint::growth::GrowthMeter;
@@ -130,33 +130,27 @@ impl Engine {
     /// Creates a core's engine from recovered state. It serves clients only after
     /// `Effects::serves`.
     pub fn new(setup: Setup) -> Engine {
-        let InitialState { at, control, epochs, cuts, has_void, members: known, proven } =
-            setup.start;
+        let InitialState { at, control, cuts, members: known, committed } = setup.start;
         let members = known.filter(|known| known.replaces(&setup.members));
         let members = Membership::new(setup.member, Arc::new(members.unwrap_or(setup.members)));
         let base = setup.base;
         let mut are_keys_known = true;
-        let lanes = setup.groups.into_iter().map(|(lane, LaneRecovery { group, draft })| {
+        let lanes = setup.groups.into_iter().map(|(lane, group)| {
             let mut shard = Shard::new(setup.limits);
             let owned = control.map.of_lane(lane).collect();
             // Loading fails if a checkpoint block with leased keys is corrupt; the alarm is raised
             // later. Every core reads all such blocks, so all cores compute the same value.
-            are_keys_known &= match draft {
-                Some(draft) => {
-                    assert!(draft.matches_map(&control.map), "the draft has a different range map");
-                    draft.begin(&mut shard, owned)
-                }
-                None => shard.begin(owned, base.as_ref()),
-            };
+            are_keys_known &= shard.begin(owned, base.as_ref());
             shard.compact(control.compacted);
             LaneState::new(
                 shard,
                 Group::new(lane, members.id, &members.voters, group, &setup.limits),
+                cuts[usize::from(lane.0)],
                 &setup.limits,
             )
         });
         let lanes = lanes.collect();
-        setup.order.follow_from(at);
+        let merge = Merge::new(at, control.epoch.clone(), &cuts);
         let has_garbage = control.compacted > Revision::ZERO;
         let counts = (setup.cores, setup.lanes);
         let core =
@@ -167,14 +161,14 @@ impl Engine {
             let compaction = Compaction::new(setup.cores, setup.auto_compaction);
             let due =
                 Growth { log_bytes: setup.checkpoint_bytes, memory_bytes: setup.memory_bytes_max };
-            let checkpoint = CheckpointDirector::new(base, has_void, due, setup.scales_wal_limit);
+            let checkpoint = CheckpointDirector::new(base, due, setup.scales_wal_limit);
             let leases = Leases::new(are_keys_known);
             let member_id = setup.hub.member_id;
             Box::new(Coordinator::new(&core, member_id, compaction, leases, checkpoint))
         });
         Engine {
             coordinator,
-            follower: Follower::new(Merge::new(at, &cuts, epochs), proven),
+            follower: Follower::new(merge, committed),
             forwarding: Forwarding::new(setup.session),
             requests: ShardRequests::default(),
             transactions: CrossShardTransactions::default(),
@@ -208,6 +202,7 @@ impl Engine {
 
     pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
+        self.catch_up(fx);
         let Engine { core, reads, .. } = self;
         match input {
             Input::Request(id, request) => self.request(id, request, fx),
@@ -246,6 +241,7 @@ impl Engine {
     /// it covers.
     pub fn flush(&mut self, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
+        self.catch_up(fx);
         self.log.compare_disks(&self.core);
         self.continue_transfer(fx);
         self.check_leadership(fx);
@@ -276,9 +272,7 @@ impl Engine {
     /// Applies, proposes and commits records, until nothing is left to do or the role must change.
     fn advance_lanes(&mut self, fx: &mut Effects) {
         self.take_lanes(fx);
-        if self.follower.apply_committed(&mut self.core, fx) {
-            self.take_effect(fx);
-        }
+        self.follower.apply_committed(&mut self.core, fx);
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.epoch_start.proceed(&mut self.core, self.follower.merge(), fx);
         }
@@ -286,15 +280,14 @@ impl Engine {
         self.run_local(fx);
         while !self.core.is_changing_role() {
             self.drain_lanes(fx);
-            let watermark = self.publish(fx);
-            self.release(watermark, fx);
-            self.run_local(fx);
-            // Freeze only after `release`: a checkpoint at this watermark must include the control
-            // records up to it, and `release` has just put them into effect.
+            self.publish(fx);
+            self.catch_up(fx);
             if let Some(coordinator) = &mut self.coordinator {
-                let epochs = self.follower.epochs();
-                coordinator.freeze_for_checkpoint(&mut self.core, epochs, watermark, fx);
+                coordinator.rearrange_shards(&mut self.core, fx);
+                coordinator.leading.records.request_reports(&mut self.core, fx);
             }
+            self.check_readiness(fx);
+            self.release(fx);
             self.run_local(fx);
             if self.has_batch() {
                 continue;
@@ -354,7 +347,7 @@ impl Engine {
 
     /// The revision of this core's latest unacknowledged write.
     pub fn latest_write(&self) -> Option<Revision> {
-        self.core.waiting.latest_reply()
+        self.core.waiting.latest_reply().map(|at| at.revision)
     }
 
     /// Watch hub statistics. O(watchers).
@@ -402,6 +395,11 @@ impl Engine {
         settled.map(|state| (state.lane(), &state.shard))
     }
 
+    /// The position at which [`Engine::control`] is the state. For the simulation.
+    pub fn position(&self) -> Position {
+        self.core.position()
+    }
+
     /// The membership version in effect on this core. For the simulation.
     pub fn membership_version(&self) -> u64 {
         self.core.members.configuration.version
@@ -410,11 +408,11 @@ impl Engine {
     /// Asserts this core's invariants between turns. For the simulation.
     pub fn check(&self) {
         let core = &self.core;
-        let watermark = core.order.watermark();
+        let watermark = core.order.position();
         for state in &core.lanes {
             state.proposals.check(watermark);
-            let is_quiet = state.proposals.oldest().is_none();
-            assert!(core.is_leading() || is_quiet, "only a leader takes revisions");
+            let is_quiet = state.proposals.bound().is_none();
+            assert!(core.is_leading() || is_quiet, "only a leader takes positions");
         }
         core.waiting.check();
         assert!(core.has_sent_all());
@@ -444,25 +442,23 @@ impl Engine {
         }
     }
 
-    /// Finishes revisions (R2), publishes the watermark, and wakes the cores waiting for it.
-    fn publish(&mut self, fx: &mut Effects) -> Revision {
-        let watermark = match self.core.role() {
-            Role::Following => self.publish_applied(fx),
-            Role::Leading(_) => {
-                for state in &mut self.core.lanes {
-                    if state.proposals.retire() {
-                        self.core.order.hold(state.lane(), state.proposals.oldest());
-                    }
+    /// Finishes positions (R2), publishes the watermark, and wakes the cores waiting for it.
+    fn publish(&mut self, fx: &mut Effects) {
+        if self.core.is_leading() {
+            for state in &mut self.core.lanes {
+                if state.proposals.retire() {
+                    self.core.order.hold(state.lane(), state.proposals.bound());
                 }
-                self.core.order.publish()
             }
-        };
+            self.core.order.publish();
+        } else {
+            self.follower.publish(&self.core);
+        }
         for core in self.core.other_cores() {
             if self.core.order.is_awaited(core) && !fx.wake.contains(&core) {
                 fx.wake.push(core);
             }
         }
-        watermark
     }
 
     /// Sends the frontier to followers (R8) and requests the leadership confirmations that pending
@@ -488,10 +484,9 @@ impl Engine {
 
     /// Advances long-running work by one bounded step, so that turns stay short.
     fn continue_incremental_work(&mut self, fx: &mut Effects) {
-        self.core.send_chunks(self.chunk_bytes, fx);
+        self.core.send_chunk(self.chunk_bytes, fx);
         self.requests.process_waiting(&mut self.core, fx);
-        let effective = self.effective_index();
-        checkpoint::steps::evict_entries(&mut self.core, &self.follower, effective);
+        checkpoint::steps::evict_entries(&mut self.core);
         members::report_caught_up(&mut self.core, fx);
         self.start_throttled(fx);
         self.transactions.proceed(&mut self.core, fx);
@@ -507,7 +502,6 @@ impl Engine {
 
     fn tick(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        core.control.prune_revoked(core.order.watermark());
         if core.now_ms() >= self.raft_tick_due_ms {
             // As in etcd, a heartbeat is late after twice its interval.
             let is_late = core.now_ms() > self.raft_tick_due_ms + self.raft_tick_ms;
@@ -535,7 +529,7 @@ impl Engine {
             }
         }
         self.log.tick(core, fx);
-        let is_all_proven = self.follower.is_all_proven();
+        let is_all_proven = self.follower.recovered.is_all_proven;
         let serves_alone = self.forwarding.start_serving_alone(core, is_all_proven);
         if self.log.is_stalled(core.now_ms(), self.raft_tick_ms) {
             core.order.note_stall(core.now_ms());

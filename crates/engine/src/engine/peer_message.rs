@@ -6,9 +6,8 @@ mod validate;
 use std::sync::Arc;
 
 use cored_store::auth::IssuedToken;
-use cored_store::mvcc::VERSION_BYTES;
-use cored_store::redo::{Configuration, Reader, RecordRef};
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::redo::{self, Configuration};
+use cored_store::types::{CoreId, LaneId, Position};
 
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::{Error, Reply, Request, RequestId};
@@ -53,6 +52,9 @@ pub enum PeerMessage {
     Reply {
         requester: RemoteOrigin,
         reply: Result<Reply, Error>,
+        /// The number of control records that the sender had applied. With the reply's revision, it
+        /// gives the position that the receiver must reach before it uses the reply (R4).
+        others: u64,
     },
     /// Whether the sender's disk is full. Sent to the leader periodically.
     Disk {
@@ -73,15 +75,7 @@ impl PeerMessage {
 
     /// The approximate memory that the entries' versions need once applied. O(size of the entries).
     pub(super) fn version_bytes(&self) -> usize {
-        self.sum_of_entries(|data| {
-            let (mut reader, mut versions) = (Reader::new(data), 0);
-            while let Ok(Some(seen)) = reader.record() {
-                if let RecordRef::Write { writes, .. } | RecordRef::Revoke { writes, .. } = seen {
-                    versions += writes.count();
-                }
-            }
-            data.len() + versions * VERSION_BYTES
-        })
+        self.sum_of_entries(redo::version_bytes)
     }
 
     fn sum_of_entries(&self, of: impl Fn(&[u8]) -> usize) -> usize {
@@ -117,7 +111,7 @@ pub struct RemoteOrigin {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frontier {
     pub epoch: u64,
-    pub at: Revision,
+    pub at: Position,
     /// A committed index for each lane.
     pub commits: Arc<[u64]>,
     /// For each lane, the index that every member has replicated.

@@ -90,7 +90,7 @@ impl Node {
         base: Option<Arc<Base>>,
     ) -> Node {
         let recovery = recover(log.clone(), &CheckpointState::default()).expect("a complete log");
-        let order = Arc::new(Order::new(lanes, cores));
+        let order = Arc::new(Order::new(lanes, cores, recovery.start.at));
         let mut groups: Vec<Vec<_>> = (0..cores).map(|_| Vec::new()).collect();
         for (lane, recovered) in (0..).map(LaneId).zip(recovery.lanes) {
             groups[usize::from(lane.0 % cores)].push((lane, recovered));
@@ -329,7 +329,7 @@ fn build_checkpoint(
     let rows = build.image(&mut file).expect("memory has no errors");
     corrupt_file(&mut file.bytes, &rows);
     let files = BTreeMap::from([(1, Arc::new(file.bytes) as MappedBlocks)]);
-    Arc::new(Base::open(build.at, rows, files).expect("valid rows"))
+    Arc::new(Base::open(build.at.revision, rows, files).expect("valid rows"))
 }
 
 fn two() -> Node {

@@ -68,7 +68,7 @@ impl Watches {
             }
             return self.early.push((stream, input));
         }
-        let now = hub_now(core, core.order.watermark());
+        let now = hub_now(core, core.revision());
         // Whether this input may create a watcher, whose permissions must then be rechecked. A
         // negative start revision never does: it is rejected before authentication.
         let creates = matches!(

@@ -189,16 +189,6 @@ impl RecoveredLane {
         entries.chain([LogRecord::hard_state(&self.state, commit)])
     }
 
-    /// Drops the entries because they have already been applied. Valid only for a sole voter, whose
-    /// entries are all committed and needed by no other member.
-    pub fn without_applied_entries(mut self) -> RecoveredLane {
-        if let Some(Entry { index, term, .. }) = self.entries.back() {
-            (self.cut, self.last_covered) = (Cut { index: *index, term: *term }, None);
-            self.entries.clear();
-        }
-        self
-    }
-
     /// Drops the entries of later terms than `term`.
     pub fn truncate_after(&mut self, term: u64) {
         self.entries.retain(|entry| entry.term <= term);

@@ -8,6 +8,7 @@
 //! missing in the other lanes ([`Group::append_missing`]) and campaigns there in the same term
 //! ([`Group::campaign_in`]).
 
+mod cuts;
 mod election;
 mod log;
 mod text;
@@ -27,6 +28,7 @@ use election::Election;
 pub use raft::eraftpb::Message as RaftMessage;
 use validate::Validation;
 
+pub use cuts::Cuts;
 pub use log::{CorruptLane, Cut, HEAD_BYTES, LogRecord, LogRecordKind, RecoveredLane};
 pub use text::describe;
 pub use validate::Contradiction;
@@ -479,13 +481,6 @@ impl Group {
         }
         self.logged_commit = commit;
         Some(LogRecord::hard_state(&self.node.raft.hard_state(), commit))
-    }
-
-    /// Returns the index and term of entry `index`, which must be in memory or be the last one
-    /// evicted. Panics for older entries.
-    pub fn cut_at(&self, index: u64) -> Cut {
-        let term = self.node.raft.raft_log.term(index);
-        Cut { index, term: term.expect("entries that no checkpoint has are kept") }
     }
 }
 

@@ -5,11 +5,11 @@ use cored_store::types::{LaneId, Revision};
 
 use super::{LogRecord, LogRecordKind};
 
-/// Renders a log record, one line per redo record. Calls `show` with each line and its revision or
-/// stamp, if any.
+/// Renders a log record, one line per redo record. Calls `show` with each line and the revision of
+/// its position, if any.
 ///
 /// ```text
-/// lane 0 entry 7 term 2: write at 5: put "a" (3 bytes)
+/// lane 0 entry 7 term 2: write at 5+1: put "a" (3 bytes)
 /// ```
 pub fn describe(lane: LaneId, record: &LogRecord, mut show: impl FnMut(Option<Revision>, &str)) {
     let (lane, [term, index, commit]) = (lane.0, record.fields());
@@ -27,7 +27,9 @@ pub fn describe(lane: LaneId, record: &LogRecord, mut show: impl FnMut(Option<Re
     let mut reader = Reader::new(&record.body);
     loop {
         match reader.record() {
-            Ok(Some(record)) => show(record.at(), &format!("{entry}: {record}")),
+            Ok(Some(record)) => {
+                show(record.at().map(|at| at.revision), &format!("{entry}: {record}"))
+            }
             Ok(None) => return,
             Err(malformed) => return show(None, &format!("{entry}: {malformed}")),
         }

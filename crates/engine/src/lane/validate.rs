@@ -12,6 +12,7 @@
 //! A quorum that included such a member would hold fewer copies than it assumes, so the member must
 //! exit and be replaced.
 
+use cored_store::types::Position;
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -42,9 +43,11 @@ pub enum Contradiction {
         /// The term of this or a later entry at the leader.
         theirs: u64,
     },
-    /// This member has every entry the leader committed, yet a revision is missing.
-    #[error("the leader has committed revision {revision}, and no log of this member has it")]
-    Missing { revision: i64 },
+    /// This member has every entry the leader committed, yet a record is missing.
+    #[error(
+        "the leader has committed a record after position {after}, and no log of this member has it"
+    )]
+    Missing { after: Position },
     /// A new leader has fewer revisions than its predecessor.
     #[error(
         "epoch {epoch} of the leader contradicts epoch {last} here, so a member has lost data, or the members began with different data"
@@ -77,6 +80,12 @@ impl Group {
             MessageType::MsgAppendResponse if leads => self.check_response(message),
             _ => Validation::Valid,
         }
+    }
+
+    /// The index and term of entry `index`, which must be in memory or be the last one evicted.
+    fn cut_at(&self, index: u64) -> Cut {
+        let term = self.node.raft.raft_log.term(index);
+        Cut { index, term: term.expect("entries that no checkpoint has are kept") }
     }
 
     fn check_append(&self, message: &Message) -> Validation {

@@ -1,14 +1,15 @@
-//! The global order of revisions across lanes: the counter, the watermark, and which revisions a
-//! new epoch voids. It deals only in numbers and does not know what a revision contains.
+//! What a member's cores share to keep one order across lanes: the counter of positions, the
+//! watermark, the feed of control records, and the role.
 
-pub mod epoch;
+pub mod feed;
 pub mod leader;
+mod packed;
 pub mod pins;
 pub mod role;
 pub mod usage;
 pub mod watermark;
 
-pub use epoch::{Epoch, EpochRecord, Epochs, OutOfOrder, Runs};
+pub use feed::Feed;
 pub use leader::Leader;
 pub use pins::{Pin, Pins};
 pub use role::{Role, RoleChanges, RoleRequests};

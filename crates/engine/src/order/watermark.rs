@@ -1,18 +1,21 @@
-//! The revision counter and the watermark, shared by all of a member's cores.
+//! The counter of positions and the watermark, shared by all of a member's cores.
 //!
-//! A lane takes a revision with [`Order::take`] and logs it. The revision becomes visible when the
-//! [watermark](Order::watermark) reaches it: everything up to the watermark is committed, applied
-//! and queued for watchers, without gaps. See R1, R2 and R6 in `docs/design.md`.
+//! A lane takes a position with [`Order::take_write`] or [`Order::take_control`] and logs it. The
+//! record becomes visible when the [watermark](Order::position) reaches it: everything up to the
+//! watermark is committed, applied and queued for watchers, without gaps. See R1, R2 and R6 in
+//! `docs/design.md`.
 
-use std::sync::Arc;
 use std::sync::atomic::{
     AtomicBool, AtomicI64, AtomicU64,
     Ordering::{Relaxed, SeqCst},
 };
+use std::sync::{Arc, Mutex};
 
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::types::{CoreId, LaneId, Position, Revision};
 
+use super::feed::Feed;
 use super::leader::Leader;
+use super::packed::{self, NONE, Reference, pack};
 use super::pins::Pins;
 use super::role::RoleChanges;
 use super::usage::Usage;
@@ -29,18 +32,23 @@ const STALL_REPORT_MS: u64 = 500;
 /// the lanes' bounds and the published watermark, so their accesses are sequentially consistent.
 #[derive(Debug)]
 pub struct Order {
-    /// The latest revision that any lane has taken.
-    counter: CachePadded<AtomicI64>,
+    /// The latest position that any lane has taken, [packed](packed) like the next three.
+    counter: CachePadded<AtomicU64>,
     /// The published watermark W.
-    watermark: CachePadded<AtomicI64>,
+    watermark: CachePadded<AtomicU64>,
+    /// For each lane, a position before all its unfinished ones; [`NONE`] if there are none.
+    bounds: Box<[CachePadded<AtomicU64>]>,
+    /// Followers only: for each core, the position up to which it has applied everything.
+    applied: Box<[CachePadded<AtomicU64>]>,
+    reference: CachePadded<Reference>,
     /// The epoch being served, or 0.
     epoch: CachePadded<AtomicU64>,
-    /// For each lane, a lower bound on its unfinished revisions; `i64::MAX` if there are none.
-    oldest_inflight: Box<[CachePadded<AtomicI64>]>,
-    /// For each core, the lowest revision that it is waiting for; `i64::MAX` if there is none.
-    awaited: Box<[CachePadded<AtomicI64>]>,
-    /// Followers only: for each core, the revision up to which it has applied everything.
-    applied: Box<[CachePadded<AtomicI64>]>,
+    /// For each core, the lowest position that it is waiting for.
+    awaited: Box<[CachePadded<(AtomicI64, AtomicU64)>]>,
+    /// The start of the feed, for each core that has not taken it yet.
+    feeds: Mutex<Vec<Feed>>,
+    /// Set while a checkpoint needs the cuts of a position that W may pass.
+    holds_cuts: AtomicBool,
     /// Leader only: for each lane, the commit index and the index that every member has replicated.
     committed: Box<[CachePadded<AtomicU64>]>,
     replicated: Box<[CachePadded<AtomicU64>]>,
@@ -62,20 +70,23 @@ pub struct Order {
 }
 
 impl Order {
-    /// The state of an empty store: revision 1, no epoch.
-    pub fn new(lanes: u16, cores: u16) -> Order {
-        let line = |n: u16| (0..n).map(|_| CachePadded(AtomicI64::new(i64::MAX))).collect();
-        let indexes = || (0..lanes).map(|_| CachePadded(AtomicU64::new(0))).collect();
+    /// The state of a member that starts as a follower at position `at`.
+    pub fn new(lanes: u16, cores: u16, at: Position) -> Order {
+        let words = |n: u16, word| (0..n).map(|_| CachePadded(AtomicU64::new(word))).collect();
+        let indexes = || words(lanes, 0);
         Order {
             committed: indexes(),
             replicated: indexes(),
             forgotten: indexes(),
-            counter: CachePadded(AtomicI64::new(Revision::FIRST.0)),
-            watermark: CachePadded(AtomicI64::new(Revision::FIRST.0)),
+            counter: CachePadded(pack(at).into()),
+            watermark: CachePadded(pack(at).into()),
+            bounds: words(lanes, NONE),
+            applied: words(cores, pack(at)),
+            reference: CachePadded(Reference::new(at)),
             epoch: CachePadded(AtomicU64::new(0)),
-            oldest_inflight: line(lanes),
-            awaited: line(cores),
-            applied: line(cores),
+            awaited: (0..cores).map(|_| CachePadded((i64::MAX.into(), 0.into()))).collect(),
+            feeds: Mutex::new(vec![Feed::default(); usize::from(cores)]),
+            holds_cuts: AtomicBool::new(false),
             wants_checkpoint: AtomicBool::new(false),
             copied_until_ms: AtomicU64::new(0),
             stalled_until_ms: AtomicU64::new(0),
@@ -87,14 +98,23 @@ impl Order {
         }
     }
 
-    /// The revision up to which everything is visible to clients.
-    pub fn watermark(&self) -> Revision {
-        Revision(self.watermark.0.load(SeqCst))
+    /// W: the position up to which everything is visible to clients.
+    pub fn position(&self) -> Position {
+        self.unpack(self.watermark.0.load(SeqCst))
     }
 
-    /// The latest revision that any lane has taken. New control records use it as their stamp.
-    pub fn counter(&self) -> Revision {
-        Revision(self.counter.0.load(SeqCst))
+    /// The revision of W.
+    pub fn watermark(&self) -> Revision {
+        self.position().revision
+    }
+
+    /// The latest position that any lane has taken. Meaningful only on the leader.
+    pub fn counter(&self) -> Position {
+        self.unpack(self.counter.0.load(SeqCst))
+    }
+
+    fn unpack(&self, word: u64) -> Position {
+        self.reference.0.unpack(word)
     }
 
     /// The epoch being served, or 0.
@@ -102,51 +122,88 @@ impl Order {
         self.epoch.0.load(SeqCst)
     }
 
-    /// Takes the next revision for `lane`, which must log it in the same turn (R3).
-    ///
-    /// The lane's bound is lowered *before* the counter is incremented, so that the watermark never
-    /// passes a revision that was just taken.
-    pub fn take(&self, lane: LaneId) -> Revision {
-        let bound = &self.oldest_inflight[usize::from(lane.0)].0;
-        let next = self.counter.0.load(SeqCst) + 1;
+    /// Takes the position of a write for `lane`, which must log it in the same turn (R3).
+    pub fn take_write(&self, lane: LaneId) -> Position {
+        self.take(lane, packed::WRITE).next_write()
+    }
+
+    /// Like [`Order::take_write`], for a control record.
+    pub fn take_control(&self, lane: LaneId) -> Position {
+        self.take(lane, packed::CONTROL).next_control()
+    }
+
+    /// Advances the counter and returns its previous value. The lane gets a bound *before* that, so
+    /// that the watermark never passes a position that was just taken.
+    fn take(&self, lane: LaneId, step: u64) -> Position {
+        let bound = &self.bounds[usize::from(lane.0)].0;
         // Only this lane's core writes the bound, so the load and store need not be atomic
         // together.
-        bound.store(bound.load(SeqCst).min(next), SeqCst);
-        Revision(self.counter.0.fetch_add(1, SeqCst) + 1)
+        if bound.load(Relaxed) == NONE {
+            bound.store(pack(self.counter()), SeqCst);
+        }
+        self.unpack(self.counter.0.fetch_add(step, SeqCst))
     }
 
-    /// Sets the oldest unfinished revision of `lane`, if any.
-    pub fn hold(&self, lane: LaneId, oldest: Option<Revision>) {
-        let oldest = oldest.map_or(i64::MAX, |revision| revision.0);
-        self.oldest_inflight[usize::from(lane.0)].0.store(oldest, SeqCst);
+    /// Sets the position before the oldest unfinished one of `lane`, if there is any.
+    pub fn hold(&self, lane: LaneId, bound: Option<Position>) {
+        self.bounds[usize::from(lane.0)].0.store(bound.map_or(NONE, pack), SeqCst);
     }
 
-    /// Advances the watermark as far as the lanes allow, and returns it.
+    /// Advances the leader's watermark as far as the lanes allow.
     ///
-    /// The counter is loaded before the bounds. A revision taken in between is above the loaded
+    /// The counter is loaded before the bounds. A position taken in between is above the loaded
     /// counter, so a stale bound for its lane does no harm.
-    pub fn publish(&self) -> Revision {
-        let counter = self.counter.0.load(SeqCst);
-        let oldest =
-            self.oldest_inflight.iter().map(|bound| bound.0.load(SeqCst)).fold(i64::MAX, i64::min);
-        let computed = counter.min(oldest.saturating_sub(1));
-        Revision(self.watermark.0.fetch_max(computed, SeqCst).max(computed))
+    pub fn publish(&self) {
+        let counter = self.counter();
+        let bounds = self.bounds.iter().map(|bound| bound.0.load(SeqCst));
+        let bounds = bounds.filter(|word| *word != NONE).map(|word| self.unpack(word));
+        self.advance(bounds.fold(counter, Position::min));
     }
 
-    /// Sets the revision that `core` is waiting for, if any. Before it sleeps, the core must call
-    /// this and then load the watermark once more, or it could miss its wakeup.
-    pub fn await_from(&self, core: CoreId, revision: Option<Revision>) {
-        let revision = revision.map_or(i64::MAX, |revision| revision.0);
-        self.awaited[usize::from(core.0)].0.store(revision, SeqCst);
+    fn advance(&self, to: Position) {
+        let raised = |word| (self.unpack(word) < to).then(|| pack(to));
+        if self.watermark.0.fetch_update(SeqCst, SeqCst, raised).is_ok() {
+            self.reference.0.follow(to);
+        }
     }
 
-    /// Whether the watermark has reached the revision that `core` waits for.
+    /// Sets the position that `core` is waiting for, if any. Before it sleeps, the core must call
+    /// this and then load the watermark once more, or it could miss its wakeup. That also covers a
+    /// reader that sees only one of the two stores.
+    pub fn await_from(&self, core: CoreId, at: Option<Position>) {
+        let (revision, others) = &self.awaited[usize::from(core.0)].0;
+        let at = at.unwrap_or(Revision::MAX.into());
+        if others.load(Relaxed) != at.others {
+            others.store(at.others, SeqCst);
+        }
+        revision.store(at.revision.0, SeqCst);
+    }
+
+    /// Whether the watermark has reached the position that `core` waits for.
     pub fn is_awaited(&self, core: CoreId) -> bool {
-        self.awaited[usize::from(core.0)].0.load(SeqCst) <= self.watermark.0.load(SeqCst)
+        let (revision, others) = &self.awaited[usize::from(core.0)].0;
+        let at =
+            Position { revision: Revision(revision.load(SeqCst)), others: others.load(SeqCst) };
+        at <= self.position()
+    }
+
+    /// The start of the feed of control records. Each core takes it once.
+    pub fn take_feed(&self) -> Feed {
+        self.feeds.lock().expect("nothing panics with the lock").pop().expect("one for each core")
+    }
+
+    /// Keeps all lanes' cuts where they are, or releases them. A core checks this after it has
+    /// loaded its position, so no cut is beyond a position that is loaded after this call.
+    pub fn hold_cuts(&self, holds: bool) {
+        self.holds_cuts.store(holds, SeqCst);
+    }
+
+    pub fn holds_cuts(&self) -> bool {
+        self.holds_cuts.load(SeqCst)
     }
 
     /// Publishes the commit index of `lane`. Must be called before the watermark can reach any
-    /// revision in the newly committed entries.
+    /// position in the newly committed entries.
     pub fn set_committed(&self, lane: LaneId, index: u64) {
         self.committed[usize::from(lane.0)].0.store(index, SeqCst);
     }
@@ -162,32 +219,23 @@ impl Order {
         (load(&self.committed), load(&self.replicated))
     }
 
-    /// Starts following, with everything up to `at` applied on all cores.
-    pub fn follow_from(&self, at: Revision) {
-        for applied in &self.applied {
-            applied.0.store(at.0, SeqCst);
-        }
-        self.counter.0.store(at.0, SeqCst);
-        self.watermark.0.store(at.0, SeqCst);
+    /// Starts following, with everything up to W applied on all cores.
+    pub fn follow(&self) {
+        self.applied.iter().for_each(|applied| applied.0.store(pack(self.position()), SeqCst));
     }
 
     /// Records that a follower's `core` has applied everything up to `upto` and queued its events.
-    /// Advances the watermark to what all cores have applied, and returns it.
-    pub fn apply(&self, core: CoreId, upto: Revision) -> Revision {
-        self.applied[usize::from(core.0)].0.store(upto.0, SeqCst);
-        let all = self.applied.iter().map(|applied| applied.0.load(SeqCst)).min();
-        let all = all.expect("at least one core");
-        Revision(self.watermark.0.fetch_max(all, SeqCst).max(all))
+    /// Advances the watermark to what all cores have applied.
+    pub fn apply(&self, core: CoreId, upto: Position) {
+        self.applied[usize::from(core.0)].0.store(pack(upto), SeqCst);
+        let all = self.applied.iter().map(|applied| self.unpack(applied.0.load(SeqCst)));
+        self.advance(all.fold(upto, Position::min));
     }
 
-    /// Starts serving `epoch` at revision `resume_revision`, with nothing in flight (R6, last
-    /// step).
-    pub fn serve(&self, epoch: u64, resume_revision: Revision) {
-        for bound in &self.oldest_inflight {
-            bound.0.store(i64::MAX, SeqCst);
-        }
-        self.counter.0.store(resume_revision.0, SeqCst);
-        self.watermark.0.store(resume_revision.0, SeqCst);
+    /// Starts serving `epoch` at W, with nothing in flight (R6, last step).
+    pub fn serve(&self, epoch: u64) {
+        self.bounds.iter().for_each(|bound| bound.0.store(NONE, SeqCst));
+        self.counter.0.store(pack(self.position()), SeqCst);
         self.epoch.0.store(epoch, SeqCst);
     }
 
@@ -275,33 +323,57 @@ mod tests {
     const A: LaneId = LaneId(0);
     const B: LaneId = LaneId(1);
 
+    fn published(order: &Order) -> Position {
+        order.publish();
+        order.position()
+    }
+
     #[test]
-    fn the_watermark_is_the_gap_free_prefix() {
-        let order = Order::new(2, 1);
-        order.serve(1, Revision(1));
-        let (two, three) = (order.take(A), order.take(B));
-        assert_eq!((two, three), (Revision(2), Revision(3)));
+    fn the_watermark_is_the_gap_free_prefix_of_writes_and_control_records() {
+        let order = Order::new(2, 1, Position::START);
+        let (grant, write) = (order.take_control(A), order.take_write(B));
+        assert_eq!((grant, write), (Position::START.next_control(), grant.next_write()));
         order.hold(B, None);
-        assert_eq!(order.publish(), Revision(1), "2 is not committed yet");
+        assert_eq!(published(&order), Position::START, "the grant is not committed yet");
         order.hold(A, None);
-        assert_eq!(order.publish(), Revision(3));
+        assert_eq!(published(&order), write);
     }
 
     #[test]
     fn a_second_batch_does_not_hide_the_first() {
-        let order = Order::new(2, 1);
-        order.serve(1, Revision(1));
-        let first = order.take(A);
-        let _second = order.take(A);
-        assert_eq!(order.publish(), first.prev());
+        let order = Order::new(2, 1, Position::START);
+        let (_first, _second) = (order.take_write(A), order.take_write(A));
+        assert_eq!(published(&order), Position::START);
     }
 
     #[test]
     fn a_stale_bound_does_not_lower_the_watermark() {
-        let order = Order::new(2, 1);
-        order.serve(1, Revision(9));
-        order.hold(B, Some(Revision(4)));
-        assert_eq!(order.publish(), Revision(9));
-        assert_eq!(order.watermark(), Revision(9));
+        let at = Position { revision: Revision(1 << 40), others: 7 };
+        let order = Order::new(2, 1, at);
+        order.hold(B, Some(at.before_write().before_control()));
+        assert_eq!(published(&order), at);
+    }
+
+    #[test]
+    fn threads_take_each_position_once_across_a_wraparound() {
+        let start = Position { revision: Revision((1 << 32) - 100), others: (1 << 31) - 100 };
+        let order = Order::new(2, 2, start);
+        let take = |lane| {
+            let taken = (0..2_000).map(|count| {
+                let at =
+                    if count % 2 == 0 { order.take_write(lane) } else { order.take_control(lane) };
+                assert!(published(&order) < at, "it is not finished");
+                order.hold(lane, None);
+                at
+            });
+            taken.collect::<Vec<_>>()
+        };
+        let mut all = std::thread::scope(|scope| {
+            let other = scope.spawn(|| take(B));
+            [take(A), other.join().expect("no panic"), vec![start]].concat()
+        });
+        all.sort_unstable();
+        assert!(all.is_sorted_by(|a, b| *b == a.next_write() || *b == a.next_control()));
+        assert_eq!(all.last(), Some(&published(&order)));
     }
 }

@@ -1,26 +1,13 @@
-//! Recovers a member's state from its checkpoint and logs.
-//!
-//! ```text
-//! LaneReader   reads the entries of one lane, in any thread
-//! Draft        the store of a shard, built from these entries
-//! join         combines the lanes: finds inconsistencies, epochs and the starting revision
-//! ```
-//!
-//! In a single-member cluster, all logged entries are committed, so they are applied to drafts as
-//! they are read. With other members, or if drafting turns out to be impossible after all logs have
-//! been read, the member starts from the checkpoint and applies entries as they become committed.
+//! Recovers a member's state from its checkpoint and logs. The member starts at the checkpoint's
+//! position, and then applies its entries as a follower does (R15).
 
 use cored_store::redo::{Configuration, Control, DecodeError, Reader, Record, RecordRef};
-use cored_store::types::{LaneId, Revision};
+use cored_store::types::{LaneId, Position};
 
-use super::committed::CommittedState;
-use super::draft::Draft;
-use super::lane::LaneRead;
-use super::{Merge, epochs_in};
+use super::{Merge, OutOfOrder};
 use crate::checkpoint_format::Manifest;
 use crate::control_state::ControlState;
 use crate::lane::{CommittedEntry, CorruptLane, Cut, RecoveredLane};
-use crate::order::{EpochRecord, Epochs, OutOfOrder};
 
 /// Why the logs are unusable, although every frame passed its checksum.
 #[derive(Debug, thiserror::Error)]
@@ -31,23 +18,16 @@ pub enum RecoverError {
     /// An entry is not a valid batch of redo records.
     #[error("lane {lane}, entry {index}: {source}")]
     Entry { lane: u16, index: u64, source: DecodeError },
-    /// The revisions of a lane do not ascend.
-    #[error("lane {lane}, entry {index}: revision {revision} is not above those before it", revision = revision.0)]
-    Order { lane: u16, index: u64, revision: Revision },
+    /// The positions that a lane logged in one term do not ascend.
+    #[error("lane {lane}, entry {index}: position {at} is not above those before it")]
+    Order { lane: u16, index: u64, at: Position },
     /// The recorded epochs contradict each other or the checkpoint.
     #[error(transparent)]
     Epoch(#[from] OutOfOrder),
-    /// Revisions up to an epoch's resume revision are missing, and clients may have seen them.
-    #[error(
-        "revisions up to {served} were served, checkpoint and logs hold those up to {held}",
-        served = served.0, held = held.0
-    )]
-    Lost {
-        /// The latest epoch's resume revision.
-        served: Revision,
-        /// The highest revision up to which none is missing.
-        held: Revision,
-    },
+    /// The gap-free history ends at `held`, before an epoch that resumed from `served`. Clients may
+    /// have seen the missing records.
+    #[error("positions up to {served} were served, checkpoint and logs hold those up to {held}")]
+    Lost { served: Position, held: Position },
 }
 
 impl RecoverError {
@@ -64,274 +44,191 @@ impl RecoverError {
 /// Everything in a checkpoint except the keys. The default is an empty store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointState {
-    /// R: the checkpoint contains every revision up to this one.
-    pub at: Revision,
-    /// For each lane, the last entry up to which the checkpoint contains every record. It contains
-    /// nothing of unlisted lanes.
+    /// The position whose state the checkpoint holds.
+    pub at: Position,
+    /// Each lane's cut at that position. It contains nothing of unlisted lanes.
     pub lanes: Vec<Cut>,
-    /// The latest epoch, plus any epochs that void entries after `lanes`.
-    pub epochs: Epochs,
-    /// May already reflect some records after lane 0's cut. Replaying those in order yields the
-    /// same state, because control records only set values (R13) and stale auth records are
-    /// skipped.
     pub control: ControlState,
+    /// The membership has no position, so it may be from a later one.
     pub members: Option<Configuration>,
 }
 
 impl Default for CheckpointState {
     fn default() -> CheckpointState {
-        let (epochs, control) = (Epochs::default(), ControlState::default());
-        CheckpointState { at: Revision::FIRST, lanes: Vec::new(), epochs, control, members: None }
+        let control = ControlState::default();
+        CheckpointState { at: Position::START, lanes: Vec::new(), control, members: None }
     }
 }
 
 impl CheckpointState {
     /// Decodes a manifest's control state. Fails if this release cannot read it.
     pub fn of(manifest: &Manifest) -> Result<CheckpointState, DecodeError> {
-        let (at, lanes) = (manifest.at, manifest.cuts.clone());
+        let (at, lanes) = (manifest.position(), manifest.cuts.clone());
         let mut checkpoint = CheckpointState { at, lanes, ..CheckpointState::default() };
         let mut records = Reader::new(&manifest.control);
         while let Some(record) = records.record()? {
             match record {
-                RecordRef::Other(Record::Epoch { epoch, resume_revision, barriers }) => {
-                    // Epochs are stored in order, so this cannot fail.
-                    let _ =
-                        checkpoint.epochs.push(EpochRecord { epoch, resume_revision, barriers });
-                }
                 RecordRef::Other(Record::Members(members)) => checkpoint.members = Some(members),
-                RecordRef::Other(record) => checkpoint.control.apply(&record),
-                // A manifest has no such records.
-                RecordRef::Write { .. } | RecordRef::Revoke { .. } => {}
+                RecordRef::Other(Record::Control { control, .. }) => {
+                    checkpoint.control.change(&control)
+                }
+                // A manifest has no writes.
+                _ => {}
             }
         }
         Ok(checkpoint)
     }
+
+    pub fn cut(&self, lane: LaneId) -> Cut {
+        self.lanes.get(usize::from(lane.0)).copied().unwrap_or_default()
+    }
+}
+
+/// What a member's logs say about its clients' view before the restart. It must never serve an
+/// older state than that, even without a leader (R15).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CommittedState {
+    /// The end of the gap-free history among the entries that are known to be committed.
+    pub proven: Position,
+    /// The epoch and the end of the gap-free history among all entries. A member exposes only what
+    /// is durable in its own logs, so clients have seen no more than this.
+    pub exposed: (u64, Position),
+    /// Whether a serializable read gives the same result at both positions.
+    pub is_all_proven: bool,
 }
 
 /// The initial state of every core.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct InitialState {
-    /// Everything up to this revision is in the checkpoint or the drafts.
-    pub at: Revision,
-    /// The control state at `at`.
+    /// The checkpoint's position, and the control state and cuts there.
+    pub at: Position,
     pub control: ControlState,
-    pub epochs: Epochs,
-    /// For each lane, the last entry up to which all records are applied.
     pub cuts: Vec<Cut>,
-    /// Whether the logs contain records that are void, or that the next epoch will void. Records
-    /// voided by a recorded epoch rule out drafts, so recovery must then read the logs twice.
-    pub has_void: bool,
-    /// The latest membership known to be committed, if one was ever logged.
+    /// The latest membership known to be committed, if one was ever logged. It must take effect
+    /// before the member votes.
     pub members: Option<Configuration>,
-    pub proven: CommittedState,
+    pub committed: CommittedState,
 }
 
 /// The state recovered from the checkpoint and logs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Recovery {
     pub start: InitialState,
-    pub lanes: Vec<LaneRecovery>,
-    /// Total size of the entries after the checkpoint.
-    pub bytes: u64,
-    /// The latest epoch's resume revision.
-    pub served: Revision,
-    /// The highest revision up to which none is missing.
-    pub held: Revision,
-    /// Whether the logs or the checkpoint show that the cluster ever had other members.
-    pub has_others: bool,
-    /// Set if a lane's revisions do not ascend. With other members this is not corruption: an epoch
-    /// voided some of them, and its record has not arrived here yet.
-    pub disorder: Option<RecoverError>,
+    pub lanes: Vec<RecoveredLane>,
+    /// The memberships in lane 0, committed or not, and in the checkpoint.
+    pub(super) memberships: Vec<Configuration>,
+    /// The merge of all entries, at the end of their gap-free history.
+    held: Merge,
 }
 
 impl Recovery {
-    /// Merges the entries of all lanes, ignoring epochs after `epoch`.
-    pub fn merge(&self, epoch: u64) -> Merge {
-        let InitialState { at, cuts, epochs, .. } = &self.start;
-        let mut merge = Merge::new(*at, cuts, epochs.clone());
-        for (lane, past) in (0..).map(LaneId).zip(&self.lanes) {
-            let entries = past.entries(epoch);
-            let learned = epochs_in(&entries).try_for_each(|epoch| merge.add_epoch(epoch));
-            learned.expect("checked when the logs were joined");
-            merge.push(lane, entries.into());
+    /// Combines the lanes, each of which has received all its records.
+    ///
+    /// Fails if the records contradict each other or the checkpoint, which indicates a bug, a newer
+    /// format, or mismatched files.
+    pub fn new(
+        mut lanes: Vec<RecoveredLane>,
+        checkpoint: &CheckpointState,
+    ) -> Result<Recovery, RecoverError> {
+        let (mut members, mut memberships) = (checkpoint.members.clone(), Vec::new());
+        for (lane, past) in (0..).zip(&mut lanes) {
+            past.finish().map_err(|source| RecoverError::Lane { lane, source })?;
+            for (index, logged) in validate(lane, past)? {
+                if index <= past.committed()
+                    && members.as_ref().is_none_or(|it| it.version < logged.version)
+                {
+                    members = Some(logged.clone());
+                }
+                memberships.push(logged);
+            }
         }
-        merge
+        memberships.extend(checkpoint.members.clone());
+        let CheckpointState { at, control, .. } = checkpoint.clone();
+        let cuts: Vec<_> = lanes.iter().map(RecoveredLane::cut).collect();
+
+        let mut held = Merge::new(at, control.epoch.clone(), &cuts);
+        push(&mut held, &lanes, true)?;
+        held.step(Position::MAX, |_| true);
+        let (proven, mut is_all_proven) = (held.at(), true);
+        push(&mut held, &lanes, false)?;
+        held.step(Position::MAX, |record| {
+            is_all_proven &= !is_visible(&record);
+            true
+        });
+        let committed =
+            CommittedState { proven, exposed: (held.epoch().number, held.at()), is_all_proven };
+
+        // The next epoch takes its number from lane 0's next term, which must exceed all others.
+        let term = lanes.iter().map(RecoveredLane::term).fold(held.last_epoch().number, u64::max);
+        lanes[0].raise_term(term);
+        let start = InitialState { at, control, cuts, members, committed };
+        Ok(Recovery { start, lanes, memberships, held })
     }
 
-    /// For a single-member cluster, checks that no revision is missing. Always succeeds if there
-    /// are other members, since they can supply what is missing.
+    /// For a single-member cluster, checks that no record is missing. Always succeeds if there ever
+    /// were other members, since they can supply what is missing.
     ///
     /// # Errors
-    /// [`RecoverError::Lost`] if revisions up to the latest epoch's resume revision are missing,
-    /// [`RecoverError::Lane`] if the checkpoint and a log disagree at the cut, or
-    /// [`Recovery::disorder`].
-    pub fn check_complete(mut self) -> Result<Recovery, RecoverError> {
-        if self.has_others {
+    /// [`RecoverError::Lost`], or [`RecoverError::Lane`] if the checkpoint and a log disagree at the
+    /// cut.
+    pub fn check_complete(self) -> Result<Recovery, RecoverError> {
+        if self.memberships.iter().any(|it| it.members.len() > 1) {
             return Ok(self);
         }
         for (lane, past) in (0..).zip(&self.lanes) {
-            past.group.check_cut().map_err(|source| RecoverError::Lane { lane, source })?;
+            past.check_cut().map_err(|source| RecoverError::Lane { lane, source })?;
         }
-        if let Some(disorder) = self.disorder.take() {
-            return Err(disorder);
-        }
-        let Recovery { served, held, .. } = self;
-        if served > held { Err(RecoverError::Lost { served, held }) } else { Ok(self) }
-    }
-}
-
-/// The recovered state of one lane.
-#[derive(Debug, Default)]
-pub struct LaneRecovery {
-    pub group: RecoveredLane,
-    /// Its shard's store, if one was built while reading the logs.
-    pub draft: Option<Box<Draft>>,
-}
-
-impl LaneRecovery {
-    pub(super) fn entries(&self, term_max: u64) -> Vec<CommittedEntry> {
-        let entries = self.group.entries().take_while(|(_, term, _)| *term <= term_max);
-        entries
-            .map(|(index, term, data)| CommittedEntry { index, term, data: data.clone() })
-            .collect()
-    }
-}
-
-/// Combines the lanes.
-///
-/// Fails if their records contradict each other or the checkpoint, which indicates a bug, a newer
-/// format, or mismatched files.
-pub fn join(
-    mut lanes: Vec<LaneRead>,
-    checkpoint: &CheckpointState,
-) -> Result<Recovery, RecoverError> {
-    let epochs = epochs(&lanes, checkpoint)?;
-    let has_void = has_void(&lanes, &epochs);
-    let (held, above, disorder) = match held(&mut lanes, &epochs, checkpoint) {
-        Ok((held, above)) => (held, above, None),
-        Err(disorder) => (checkpoint.at, true, Some(disorder)),
-    };
-    let members = members(&lanes, checkpoint, false);
-    let served = epochs.last().map_or(held, |last| last.resume_revision);
-    let has_others = has_others(&lanes, checkpoint);
-    let mut control = checkpoint.control.clone();
-    // The range map is local to this member (R10), so the latest one is usable even if uncommitted.
-    let maps = lanes.iter().flat_map(|lane| &lane.control);
-    let maps = maps.filter(|(_, record)| is_map(record));
-    maps.for_each(|(_, record)| control.apply(record));
-    let mut cuts = checkpoint.lanes.clone();
-    cuts.resize(lanes.len(), Cut::default());
-    let bytes = lanes.iter().map(|lane| lane.bytes).sum();
-    let groups = with_raised_term(lanes, &epochs);
-    let proven = CommittedState::of(&groups, &epochs);
-    // Logged epochs take effect only once they are committed.
-    let (at, epochs) = (checkpoint.at, checkpoint.epochs.clone());
-    let start =
-        InitialState { at, control, epochs, cuts, has_void: has_void || above, members, proven };
-    let lanes = groups.into_iter().map(|group| LaneRecovery { group, draft: None }).collect();
-    Ok(Recovery { start, lanes, bytes, served, held, has_others, disorder })
-}
-
-/// Combines the lanes and their completed drafts, for a single-member cluster. Returns `None` if
-/// drafting is impossible.
-pub fn join_drafts(
-    lanes: Vec<(LaneRead, Draft)>,
-    checkpoint: &CheckpointState,
-) -> Result<Option<Recovery>, RecoverError> {
-    let (mut lanes, mut drafts): (Vec<_>, Vec<_>) = lanes.into_iter().unzip();
-    // A shard's keys can be in any lane's draft, so all drafts are needed.
-    if !lanes.iter().all(LaneRead::is_drafted) || has_others(&lanes, checkpoint) {
-        return Ok(None);
-    }
-    let epochs = epochs(&lanes, checkpoint)?;
-    if has_void(&lanes, &epochs) {
-        return Ok(None);
-    }
-    let (held, has_void) = held(&mut lanes, &epochs, checkpoint)?;
-    // In a single-member cluster, all entries are committed.
-    let members = members(&lanes, checkpoint, true);
-    let (at, served) = (held, epochs.last().map_or(held, |last| last.resume_revision));
-    let mut control = checkpoint.control.clone();
-    for (_, record) in &lanes[0].control {
-        // Records can share a stamp, so the stamp does not tell whether the checkpoint contains
-        // one. Apply them all, some for the second time.
-        if is_map(record) || record.at().is_none_or(|stamp| stamp <= at) {
-            control.apply(record);
+        match self.held.last_epoch() {
+            last if last == self.held.epoch() => Ok(self),
+            last => Err(RecoverError::Lost { served: last.resume, held: self.held.at() }),
         }
     }
-    Draft::settle(&mut drafts, at, &control.map);
-    let bytes = lanes.iter().map(|lane| lane.bytes).sum();
-    let groups = with_raised_term(lanes, &epochs);
-    let cuts = groups.iter().map(RecoveredLane::cut).collect();
-    let proven = CommittedState::of(&groups, &epochs);
-    let lanes = groups.into_iter().zip(drafts);
-    let lanes = lanes.map(|(group, draft)| LaneRecovery { group, draft: Some(Box::new(draft)) });
-    let lanes = lanes.collect();
-    let start = InitialState { at, control, epochs, cuts, has_void, members, proven };
-    let (has_others, disorder) = (false, None);
-    Recovery { start, lanes, bytes, served, held, has_others, disorder }.check_complete().map(Some)
 }
 
-/// Whether any membership, committed or not, has more than one member.
-fn has_others(lanes: &[LaneRead], checkpoint: &CheckpointState) -> bool {
-    let logged = lanes.first().into_iter().flat_map(|lane| &lane.members);
-    let logged = logged.map(|(_, configuration)| configuration);
-    logged.chain(&checkpoint.members).any(|configuration| configuration.members.len() > 1)
-}
-
-fn is_map(record: &Record) -> bool {
-    matches!(record, Record::Control { control: Control::Map { .. }, .. })
-}
-
-fn epochs(lanes: &[LaneRead], checkpoint: &CheckpointState) -> Result<Epochs, RecoverError> {
-    // Sort, because the log can contain epochs older than the checkpoint's latest.
-    let found = lanes.iter().flat_map(|lane| &lane.epochs).chain(checkpoint.epochs.iter());
-    let mut found: Vec<&EpochRecord> = found.collect();
-    found.sort_by_key(|record| record.epoch);
-    let mut epochs = Epochs::default();
-    found.into_iter().try_for_each(|epoch| epochs.push(epoch.clone()))?;
-    Ok(epochs)
-}
-
-/// The latest membership known to be committed. It must take effect before the member votes (R15).
-fn members(
-    lanes: &[LaneRead],
-    checkpoint: &CheckpointState,
-    is_alone: bool,
-) -> Option<Configuration> {
-    let LaneRead { members, recovered, .. } = lanes.first()?;
-    let commit = if is_alone { u64::MAX } else { recovered.committed() };
-    let logged = members.iter().filter(|(index, _)| *index <= commit);
-    let logged = logged.map(|(_, configuration)| configuration);
-    logged.chain(&checkpoint.members).max_by_key(|configuration| configuration.version).cloned()
-}
-
-fn has_void(lanes: &[LaneRead], epochs: &Epochs) -> bool {
-    !(0..).map(LaneId).zip(lanes).all(|(lane, read)| read.has_no_void(lane, epochs))
-}
-
-/// Returns the highest revision up to which none is missing, and whether there are higher ones.
-fn held(
-    lanes: &mut [LaneRead],
-    epochs: &Epochs,
-    checkpoint: &CheckpointState,
-) -> Result<(Revision, bool), RecoverError> {
-    let latest = lanes.iter().map(LaneRead::latest).max().unwrap_or(Revision::ZERO);
-    let numbered = (0..).map(LaneId).zip(lanes);
-    let runs = numbered.map(|(lane, read)| read.kept_runs(lane, epochs));
-    let held =
-        crate::order::epoch::resume_revision(checkpoint.at, &runs.collect::<Result<Vec<_>, _>>()?);
-    Ok((held, latest > held))
-}
-
-/// Returns each lane's Raft state, with lane 0's term raised to the highest term of any lane or
-/// epoch. The next epoch takes its number from lane 0's next term, which must exceed all of these.
-fn with_raised_term(lanes: Vec<LaneRead>, epochs: &Epochs) -> Vec<RecoveredLane> {
-    let mut groups: Vec<_> = lanes.into_iter().map(|lane| lane.recovered).collect();
-    let term =
-        groups.iter().map(RecoveredLane::term).chain(epochs.last().map(|last| last.epoch)).max();
-    if let Some(first) = groups.first_mut() {
-        first.raise_term(term.unwrap_or(0));
+/// Checks that a lane's entries can be decoded and that their positions ascend within each term.
+/// Returns its memberships, each with its entry's index.
+fn validate(lane: u16, past: &RecoveredLane) -> Result<Vec<(u64, Configuration)>, RecoverError> {
+    let (mut memberships, mut latest) = (Vec::new(), (0, Position::default()));
+    for (index, term, data) in past.entries() {
+        let mut reader = Reader::new(data);
+        let malformed = |source| RecoverError::Entry { lane, index, source };
+        while let Some(record) = reader.record().map_err(malformed)? {
+            match (record.at(), record) {
+                (_, RecordRef::Other(Record::Members(members))) => {
+                    memberships.push((index, members))
+                }
+                (Some(at), _) if (term, at) <= latest => {
+                    return Err(RecoverError::Order { lane, index, at });
+                }
+                (_, RecordRef::Write { writes, .. }) if !writes.is_last_part() => {}
+                (at, _) => latest = (term, at.expect("only a membership has no position")),
+            }
+        }
     }
-    groups
+    Ok(memberships)
+}
+
+/// Adds the lanes' entries that are known to be committed, or else the others.
+fn push(merge: &mut Merge, lanes: &[RecoveredLane], is_committed: bool) -> Result<(), OutOfOrder> {
+    (0..).map(LaneId).zip(lanes).try_for_each(|(lane, past)| {
+        let entries =
+            past.entries().filter(|(index, ..)| (*index <= past.committed()) == is_committed);
+        let entry = |(index, term, data): (_, _, &bytes::Bytes)| CommittedEntry {
+            index,
+            term,
+            data: data.clone(),
+        };
+        merge.push(lane, entries.map(entry).collect::<Vec<_>>().into())
+    })
+}
+
+/// Whether clients can see a record's effect without a leader.
+fn is_visible(record: &RecordRef<'_>) -> bool {
+    match record {
+        RecordRef::Write { writes, .. } => writes.is_last_part(),
+        RecordRef::Other(Record::Control { control, .. }) => {
+            matches!(control, Control::Auth(_) | Control::Compact(_) | Control::Alarm { .. })
+        }
+        RecordRef::Other(_) => false,
+    }
 }

@@ -14,8 +14,6 @@ use cored_store::redo::Chunks;
 use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
-use crate::order::Epoch;
-
 pub use slice::{LargeRange, ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
 
 /// Identifies a request among those of its client connection's core.
@@ -122,7 +120,7 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Import {
     /// The epoch in which the caller started replicating. The import is rejected in any other.
-    pub epoch: Epoch,
+    pub epoch: u64,
     /// The first revision's number. The import is rejected unless this is the next revision here.
     pub first: Revision,
     /// Each revision's changes, in order.

@@ -1,7 +1,7 @@
 //! The range map: sorted boundaries, each the first key of a range and the lane that owns it.
 //!
-//! Every core has a copy, updated by lane 0's control records (R10). A copy may be stale, so each
-//! shard rechecks requests and rejects keys that it does not own.
+//! It is part of the control state, and so the same on all members at a position (R10). A range may
+//! move while a request is on its way, so each shard rechecks that it owns the keys.
 
 use bytes::Bytes;
 use cored_store::types::{KeyRange, LaneId};
@@ -78,6 +78,11 @@ impl RangeMap {
         let slot = self.slot_of(&range.start);
         let whole = range.is_empty() || self.slot(slot).covers(range);
         whole.then(|| self.starts[slot].1)
+    }
+
+    /// The lane that would give `range` to lane `to`, or `None` if that is not a valid move.
+    pub fn source(&self, range: &KeyRange, to: LaneId) -> Option<LaneId> {
+        self.sole_owner(range).filter(|from| *from != to && !range.is_empty())
     }
 
     pub fn owns(&self, lane: LaneId, range: &KeyRange) -> bool {

@@ -9,7 +9,7 @@ use cored_store::mvcc::VersionRef;
 use cored_store::redo;
 use cored_store::txn::reads::Budget;
 use cored_store::txn::{self, Footprint, State, TxnError};
-use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::types::{KeyRange, LeaseId, Position, Revision};
 use pb::request_op::Request as Op;
 
 use super::{OutgoingEvents, Shard};
@@ -28,18 +28,18 @@ pub struct Context<'a> {
 #[derive(Debug)]
 pub struct Outcome {
     pub body: ReplyBody,
-    /// The request's revision, if it wrote anything.
-    pub revision: Option<Revision>,
+    /// The request's position, if it wrote anything.
+    pub at: Option<Position>,
 }
 
 impl Shard {
-    /// Writes one key. Calls `take` to allocate the revision, and appends the redo record to
+    /// Writes one key. Calls `take` to allocate the position, and appends the redo record to
     /// `batch`. On error, nothing has changed and no revision was taken.
     pub fn put(
         &mut self,
         put: &pb::PutRequest,
         context: Context<'_>,
-        take: &mut dyn FnMut() -> Revision,
+        take: &mut dyn FnMut() -> Position,
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
     ) -> Result<Outcome, TxnError> {
@@ -60,11 +60,11 @@ impl Shard {
         }
         let value = kept.as_ref().unwrap_or(&put.value);
         let at = take();
-        let (create, version) = self.store.put((at, 0), &put.key, value, lease);
+        let (create, version) = self.store.put((at.revision, 0), &put.key, value, lease);
         redo::begin_write(batch, at, 1);
         redo::put(batch, &put.key, value, create, version, lease);
-        self.changed((at, 0), &put.key, lease, outgoing);
-        Ok(Outcome { body: ReplyBody::Put(reply), revision: Some(at) })
+        self.changed((at.revision, 0), &put.key, lease, outgoing);
+        Ok(Outcome { body: ReplyBody::Put(reply), at: Some(at) })
     }
 
     /// Whether a request may delete more keys, counting all branches, than one turn can process
@@ -89,7 +89,7 @@ impl Shard {
         &mut self,
         request: &pb::TxnRequest,
         context: Context<'_>,
-        take: &mut dyn FnMut() -> Revision,
+        take: &mut dyn FnMut() -> Position,
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
     ) -> Result<Outcome, TxnError> {
@@ -100,15 +100,17 @@ impl Shard {
         }
         let mut view = ShardState::new(self, context);
         let plan = txn::plan(&view, request)?;
-        let mut executed = txn::execute(&mut view, request, &plan, take);
+        let mut taken = None;
+        let mut executed =
+            txn::execute(&mut view, request, &plan, &mut || taken.insert(take()).revision);
         let changed = view.changed;
         self.note_reads(request, executed.response.succeeded);
-        let Some(at) = executed.revision else {
+        let Some(at) = taken else {
             let gate = context.current.max(self.highest());
             txn::fill_headers(&mut executed.response, gate);
-            return Ok(Outcome { body: ReplyBody::Txn(executed.response), revision: None });
+            return Ok(Outcome { body: ReplyBody::Txn(executed.response), at: None });
         };
-        txn::fill_headers(&mut executed.response, at.prev());
+        txn::fill_headers(&mut executed.response, at.revision.prev());
         redo::begin_write(batch, at, changed.len());
         for (sub, change) in (0_u32..).zip(&changed) {
             self.sampler.record(&change.key);
@@ -119,9 +121,9 @@ impl Shard {
                 None => redo::delete(batch, &change.key),
             }
             let lease = change.put.as_ref().map_or(LeaseId::NONE, |put| put.lease);
-            self.changed((at, sub), &change.key, lease, outgoing);
+            self.changed((at.revision, sub), &change.key, lease, outgoing);
         }
-        Ok(Outcome { body: ReplyBody::Txn(executed.response), revision: Some(at) })
+        Ok(Outcome { body: ReplyBody::Txn(executed.response), at: Some(at) })
     }
 
     /// Reports an executed transaction's reads to the load sampler, so that the balancer also sees

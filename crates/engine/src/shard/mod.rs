@@ -165,22 +165,6 @@ impl Shard {
         }
     }
 
-    /// Like `Shard::begin`, but takes a store that already holds the checkpoint and newer versions.
-    /// `binds` says whether any of the newer versions has a lease.
-    pub fn init_with(&mut self, store: Store, owned: Vec<KeyRange>, binds: bool) -> bool {
-        self.store = store;
-        self.store.own(owned);
-        let known = self.store.leased(&mut |key, lease| self.attached.bind(key, lease)).is_ok();
-        if binds || !self.attached.is_empty() {
-            let above = self.store.base().map_or(Revision::ZERO, |base| base.at()).next();
-            self.store.history(&KeyRange::all(), above, Revision::MAX, &mut |version| {
-                self.attached.bind(version.key, version.lease);
-                true
-            });
-        }
-        known
-    }
-
     /// Sets the key ranges that this shard owns under the latest range map.
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.store.own(ranges);

@@ -25,8 +25,8 @@ fn txn(shard: &mut Shard, ops: [Op; 2]) {
     let txn = pb::TxnRequest { success, ..Default::default() };
     let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision::FIRST };
     let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
-    let outcome = shard.txn(&txn, context, &mut || Revision(2), &mut batch, &mut outgoing);
-    assert_eq!(outcome.expect("etcd accepts this too").revision, Some(Revision(2)));
+    let outcome = shard.txn(&txn, context, &mut || Revision(2).into(), &mut batch, &mut outgoing);
+    assert_eq!(outcome.expect("etcd accepts this too").at, Some(Revision(2).into()));
 }
 
 fn put_leased() -> Op {
@@ -88,9 +88,9 @@ fn repeated_reads_in_a_transaction_are_limited() {
         for (count, expected) in [(most, Ok(None)), (most + 1, Err(TxnError::TooManyRepeatedReads))]
         {
             let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
-            let take = &mut || Revision(1002);
+            let take = &mut || Revision(1002).into();
             let outcome = shard.txn(&of(count), context, take, &mut batch, &mut outgoing);
-            assert_eq!(outcome.map(|outcome| outcome.revision), expected);
+            assert_eq!(outcome.map(|outcome| outcome.at.map(|at| at.revision)), expected);
         }
     }
 }
@@ -138,7 +138,7 @@ fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step
         txn::fill_headers(&mut chunked.response, at.prev());
 
         let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
-        let outcome = shard.txn(&request, context, &mut || at, &mut batch, &mut outgoing);
+        let outcome = shard.txn(&request, context, &mut || at.into(), &mut batch, &mut outgoing);
         let ReplyBody::Txn(response) = outcome.expect("valid").body else {
             panic!("a transaction")
         };

@@ -7,7 +7,6 @@
 mod cursor;
 mod leaf;
 mod node_keys;
-mod remove_range;
 #[cfg(test)]
 mod tests;
 
@@ -73,28 +72,6 @@ pub(super) struct InsertPath {
 
 const _: () = assert!(FANOUT <= u8::MAX as usize, "a step is a byte");
 
-/// The path of the previous search, from which a search for a nearby key can start (finger search).
-pub(super) struct Finger {
-    path: InsertPath,
-    /// For each level, the first key after the path's node, if any.
-    ends: [Option<SlotId>; HEIGHT_MAX],
-    /// The level of the leaf.
-    level: usize,
-    /// The index's node count at the time of the search.
-    nodes: usize,
-}
-
-impl Default for Finger {
-    fn default() -> Finger {
-        Finger {
-            path: InsertPath { steps: [0; HEIGHT_MAX] },
-            ends: [None; HEIGHT_MAX],
-            level: 0,
-            nodes: 0,
-        }
-    }
-}
-
 /// Context for inserts and removals.
 struct TreeUpdate<'a> {
     slots: &'a Slots,
@@ -140,49 +117,20 @@ impl Index {
     /// Returns the key's slot, or `Err` with where to insert it.
     #[inline]
     pub(super) fn locate(&self, key: &[u8], slots: &Slots) -> Result<SlotId, InsertPath> {
-        self.locate_after(&mut Finger::default(), key, slots)
-    }
-
-    /// Like [`Index::locate`], but faster for a key near the previous one searched with `finger`.
-    /// `key` must not be less than that key. Keys may be inserted between the two calls, but not
-    /// removed.
-    #[inline]
-    pub(super) fn locate_after(
-        &self,
-        finger: &mut Finger,
-        key: &[u8],
-        slots: &Slots,
-    ) -> Result<SlotId, InsertPath> {
-        let Finger { path, ends, level, nodes } = finger;
-        // A different node count means that a node was split and the path may be stale.
-        let mut known = if *nodes == self.nodes { *level } else { 0 };
-        *nodes = self.nodes;
-        while known > 0 && ends[known].is_some_and(|end| slots.key(end) <= key) {
-            known -= 1;
-        }
-        let mut node = &self.root;
+        let (mut node, mut path) = (&self.root, InsertPath { steps: [0; HEIGHT_MAX] });
         for at in 0..HEIGHT_MAX {
             match node {
                 Node::Leaf(leaf) => {
-                    *level = at;
-                    return leaf.keys.find(key, slots).map(|at| leaf.keys.slot(at)).map_err(
-                        |step| {
-                            path.steps[at] = step as u8;
-                            *path
-                        },
-                    );
+                    let found = leaf.keys.find(key, slots).map(|at| leaf.keys.slot(at));
+                    return found.map_err(|step| {
+                        path.steps[at] = step as u8;
+                        path
+                    });
                 }
                 Node::Inner(inner) => {
-                    if at >= known {
-                        let child = inner.child(key, slots);
-                        path.steps[at] = child as u8;
-                        let next = child + 1;
-                        ends[at + 1] = match next < inner.keys.len() {
-                            true => Some(inner.keys.slot(next)),
-                            false => ends[at],
-                        };
-                    }
-                    node = &inner.children[usize::from(path.steps[at])];
+                    let child = inner.child(key, slots);
+                    path.steps[at] = child as u8;
+                    node = &inner.children[child];
                 }
             }
         }

@@ -12,7 +12,7 @@
 use std::fmt;
 
 use super::hidden_bytes::HiddenBytes;
-use super::index::{self, Bits, Finger, Index, InsertPath, Visit};
+use super::index::{self, Bits, Index, InsertPath, Visit};
 use super::revisions::Revisions;
 use super::slots::{KeyEntry, SlotId, Slots};
 use super::version::{Version, VersionId, VersionRef, VersionStats};
@@ -89,9 +89,7 @@ impl Layer {
         self.revisions.len()
     }
 
-    /// The layer's memory usage, including glibc's allocation rounding. This can be an
-    /// underestimate: versions applied as a batch share one allocation (a `Pack`) that is freed
-    /// only with the last of them, but each stops counting when it is removed.
+    /// The layer's memory usage, including glibc's allocation rounding.
     pub fn bytes(&self) -> usize {
         self.heap_bytes
             + self.slots.bytes()
@@ -119,16 +117,6 @@ impl Layer {
     #[inline]
     pub(super) fn locate(&self, key: &[u8]) -> Result<SlotId, InsertPath> {
         self.index.locate(key, &self.slots)
-    }
-
-    /// Like [`Layer::locate`], for ascending keys. See [`Index::locate_after`].
-    #[inline]
-    pub(super) fn locate_after(
-        &self,
-        finger: &mut Finger,
-        key: &[u8],
-    ) -> Result<SlotId, InsertPath> {
-        self.index.locate_after(finger, key, &self.slots)
     }
 
     #[inline]
@@ -258,76 +246,6 @@ impl Layer {
         self.hidden.remove(slot);
     }
 
-    /// Removes from the key index every range in `owners` whose store index satisfies
-    /// `is_moving_to`, and returns the removed keys. The caller must then take each key out with
-    /// [`Layer::extract`], and remove its versions from the revision index.
-    pub(super) fn unindex_ranges(
-        &mut self,
-        is_moving_to: impl Fn(u16) -> bool,
-        owners: &[(KeyRange, u16)],
-    ) -> Vec<MovingKey> {
-        let mut moving = Vec::new();
-        for (range, to) in owners.iter().filter(|(_, to)| is_moving_to(*to)) {
-            let mut take = |slot, bits| moving.push(MovingKey { slot, to: *to, bits });
-            self.index.remove_range(&range.start, range.end.as_deref(), &self.slots, &mut take);
-        }
-        moving
-    }
-
-    /// Takes a key returned by [`Layer::unindex_ranges`] out of its slot, with all its versions.
-    pub(super) fn extract(
-        &mut self,
-        &MovingKey { slot, bits, .. }: &MovingKey,
-    ) -> (KeyEntry, LowerVersion) {
-        let lower = LowerVersion { live: bits.below, bytes: self.hidden.get(slot) };
-        let entry = self.slots.take(slot);
-        self.hidden.remove(slot);
-        let (heap_bytes, logical_bytes) = entry.total_bytes();
-        self.heap_bytes -= heap_bytes;
-        self.logical_bytes -= logical_bytes;
-        (entry, lower)
-    }
-
-    /// Adds a key from another layer, merging the versions if the key already exists. The caller
-    /// must add the versions to `revisions`.
-    pub(super) fn adopt(
-        &mut self,
-        finger: &mut Finger,
-        mut entry: KeyEntry,
-        lower: LowerVersion,
-    ) -> SlotId {
-        let (heap_bytes, logical_bytes) = entry.total_bytes();
-        self.heap_bytes += heap_bytes;
-        self.logical_bytes += logical_bytes;
-        let (slot, path, lower) = match self.locate_after(finger, entry.key()) {
-            Err(path) => (self.slots.insert(entry), path, lower),
-            Ok(slot) => {
-                let oldest = |entry: &KeyEntry| entry.versions.get(0).map(Version::id);
-                let own = self.slots.get(slot);
-                // Of the two entries, keep the lower version of the one with the older history.
-                let lower = match oldest(&entry) < oldest(own) {
-                    true => lower,
-                    false => self.lower_version(slot),
-                };
-                self.index.remove(entry.key(), &self.slots);
-                self.hidden.remove(slot);
-                *finger = Finger::default();
-                let own = self.slots.get_mut(slot);
-                self.heap_bytes -= own.frame_bytes() + entry.frame_bytes();
-                own.versions.merge(&mut entry.versions);
-                self.heap_bytes += own.frame_bytes();
-                let path = self.locate(entry.key()).expect_err("just removed");
-                (slot, path, lower)
-            }
-        };
-        let bits = Bits { live: self.slots.get(slot).is_live(), below: lower.live };
-        self.index.insert(&path, slot, bits, &self.slots);
-        if lower.live {
-            self.hidden.insert(slot, lower.bytes);
-        }
-        slot
-    }
-
     /// Marks the key's lower version as garbage, once every reader sees a version in this layer.
     pub(super) fn set_hidden_garbage(&mut self, slot: SlotId) {
         self.hidden.set_garbage(slot);
@@ -388,15 +306,6 @@ impl Layer {
         Some((first, last))
     }
 }
-
-/// A key that moves to another store.
-pub(super) struct MovingKey {
-    pub(super) slot: SlotId,
-    pub(super) to: u16,
-    bits: Bits,
-}
-
-const _: () = assert!(size_of::<MovingKey>() == 8, "must stay small: there can be millions");
 
 /// A removed version, which was its key's latest.
 pub(super) struct PoppedVersion {

@@ -35,8 +35,6 @@ mod index;
 mod key_chunk;
 mod merge;
 mod owned_base;
-mod redistribute;
-mod replay;
 mod revisions;
 mod slots;
 #[cfg(test)]
@@ -49,7 +47,6 @@ pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
 pub use key_chunk::KeyChunk;
 pub use layer::Layer;
-pub use replay::Batch;
 pub use version::{VersionId, VersionRef};
 
 use std::fmt;

@@ -95,31 +95,6 @@ impl Revisions {
         }
     }
 
-    /// Keeps the versions for which the predicate returns true, visiting them in ascending order.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(VersionId, SlotId) -> bool) {
-        self.chunks.retain(|_, chunk| {
-            chunk.retain(|entry| keep(entry.id(), entry.slot));
-            !chunk.is_empty()
-        });
-        self.len = self.chunks.values().map(Vec::len).sum();
-    }
-
-    /// Adds versions in any order. O(log n) each if they are few, otherwise O(n) in total.
-    pub(super) fn extend(&mut self, mut entries: Vec<(VersionId, SlotId)>) {
-        entries.sort_unstable_by_key(|(id, _)| *id);
-        let mut entries = entries.into_iter().peekable();
-        if entries.len() > self.len / 16 {
-            let all = std::mem::replace(self, Revisions::new());
-            for entry in all.chunks.into_values().flatten() {
-                while let Some((id, slot)) = entries.next_if(|(at, _)| *at < entry.id()) {
-                    self.insert(id, slot);
-                }
-                self.insert(entry.id(), entry.slot);
-            }
-        }
-        entries.for_each(|(id, slot)| self.insert(id, slot));
-    }
-
     pub(super) fn last(&self) -> Option<(VersionId, SlotId)> {
         let (_, chunk) = self.chunks.last_key_value()?;
         chunk.last().map(|e| (e.id(), e.slot))

@@ -9,14 +9,14 @@ use crate::types::Revision;
 /// Valid until the slot's entry is removed, after which the ID is reused.
 pub(super) type SlotId = u32;
 
-/// Slots are allocated in chunks of about 48 KiB, so that they never move.
+/// Slots are allocated in chunks of about 40 KiB, so that they never move.
 const CHUNK_ENTRIES: usize = 1024;
 /// Terminates the free list.
 const NONE_FREE: SlotId = SlotId::MAX;
 /// Keys up to this length are stored inline, without an allocation.
 const INLINE_BYTES: usize = 22;
 
-const _: () = assert!(size_of::<Slot>() == 48, "the cost of a key without its version");
+const _: () = assert!(size_of::<Slot>() == 40, "the cost of a key without its version");
 
 pub(super) struct Slots {
     chunks: Vec<Vec<Slot>>,
@@ -50,11 +50,6 @@ pub(super) struct Versions {
 impl Slots {
     pub(super) fn new() -> Slots {
         Slots { chunks: Vec::new(), free: NONE_FREE }
-    }
-
-    /// An exclusive upper bound on slot IDs.
-    pub(super) fn end(&self) -> usize {
-        self.chunks.len() * CHUNK_ENTRIES
     }
 
     pub(super) fn insert(&mut self, entry: KeyEntry) -> SlotId {
@@ -164,14 +159,6 @@ impl KeyEntry {
         (version.id() == id).then_some(version)
     }
 
-    /// Returns the size of all heap allocations, and the key and value bytes of all versions.
-    pub(super) fn total_bytes(&self) -> (usize, usize) {
-        let all = (self.frame_bytes(), self.versions.len() * self.key().len());
-        self.versions.iter().map(Version::stats).fold(all, |(heap, logical), stats| {
-            (heap + stats.block_bytes as usize, logical + stats.value_bytes as usize)
-        })
-    }
-
     /// Heap memory used by a long key and by the list of older versions.
     pub(super) fn frame_bytes(&self) -> usize {
         let key = match &self.key {
@@ -189,11 +176,6 @@ impl KeyEntry {
 impl Versions {
     fn before_latest(&self) -> usize {
         self.older.as_ref().map_or(0, |older| older.len())
-    }
-
-    /// In ascending order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Version> {
-        self.older.iter().flat_map(|older| older.iter()).chain(self.latest())
     }
 
     pub(super) fn len(&self) -> usize {
@@ -243,15 +225,6 @@ impl Versions {
             let older = self.older.get_or_insert_with(|| Box::new(VecDeque::with_capacity(1)));
             older.push_back(before);
         }
-    }
-
-    pub(super) fn merge(&mut self, other: &mut Versions) {
-        let mut all = Vec::with_capacity(self.len() + other.len());
-        for versions in [&mut *self, other] {
-            all.extend(std::iter::from_fn(|| versions.pop_oldest()));
-        }
-        all.sort_by_key(Version::id);
-        all.into_iter().for_each(|version| self.push(version));
     }
 
     pub(super) fn pop_latest(&mut self) -> Option<Version> {

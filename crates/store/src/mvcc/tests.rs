@@ -3,8 +3,6 @@
 mod layers;
 mod memory;
 mod model;
-mod redistribute;
-mod replay;
 mod transcripts;
 mod walks;
 

@@ -1,7 +1,5 @@
 //! A single version of a key: its packed in-memory form, and the [`VersionRef`] that readers get.
 
-use std::sync::Arc;
-
 use super::thin_bytes::{LENGTH_BYTES, ThinBytes};
 use crate::types::{LeaseId, Revision};
 
@@ -20,79 +18,22 @@ const FIXED_BYTES: usize = 13;
 
 const HEADER_BYTES_MAX: usize = FIXED_BYTES + 24;
 
-/// A 16-byte handle to a version's packed bytes.
+/// An 8-byte handle to a version's packed bytes.
 pub(super) enum Version {
     /// A placeholder, used only inside [`super::slots`].
     Absent,
     Alone(ThinBytes),
-    /// The version is in a `Pack` that it shares with others, at this offset.
-    Shared(u32, Arc<Pack>),
 }
 
-const _: () = assert!(size_of::<Version>() == 16, "part of the cost of a key");
+const _: () = assert!(size_of::<Version>() == 8, "part of the cost of a key");
 
 /// The properties of a version that a layer's accounting needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VersionStats {
     pub(super) live: bool,
     pub(super) value_bytes: u32,
-    /// Size of its allocation, or of its share of a pack.
+    /// Size of its allocation.
     pub(super) block_bytes: u32,
-}
-
-/// Length-prefixed versions in a single allocation, which is freed with the last of them. Recovery
-/// uses packs because it applies versions in bulk.
-#[derive(Debug, Default)]
-pub(super) struct Pack {
-    bytes: Vec<u8>,
-}
-
-impl Pack {
-    pub(super) fn with_capacity(bytes: usize) -> Pack {
-        Pack { bytes: Vec::with_capacity(bytes) }
-    }
-
-    /// Adds a put and returns its offset.
-    pub(super) fn put(
-        &mut self,
-        at: VersionId,
-        create: Revision,
-        version: i64,
-        lease: LeaseId,
-        value: &[u8],
-    ) -> (u32, VersionStats) {
-        self.push(&Header::put(at, create, version, lease), value, true)
-    }
-
-    /// Adds a tombstone, and returns its offset.
-    pub(super) fn tombstone(&mut self, at: VersionId) -> (u32, VersionStats) {
-        self.push(&Header::tombstone(at), &[], false)
-    }
-
-    fn push(&mut self, header: &Header, value: &[u8], live: bool) -> (u32, VersionStats) {
-        let at = u32::try_from(self.bytes.len()).expect("a pack has less than 4 GiB");
-        let header = header.bytes();
-        let len = (header.len() + value.len()) as u32;
-        self.bytes.extend_from_slice(&len.to_ne_bytes());
-        self.bytes.extend_from_slice(header);
-        self.bytes.extend_from_slice(value);
-        let block_bytes = LENGTH_BYTES as u32 + len;
-        (at, VersionStats { live, value_bytes: value.len() as u32, block_bytes })
-    }
-
-    /// Shrinks the allocation if more than half of it is unused. This copies the pack.
-    pub(super) fn shrink(&mut self) {
-        if self.bytes.len() < self.bytes.capacity() / 2 {
-            self.bytes.shrink_to_fit();
-        }
-    }
-
-    #[inline]
-    fn packed(&self, at: u32) -> PackedVersion<'_> {
-        let (length, rest) =
-            self.bytes[at as usize..].split_first_chunk().expect("the offset of a version");
-        PackedVersion(&rest[..u32::from_ne_bytes(*length) as usize])
-    }
 }
 
 struct Header {
@@ -171,7 +112,6 @@ impl Version {
     fn packed(&self) -> PackedVersion<'_> {
         match self {
             Version::Alone(bytes) => PackedVersion(bytes),
-            Version::Shared(at, pack) => pack.packed(*at),
             Version::Absent => unreachable!("placeholders are never read"),
         }
     }
@@ -196,11 +136,7 @@ impl Version {
 
     pub(super) fn stats(&self) -> VersionStats {
         let packed = self.packed();
-        let bytes = LENGTH_BYTES + packed.0.len();
-        let block_bytes = match self {
-            Version::Shared(..) => bytes,
-            _ => block_bytes(bytes),
-        } as u32;
+        let block_bytes = block_bytes(LENGTH_BYTES + packed.0.len()) as u32;
         let value_bytes = (packed.0.len() - packed.value_at()) as u32;
         VersionStats { live: packed.is_live(), value_bytes, block_bytes }
     }

@@ -2,9 +2,9 @@
 //! each chunk is logged as a separate record, a *part*, and applied in a separate turn (R12).
 
 use super::fields::{Field, number};
-use super::{PART, Write, Writes, begin_write};
+use super::{PART, Write, Writes, begin, begin_write};
 use crate::limits::Limits;
-use crate::types::Revision;
+use crate::types::Position;
 
 /// A chunk is full at this size, or at [`Limits::chunk_writes`]. Its last write can exceed the
 /// limit.
@@ -45,12 +45,11 @@ impl Chunk {
     }
 
     /// Appends this chunk's record header. `part` is `None` if the chunk is the whole revision.
-    pub fn begin_record(&self, out: &mut Vec<u8>, revision: Revision, part: Option<Part>) {
+    pub fn begin_record(&self, out: &mut Vec<u8>, at: Position, part: Option<Part>) {
         let Some(Part { first_sub, is_last }) = part else {
-            return begin_write(out, revision, self.count);
+            return begin_write(out, at, self.count);
         };
-        out.push(PART);
-        revision.put(out);
+        begin(out, PART, at);
         number(out, first_sub.into());
         is_last.put(out);
         number(out, self.count as u64);

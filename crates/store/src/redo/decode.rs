@@ -4,11 +4,11 @@ use bytes::Bytes;
 
 use super::fields::{Field, Reader, Tagged};
 use super::{
-    Change, Configuration, Control, DELETE, EPOCH, MEMBERS, MEMBERS_WITH_IDS, NO_OP, PART, PUT,
-    Part, REVOKE, Record, WRITE, Write,
+    Change, Configuration, Control, DELETE, MEMBERS, MEMBERS_WITH_IDS, OLD_EPOCH, OTHERS, PART,
+    PUT, Part, REVOKE, Record, WRITE, Write,
 };
 use crate::format_version::{RECORDS, Release};
-use crate::types::{LeaseId, Revision};
+use crate::types::{LeaseId, Position, Revision};
 
 /// The bytes are not a record or message that this release knows. They have passed a checksum, so
 /// the cause is not disk or network corruption.
@@ -24,9 +24,19 @@ pub enum DecodeError {
 /// A decoded record. The common kinds borrow from the input.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RecordRef<'a> {
-    Write { revision: Revision, writes: Writes<'a> },
-    Revoke { at: Revision, lease: LeaseId, writes: Writes<'a> },
+    Write { at: Position, ends: Option<LeaseId>, writes: Writes<'a> },
     Other(Record),
+}
+
+impl RecordRef<'_> {
+    /// The record's position. A membership has none.
+    pub fn at(&self) -> Option<Position> {
+        match self {
+            RecordRef::Write { at, .. }
+            | RecordRef::Other(Record::Write { at, .. } | Record::Control { at, .. }) => Some(*at),
+            RecordRef::Other(Record::Members(_)) => None,
+        }
+    }
 }
 
 /// Iterates over a record's writes, which were validated when the record was decoded.
@@ -136,7 +146,26 @@ impl<'a> Iterator for Writes<'a> {
 /// Returns the revision and part header if the log entry holds a part of a large revision. O(1),
 /// because a part is always the only record in its entry.
 pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
-    Reader::new(entry.strip_prefix(&[PART])?).part().ok()
+    let mut reader = Reader::new(entry);
+    let (PART, _) = reader.tag().ok()? else { return None };
+    Some((Field::get(&mut reader).ok()?, reader.part().ok()?))
+}
+
+/// The records of an entry that was validated when it was received or read from the log.
+pub fn records_in(entry: &[u8]) -> impl Iterator<Item = RecordRef<'_>> {
+    let mut reader = Reader::new(entry);
+    std::iter::from_fn(move || reader.record().expect("a batch of redo records"))
+}
+
+/// The approximate memory that an entry's versions need once applied. O(size of the entry).
+pub fn version_bytes(entry: &[u8]) -> usize {
+    let (mut reader, mut versions) = (Reader::new(entry), 0);
+    while let Ok(Some(record)) = reader.record() {
+        if let RecordRef::Write { writes, .. } = record {
+            versions += writes.count();
+        }
+    }
+    entry.len() + versions * crate::mvcc::VERSION_BYTES
 }
 
 impl<'a> Reader<'a> {
@@ -145,44 +174,48 @@ impl<'a> Reader<'a> {
         if self.is_at_end() {
             return Ok(None);
         }
-        let record = match self.byte()? {
-            WRITE => RecordRef::Write { revision: Field::get(self)?, writes: self.writes()? },
-            PART => {
-                let (revision, part) = self.part()?;
-                RecordRef::Write { revision, writes: Writes { part: Some(part), ..self.writes()? } }
-            }
-            REVOKE => RecordRef::Revoke {
-                at: Field::get(self)?,
-                lease: Field::get(self)?,
-                writes: self.writes()?,
-            },
-            NO_OP => RecordRef::Other(Record::NoOp { epoch: Field::get(self)? }),
-            EPOCH => RecordRef::Other(Record::Epoch {
-                epoch: Field::get(self)?,
-                resume_revision: Field::get(self)?,
-                barriers: Field::get(self)?,
-            }),
-            tag @ (MEMBERS | MEMBERS_WITH_IDS) => {
-                let (version, members, joining) =
-                    (Field::get(self)?, Field::get(self)?, Field::get(self)?);
-                let mut configuration =
-                    Configuration { version, members, joining, ..Configuration::default() };
-                if tag == MEMBERS_WITH_IDS {
-                    configuration.incarnation = Field::get(self)?;
-                    configuration.directory_ids = Vec::get(self)?.into_iter().collect();
-                }
-                if !configuration.is_valid() {
-                    return Err(self.malformed());
-                }
-                RecordRef::Other(Record::Members(configuration))
-            }
-            tag if !Release::own().knows(RECORDS, tag) => return Err(DecodeError::Newer { tag }),
-            tag => {
-                let stamp = Field::get(self)?;
-                RecordRef::Other(Record::Control { stamp, control: self.control(tag)? })
+        let (tag, others) = self.tag()?;
+        if let MEMBERS | MEMBERS_WITH_IDS = tag {
+            return Ok(Some(RecordRef::Other(Record::Members(self.members(tag)?))));
+        }
+        if !matches!(tag, WRITE | PART | REVOKE) && !Release::own().knows(RECORDS, tag) {
+            return Err(DecodeError::Newer { tag });
+        }
+        let at = Position { revision: Field::get(self)?, others };
+        let (ends, part) = match tag {
+            WRITE => (None, None),
+            PART => (None, Some(self.part()?)),
+            REVOKE => (Some(Field::get(self)?), None),
+            _ => {
+                return Ok(Some(RecordRef::Other(Record::Control {
+                    at,
+                    control: self.control(tag)?,
+                })));
             }
         };
-        Ok(Some(record))
+        Ok(Some(RecordRef::Write { at, ends, writes: Writes { part, ..self.writes()? } }))
+    }
+
+    /// The next record's tag, and the [`Position::others`] of its position.
+    fn tag(&mut self) -> Result<(u8, u64), DecodeError> {
+        match self.byte()? {
+            OTHERS => {
+                let others = self.number()?;
+                Ok((self.byte()?, others))
+            }
+            tag => Ok((tag, 0)),
+        }
+    }
+
+    fn members(&mut self, tag: u8) -> Result<Configuration, DecodeError> {
+        let (version, members, joining) = (Field::get(self)?, Field::get(self)?, Field::get(self)?);
+        let mut configuration =
+            Configuration { version, members, joining, ..Configuration::default() };
+        if tag == MEMBERS_WITH_IDS {
+            configuration.incarnation = Field::get(self)?;
+            configuration.directory_ids = Vec::get(self)?.into_iter().collect();
+        }
+        if configuration.is_valid() { Ok(configuration) } else { Err(self.malformed()) }
     }
 
     fn control(&mut self, tag: u8) -> Result<Control, DecodeError> {
@@ -192,6 +225,10 @@ impl<'a> Reader<'a> {
             let grant = self.control(grant)?;
             self.number()?;
             return Ok(grant);
+        }
+        if tag == OLD_EPOCH {
+            // A restore needs neither the resume revision nor the barriers.
+            return <(Revision, Vec<(u64, u64)>)>::get(self).map(|_| Control::NoOp);
         }
         let control = Control::get_fields(tag, self)?;
         match &control {
@@ -210,10 +247,9 @@ impl<'a> Reader<'a> {
         Ok(control)
     }
 
-    fn part(&mut self) -> Result<(Revision, Part), DecodeError> {
-        let revision = Field::get(self)?;
+    fn part(&mut self) -> Result<Part, DecodeError> {
         let first_sub = u32::try_from(self.number()?).map_err(|_| self.malformed())?;
-        Ok((revision, Part { first_sub, is_last: Field::get(self)? }))
+        Ok(Part { first_sub, is_last: Field::get(self)? })
     }
 
     fn writes(&mut self) -> Result<Writes<'a>, DecodeError> {

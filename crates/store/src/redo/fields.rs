@@ -16,7 +16,7 @@ use prost::Message;
 
 use super::DecodeError;
 use crate::format_version::{ClusterVersion, Downgrade, Release};
-use crate::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
+use crate::types::{CoreId, KeyRange, LaneId, LeaseId, Position, Revision};
 
 /// A value that can be encoded in a record or message.
 pub trait Field: Sized {
@@ -263,6 +263,7 @@ written_as! {
 
 fields! {
     Revision { 0 }
+    Position { revision, others }
     LeaseId { 0 }
     LaneId { 0 }
     CoreId { 0 }

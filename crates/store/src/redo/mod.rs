@@ -11,7 +11,9 @@ pub mod fields;
 mod text;
 
 pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};
-pub use decode::{ChangeRef, DecodeError, RecordRef, WriteRef, Writes, part_in};
+pub use decode::{
+    ChangeRef, DecodeError, RecordRef, WriteRef, Writes, part_in, records_in, version_bytes,
+};
 pub use fields::Reader;
 
 use std::collections::BTreeMap;
@@ -21,7 +23,7 @@ use cored_proto::authpb::{Role, User};
 use cored_proto::etcdserverpb as pb;
 
 use crate::format_version::{ClusterVersion, RECORDS, Release};
-use crate::types::{LaneId, LeaseId, Revision};
+use crate::types::{KeyRange, LaneId, LeaseId, Position, Revision};
 use fields::{Field, Tagged, number, string};
 
 /// A change to one key. Its index in the record is its sub-revision.
@@ -50,40 +52,29 @@ pub enum Change {
 pub enum Record {
     /// A write transaction: one revision, any number of keys.
     Write {
-        revision: Revision,
+        at: Position,
+        /// The lease that ends with this write, which deletes its keys (lane 0).
+        ends: Option<LeaseId>,
         /// In sub-revision order.
         writes: Vec<Write>,
     },
-    /// A control state change (lane 0).
-    Control {
-        /// The revision counter when the record was proposed, which orders it among the writes
-        /// (R13).
-        stamp: Revision,
-        control: Control,
-    },
-    /// A lease was revoked or expired. Its keys are deleted in one revision.
-    Revoke {
-        /// The revision, or a stamp if the lease had no keys.
-        at: Revision,
-        lease: LeaseId,
-        /// Tombstones for its keys.
-        writes: Vec<Write>,
-    },
-    /// A record with no effect. A leader logs it in every lane after a membership change, because
-    /// committing it proves that the lane has a quorum under the new membership (R14).
-    NoOp { epoch: u64 },
-    /// Starts an epoch. Records of earlier epochs with a revision above `resume_revision` are void
-    /// (lane 0, R6).
-    Epoch {
-        epoch: u64,
-        /// The resume revision (P in R6).
-        resume_revision: Revision,
-        /// For each lane, the index and term of the entry that opens the epoch.
-        barriers: Vec<(u64, u64)>,
-    },
-    /// A new membership (lane 0). It takes effect as soon as it is committed, and no epoch voids it
-    /// (R14).
+    /// A change that takes no revision. All but [`Control::NoOp`] are in lane 0 (R13).
+    Control { at: Position, control: Control },
+    /// A new membership (lane 0). It has no position: it takes effect as soon as it is committed,
+    /// and no epoch voids it (R14).
     Members(Configuration),
+}
+
+/// The period in which one member leads all lanes (R6). The default precedes the first epoch.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Epoch {
+    /// The term of its entries in all lanes.
+    pub number: u64,
+    /// P: the end of the gap-free history that earlier epochs committed. Their later records are
+    /// void, and the epoch's own record takes the next position.
+    pub resume: Position,
+    /// For each lane, the index of the epoch's first entry.
+    pub barriers: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -162,8 +153,16 @@ pub enum Control {
         alarm: i32,
         on: bool,
     },
+    /// Revokes leases that have no keys.
+    Revoke(Vec<LeaseId>),
+    /// Gives a range to another lane (R10). Does nothing unless one other lane owns all of it.
+    Move {
+        range: KeyRange,
+        to: LaneId,
+    },
+    /// The whole range map. Only checkpoints contain it.
     Map {
-        /// Incremented by each change.
+        /// Incremented by each move.
         version: u64,
         /// Each range's first key and owning lane, in ascending order. The first range starts at
         /// the empty key.
@@ -173,6 +172,11 @@ pub enum Control {
     /// A member's name and client URLs.
     Member(pb::Member),
     Version(ClusterVersion),
+    /// Starts an epoch. It is the only record in its entry.
+    Epoch(Epoch),
+    /// Has no effect. A leader logs it in every lane after a membership change, because committing
+    /// it proves that the lane has a quorum under the new membership (R14).
+    NoOp,
 }
 
 /// Users or roles by name, each with its new record, or `None` if it was deleted.
@@ -199,39 +203,36 @@ impl Auth {
     }
 }
 
-crate::fields! { Auth { enabled, revision, users, roles } }
+crate::fields! {
+    Auth { enabled, revision, users, roles }
+    Epoch { number, resume, barriers }
+}
 
-// The numbers are record tags. `encode` writes the stamp between the tag and the fields.
+// The numbers are record tags. `encode` writes the revision between the tag and the fields.
 crate::variants! { Control {
     3 Grant { lease, ttl_s },
     4 Remaining(leases),
     5 Compact(at),
     6 Map { version, ranges },
+    7 NoOp,
     9 Alarm { member, alarm, on },
     10 Auth(auth),
     11 Member(member),
     14 Version(version),
+    17 Revoke(leases),
+    18 Epoch(epoch),
+    19 Move { range, to },
 } }
-
-impl Record {
-    /// The record's revision or stamp, if it has one.
-    pub fn at(&self) -> Option<Revision> {
-        match self {
-            Record::Write { revision, .. } => Some(*revision),
-            Record::Control { stamp, .. } => Some(*stamp),
-            Record::Revoke { at, .. } => Some(*at),
-            Record::NoOp { .. } | Record::Epoch { .. } | Record::Members(_) => None,
-        }
-    }
-}
 
 const WRITE: u8 = 1;
 const REVOKE: u8 = 2;
-const NO_OP: u8 = 7;
-const EPOCH: u8 = 8;
+/// The epoch record of releases before 0.3, which their backups contain.
+const OLD_EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
 const MEMBERS_WITH_IDS: u8 = 13;
 const PART: u8 = 15;
+/// Precedes a record, with the [`Position::others`] of its position unless that is 0.
+const OTHERS: u8 = 16;
 /// The two tags of a lease grant: the real one, and the one used by `Release::NEXT`, a made-up
 /// release for upgrade tests whose grant has an extra dummy field.
 const GRANTS: [u8; 2] = [3, 20];
@@ -257,10 +258,19 @@ pub fn put(
     lease.put(out);
 }
 
+/// Starts a record that has a position.
+fn begin(out: &mut Vec<u8>, tag: u8, at: Position) {
+    if at.others > 0 {
+        out.push(OTHERS);
+        number(out, at.others);
+    }
+    out.push(tag);
+    at.revision.put(out);
+}
+
 /// Starts a [`Record::Write`]. Must be followed by `count` calls to [`put`] or [`delete`].
-pub fn begin_write(out: &mut Vec<u8>, revision: Revision, count: usize) {
-    out.push(WRITE);
-    revision.put(out);
+pub fn begin_write(out: &mut Vec<u8>, at: Position, count: usize) {
+    begin(out, WRITE, at);
     number(out, count as u64);
 }
 
@@ -289,34 +299,13 @@ fn write(out: &mut Vec<u8>, write: &Write) {
 /// # Panics
 /// If that release does not know the record type. Callers must check the cluster version first.
 pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
-    let from = out.len();
     match record {
-        Record::Write { revision, writes: changes } => {
-            out.push(WRITE);
-            revision.put(out);
+        Record::Write { at, ends, writes: changes } => {
+            begin(out, if ends.is_some() { REVOKE } else { WRITE }, *at);
+            ends.iter().for_each(|lease| lease.put(out));
             writes(out, changes);
         }
-        Record::Revoke { at, lease, writes: changes } => {
-            out.push(REVOKE);
-            at.put(out);
-            lease.put(out);
-            writes(out, changes);
-        }
-        Record::Control { stamp, control } => {
-            out.push(control.tag());
-            stamp.put(out);
-            control.put_fields(out);
-        }
-        Record::NoOp { epoch } => {
-            out.push(NO_OP);
-            epoch.put(out);
-        }
-        Record::Epoch { epoch, resume_revision, barriers } => {
-            out.push(EPOCH);
-            epoch.put(out);
-            resume_revision.put(out);
-            barriers.put(out);
-        }
+        Record::Control { at, control } => encode_control(out, *at, control, release),
         Record::Members(Configuration {
             version,
             members,
@@ -338,11 +327,17 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
             }
         }
     }
-    if out[from] == GRANTS[0] && release.knows(RECORDS, GRANTS[1]) {
-        out[from] = GRANTS[1];
+}
+
+/// Like [`encode`], for a [`Record::Control`].
+pub fn encode_control(out: &mut Vec<u8>, at: Position, control: &Control, release: Release) {
+    let is_next_grant = control.tag() == GRANTS[0] && release.knows(RECORDS, GRANTS[1]);
+    release.check(RECORDS, control.tag());
+    begin(out, if is_next_grant { GRANTS[1] } else { control.tag() }, at);
+    control.put_fields(out);
+    if is_next_grant {
         number(out, 0);
     }
-    release.check(RECORDS, out[from]);
 }
 
 #[cfg(test)]

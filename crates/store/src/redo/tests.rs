@@ -15,69 +15,55 @@ fn samples() -> Vec<Record> {
     };
     let delete = Write { key: Bytes::from_static(b"gone"), change: Change::Delete };
     let root = User { name: "root".into(), password: "secret".into(), ..User::default() };
-    vec![
-        Record::Write { revision: Revision(200), writes: vec![put(b"a", b"", -5), delete.clone()] },
-        Record::Revoke { at: Revision(9), lease: LeaseId(77), writes: vec![delete] },
-        Record::Revoke { at: Revision(9), lease: LeaseId(78), writes: vec![] },
-        Record::Control {
-            stamp: Revision(3),
-            control: Control::Grant { lease: LeaseId(i64::MAX), ttl_s: 60 },
+    let at = Position { revision: Revision(4), others: 300 };
+    let ranges = vec![(Bytes::new(), LaneId(0)), (Bytes::from_static(b"m"), LaneId(1))];
+    let controls = [
+        Control::Grant { lease: LeaseId(i64::MAX), ttl_s: 60 },
+        Control::Remaining(vec![(LeaseId(1), 5), (LeaseId(2), 0)]),
+        Control::Revoke(vec![LeaseId(78), LeaseId(79)]),
+        Control::Compact(Revision(4)),
+        Control::Alarm { member: u64::MAX, alarm: -7, on: true },
+        Control::Auth(Auth {
+            enabled: true,
+            revision: 300,
+            users: vec![("root".into(), Some(root)), ("gone".into(), None)],
+            roles: vec![("r".into(), Some(Role { name: "r".into(), ..Role::default() }))],
+        }),
+        Control::Map { version: 2, ranges },
+        Control::Move { range: KeyRange::from_request(b"a", b"m"), to: LaneId(1) },
+        Control::Member(pb::Member { id: 7, name: "m".into(), ..Default::default() }),
+        Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),
+        Control::NoOp,
+        Control::Epoch(Epoch { number: 4, resume: at.before_control(), barriers: vec![5, 900] }),
+    ];
+    let writes = [
+        Record::Write {
+            at: Revision(200).into(),
+            ends: None,
+            writes: vec![put(b"a", b"", -5), delete.clone()],
         },
-        Record::Control {
-            stamp: Revision(3),
-            control: Control::Remaining(vec![(LeaseId(1), 5), (LeaseId(2), 0)]),
-        },
-        Record::Control { stamp: Revision(4), control: Control::Compact(Revision(4)) },
-        Record::Control {
-            stamp: Revision(4),
-            control: Control::Alarm { member: u64::MAX, alarm: -7, on: true },
-        },
-        Record::Control {
-            stamp: Revision(4),
-            control: Control::Auth(Auth {
-                enabled: true,
-                revision: 300,
-                users: vec![("root".into(), Some(root)), ("gone".into(), None)],
-                roles: vec![("r".into(), Some(Role { name: "r".into(), ..Role::default() }))],
-            }),
-        },
-        Record::Control {
-            stamp: Revision(4),
-            control: Control::Map {
-                version: 2,
-                ranges: vec![(Bytes::new(), LaneId(0)), (Bytes::from_static(b"m"), LaneId(1))],
-            },
-        },
-        Record::Control {
-            stamp: Revision(4),
-            control: Control::Member(pb::Member { id: 7, name: "m".into(), ..Default::default() }),
-        },
-        Record::Control {
-            stamp: Revision(4),
-            control: Control::Version(ClusterVersion {
-                release: Release::default(),
-                downgrade: Downgrade::Begun,
-            }),
-        },
-        Record::NoOp { epoch: 4 },
-        Record::Epoch {
-            epoch: 4,
-            resume_revision: Revision(199),
-            barriers: vec![(5, 2), (900, 3)],
-        },
-    ]
+        Record::Write { at, ends: Some(LeaseId(77)), writes: vec![delete] },
+    ];
+    writes.into_iter().chain(controls.map(|control| Record::Control { at, control })).collect()
 }
 
 fn owned(seen: RecordRef<'_>) -> Record {
     match seen {
-        RecordRef::Write { revision, writes } => {
-            Record::Write { revision, writes: writes.to_vec() }
-        }
-        RecordRef::Revoke { at, lease, writes } => {
-            Record::Revoke { at, lease, writes: writes.to_vec() }
+        RecordRef::Write { at, ends, writes } => {
+            Record::Write { at, ends, writes: writes.to_vec() }
         }
         RecordRef::Other(record) => record,
     }
+}
+
+/// The bytes of an epoch record and a compaction in a backup of release 0.2.
+#[test]
+fn control_records_of_earlier_releases_can_be_read() {
+    let records = records_in(&[8, 3, 9, 1, 5, 3, 5, 9, 7]).map(|record| match record {
+        RecordRef::Other(Record::Control { control, .. }) => control,
+        other => panic!("{other}"),
+    });
+    assert_eq!(records.collect::<Vec<_>>(), [Control::NoOp, Control::Compact(Revision(7))]);
 }
 
 #[test]
@@ -115,19 +101,20 @@ fn records_display_as_one_line_without_values_or_passwords() {
     assert_eq!(
         lines,
         [
-            r#"write at 200: put "a" (0 bytes, lease fffffffffffffffb), delete "gone""#,
-            r#"lease revoked at 9: 4d, delete "gone""#,
-            "lease revoked at 9: 4e",
-            "lease at 3: 7fffffffffffffff for 60 s",
-            "remaining times at 3: 1 5 s, 2 all",
-            "compaction at 4: below 4",
-            "alarm at 4: unknown of member ffffffffffffffff raised",
-            r#"auth at 4: enabled, auth revision 300, changed: user "root", user "gone" deleted, role "r""#,
-            r#"range map at 4: version 2, from "" lane 0, from "m" lane 1"#,
-            r#"member at 4: 7, name "m", URLs []"#,
-            "cluster version at 4: 0.3, downgrade begun",
-            "no-op: epoch 4",
-            "epoch: 4, earlier records above 199 are void",
+            r#"write at 200+0: put "a" (0 bytes, lease fffffffffffffffb), delete "gone""#,
+            r#"write at 4+300: revoke lease 4d, delete "gone""#,
+            "lease at 4+300: 7fffffffffffffff for 60 s",
+            "remaining times at 4+300: 1 5 s, 2 all",
+            "leases revoked at 4+300: 4e, 4f",
+            "compaction at 4+300: below 4",
+            "alarm at 4+300: unknown of member ffffffffffffffff raised",
+            r#"auth at 4+300: enabled, auth revision 300, changed: user "root", user "gone" deleted, role "r""#,
+            r#"range map at 4+300: version 2, from "" lane 0, from "m" lane 1"#,
+            r#"range move at 4+300: from "a" below "m" to lane 1"#,
+            r#"member at 4+300: 7, name "m", URLs []"#,
+            "cluster version at 4+300: 0.3, downgrade begun",
+            "no-op at 4+300",
+            "epoch at 4+300: 4",
         ]
     );
 }
@@ -140,6 +127,6 @@ fn a_record_from_a_newer_release_is_reported_as_such() {
     let release = Release::from_number(Release::OWN.number() + 1);
     let control = Control::Version(ClusterVersion { release, ..ClusterVersion::default() });
     let mut bytes = Vec::new();
-    encode(&mut bytes, &Record::Control { stamp: Revision(4), control }, Release::OWN);
+    encode(&mut bytes, &Record::Control { at: Position::START, control }, Release::OWN);
     assert_eq!(read(&bytes), Err(DecodeError::Newer { tag: 14 }));
 }

@@ -7,50 +7,31 @@ use cored_proto::etcdserverpb as pb;
 
 use super::{Auth, ChangeRef, Configuration, Control, FOLLOWS, FULL_DISK, Part, Record, RecordRef};
 use crate::format_version::{ClusterVersion, Downgrade};
-use crate::types::{DisplayKey, LeaseId, Revision};
+use crate::types::{DisplayKey, LeaseId, Position};
 
 /// Longer lists are truncated to this many items.
 const ITEMS_MAX: usize = 8;
 
-impl RecordRef<'_> {
-    /// The record's revision or stamp, if it has one.
-    pub fn at(&self) -> Option<Revision> {
-        match self {
-            RecordRef::Write { revision, .. } => Some(*revision),
-            RecordRef::Revoke { at, .. } => Some(*at),
-            RecordRef::Other(record) => record.at(),
-        }
-    }
-}
-
-/// For example `write at 7: put "a" (5 bytes), delete "b"`.
+/// For example `write at 7+2: put "a" (5 bytes), delete "b"`.
 impl fmt::Display for RecordRef<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RecordRef::Write { revision, writes } => {
-                write!(out, "write at {revision}")?;
+            RecordRef::Write { at, ends, writes } => {
+                write!(out, "write at {at}")?;
                 if let Some(Part { first_sub, is_last }) = writes.part {
                     let last = if is_last { "last " } else { "" };
                     write!(out, ", {last}part from {first_sub}")?;
                 }
                 out.write_str(": ")?;
+                if let Some(lease) = ends {
+                    write!(out, "revoke lease {:x}, ", lease.0)?;
+                }
                 list(out, *writes, change)
             }
-            RecordRef::Revoke { at, lease, writes } => {
-                write!(out, "lease revoked at {at}: {:x}", lease.0)?;
-                out.write_str(if writes.is_empty() { "" } else { ", " })?;
-                list(out, *writes, change)
-            }
-            RecordRef::Other(Record::Control { stamp, control }) => {
-                show_control(out, *stamp, control)
-            }
-            RecordRef::Other(Record::NoOp { epoch }) => write!(out, "no-op: epoch {epoch}"),
-            RecordRef::Other(Record::Epoch { epoch, resume_revision, .. }) => {
-                write!(out, "epoch: {epoch}, earlier records above {resume_revision} are void")
-            }
+            RecordRef::Other(Record::Control { at, control }) => show_control(out, *at, control),
             RecordRef::Other(Record::Members(configuration)) => show_members(out, configuration),
-            RecordRef::Other(Record::Write { .. } | Record::Revoke { .. }) => {
-                unreachable!("the reader returns these as other variants")
+            RecordRef::Other(Record::Write { .. }) => {
+                unreachable!("the reader returns writes as the other variant")
             }
         }
     }
@@ -84,13 +65,13 @@ fn change(out: &mut fmt::Formatter<'_>, (key, change): (&[u8], ChangeRef<'_>)) -
     }
 }
 
-fn show_control(out: &mut fmt::Formatter<'_>, stamp: Revision, control: &Control) -> fmt::Result {
+fn show_control(out: &mut fmt::Formatter<'_>, at: Position, control: &Control) -> fmt::Result {
     match control {
         Control::Grant { lease, ttl_s } => {
-            write!(out, "lease at {stamp}: {:x} for {ttl_s} s", lease.0)
+            write!(out, "lease at {at}: {:x} for {ttl_s} s", lease.0)
         }
         Control::Remaining(leases) => {
-            write!(out, "remaining times at {stamp}: ")?;
+            write!(out, "remaining times at {at}: ")?;
             if leases.is_empty() {
                 return out.write_str("none");
             }
@@ -99,7 +80,7 @@ fn show_control(out: &mut fmt::Formatter<'_>, stamp: Revision, control: &Control
                 _ => write!(out, "{:x} {left_s} s", lease.0),
             })
         }
-        Control::Compact(upto) => write!(out, "compaction at {stamp}: below {upto}"),
+        Control::Compact(upto) => write!(out, "compaction at {at}: below {upto}"),
         Control::Alarm { member, alarm, on } => {
             let kind = match pb::AlarmType::try_from(*alarm) {
                 Ok(known) => known.as_str_name(),
@@ -108,17 +89,28 @@ fn show_control(out: &mut fmt::Formatter<'_>, stamp: Revision, control: &Control
                 Err(_) => "unknown",
             };
             let what = if *on { "raised" } else { "cleared" };
-            write!(out, "alarm at {stamp}: {kind} of member {member:x} {what}")
+            write!(out, "alarm at {at}: {kind} of member {member:x} {what}")
+        }
+        Control::Revoke(leases) => {
+            write!(out, "leases revoked at {at}: ")?;
+            list(out, leases.iter(), |out, lease| write!(out, "{:x}", lease.0))
+        }
+        Control::Epoch(epoch) => write!(out, "epoch at {at}: {}", epoch.number),
+        Control::NoOp => write!(out, "no-op at {at}"),
+        Control::Move { range, to } => {
+            write!(out, "range move at {at}: from {}", DisplayKey(&range.start))?;
+            range.end.iter().try_for_each(|end| write!(out, " below {}", DisplayKey(end)))?;
+            write!(out, " to lane {}", to.0)
         }
         Control::Map { version, ranges } => {
-            write!(out, "range map at {stamp}: version {version}, ")?;
+            write!(out, "range map at {at}: version {version}, ")?;
             list(out, ranges.iter(), |out, (start, lane)| {
                 write!(out, "from {} lane {}", DisplayKey(start), lane.0)
             })
         }
-        Control::Auth(auth) => show_auth(out, stamp, auth),
+        Control::Auth(auth) => show_auth(out, at, auth),
         Control::Version(ClusterVersion { release, downgrade }) => {
-            write!(out, "cluster version at {stamp}: {release}")?;
+            write!(out, "cluster version at {at}: {release}")?;
             out.write_str(match downgrade {
                 Downgrade::No => "",
                 Downgrade::Begun => ", downgrade begun",
@@ -127,16 +119,16 @@ fn show_control(out: &mut fmt::Formatter<'_>, stamp: Revision, control: &Control
         }
         Control::Member(member) => {
             let urls = member.client_ur_ls.join(" ");
-            write!(out, "member at {stamp}: {:x}, name {:?}, URLs [{urls}]", member.id, member.name)
+            write!(out, "member at {at}: {:x}, name {:?}, URLs [{urls}]", member.id, member.name)
         }
     }
 }
 
 /// Shows users and roles by name only.
-fn show_auth(out: &mut fmt::Formatter<'_>, stamp: Revision, auth: &Auth) -> fmt::Result {
+fn show_auth(out: &mut fmt::Formatter<'_>, at: Position, auth: &Auth) -> fmt::Result {
     let Auth { enabled, revision, users, roles } = auth;
     let state = if *enabled { "enabled" } else { "disabled" };
-    write!(out, "auth at {stamp}: {state}, auth revision {revision}")?;
+    write!(out, "auth at {at}: {state}, auth revision {revision}")?;
     out.write_str(if users.is_empty() && roles.is_empty() { "" } else { ", changed: " })?;
     let users = users.iter().map(|(name, user)| ("user", name, user.is_none()));
     let roles = roles.iter().map(|(name, role)| ("role", name, role.is_none()));

@@ -1,12 +1,11 @@
-//! Basic types shared by all modules: revisions, key ranges, and lease, lane and core IDs.
+//! Basic types shared by all modules: revisions, positions, key ranges, and lease, lane and core IDs.
 
 pub mod intervals;
 pub mod set;
 
 use std::fmt;
 
-/// A number in the global order of writes. A new store is at revision 1, and the first write
-/// gets 2. Stamps, which place control records in that order, use this type too.
+/// The number of a write. A new store is at revision 1, and the first write gets 2.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub i64);
 
@@ -38,6 +37,63 @@ impl fmt::Debug for Revision {
 impl fmt::Display for Revision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// A place in the cluster's history, which consists of writes and control records. Each record
+/// increments one of the two counts, so positions have no gaps, and the state of the cluster is a
+/// function of the position.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Position {
+    /// The revision of the latest write.
+    pub revision: Revision,
+    /// The number of control records so far.
+    pub others: u64,
+}
+
+impl Position {
+    /// The position of an empty store.
+    pub const START: Position = Position { revision: Revision::FIRST, others: 0 };
+    pub const MAX: Position = Position { revision: Revision::MAX, others: u64::MAX };
+
+    /// The position of a write that follows this one.
+    pub fn next_write(self) -> Position {
+        Position { revision: self.revision.next(), ..self }
+    }
+
+    /// The position of a control record that follows this one. No later position is lower.
+    pub fn next_control(self) -> Position {
+        Position { others: self.others + 1, ..self }
+    }
+
+    /// The position before the write at this one.
+    pub fn before_write(self) -> Position {
+        Position { revision: self.revision.prev(), ..self }
+    }
+
+    /// The position before the control record at this one.
+    pub fn before_control(self) -> Position {
+        Position { others: self.others - 1, ..self }
+    }
+}
+
+/// A bound that the history reaches together with the revision.
+impl From<Revision> for Position {
+    fn from(revision: Revision) -> Position {
+        Position { revision, others: 0 }
+    }
+}
+
+/// For example `7+2`: revision 7, after two control records.
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}+{}", self.revision, self.others)
+    }
+}
+
+impl fmt::Debug for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 

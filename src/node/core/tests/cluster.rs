@@ -33,8 +33,7 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
         std::thread::spawn(move || {
             let cores = 1 + own_id as u16 % 2;
             let listeners = vec![cored_peer::Listener { socket: listener, tls: None }];
-            let (tls, checkpoints): (_, cored_peer::CheckpointServer) =
-                (Arc::default(), Box::new(|_, _| Ok(())));
+            let tls = Arc::default();
             let links_setups = cored_peer::start(
                 &members,
                 (cores, 3),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use cored_engine::order::Order;
 use cored_store::format_version::Release;
+use cored_store::types::Position;
 
 use super::*;
 use crate::checkpoints::tests::TestDirectory;
@@ -43,7 +44,7 @@ fn a_request_round_trips_and_corruption_is_detected() {
 #[test]
 fn a_checkpoint_is_sent_only_if_it_is_useful() {
     let (_from, checkpoints) = TestDirectory::with(10);
-    let order = Arc::new(Order::new(2, 1));
+    let order = Arc::new(Order::new(2, 1, Position::START));
     let source = checkpoints.source(Arc::clone(&order));
     let sends = |purpose| {
         let request = checkpoints.request(purpose).expect("needed");
@@ -67,7 +68,7 @@ fn a_member_resumes_from_a_peers_checkpoint() {
     let (_from, checkpoints) = TestDirectory::with(3000);
     let (to, mut own) = TestDirectory::with(10);
     let request = own.request(Purpose::Repair).expect("needed");
-    let bytes = response(&checkpoints.source(Arc::new(Order::new(2, 1))), request);
+    let bytes = response(&checkpoints.source(Arc::new(Order::new(2, 1, Position::START))), request);
     let before = own.latest().expect("made").manifest.number;
     assert!(matches!(own.receive(&request, &mut &[NO_CHECKPOINT][..]), Ok(None)));
     for torn in [0, 10, HEAD + 10, bytes.len() - 1] {

@@ -1,9 +1,8 @@
 //! The coordinator's side of checkpoints: decides when to start one and drives all cores through
-//! the steps. The parent module lists the steps and defines cuts, `reach`, R and W.
+//! the steps. The parent module lists the steps.
 
 use std::sync::Arc;
 
-use cored_proto::etcdserverpb::AlarmType;
 use cored_store::format_version::Downgrade;
 use cored_store::mvcc::base::{Base, CorruptBlock};
 use cored_store::mvcc::{Layer, ReplacedLayers};
@@ -11,12 +10,12 @@ use cored_store::redo::{self, Record};
 use cored_store::types::{LaneId, Revision};
 
 use super::write_limit;
-use crate::engine::core::{Core, WaitAction};
+use crate::engine::core::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::checkpoint::{Growth, Message};
 use crate::engine::turn::{CheckpointBuild, Decision, Effects, LogEvent};
 use crate::lane::Cut;
-use crate::order::{EpochRecord, Epochs, Pin};
+use crate::order::Pin;
 use crate::request::{Reply, ReplyBody};
 
 const RETRY_MS: u64 = 5_000;
@@ -77,16 +76,10 @@ pub struct CheckpointDirector {
     bad_reads: u64,
     /// The latest checkpoint has no history below this revision.
     compacted: Revision,
-    /// The latest checkpoint's cut for each lane. Empty until this process has created a
-    /// checkpoint.
-    cuts: Vec<Cut>,
-    /// Log and memory usage reported by the cores since cuts were last collected.
+    /// Log and memory usage reported by the cores since the last freeze.
     grown: Growth,
-    /// Usage from before cuts were last collected. Reset when the checkpoint has been built.
+    /// Usage from before the last freeze. Reset when the checkpoint has been built.
     frozen: Growth,
-    /// Set if the logs contain void records, which force recovery to read the logs twice. A
-    /// checkpoint is then created before it is due.
-    wanted: bool,
     /// When the logs reached [`WRITING_LOG_BYTES`].
     writing_since_ms: Option<u64>,
     /// Whether the checkpoint in progress is an early one; see [`EARLY_LOG_BYTES`].
@@ -105,38 +98,33 @@ pub struct CheckpointDirector {
 enum Stage {
     #[default]
     Idle,
-    /// Collecting cuts from `missing` cores. `again` is set if the epoch ended meanwhile, so that
-    /// all cores must be asked again.
-    CollectingCuts { missing: u16, cuts: Vec<Cut>, reach: Revision, again: bool },
-    /// Waiting until W ≥ `reach` and no range move is in progress.
-    AwaitingWatermark { cuts: Vec<Cut>, reach: Revision },
-    /// Waiting for all cores to freeze their shards. The pin stops garbage collection above R until
-    /// then.
+    /// Waiting to freeze the shards.
+    Wanted,
+    /// Waiting for all cores to freeze their shards. The pin stops garbage collection above the
+    /// checkpoint's revision until then.
     Freezing { missing: u16, build: CheckpointBuild, _pin: Pin },
     /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
     Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
+    /// Waiting to swap in the new checkpoint, which has these cuts.
+    Built { base: Arc<Base>, cuts: Arc<[Cut]> },
     /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
     /// replaced.
     Swapping { missing: u16, dropped: Vec<ReplacedLayers> },
 }
 
 impl CheckpointDirector {
-    /// `base` is the latest checkpoint, if any. `wanted` requests another one before it is due.
-    pub fn new(
-        base: Option<Arc<Base>>,
-        wanted: bool,
-        due: Growth,
-        scales_wal_limit: bool,
-    ) -> CheckpointDirector {
-        CheckpointDirector { base, wanted, due, scales_wal_limit, ..CheckpointDirector::default() }
+    /// `base` is the latest checkpoint, if any.
+    pub fn new(base: Option<Arc<Base>>, due: Growth, scales_wal_limit: bool) -> CheckpointDirector {
+        CheckpointDirector { base, due, scales_wal_limit, ..CheckpointDirector::default() }
     }
 
-    /// Whether range moves are blocked because layers are frozen.
-    pub fn excludes_moves(&self) -> bool {
-        matches!(
-            self.stage,
-            Stage::Freezing { .. } | Stage::Building { .. } | Stage::Swapping { .. }
-        )
+    /// Whether some shards may be frozen and others not, so that no keys can move between them.
+    pub fn excludes_hand_overs(&self) -> bool {
+        matches!(self.stage, Stage::Freezing { .. } | Stage::Swapping { .. })
+    }
+
+    pub fn is_wanted(&self) -> bool {
+        matches!(self.stage, Stage::Wanted)
     }
 
     /// Whether so much data is uncheckpointed that a range move would be slow.
@@ -182,14 +170,6 @@ impl CheckpointDirector {
             && self.writing_since_ms.is_some_and(is_cheap)
     }
 
-    /// The revision that W must reach, if the stage is `AwaitingWatermark`.
-    pub fn awaits(&self) -> Option<Revision> {
-        match &self.stage {
-            Stage::AwaitingWatermark { reach, .. } => Some(*reach),
-            _ => None,
-        }
-    }
-
     /// Returns the error if a read has hit a corrupt checkpoint block since the last call.
     pub fn new_fault(&mut self, core: &Core) -> Option<CorruptBlock> {
         let bad_reads = core.bad_reads();
@@ -231,10 +211,8 @@ impl CheckpointDirector {
                 self.waiting.push(origin);
                 self.begin_for_clients(core, fx);
             }
-            // R is not chosen yet, so this checkpoint will cover the client's writes.
-            Stage::CollectingCuts { .. } | Stage::AwaitingWatermark { .. } => {
-                self.waiting.push(origin)
-            }
+            // The position is not chosen yet, so this checkpoint will cover the client's writes.
+            Stage::Wanted => self.waiting.push(origin),
             _ => {
                 self.next.push(origin);
                 fx.build_percent = 100;
@@ -242,20 +220,15 @@ impl CheckpointDirector {
         }
     }
 
-    pub fn begin_for_clients(&mut self, core: &mut Core, fx: &mut Effects) {
+    fn begin_for_clients(&mut self, core: &mut Core, fx: &mut Effects) {
         self.decide("a client requested it", core, fx);
     }
 
     /// Starts a checkpoint if one is due, retries a failed build, and speeds up a build that is
     /// falling behind.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
-        let watermark = core.order.watermark();
-        let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
+        let compacted = core.order.pins().limit_collection(core.control.compacted);
         let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
-        // While these alarms wait for an operator, skip the checkpoint for void records, which
-        // would only speed up the next startup.
-        let alarmed = core.control.alarms.is_raised(AlarmType::Nospace)
-            || core.control.alarms.is_raised(AlarmType::Corrupt);
         let is_memory_due = self.grown.memory_bytes >= self.due.memory_bytes;
         let due = is_memory_due || self.grown.log_bytes >= self.due().log_bytes;
         let build_percent = self.build_percent();
@@ -267,17 +240,12 @@ impl CheckpointDirector {
                 let kept = self.base.as_ref().map_or(0, |base| base.logical_bytes());
                 let more = compacted > self.compacted;
                 let garbage = kept >= GARBAGE_MIN_BYTES && more && in_use < kept / 2;
-                // For a large store, a checkpoint takes longer than reading the logs twice.
-                let wanted = self.wanted && self.is_quick() && !alarmed;
                 let reasons = [
                     (is_memory_due, "new versions use a lot of memory"),
                     (due, "the logs are large"),
                     (garbage, "half of the last one is garbage"),
-                    (wanted, "the logs have void records"),
                     (
-                        has_newer_formats
-                            && core.is_open()
-                            && core.control.version.downgrade == Downgrade::Written,
+                        has_newer_formats && core.control.version.downgrade == Downgrade::Written,
                         "the cluster is being downgraded",
                     ),
                 ];
@@ -330,107 +298,65 @@ impl CheckpointDirector {
         let Growth { log_bytes, memory_bytes } = self.grown;
         let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
         fx.log_events.push(LogEvent::Decision(decision));
-        self.is_early = false;
-        self.begin(core, fx);
+        (self.is_early, self.stage) = (false, Stage::Wanted);
+        core.order.hold_cuts(true);
+        core.want_turn();
     }
 
-    /// Starts a checkpoint by requesting the cuts from all cores.
-    fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
-        let cuts = vec![Cut::default(); usize::from(core.lane_count)];
-        self.wanted = false;
-        // A member that restarted from a checkpoint may know of the downgrade while its logs still
-        // receive older entries, possibly in the newer formats. Once it serves clients (`is_open`),
-        // it has received all of those entries.
-        self.is_older = core.is_open() && core.control.version.downgrade == Downgrade::Written;
-        let (missing, reach) = (core.core_count, Revision::ZERO);
-        self.stage = Stage::CollectingCuts { missing, cuts, reach, again: false };
-        core.send_to_all(|| Message::CollectCuts, fx);
-    }
-
-    pub fn receive_cuts(
-        &mut self,
-        core: &mut Core,
-        lane_cuts: Vec<(LaneId, Cut)>,
-        reached: Revision,
-        fx: &mut Effects,
-    ) {
-        self.frozen.add(std::mem::take(&mut self.grown));
-        self.writing_since_ms = None;
-        let Stage::CollectingCuts { missing, cuts, reach, again } = &mut self.stage else {
-            unreachable!("cores report cuts only when asked")
-        };
-        for (lane, cut) in lane_cuts {
-            cuts[usize::from(lane.0)] = cut;
+    /// Freezes all shards at this core's position, which must have been loaded since the checkpoint
+    /// became [wanted](CheckpointDirector::is_wanted). If another core has already collected
+    /// garbage beyond it, retries in the next turn.
+    pub fn freeze(&mut self, core: &mut Core, fx: &mut Effects) {
+        let at = core.position();
+        let Some(pin) = core.order.pins().pin(at.revision) else { return core.want_turn() };
+        let (mut control, release) = (Vec::new(), core.release());
+        redo::encode(
+            &mut control,
+            &Record::Members((*core.members.configuration).clone()),
+            release,
+        );
+        for record in core.control.controls() {
+            redo::encode_control(&mut control, at, &record, release);
         }
-        *reach = reached.max(*reach);
-        *missing -= 1;
-        if *missing == 0 && *again {
-            self.begin(core, fx);
-        } else if *missing == 0 {
-            let (cuts, reach) = (std::mem::take(cuts), *reach);
-            self.stage = Stage::AwaitingWatermark { cuts, reach };
-            core.waiting.push(reach, WaitAction::Proceed);
-        }
-    }
-
-    /// Requests the cuts again after an epoch has ended. Revisions may now be void, so the old cuts
-    /// may be invalid and W may never reach the old `reach`.
-    pub fn collect_cuts_again(&mut self, core: &mut Core, fx: &mut Effects) {
-        match &mut self.stage {
-            Stage::CollectingCuts { again, .. } => *again = true,
-            Stage::AwaitingWatermark { .. } => self.begin(core, fx),
-            _ => {}
-        }
-    }
-
-    /// Sets R to W and freezes all shards, once W has reached `reach`. If another core has already
-    /// collected garbage up to a higher W, does nothing and retries in the next turn.
-    pub fn freeze(
-        &mut self,
-        core: &mut Core,
-        epochs: &Epochs,
-        watermark: Revision,
-        fx: &mut Effects,
-    ) {
-        let Some(pin) = core.order.pins().pin(watermark) else {
-            core.want_turn();
-            return;
-        };
-        // Keep the history that currently pinned reads need. Later reads never need older history.
-        let compacted = core.order.pins().limit_collection(core.control.compacted.min(watermark));
-        let Stage::AwaitingWatermark { mut cuts, .. } = std::mem::take(&mut self.stage) else {
-            unreachable!("the caller has checked the stage")
-        };
-        // The logs may have dropped entries below the previous checkpoint's cuts, so cuts must not
-        // move backward.
-        for (cut, before) in cuts.iter_mut().zip(&self.cuts) {
-            if before.index > cut.index {
-                *cut = *before;
-            }
-        }
-        let control = control_at(core, epochs, watermark, &cuts);
         let build = CheckpointBuild {
-            at: watermark,
-            compacted,
-            cuts: cuts.into(),
+            at,
+            // Keep the history that pinned reads need. Later reads never need older history.
+            compacted: core.order.pins().limit_collection(core.control.compacted),
+            cuts: vec![Cut::default(); usize::from(core.lane_count)].into(),
             control,
             layers: Vec::new(),
             base: self.base.clone(),
         };
+        self.is_older = core.control.version.downgrade == Downgrade::Written;
         self.stage = Stage::Freezing { missing: core.core_count, build, _pin: pin };
-        core.send_to_all(|| Message::Freeze { at: watermark }, fx);
+        let epoch = Arc::new(core.control.epoch.clone());
+        core.send_to_all(|| Message::Freeze { at, epoch: Arc::clone(&epoch) }, fx);
     }
 
-    /// Records one core's frozen layers, and starts the build once all cores have reported.
-    pub fn frozen(&mut self, mut layers: Vec<Arc<Layer>>, fx: &mut Effects) {
+    /// Records one core's frozen layers and cuts, and starts the build once all have reported.
+    pub fn frozen(
+        &mut self,
+        core: &mut Core,
+        mut layers: Vec<Arc<Layer>>,
+        cuts: Vec<(LaneId, Cut)>,
+        fx: &mut Effects,
+    ) {
+        self.frozen.add(std::mem::take(&mut self.grown));
+        self.writing_since_ms = None;
         let Stage::Freezing { missing, build, .. } = &mut self.stage else {
             unreachable!("cores freeze only when asked")
         };
         build.layers.append(&mut layers);
+        for (lane, cut) in cuts {
+            Arc::make_mut(&mut build.cuts)[usize::from(lane.0)] = cut;
+        }
         *missing -= 1;
         if *missing > 0 {
             return;
         }
+        core.order.hold_cuts(false);
+        // A hand-over may be waiting.
+        core.want_turn();
         let build = build.clone();
         fx.build = Some(Box::new(build.clone()));
         fx.build_percent = self.build_percent();
@@ -448,46 +374,52 @@ impl CheckpointDirector {
             self.stop_ms = None;
             return self.limit_writes(core, fx);
         };
-        let cuts = Arc::clone(&build.cuts);
-        self.frozen = Growth::default();
-        self.compacted = build.compacted;
-        self.cuts = cuts.to_vec();
-        self.bad_reads = 0;
-        self.base = Some(Arc::clone(&base));
-        self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
+        (self.frozen, self.compacted) = (Growth::default(), build.compacted);
+        self.stage = Stage::Built { base, cuts: Arc::clone(&build.cuts) };
         self.limit_writes(core, fx);
+    }
+
+    /// Switches all shards to the new checkpoint, if one is ready.
+    pub fn swap(&mut self, core: &mut Core, fx: &mut Effects) {
+        let Stage::Built { base, cuts } = &self.stage else { return };
+        let (base, cuts) = (Arc::clone(base), Arc::clone(cuts));
+        (self.bad_reads, self.base) = (0, Some(Arc::clone(&base)));
+        self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
         let is_early = self.is_early;
         let swap = || Message::Swap { base: Arc::clone(&base), cuts: Arc::clone(&cuts), is_early };
         core.send_to_all(swap, fx);
     }
 
-    /// Records that one core has switched to the new checkpoint. Returns `None` until all have.
-    /// Then responds to the waiting clients, and returns whether any need another checkpoint.
+    /// Records that one core has switched to the new checkpoint. Once all have, responds to the
+    /// waiting clients, and starts another checkpoint if any need one.
     pub fn swapped(
         &mut self,
         core: &mut Core,
         mut replaced: Vec<ReplacedLayers>,
         fx: &mut Effects,
-    ) -> Option<bool> {
+    ) {
         let Stage::Swapping { missing, dropped } = &mut self.stage else {
             unreachable!("cores swap only when asked")
         };
         dropped.append(&mut replaced);
         *missing -= 1;
         if *missing > 0 {
-            return None;
+            return;
         }
         fx.dropped.append(dropped);
         self.stage = Stage::Idle;
+        core.want_turn();
         let done = std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next));
-        let revision = core.order.watermark();
+        let revision = core.revision();
         for origin in done {
             core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);
         }
-        Some(!self.waiting.is_empty())
+        if !self.waiting.is_empty() {
+            self.begin_for_clients(core, fx);
+        }
     }
 
-    /// Records a core's usage since its last report or since it reported its cuts. `last` marks its
+    /// Records a core's usage since its last report or since it froze its shards. `last` marks its
     /// final report at shutdown.
     pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
         self.grown.add(growth);
@@ -520,20 +452,4 @@ impl CheckpointDirector {
             core.send_to_all(|| Message::Backpressure(limit), fx);
         }
     }
-}
-
-/// Encodes, as redo records, the epochs that can void entries after `cuts`, the membership, and the
-/// control state at revision `at`. W must have reached `at`.
-fn control_at(core: &Core, epochs: &Epochs, at: Revision, cuts: &[Cut]) -> Vec<u8> {
-    let mut epochs = epochs.clone();
-    epochs.prune(cuts);
-    let (mut out, release) = (Vec::new(), core.release());
-    for EpochRecord { epoch, resume_revision, barriers } in epochs.iter().cloned() {
-        redo::encode(&mut out, &Record::Epoch { epoch, resume_revision, barriers }, release);
-    }
-    redo::encode(&mut out, &Record::Members((*core.members.configuration).clone()), release);
-    for control in core.control.controls(at) {
-        redo::encode(&mut out, &Record::Control { stamp: at, control }, release);
-    }
-    out
 }

@@ -3,52 +3,25 @@
 use std::sync::Arc;
 
 use cored_store::mvcc::base::Base;
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::redo::Epoch;
+use cored_store::types::{CoreId, LaneId, Position};
 
 use crate::engine::core::Core;
-use crate::engine::epoch::follower::Follower;
 use crate::engine::message::checkpoint::Message;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
 use crate::engine::turn::Effects;
 use crate::lane::Cut;
-use crate::order::Role;
 
-/// Reports the cuts of this core's lanes. `effective` is the index in lane 0 up to which all
-/// control records have taken effect.
-pub fn collect_cuts(
-    core: &mut Core,
-    follower: &Follower,
-    effective: u64,
-    from: CoreId,
-    fx: &mut Effects,
-) {
-    let mut cuts = Vec::new();
-    let (watermark, role) = (core.order.watermark(), core.role());
+/// Freezes the state at position `at` of `epoch` in all shards of this core, and reports it with
+/// the cuts of their lanes.
+pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
+    let (mut layers, mut cuts) = (Vec::new(), Vec::new());
     for state in &mut core.lanes {
-        let lane = state.lane();
-        let cut = match role {
-            Role::Following => follower.merge().passed(lane),
-            Role::Leading(_) => {
-                // A cut never waits for in-flight entries: committing them may require a member
-                // that is itself waiting for this checkpoint.
-                let covered = state.covered(watermark, effective);
-                state.group.cut_at(covered)
-            }
-        };
-        cuts.push((lane, cut));
-    }
-    let reach = if core.is_leading() { watermark } else { follower.reached() };
-    core.send(from, Message::Cuts { cuts, reach }, fx);
-}
-
-/// Freezes the versions up to `at` in all shards of this core.
-pub fn freeze(core: &mut Core, from: CoreId, at: Revision, fx: &mut Effects) {
-    let mut layers = Vec::new();
-    for state in &mut core.lanes {
-        state.shard.freeze(at);
+        state.shard.freeze(at.revision);
         layers.extend(state.shard.store().frozen().cloned());
+        cuts.push((state.lane(), state.cuts.advance(state.group.lane(), epoch, at)));
     }
-    core.send(from, Message::Frozen { layers }, fx);
+    core.send(CoreId(0), Message::Frozen { layers, cuts }, fx);
 }
 
 /// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. For the
@@ -78,17 +51,15 @@ pub fn swap(
     core.send(from, Message::Swapped { dropped }, fx);
 }
 
-/// Evicts applied entries from memory once all members have them, or once they are in the
-/// second-latest checkpoint (or an older one that is being copied) (R16). `effective` is as in
-/// [`collect_cuts`].
-pub fn evict_entries(core: &mut Core, follower: &Follower, effective: u64) {
-    let leads = core.is_leading();
-    let watermark = core.order.watermark();
+/// Evicts entries up to the cuts of this core's position from memory, once all members have them or
+/// they are in the second-latest checkpoint (or an older one that is being copied) (R16).
+pub fn evict_entries(core: &mut Core) {
+    let (at, is_held) = (core.position(), core.order.holds_cuts());
     for state in &mut core.lanes {
-        let upto = match leads {
-            true => state.covered(watermark, effective),
-            false => follower.merge().passed(state.lane()).index,
-        };
+        if !is_held {
+            state.cuts.advance(state.group.lane(), &core.control.epoch, at);
+        }
+        let upto = state.cuts.current().index;
         // A member that is copying a checkpoint needs the entries after it, even if a newer one
         // completes meanwhile.
         let kept_for_others = state.replicated_index.max(state.older_checkpoint_index);

@@ -17,10 +17,11 @@ use cored_store::redo::Control;
 
 use super::records::{ControlRecords, OnEffect};
 use crate::engine::{core::Core, message::Origin};
+use crate::request::ReplyBody;
 
 #[derive(Default)]
 pub struct VersionChanges {
-    /// The last logged version, until it is in effect on all cores.
+    /// The last version logged in this epoch.
     logged: Option<ClusterVersion>,
 }
 
@@ -41,7 +42,7 @@ impl VersionChanges {
         let members = core.members.configuration.members.iter();
         // A member that has never connected may run any release.
         let releases: Option<Vec<Release>> = members.map(|member| release(member.id)).collect();
-        if self.logged.is_none()
+        if records.is_empty()
             && let Some(next) = releases.and_then(|all| next(now, &all))
         {
             self.log(core, records, next, None);
@@ -74,11 +75,8 @@ impl VersionChanges {
         origin: Option<Origin>,
     ) {
         self.logged = Some(version);
-        records.log(core, Control::Version(version), OnEffect::Version(version, origin));
-    }
-
-    pub fn done(&mut self, version: ClusterVersion) {
-        self.logged.take_if(|latest| *latest == version);
+        let then = origin.map_or(OnEffect::Nothing, |it| OnEffect::Reply(it, Ok(ReplyBody::Done)));
+        records.log(core, Control::Version(version), then);
     }
 }
 

@@ -47,7 +47,7 @@ impl Compaction {
     /// Keeps the schedule up to date while another member is responsible for compacting.
     pub fn watch(&mut self, core: &Core) {
         if let Some(schedule) = &mut self.schedule {
-            schedule.watch(core.now_ms(), core.order.watermark());
+            schedule.watch(core.now_ms(), core.revision());
         }
     }
 
@@ -60,9 +60,13 @@ impl Compaction {
         at: Revision,
         physical: bool,
     ) {
-        let then = OnEffect::Compacted(at, physical, origin);
+        let then = match physical {
+            true => OnEffect::Collect(at, origin),
+            false => OnEffect::Reply(origin, Ok(ReplyBody::Done)),
+        };
         if let Err(error) = self.log(core, records, at, then) {
-            core.reply_state(origin, Err(error));
+            // The rejection may be due to a compaction that is still in flight.
+            core.reply_after_writes(origin, Err(error));
         }
     }
 
@@ -73,8 +77,8 @@ impl Compaction {
         at: Revision,
         then: OnEffect,
     ) -> Result<(), Error> {
-        let watermark = core.order.watermark();
-        if at <= core.control.compacted.max(self.latest) {
+        let watermark = core.revision();
+        if at <= self.latest {
             return Err(TxnError::Compacted.into());
         }
         if at > watermark {
@@ -87,7 +91,7 @@ impl Compaction {
 
     /// Starts an automatic compaction if one is due.
     pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords, fx: &mut Effects) {
-        let (now_ms, current) = (core.now_ms(), core.order.watermark());
+        let (now_ms, current) = (core.now_ms(), core.revision());
         if core.control.alarms.is_standby() {
             return self.watch(core);
         }
@@ -114,7 +118,7 @@ impl Compaction {
 
     /// Called when the automatic compaction started at `began_ms` has taken effect.
     pub fn auto_compacted(&mut self, core: &Core, at: Revision, began_ms: u64, fx: &mut Effects) {
-        let (now_ms, current) = (core.now_ms(), core.order.watermark());
+        let (now_ms, current) = (core.now_ms(), core.revision());
         if let Some(schedule) = &mut self.schedule {
             schedule.ended(at, true, now_ms, current);
         }
@@ -151,7 +155,7 @@ impl Compaction {
     }
 
     fn reply_physical(&mut self, core: &mut Core, fx: &mut Effects) {
-        let revision = core.order.watermark();
+        let revision = core.revision();
         let everywhere = self.collected.iter().copied().min().unwrap_or(Revision::ZERO);
         for (_, origin) in self.physical.extract_if(.., |(at, _)| *at <= everywhere) {
             core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);

@@ -35,7 +35,7 @@ impl GarbageCollection {
         if !self.is_due {
             return;
         }
-        let wanted = core.control.compacted.min(core.order.watermark());
+        let wanted = core.control.compacted;
         let upto = core.order.pins().limit_collection(wanted);
         self.is_read = upto < wanted;
         self.is_due = false;

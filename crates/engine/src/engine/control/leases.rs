@@ -7,7 +7,6 @@ use cored_store::lease::{Clock, LoggedLease};
 use cored_store::redo::Control;
 use cored_store::types::LeaseId;
 
-use super::records::{ControlRecords, OnEffect};
 use super::revocation::LeaseRevocations;
 use crate::engine::reads::all_shards::ShardsOperation;
 use crate::engine::{core::Core, message::Origin};
@@ -43,34 +42,31 @@ impl Leases {
         self.ends.leave();
     }
 
-    pub fn grant(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        origin: Origin,
-        lease: LeaseId,
-        ttl_s: i64,
-    ) {
+    pub fn grant(&mut self, core: &mut Core, origin: Origin, lease: LeaseId, ttl_s: i64) {
         if core.control.leases.contains(lease) || !self.granting.insert(lease) {
-            return core.reply_state(origin, Err(Error::LeaseExists));
+            // The other grant may still be in flight.
+            return core.reply_after_writes(origin, Err(Error::LeaseExists));
         }
-        let then = OnEffect::Granted(lease, ttl_s, origin);
-        records.log(core, Control::Grant { lease, ttl_s }, then);
+        let at = core.log_control(Control::Grant { lease, ttl_s });
+        core.reply_at(at, origin, Ok(ReplyBody::Ttl(ttl_s)));
     }
 
-    pub fn granted(&mut self, lease: LeaseId) {
-        self.granting.remove(&lease);
+    /// Updates the leader's lease clock for a control record that has taken effect.
+    pub fn applied(&mut self, core: &mut Core, control: &Control) {
+        match control {
+            Control::Grant { lease, ttl_s } => {
+                self.granting.remove(lease);
+                self.ends.clock.grant(*lease, *ttl_s, 0, core.now_ms());
+            }
+            Control::Remaining(leases) => self.ends.clock.logged(leases),
+            Control::Revoke(leases) => leases.iter().for_each(|lease| self.ends.gone(core, *lease)),
+            _ => {}
+        }
     }
 
     /// Renews leases. If a lease's logged TTL is below its full TTL, the renewal is logged before
     /// the reply; otherwise a restart would fall back to the shorter one.
-    pub fn keep_alive(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        origin: Origin,
-        leases: &[LeaseId],
-    ) {
+    pub fn keep_alive(&mut self, core: &mut Core, origin: Origin, leases: &[LeaseId]) {
         let mut to_log = Vec::new();
         let renew = |&lease: &LeaseId| {
             if self.ends.is_ending(lease) {
@@ -83,15 +79,11 @@ impl Leases {
             renewed.ttl_s
         };
         let ttls_s = leases.iter().map(renew).collect();
-        if to_log.is_empty() {
-            core.reply_state(origin, Ok(ReplyBody::Ttls(ttls_s)));
-        } else {
-            // Read the response's revision now, while the lease exists. By the time the renewal
-            // takes effect, the lease may have been revoked at a later revision.
-            let revision = core.order.watermark();
-            let then = OnEffect::Renewed(ttls_s, revision, origin);
-            records.log(core, Control::Remaining(to_log), then);
-        }
+        let at = match to_log.is_empty() {
+            true => core.position(),
+            false => core.log_control(Control::Remaining(to_log)),
+        };
+        core.reply_at(at, origin, Ok(ReplyBody::Ttls(ttls_s)));
     }
 
     /// Responds with a lease's remaining TTL. If the client also wants the keys, returns the
@@ -103,8 +95,7 @@ impl Leases {
         lease: LeaseId,
         keys: bool,
     ) -> Option<ShardsOperation> {
-        let is_known = core.control.leases.contains(lease);
-        let time = self.ends.clock.time_to_live(lease, core.now_ms()).filter(|_| is_known);
+        let time = self.ends.clock.time_to_live(lease, core.now_ms());
         let Some((granted_s, ttl_s)) = time else {
             let gone = ReplyBody::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() };
             core.reply_state(origin, Ok(gone));
@@ -119,18 +110,18 @@ impl Leases {
     }
 
     /// Logs the remaining TTL of leases for which it has fallen well below the logged value.
-    pub fn log_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
+    pub fn log_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.take_times_to_log(core.now_ms(), REMAINING_MAX);
         if !remaining.is_empty() {
-            records.log(core, Control::Remaining(remaining), OnEffect::Nothing);
+            core.log_control(Control::Remaining(remaining));
         }
     }
 
     /// Logs the remaining TTL of all leases, so that they resume from it after a restart.
-    pub fn log_all_remaining(&mut self, core: &mut Core, records: &mut ControlRecords) {
+    pub fn log_all_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.all_remaining(core.now_ms());
         if !remaining.is_empty() && !core.control.alarms.suspends_lease_expiry() {
-            records.log(core, Control::Remaining(remaining), OnEffect::Nothing);
+            core.log_control(Control::Remaining(remaining));
         }
     }
 }

@@ -2,14 +2,13 @@
 //! attributes (R13).
 //!
 //! ```text
-//! core 0       logs a control record in lane 0, with a stamp: the revision counter
-//! core 0       TakeEffect ─▶ all cores    when the record is committed, and W has reached the stamp
-//! each core    updates its copy and any dependent state, then acknowledges
-//! core 0       responds to the client     when all cores have
+//! core 0       takes the next position, logs the record in lane 0, and appends it to the feed
+//! each core    applies the feed up to W before it handles any input
+//! core 0       responds to the client     when W has reached the position
 //! ```
 //!
 //! ```text
-//! records      queue of pending records        proposed_state   alarms, users, published members
+//! records      records that all cores confirm   proposed_state   alarms, users, published members
 //! leases       grants and renewals             revocation       revokes leases, deletes keys (R9)
 //! compaction   client compactions              auto_compact     the automatic schedule
 //! gc           removes old versions            cluster_version  which formats may be written

@@ -61,7 +61,7 @@ impl ProposedState {
     pub fn end_following(&mut self, core: &mut Core, records: &mut ControlRecords, origin: Origin) {
         self.alarms.set(FOLLOWS, 0, false);
         let record = Control::Alarm { member: 0, alarm: FOLLOWS, on: false };
-        records.log(core, record, OnEffect::FollowingEnded(origin));
+        records.log(core, record, OnEffect::Reply(origin, Ok(ReplyBody::Done)));
     }
 
     /// Lists, raises or clears alarms. As in etcd, the response to a change contains that alarm, or
@@ -87,13 +87,14 @@ impl ProposedState {
         }
         let changes = self.alarms.set(alarm, member_id, on);
         let reported = (on || changes).then_some(pb::AlarmMember { member_id, alarm });
-        // While earlier alarm changes are pending, log a record even if it changes nothing, so that
-        // the reply waits until they are in effect.
-        if changes || self.alarms != core.control.alarms {
+        let reply = Ok(ReplyBody::Alarms(reported.into_iter().collect()));
+        // While earlier changes are pending, log a record even if it changes nothing, so that the
+        // reply waits until they are in effect.
+        if changes || !records.is_empty() {
             let record = Control::Alarm { member: member_id, alarm, on };
-            records.log(core, record, OnEffect::Alarm(reported, origin));
+            records.log(core, record, OnEffect::Reply(origin, reply));
         } else {
-            core.reply_state(origin, Ok(ReplyBody::Alarms(reported.into_iter().collect())));
+            core.reply_after_writes(origin, reply);
         }
     }
 
@@ -107,20 +108,19 @@ impl ProposedState {
         by: Option<&Principal>,
         command: &auth::Command,
     ) {
-        let effective = &core.control.auth;
-        let is_settled = (self.auth.revision(), self.auth.is_enabled())
-            == (effective.revision(), effective.is_enabled());
         let change = self.auth.check_admin(by).and_then(|()| self.auth.change(command));
-        let (change, outcome) = match change {
-            Ok(Some(change)) => (change, Ok(())),
-            Ok(None) if is_settled => return core.reply_state(origin, Ok(ReplyBody::Done)),
-            Err(rejection) if is_settled => return core.reply_state(origin, Err(rejection.into())),
-            // Log a no-op record, so that the reply waits for all earlier records.
-            Ok(None) => (self.auth.noop_record(), Ok(())),
-            Err(rejection) => (self.auth.noop_record(), Err(rejection)),
+        let (control, reply) = match change {
+            Ok(Some(change)) => {
+                Arc::make_mut(&mut self.auth).apply(&change);
+                (Control::Auth(change), Ok(ReplyBody::Done))
+            }
+            Ok(None) => (Control::NoOp, Ok(ReplyBody::Done)),
+            Err(rejection) => (Control::NoOp, Err(rejection.into())),
         };
-        Arc::make_mut(&mut self.auth).apply(&change);
-        records.log(core, Control::Auth(change), OnEffect::Auth(outcome, origin));
+        if control == Control::NoOp && records.is_empty() {
+            return core.reply_state(origin, reply);
+        }
+        records.log(core, control, OnEffect::Reply(origin, reply));
     }
 
     /// Replaces all users and roles with those of the source cluster.
@@ -133,19 +133,15 @@ impl ProposedState {
     ) {
         let change = self.auth.diff_to(users);
         Arc::make_mut(&mut self.auth).apply(&change);
-        records.log(core, Control::Auth(change), OnEffect::Auth(Ok(()), origin));
+        records.log(core, Control::Auth(change), OnEffect::Reply(origin, Ok(ReplyBody::Done)));
     }
 }
 
 /// Logs a member's published name and client URLs.
-pub fn publish_member(
-    core: &mut Core,
-    records: &mut ControlRecords,
-    origin: Origin,
-    member: pb::Member,
-) {
+pub fn publish_member(core: &mut Core, origin: Origin, member: pb::Member) {
     if core.control.published.get(&member.id) == Some(&member) {
         return core.reply_state(origin, Ok(ReplyBody::Done));
     }
-    records.log(core, Control::Member(member), OnEffect::Published(origin));
+    let at = core.log_control(Control::Member(member));
+    core.reply_at(at, origin, Ok(ReplyBody::Done));
 }

@@ -3,9 +3,10 @@
 //!
 //! ```text
 //! Leases   latch the leases in all shards, so that no more keys can be attached to them
-//! Query    query all shards for their keys, and log the revocation of the leases without keys
+//! Query    query all shards for their keys
 //!          (if there are too many keys, the last leases wait for the next operation)
-//! Keys     latch the keys of the others, ask for them again, and log their deletion in one entry
+//! Keys     latch those keys, if any, and ask for them again
+//!          log the revocations in one entry, and hold all latches until W has passed them
 //! ```
 //!
 //! Leases are queued by `take_expired`, which runs every turn, or by `revoke`. No lease expires
@@ -30,13 +31,12 @@ use cored_store::redo::{self, Change, Control, Record, Write};
 use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, LaneId, LeaseId};
 
-use super::records::{ControlRecords, OnEffect};
+use crate::engine::message::control::Message;
 use crate::engine::message::operations::{ClaimResult, RecordToApply, Want};
 use crate::engine::operations::claims::{ClaimStep, Claims};
 use crate::engine::operations::latches::first_keys;
-use crate::engine::reads::all_shards::OperationProgress;
 use crate::engine::{core::Core, message::Origin, turn::Effects};
-use crate::request::{Error, Reply, ReplyBody};
+use crate::request::{Error, ReplyBody};
 use crate::route::{Claim, ClaimId};
 
 const LEASES_MAX: usize = 256;
@@ -77,8 +77,6 @@ struct RevokeOperation {
     /// The shards have returned keys for the first `listed` leases. The rest wait for the next
     /// operation.
     listed: usize,
-    /// Leases without keys, whose revocation is being logged.
-    keyless: Vec<PendingRevocation>,
     round: Round,
 }
 
@@ -216,60 +214,58 @@ impl LeaseRevocations {
             ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
-        let (keyless, round) = (Vec::new(), Round::Leases);
-        self.operation = Some(RevokeOperation { claims, leases, listed: 0, keyless, round });
+        self.operation = Some(RevokeOperation { claims, leases, listed: 0, round: Round::Leases });
     }
 
     pub fn is_operation(&self, op: ClaimId) -> bool {
         self.operation.as_ref().is_some_and(|ending| ending.claims.op == op)
     }
 
-    pub fn claimed(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        result: ClaimResult,
-        fx: &mut Effects,
-    ) -> OperationProgress {
-        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+    pub fn claimed(&mut self, core: &mut Core, result: ClaimResult, fx: &mut Effects) {
+        let ending = self.operation.as_mut().expect("a running operation");
         match result {
             ClaimResult::Latches => {}
             ClaimResult::Keys(keys) => ending.add_keys(keys),
-            ClaimResult::WrongOwner(_) => unreachable!("no range moves during a revocation"),
+            ClaimResult::WrongOwner => unreachable!("no range moves during a revocation"),
             ClaimResult::Reads(_) | ClaimResult::Corrupt => {
                 unreachable!("only transactions read rows")
             }
         }
-        self.next_claim(core, records, fx)
+        self.next_claim(core, fx);
     }
 
     /// Issues the next claim, or starts the next round once all claims of this one are granted.
-    fn next_claim(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        fx: &mut Effects,
-    ) -> OperationProgress {
-        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
+    fn next_claim(&mut self, core: &mut Core, fx: &mut Effects) {
+        let ending = self.operation.as_mut().expect("a running operation");
         if ending.claims.claim_next(core, fx) {
-            return OperationProgress::Waits;
+            return;
         }
-        match ending.round {
-            Round::Leases => {
-                let want = ending.start_round(Round::Query);
-                ending.claims.add(ClaimStep::for_all(core, &Claim::default(), &want));
-                self.next_claim(core, records, fx)
-            }
-            Round::Query | Round::Keys => {
-                let left = ending.leases.split_off(ending.listed);
-                for PendingRevocation { id, revoker, .. } in left.into_iter().rev() {
-                    self.waiting.push_front((id, revoker));
-                }
-                ending.leases.iter_mut().for_each(|lease| lease.keep_first_keys(&core.limits));
-                self.reject_revokers(core);
-                self.revoke_keyless(core, records, fx)
+        if let Round::Leases = ending.round {
+            let want = ending.start_round(Round::Query);
+            ending.claims.add(ClaimStep::for_all(core, &Claim::default(), &want));
+            return self.next_claim(core, fx);
+        }
+        let left = ending.leases.split_off(ending.listed);
+        for PendingRevocation { id, revoker, .. } in left.into_iter().rev() {
+            self.waiting.push_front((id, revoker));
+        }
+        ending.leases.iter_mut().for_each(|lease| lease.keep_first_keys(&core.limits));
+        self.reject_revokers(core);
+        let ending = self.operation.as_mut().expect("a running operation");
+        if let Round::Query = ending.round {
+            let keys = ending.leases.iter_mut().flat_map(|lease| std::mem::take(&mut lease.keys));
+            let keys = keys.collect();
+            let want = ending.start_round(Round::Keys);
+            ending.claims.add(key_steps(core, keys, &want));
+            if ending.claims.claim_next(core, fx) {
+                return;
             }
         }
+        let records = log_revocations(std::mem::take(&mut ending.leases), &mut self.waiting, core);
+        if !records.is_empty() {
+            ending.claims.apply(core, LaneId(0), records, fx);
+        }
+        core.notify_coordinator_at(core.order.counter(), Message::Revoked);
     }
 
     /// Removes from the operation each lease whose revoking client may not write all its keys. The
@@ -309,86 +305,17 @@ impl LeaseRevocations {
         }
     }
 
-    /// Logs the revocation of the leases without keys, then continues with the others.
-    fn revoke_keyless(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        fx: &mut Effects,
-    ) -> OperationProgress {
-        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
-        let leases = std::mem::take(&mut ending.leases).into_iter();
-        (ending.keyless, ending.leases) = leases.partition(PendingRevocation::is_keyless);
-        if ending.keyless.is_empty() {
-            return self.revoke_remaining(core, records, fx);
-        }
-        let keyless: Vec<LeaseId> = ending.keyless.iter().map(|lease| lease.id).collect();
-        records.log_revocations(core, &keyless);
-        OperationProgress::Waits
+    /// Called when a shard has applied the deletions.
+    pub fn on_applied(&mut self, core: &mut Core) {
+        self.operation.as_mut().expect("a running operation").claims.applied(core);
     }
 
-    pub fn keyless_revoked(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        fx: &mut Effects,
-    ) -> OperationProgress {
-        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
-        let revision = core.order.watermark();
-        for lease in std::mem::take(&mut ending.keyless) {
-            if let Some(Revoker { origin, .. }) = lease.revoker {
-                core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);
-            }
-        }
-        self.revoke_remaining(core, records, fx)
-    }
-
-    fn revoke_remaining(
-        &mut self,
-        core: &mut Core,
-        records: &mut ControlRecords,
-        fx: &mut Effects,
-    ) -> OperationProgress {
-        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
-        if ending.leases.is_empty() {
-            self.end(core, fx)
-        } else if let Round::Keys = ending.round {
-            let partial = ending.leases.iter().filter(|lease| lease.has_more);
-            let partial: Vec<_> = partial.map(|lease| (lease.id, 1)).collect();
-            if !partial.is_empty() {
-                // These leases will keep some keys for now. Log a TTL of 1 s for them, so that a
-                // new leader, which knows nothing of the client's request, expires them.
-                records.log(core, Control::Remaining(partial), OnEffect::Nothing);
-            }
-            let records = delete_keys(&mut ending.leases, &mut self.waiting, core);
-            if records.is_empty() {
-                return self.end(core, fx);
-            }
-            ending.claims.apply(core, LaneId(0), records, fx);
-            OperationProgress::Waits
-        } else {
-            let keys = ending.leases.iter_mut().flat_map(|lease| std::mem::take(&mut lease.keys));
-            let keys = keys.collect();
-            let want = ending.start_round(Round::Keys);
-            ending.claims.add(key_steps(core, keys, &want));
-            self.next_claim(core, records, fx)
-        }
-    }
-
-    /// Called when a shard has applied the revocations. The operation finishes once all shards
-    /// have.
-    pub fn on_applied(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
-        let Some(ending) = &mut self.operation else { return OperationProgress::Waits };
-        if ending.claims.applied(core) { self.end(core, fx) } else { OperationProgress::Waits }
-    }
-
-    fn end(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
-        if let Some(ending) = self.operation.take() {
-            ending.claims.release(core, fx);
-        }
+    /// Releases the latches, once W has passed the revocations. Every core then knows that the
+    /// leases are gone before it evaluates a write that was waiting for one of them.
+    pub fn end(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.operation.take().expect("a running operation").claims.release(core, fx);
         self.is_under_way = false;
         core.want_turn();
-        OperationProgress::Ended
     }
 
     /// Called when a lease has been removed from the control state, which frees its ID. Clients
@@ -439,24 +366,31 @@ fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
 
 /// Logs the revocations, once the leases and their keys are latched in all shards. Leases that may
 /// have more keys are requeued in `waiting`.
-fn delete_keys(
-    leases: &mut Vec<PendingRevocation>,
+fn log_revocations(
+    leases: Vec<PendingRevocation>,
     waiting: &mut VecDeque<(LeaseId, Option<Revoker>)>,
     core: &mut Core,
 ) -> Vec<RecordToApply> {
+    let (keyless, leases): (Vec<_>, Vec<_>) = leases.into_iter().partition(|it| it.is_keyless());
+    if !keyless.is_empty() {
+        let at = core.log_control(Control::Revoke(keyless.iter().map(|it| it.id).collect()));
+        for Revoker { origin, .. } in keyless.into_iter().filter_map(|lease| lease.revoker) {
+            core.reply_at(at, origin, Ok(ReplyBody::Done));
+        }
+    }
     let mut records = Vec::new();
-    for PendingRevocation { id, revoker, keys, has_more } in std::mem::take(leases) {
+    for PendingRevocation { id, revoker, keys, has_more } in leases {
         if has_more {
-            if !keys.is_empty() {
-                records.push(log_deletion(core, keys, None));
-            }
+            // The lease keeps some keys for now. Log a TTL of 1 s for it, so that a new leader,
+            // which knows nothing of the client's request, expires it.
+            core.log_control(Control::Remaining(vec![(id, 1)]));
+            records.extend((!keys.is_empty()).then(|| log_deletion(core, keys, None)));
             waiting.push_back((id, revoker.map(|by| Revoker { has_begun: true, ..by })));
             continue;
         }
         let record = log_deletion(core, keys, Some(id));
         if let Some(Revoker { origin, .. }) = revoker {
-            let reply = Ok(Reply { revision: record.at, body: ReplyBody::Done });
-            core.respond_at(record.at, origin, reply);
+            core.reply_at(record.at, origin, Ok(ReplyBody::Done));
         }
         records.push(record);
     }
@@ -466,19 +400,13 @@ fn delete_keys(
 /// Logs the deletion of `keys` in a revision of its own, which also revokes the lease `ends`, if
 /// given.
 fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> RecordToApply {
-    let lane = LaneId(0);
-    let at = core.order.take(lane);
-    let writes = keys.into_iter().map(|key| Write { key, change: Change::Delete }).collect();
-    let record = match ends {
-        Some(lease) => Record::Revoke { at, lease, writes },
-        None => Record::Write { revision: at, writes },
-    };
-    let release = core.release();
-    let state = core.lane(lane);
+    let at = core.order.take_write(LaneId(0));
+    ends.into_iter().for_each(|lease| core.append_control(at, Control::Revoke(vec![lease])));
+    let writes: Vec<_> =
+        keys.into_iter().map(|key| Write { key, change: Change::Delete }).collect();
+    let (record, release) = (Record::Write { at, ends, writes: writes.clone() }, core.release());
+    let state = core.lane(LaneId(0));
     redo::encode(state.proposals.batch(), &record, release);
-    state.add_revision(at, false);
-    let (Record::Revoke { writes, .. } | Record::Write { writes, .. }) = record else {
-        unreachable!("constructed above")
-    };
-    RecordToApply { at, writes: (0..).zip(writes).collect(), ends, part: None }
+    state.add_write(at, false);
+    RecordToApply { at, writes: (0..).zip(writes).collect(), part: None }
 }

@@ -13,7 +13,7 @@ use super::Coordinator;
 use crate::engine::operations::claims::Claims;
 use crate::engine::reads::all_shards::OperationProgress;
 use crate::engine::{core::Core, message::Origin, turn::Effects};
-use crate::request::{Error, Import, Reply, ReplyBody};
+use crate::request::{Error, Import, ReplyBody};
 use crate::route::ClaimId;
 
 /// The import being applied, if any. Only one runs at a time.
@@ -50,7 +50,7 @@ impl Coordinator {
         let Import { epoch, first, revisions, users, is_last } = import;
         // Not `core.control`: the last import may be logged but not yet in effect.
         let follows = self.leading.proposed.follows();
-        let is_next = follows && first == core.order.counter().next();
+        let is_next = follows && first == core.order.counter().revision.next();
         let rejected = if epoch != core.epoch() {
             Some(Error::NoLeader)
         } else if !is_next {
@@ -68,9 +68,9 @@ impl Coordinator {
             core.reply_state(origin, Err(error));
             return OperationProgress::Ended;
         }
-        let take = |writes| (core.order.take(LaneId(0)), writes);
+        let take = |writes| (core.order.take_write(LaneId(0)), writes);
         let revisions: Vec<_> = revisions.into_iter().map(take).collect();
-        let last = revisions.last().map(|(revision, _)| *revision);
+        let last = revisions.last().map(|(at, _)| *at);
         if last.is_some() {
             self.imports.0.insert(Claims::new(core, Vec::new())).log(
                 core,
@@ -86,10 +86,8 @@ impl Coordinator {
             // change.
             self.leases.begin(core);
             self.leading.proposed.end_following(core, &mut self.leading.records, origin);
-        } else if let Some(revision) = last {
-            core.respond_at(revision, origin, Ok(Reply { revision, body: ReplyBody::Done }));
         } else {
-            core.reply_state(origin, Ok(ReplyBody::Done));
+            core.reply_at(last.unwrap_or(core.position()), origin, Ok(ReplyBody::Done));
         }
         if last.is_some() { OperationProgress::Waits } else { OperationProgress::Ended }
     }

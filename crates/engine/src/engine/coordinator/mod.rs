@@ -1,8 +1,8 @@
 //! The coordinator: the state that exists only on lane 0's core, for work that involves all cores
 //! (leases, compactions, checkpoints, range moves, epochs). This file connects those protocols.
 //!
-//! A range move is mutually exclusive with operations over all shards and with checkpoints that
-//! have frozen the shards. Whichever has to wait starts when the other finishes.
+//! A range move is mutually exclusive with operations over all shards, and its hand-over with
+//! freezing or swapping the shards. Whichever has to wait starts when the other finishes.
 
 mod corruption;
 mod full_disks;
@@ -10,8 +10,7 @@ mod import;
 
 use std::sync::Arc;
 
-use cored_store::mvcc::ReplacedLayers;
-use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
+use cored_store::types::{CoreId, KeyRange, LaneId, Position, Revision};
 
 use crate::engine::checkpoint::director::CheckpointDirector;
 use crate::engine::confirmation::ConfirmationRounds;
@@ -34,8 +33,7 @@ use crate::engine::reports::LeaderEvents;
 use crate::engine::transfer::director::LeaderTransfer;
 use crate::engine::transfer::stall_detector::StallDetector;
 use crate::engine::{message::Origin, turn::Effects};
-use crate::order::Epochs;
-use crate::request::{Error, Reply, ReplyBody, Request};
+use crate::request::{ReplyBody, Request};
 use crate::route::ClaimId;
 use corruption::CorruptionHandler;
 use full_disks::{FullDisks, OwnDisk};
@@ -148,14 +146,14 @@ impl Coordinator {
                 return self.compaction.compact(core, records, origin, at, physical);
             }
             Request::LeaseGrant { id, ttl_s } => {
-                return self.leases.grant(core, records, origin, id, ttl_s);
+                return self.leases.grant(core, origin, id, ttl_s);
             }
             Request::LeaseRevoke { id, forbidden } => {
                 let by = Revoker { origin, forbidden, has_begun: false };
                 return self.leases.ends.revoke(core, by, id);
             }
             Request::LeaseKeepAlive { ids } => {
-                return self.leases.keep_alive(core, records, origin, &ids);
+                return self.leases.keep_alive(core, origin, &ids);
             }
             Request::LeaseLeases => {
                 let leases: Vec<_> = self.leases.ends.clock.by_expiry().collect();
@@ -168,7 +166,7 @@ impl Coordinator {
             Request::Alarm(request) => {
                 return self.leading.proposed.alarm(core, records, origin, request);
             }
-            Request::Publish(member) => return publish_member(core, records, origin, member),
+            Request::Publish(member) => return publish_member(core, origin, member),
             Request::Downgrade { to } => {
                 return self.leading.version.change(core, records, origin, to);
             }
@@ -199,59 +197,31 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn control_done(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
-        let Some(then) = self.leading.records.done(core, number) else { return };
-        let revision = core.order.watermark();
-        let done = |body| Ok(Reply { revision, body });
-        match then {
-            OnEffect::Nothing => {}
-            OnEffect::Compacted(at, true, origin) => {
+    /// Counts a core that has applied the control record at `at`.
+    pub(super) fn control_applied(&mut self, core: &mut Core, at: Position, fx: &mut Effects) {
+        match self.leading.records.applied(at) {
+            None | Some(OnEffect::Nothing) => {}
+            Some(OnEffect::Reply(origin, body)) => core.reply_after_writes(origin, body),
+            Some(OnEffect::Collect(at, origin)) => {
                 self.compaction.reply_when_collected(core, at, origin, fx);
             }
-            OnEffect::AutoCompacted(at, began_ms) => {
+            Some(OnEffect::AutoCompacted(at, began_ms)) => {
                 self.compaction.auto_compacted(core, at, began_ms, fx);
-            }
-            OnEffect::Compacted(_, false, origin)
-            | OnEffect::Published(origin)
-            | OnEffect::FollowingEnded(origin) => {
-                core.respond(origin, done(ReplyBody::Done), fx);
-            }
-            OnEffect::Granted(lease, ttl_s, origin) => {
-                self.leases.granted(lease);
-                core.respond(origin, done(ReplyBody::Ttl(ttl_s)), fx);
-            }
-            OnEffect::Auth(outcome, origin) => {
-                let reply = outcome.map_err(Error::from).and_then(|()| done(ReplyBody::Done));
-                core.respond(origin, reply, fx);
-            }
-            OnEffect::Alarm(reported, origin) => {
-                let body = ReplyBody::Alarms(reported.into_iter().collect());
-                // Wait for previously accepted writes, so that whoever raised `CORRUPT` reads the
-                // final state.
-                core.respond_at(core.order.counter(), origin, done(body));
-            }
-            OnEffect::Renewed(ttls_s, revision, origin) => {
-                core.respond(origin, Ok(Reply { revision, body: ReplyBody::Ttls(ttls_s) }), fx);
-            }
-            OnEffect::Version(version, origin) => {
-                self.leading.version.done(version);
-                origin.into_iter().for_each(|it| core.respond(it, done(ReplyBody::Done), fx));
-            }
-            OnEffect::LeasesRevoked => {
-                let progress =
-                    self.leases.ends.keyless_revoked(core, &mut self.leading.records, fx);
-                self.check_ended(core, progress, fx);
             }
         }
     }
 
+    /// Finishes the running lease revocation, whose records are in effect.
+    pub(super) fn revoked(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.leases.ends.end(core, fx);
+        self.check_ended(core, OperationProgress::Ended, fx);
+    }
+
     /// Starts an operation, or queues it behind a range move or a large revision.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
-        // Queue behind a planned move only if that move can start soon. It cannot while a
-        // checkpoint or a digest (`HashKV`) is running, and both can be slow.
-        let can_move = self.moves.has_move()
-            && !self.checkpoint.excludes_moves()
-            && !self.operations.has_digest();
+        // Queue behind a planned move only if that move can start soon. It cannot while a digest
+        // (`HashKV`) is running, which can be slow.
+        let can_move = self.moves.has_move() && !self.operations.has_digest();
         let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
         let is_costly = reads_above_watermark && self.await_large_revision(core);
         if self.moves.is_moving() || can_move || is_costly {
@@ -273,18 +243,18 @@ impl Coordinator {
         }
     }
 
-    /// If an operation has finished, starts the range move that was waiting for it.
+    /// If an operation has finished, starts the range move that was waiting for it, or restarts it.
     fn check_ended(&mut self, core: &mut Core, progress: OperationProgress, fx: &mut Effects) {
         if progress == OperationProgress::Ended {
             self.operations.running -= 1;
             self.begin_waiting_move(core, fx);
+            self.begin_waiting_operations(core, fx);
         }
     }
 
-    /// Starts the planned move, unless an operation over all shards is running or a checkpoint has
-    /// frozen the shards.
+    /// Starts the planned move, unless an operation over all shards is running.
     fn begin_waiting_move(&mut self, core: &mut Core, fx: &mut Effects) {
-        if self.operations.running == 0 && !self.checkpoint.excludes_moves() {
+        if self.operations.running == 0 {
             self.moves.begin(core, fx);
         }
     }
@@ -301,7 +271,7 @@ impl Coordinator {
     fn await_large_revision(&mut self, core: &mut Core) -> bool {
         let Some(at) = core.order.applying(core.now_ms()) else { return false };
         if self.awaited_large.replace(at) != Some(at) {
-            core.waiting.push(at, WaitAction::Turn);
+            core.waiting.push(at.into(), WaitAction::Turn);
         }
         true
     }
@@ -330,19 +300,18 @@ impl Coordinator {
         result: ClaimResult,
         fx: &mut Effects,
     ) {
-        if self.moves.is_operation(op) {
-            return self.moves.claimed(core, &result, fx);
+        match self.moves.is_operation(op) {
+            true => self.moves.claimed(core),
+            false => self.leases.ends.claimed(core, result, fx),
         }
-        let progress = self.leases.ends.claimed(core, &mut self.leading.records, result, fx);
-        self.check_ended(core, progress, fx);
     }
 
     /// Called when a shard has applied lease revocations or imported revisions.
     pub(super) fn on_applied(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
-        let progress = match self.imports.is_operation(op) {
-            true => self.imports.on_applied(core),
-            false => self.leases.ends.on_applied(core, fx),
-        };
+        if !self.imports.is_operation(op) {
+            return self.leases.ends.on_applied(core);
+        }
+        let progress = self.imports.on_applied(core);
         self.check_ended(core, progress, fx);
     }
 
@@ -372,49 +341,23 @@ impl Coordinator {
     }
 
     /// Finishes a range move and starts the operations that were waiting for it.
-    pub(super) fn move_ended(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
-        self.moves.arrived(core, op, fx);
-        // A checkpoint may have been waiting too.
-        core.want_turn();
+    pub(super) fn move_ended(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.moves.arrived(core, fx);
         self.begin_waiting_operations(core, fx);
     }
 
-    /// The revision that W must reach before the freeze. `None` if no checkpoint is at that stage
-    /// or a range is moving.
-    pub(super) fn checkpoint_awaits(&self) -> Option<Revision> {
-        self.checkpoint.awaits().filter(|_| !self.moves.is_moving())
-    }
-
-    /// Freezes all shards for a checkpoint, if W has reached the required revision.
-    pub(super) fn freeze_for_checkpoint(
-        &mut self,
-        core: &mut Core,
-        epochs: &Epochs,
-        watermark: Revision,
-        fx: &mut Effects,
-    ) {
-        if self.checkpoint_awaits().is_none_or(|reach| reach > watermark)
-            || self.await_large_revision(core)
-        {
+    /// Starts the next step that changes the shards' layers: a freeze, a swap or a hand-over. They
+    /// exclude each other, and none of them needs a quorum. Must directly follow `Engine::catch_up`.
+    pub(super) fn rearrange_shards(&mut self, core: &mut Core, fx: &mut Effects) {
+        if self.moves.is_handing_over() {
             return;
         }
-        self.checkpoint.freeze(core, epochs, watermark, fx);
-        // Operations may be queued behind a planned move. That move now has to wait for the
-        // checkpoint, possibly for long, so let them run first.
-        self.begin_waiting_operations(core, fx);
-    }
-
-    pub(super) fn swapped(
-        &mut self,
-        core: &mut Core,
-        dropped: Vec<ReplacedLayers>,
-        fx: &mut Effects,
-    ) {
-        let Some(has_waiting_clients) = self.checkpoint.swapped(core, dropped, fx) else { return };
-        // A waiting move takes priority over the next checkpoint.
-        self.begin_waiting_move(core, fx);
-        if has_waiting_clients {
-            self.checkpoint.begin_for_clients(core, fx);
+        if self.checkpoint.is_wanted() && !self.await_large_revision(core) {
+            self.checkpoint.freeze(core, fx);
+        }
+        self.checkpoint.swap(core, fx);
+        if !self.checkpoint.excludes_hand_overs() {
+            self.moves.hand_over(core, fx);
         }
     }
 
@@ -434,44 +377,21 @@ impl Coordinator {
             return self.checkpoint.tick(core, fx);
         }
         if !core.control.alarms.suspends_lease_expiry() {
-            self.leases.log_remaining(core, &mut self.leading.records);
+            self.leases.log_remaining(core);
         }
         self.leading.version.tick(core, &mut self.leading.records);
         self.compaction.tick(core, &mut self.leading.records, fx);
-        if !self.checkpoint.excludes_moves() {
-            match self.moves.balance(core, self.checkpoint.has_large_backlog()) {
-                Balance::Nothing => {}
-                Balance::Move => self.begin_waiting_move(core, fx),
-                Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
-            }
+        match self.moves.balance(core, self.checkpoint.has_large_backlog()) {
+            Balance::Nothing => {}
+            Balance::Move => self.begin_waiting_move(core, fx),
+            Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
         }
         self.checkpoint.tick(core, fx);
-        if core.order.applying(core.now_ms()).is_some() {
-            self.moves.restart_timer(core.now_ms());
-        }
-        self.break_deadlock(core, fx);
-    }
-
-    /// Steps down to break a deadlock: a checkpoint waits for a range move, the move waits for a
-    /// quorum, and the quorum needs a member that is waiting for the checkpoint. The move's range
-    /// map may already be in the log, so only ending the epoch can cancel the move.
-    fn break_deadlock(&self, core: &mut Core, fx: &mut Effects) {
-        let is_behind = |member| core.members.is_voter(member) && !core.has_caught_up(member);
-        if self.checkpoint.awaits().is_some()
-            && self.moves.waits_for_quorum(core.now_ms())
-            && core.members.others().any(is_behind)
-        {
-            core.step_down_as_leader(
-                None,
-                "the other members cannot proceed without a new checkpoint",
-                fx,
-            );
-        }
     }
 
     pub(super) fn stop(&mut self, core: &mut Core) {
         if core.is_leading() {
-            self.leases.log_all_remaining(core, &mut self.leading.records);
+            self.leases.log_all_remaining(core);
             // Shutdown requests a leadership transfer before this point, but that has no effect if
             // this member was elected afterward. Request it again.
             core.order.leader().hand_to(None);

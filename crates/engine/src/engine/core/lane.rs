@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use cored_store::limits::Limits;
-use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
+use cored_store::types::{CoreId, KeyRange, LaneId, Position};
 
 use super::lane_election::LaneElection;
-use super::proposals::{Proposals, TrackedRecord};
+use super::proposals::Proposals;
 use crate::engine::message::moves::RangeMove;
 use crate::engine::message::operations::Want;
 use crate::engine::message::{Message, Origin};
-use crate::lane::{Cut, ELECTION_TICKS, Group};
+use crate::lane::{Cut, Cuts, ELECTION_TICKS, Group};
 use crate::request::Request;
 use crate::route::{Claim, ClaimId, Latches};
 use crate::shard::Shard;
@@ -41,12 +41,11 @@ pub enum MoveRole {
 pub struct LaneState {
     pub shard: Shard,
     pub group: Group,
+    pub cuts: Cuts,
     /// What this member has appended to the lane as leader.
     pub proposals: Proposals,
     pub latches: Latches<LatchWaiter>,
     pub moving: Option<MoveRole>,
-    /// A move whose last chunk arrived before the new range map.
-    pub arrived: Option<ClaimId>,
     /// Messages for keys that have not arrived here yet.
     pub awaiting_keys: Vec<(CoreId, Message)>,
     pub election: LaneElection,
@@ -66,14 +65,14 @@ pub struct LaneState {
 }
 
 impl LaneState {
-    pub fn new(shard: Shard, group: Group, limits: &Limits) -> LaneState {
+    pub fn new(shard: Shard, group: Group, cut: Cut, limits: &Limits) -> LaneState {
         LaneState {
             shard,
             group,
+            cuts: Cuts::new(cut),
             proposals: Proposals::new(limits.parts_window_bytes),
             latches: Latches::default(),
             moving: None,
-            arrived: None,
             awaiting_keys: Vec::new(),
             election: LaneElection::default(),
             opened: Cut::default(),
@@ -105,12 +104,9 @@ impl LaneState {
         self.silent_ticks.clear();
     }
 
-    pub fn add_revision(&mut self, revision: Revision, is_applied: bool) {
-        self.proposals.add_revision(&mut self.group, revision, is_applied);
-    }
-
-    pub fn add_item(&mut self, item: TrackedRecord, stamp: Option<Revision>) {
-        self.proposals.add_item(&mut self.group, item, stamp);
+    /// Tracks the write just appended to the batch; see [`Proposals::add`].
+    pub fn add_write(&mut self, at: Position, is_applied: bool) {
+        self.proposals.add(&mut self.group, at.before_write(), is_applied);
     }
 
     pub fn propose(&mut self) {
@@ -141,14 +137,6 @@ impl LaneState {
     /// Whether this leader has not heard from `member` for more than an election timeout.
     pub fn is_silent(&self, member: u64) -> bool {
         self.silent_ticks.get(&member).is_some_and(|ticks| *ticks > ELECTION_TICKS as u32)
-    }
-
-    /// The highest index up to which all entries are committed and have revisions up to
-    /// `watermark`. In lane 0 it is capped at `effective`, the index up to which control records
-    /// are in effect.
-    pub fn covered(&mut self, watermark: Revision, effective: u64) -> u64 {
-        let covered = self.proposals.cover(watermark);
-        if self.lane() == LaneId(0) { covered.min(effective) } else { covered }
     }
 
     pub fn is_quiet(&self) -> bool {

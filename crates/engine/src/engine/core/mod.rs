@@ -1,5 +1,5 @@
 //! State shared by all parts of a core's engine: its lanes and shards, its copy of the control
-//! state, the revision counter and watermark, messages to other cores, and replies.
+//! state, its position, messages to other cores, and replies.
 
 pub mod lane;
 pub mod lane_election;
@@ -15,13 +15,13 @@ use std::sync::Arc;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
-use cored_store::redo::{self, Record};
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::redo::{self, Configuration, Control, Record};
+use cored_store::types::{CoreId, LaneId, Position, Revision};
 
 use crate::control_state::ControlState;
 use crate::engine::message::{CoreMessage, Message, Origin, requests};
 use crate::engine::{peer_message::PeerMessage, turn::Effects};
-use crate::order::{Order, Role, RoleRequests};
+use crate::order::{Feed, Order, Role, RoleRequests};
 use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
 use replies::Replies;
@@ -29,7 +29,6 @@ use wait_queue::WaitQueue;
 
 pub use lane::LaneState;
 pub use membership::Membership;
-pub use proposals::TrackedRecord;
 pub use wait_queue::WaitAction;
 
 /// How far a core has come since startup. Only advances.
@@ -49,8 +48,6 @@ struct Mailbox {
     local: VecDeque<Message>,
     /// Messages that must be sent after this turn's events (R11).
     after_events: Vec<(CoreId, Message)>,
-    /// Messages waiting for a newer range map, each with the version it needs.
-    awaiting_map: Vec<(u64, Message)>,
 }
 
 /// The state that every protocol on this core uses. Fields with an invariant are private.
@@ -72,8 +69,14 @@ pub(super) struct Core {
     role: RoleRequests,
     /// Whether this core has seen a newer request, so that this turn is its last in the role.
     is_changing_role: bool,
-    /// This core's copy of the control state (R13).
+    /// W when this core last loaded it. Its shards hold all writes up to it, and perhaps more.
+    position: Position,
+    /// This core's copy of the control state, which is exactly the state at `position` (R13).
     pub(super) control: ControlState,
+    /// The last control record that this core has applied.
+    pub(super) feed: Feed,
+    /// Coordinator only: the last control record appended to the feed.
+    feed_end: Option<Feed>,
     /// This core's lanes and their shards, in ascending order.
     pub(super) lanes: Vec<LaneState>,
     pub(super) replies: Replies,
@@ -101,7 +104,11 @@ impl Core {
         control: ControlState,
         lanes: Vec<LaneState>,
     ) -> Core {
+        let feed = order.take_feed();
         Core {
+            position: order.position(),
+            feed_end: (id == CoreId(0)).then(|| feed.clone()),
+            feed,
             id,
             core_count,
             lane_count,
@@ -147,6 +154,21 @@ impl Core {
         let known = self.control.known_members(&self.members.configuration);
         let known = known.members.iter().find(|known| known.id == member);
         known.map_or_else(|| MemberLabel { id: member, name: String::new() }, MemberLabel::of)
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.position
+    }
+
+    /// The revision at this core's position.
+    pub(super) fn revision(&self) -> Revision {
+        self.position.revision
+    }
+
+    /// Moves this core's position to W. The caller must apply the feed up to it.
+    pub(super) fn load_position(&mut self) {
+        self.position = self.order.position();
+        self.replies.others = self.position.others;
     }
 
     /// Loads the watermark for a new turn.
@@ -267,7 +289,6 @@ impl Core {
 
     /// Discards the old role's messages that this core has deferred or not yet sent.
     pub(super) fn discard_epoch_scoped(&mut self, fx: &mut Effects) {
-        self.mailbox.awaiting_map.retain(|(_, message)| !message.is_epoch_scoped());
         self.mailbox.local.retain(|message| !message.is_epoch_scoped());
         fx.mesh.retain(|(_, sent)| !sent.message.is_epoch_scoped());
         for state in &mut self.lanes {
@@ -334,13 +355,13 @@ impl Core {
     /// The state that a shard needs to evaluate a request.
     pub(super) fn context<'a>(
         control: &'a ControlState,
-        order: &Order,
+        at: Position,
         highest: Revision,
     ) -> Context<'a> {
         Context {
             leases: &control.leases,
             compacted: control.compacted,
-            current: order.watermark().max(highest),
+            current: at.revision.max(highest),
         }
     }
 
@@ -391,22 +412,6 @@ impl Core {
         self.mailbox.local.is_empty() && self.mailbox.after_events.is_empty()
     }
 
-    /// Requeues `message` once this core's range map has reached `version`.
-    pub(super) fn defer_until_map(&mut self, version: u64, message: impl Into<Message>) {
-        let message = message.into();
-        if self.control.map.version() < version {
-            self.mailbox.awaiting_map.push((version, message));
-        } else {
-            self.mailbox.local.push_back(message);
-        }
-    }
-
-    pub(super) fn release_awaiting_map(&mut self) {
-        for (version, message) in std::mem::take(&mut self.mailbox.awaiting_map) {
-            self.defer_until_map(version, message);
-        }
-    }
-
     pub(super) fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
         self.replies.reply(id, reply, fx);
     }
@@ -432,21 +437,69 @@ impl Core {
         origin: Origin,
         reply: Result<Reply, Error>,
     ) {
-        self.waiting.push(gate, WaitAction::Reply(origin, reply));
+        self.waiting.push(gate.into(), WaitAction::Reply(origin, reply));
     }
 
-    /// Replies with control state, once W has reached every revision that the reply may depend on.
+    /// Replies with the revision of position `at`, once the watermark reaches that position (R1).
+    pub(super) fn reply_at(
+        &mut self,
+        at: Position,
+        origin: Origin,
+        body: Result<ReplyBody, Error>,
+    ) {
+        let reply = body.map(|body| Reply { revision: at.revision, body });
+        self.waiting.push(at, WaitAction::Reply(origin, reply));
+    }
+
+    /// Replies with something from the state at this core's position.
     pub(super) fn reply_state(&mut self, origin: Origin, body: Result<ReplyBody, Error>) {
-        let revision = self.order.watermark().max(self.control.latest_revocation());
-        self.respond_at(revision, origin, body.map(|body| Reply { revision, body }));
+        self.reply_at(self.position, origin, body);
     }
 
-    /// Appends a record that takes no revision to one of this core's lanes.
-    pub(super) fn log(&mut self, lane: LaneId, item: TrackedRecord, record: &Record) {
-        let release = self.release();
-        let state = self.lane(lane);
-        redo::encode(state.proposals.batch(), record, release);
-        state.add_item(item, record.at());
+    /// Replies once every record that the leader has logged so far is in effect.
+    pub(super) fn reply_after_writes(&mut self, origin: Origin, body: Result<ReplyBody, Error>) {
+        self.reply_at(self.order.counter(), origin, body);
+    }
+
+    /// Sends a message to the coordinator once this core has reached position `at`, unless the
+    /// epoch ends first.
+    pub(super) fn notify_coordinator_at(&mut self, at: Position, message: impl Into<Message>) {
+        self.waiting.push(at, WaitAction::Notify(Box::new(message.into())));
+    }
+
+    /// Logs a control record in lane 0, and returns the position at which it takes effect (R13).
+    pub(super) fn log_control(&mut self, control: Control) -> Position {
+        let at = self.log_in(LaneId(0), &control);
+        self.append_control(at, control);
+        at
+    }
+
+    /// Takes the next position for a control record, and logs it in one of this core's lanes.
+    pub(super) fn log_in(&mut self, lane: LaneId, control: &Control) -> Position {
+        let (at, release) = (self.order.take_control(lane), self.release());
+        let LaneState { proposals, group, .. } = self.lane(lane);
+        redo::encode_control(proposals.batch(), at, control, release);
+        proposals.add(group, at.before_control(), true);
+        at
+    }
+
+    /// On the coordinator, passes a control record to all cores before W can reach it.
+    pub(super) fn append_control(&mut self, at: Position, control: Control) {
+        if let Some(end) = &mut self.feed_end {
+            end.append(at, control);
+        }
+    }
+
+    /// Logs a membership in an entry of its own. If this member has just lost lane 0, it cannot
+    /// propose, and the epoch ends in this turn anyway.
+    pub(super) fn log_members(&mut self, configuration: Configuration) {
+        let (release, state) = (self.release(), &mut self.lanes[0]);
+        if state.group.is_leader() {
+            state.propose();
+            redo::encode(state.proposals.batch(), &Record::Members(configuration), release);
+            state.propose();
+            self.want_turn();
+        }
     }
 
     /// The number of reads on this member that have hit a corrupt checkpoint block.

@@ -1,7 +1,7 @@
 //! Pending requests and held replies. A reply passes through these stages:
 //!
 //! ```text
-//! gate           the watermark must reach a revision (R1)
+//! gate           the watermark must reach a position (R1)
 //! confirmation   if other members could lead: a quorum must confirm that this member led when the
 //!                request arrived (R4)
 //! delivery       to the client, or to the member that forwarded the request
@@ -81,6 +81,8 @@ pub struct Replies {
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
     pub intake: Intake,
     latest_request: RequestId,
+    /// The number of control records that this core has applied.
+    pub others: u64,
 }
 
 impl Replies {
@@ -92,6 +94,7 @@ impl Replies {
             as_follower: BTreeMap::new(),
             intake: Intake::default(),
             latest_request: RequestId::of_member(0),
+            others: 0,
         }
     }
 
@@ -158,7 +161,7 @@ impl Replies {
         } else if let Some(ForwardedRequest { from, requester, bytes }) = self.forwarded.remove(&id)
         {
             self.forwarded_bytes -= bytes;
-            fx.peers.push((from, PeerMessage::Reply { requester, reply }));
+            fx.peers.push((from, PeerMessage::Reply { requester, reply, others: self.others }));
         }
     }
 
@@ -211,7 +214,7 @@ impl Replies {
             std::mem::take(&mut self.forwarded).into_values()
         {
             let reply = Err(Error::LeaderChanged);
-            fx.peers.push((from, PeerMessage::Reply { requester, reply }));
+            fx.peers.push((from, PeerMessage::Reply { requester, reply, others: self.others }));
         }
         // This includes requests still waiting for an earlier leader's response.
         self.fail_sent(|_| true, fx);

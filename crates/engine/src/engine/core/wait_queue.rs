@@ -1,4 +1,4 @@
-//! A single queue of everything that waits for the watermark to reach a revision. The actions form
+//! A single queue of everything that waits for the watermark to reach a position. The actions form
 //! a closed enum, so that no kind of waiter can be overlooked.
 //!
 //! Two waiters are not in the queue, because they react to every advance of the watermark: the
@@ -6,12 +6,12 @@
 
 use std::collections::VecDeque;
 
-use cored_store::types::Revision;
+use cored_store::types::Position;
 
-use crate::engine::message::Origin;
+use crate::engine::message::{Message, Origin};
 use crate::request::{Error, Reply, RequestId};
 
-/// An action to run when the watermark reaches a revision.
+/// An action to run when the watermark reaches a position.
 #[derive(Debug)]
 pub enum WaitAction {
     /// Reply to a request (R1).
@@ -20,27 +20,22 @@ pub enum WaitAction {
     Forwarded(RequestId, Result<Reply, Error>),
     /// On a follower: serve a client's read (R4).
     Read(RequestId),
-    /// Report that all writes in a range to be moved are committed (R10).
-    Settled,
-    /// On the coordinator: apply the control record with this sequence number (R13).
-    TakeEffect(u64),
-    /// Request a turn, to apply a large revision or resume work that waited for one (R12).
+    /// On the leader: send this message to the coordinator.
+    Notify(Box<Message>),
+    /// Request a turn, to apply a control record promptly or to resume work.
     Turn,
-    /// On the coordinator: does nothing but wake the core, so that `Engine::flush` can start the
-    /// epoch or freeze the shards for a checkpoint.
-    Proceed,
 }
 
 #[derive(Default)]
 pub struct WaitQueue {
-    list: VecDeque<(Revision, WaitAction)>,
+    list: VecDeque<(Position, WaitAction)>,
     replies: usize,
 }
 
 impl WaitQueue {
-    /// Queues `then` for revision `at`. Nearly all revisions belong at the back or near the front,
+    /// Queues `then` for position `at`. Nearly all positions belong at the back or near the front,
     /// so an insertion moves few entries.
-    pub fn push(&mut self, at: Revision, then: WaitAction) {
+    pub fn push(&mut self, at: Position, then: WaitAction) {
         self.replies += usize::from(matches!(then, WaitAction::Reply(..)));
         match self.list.back() {
             Some((last, _)) if *last > at => {
@@ -51,13 +46,13 @@ impl WaitQueue {
         }
     }
 
-    /// The lowest revision that an action is waiting for.
-    pub fn first(&self) -> Option<Revision> {
+    /// The lowest position that an action is waiting for.
+    pub fn first(&self) -> Option<Position> {
         self.list.front().map(|(at, _)| *at)
     }
 
     /// Pops the next action if `watermark` has reached it.
-    pub fn next(&mut self, watermark: Revision) -> Option<WaitAction> {
+    pub fn next(&mut self, watermark: Position) -> Option<WaitAction> {
         let (_, then) = self.list.pop_front_if(|(at, _)| *at <= watermark)?;
         self.replies -= usize::from(matches!(then, WaitAction::Reply(..)));
         Some(then)
@@ -67,9 +62,9 @@ impl WaitQueue {
         self.replies
     }
 
-    /// The highest revision that a reply is waiting for.
-    pub fn latest_reply(&self) -> Option<Revision> {
-        let is_reply = |(_, then): &&(Revision, WaitAction)| matches!(then, WaitAction::Reply(..));
+    /// The highest position that a reply is waiting for.
+    pub fn latest_reply(&self) -> Option<Position> {
+        let is_reply = |(_, then): &&(Position, WaitAction)| matches!(then, WaitAction::Reply(..));
         self.list.iter().rev().find(is_reply).map(|(at, _)| *at)
     }
 
@@ -109,16 +104,18 @@ impl WaitQueue {
 
 #[cfg(test)]
 mod tests {
+    use cored_store::types::Revision;
+
     use super::*;
 
     #[test]
-    fn actions_run_in_revision_order_then_arrival_order() {
+    fn actions_run_in_position_order_then_arrival_order() {
         let mut waiting = WaitQueue::default();
         for (at, number) in [(5, 1), (3, 2), (5, 3), (4, 4), (3, 5)] {
-            waiting.push(Revision(at), WaitAction::TakeEffect(number));
+            waiting.push(Revision(at).into(), WaitAction::Read(RequestId::of_member(number)));
         }
-        let mut next = |watermark| match waiting.next(Revision(watermark)) {
-            Some(WaitAction::TakeEffect(number)) => number,
+        let mut next = |watermark| match waiting.next(Revision(watermark).into()) {
+            Some(WaitAction::Read(id)) => id.number,
             _ => 0,
         };
         assert_eq!([2, 3, 3, 3, 9, 9, 9, 9].map(&mut next), [0, 2, 5, 0, 4, 1, 3, 0]);

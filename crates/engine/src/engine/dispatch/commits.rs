@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use cored_store::redo::{Configuration, Record};
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::redo::{Configuration, Control};
+use cored_store::types::{CoreId, LaneId, Position};
 
-use crate::engine::core::{LaneState, Membership, TrackedRecord, WaitAction};
+use crate::engine::core::{LaneState, Membership, WaitAction};
 use crate::engine::log_writer::LaneProgress;
-use crate::engine::message::moves;
 use crate::engine::{Engine, epoch, members, message, turn::Effects};
 
 impl Engine {
@@ -25,25 +24,13 @@ impl Engine {
         let (lane, index) = (core.lanes[lane_index].lane(), last.index);
         // The next parts of a large revision can now be proposed, or all parts applied.
         core.want_turn_if(core.lanes[lane_index].proposals.has_parts());
-        let items = core.lanes[lane_index].proposals.commit(index);
-        core.lanes[lane_index].group.applied(index);
+        let state = &mut core.lanes[lane_index];
+        state.proposals.commit(index);
+        state.group.applied(index);
+        done.committed.iter().for_each(|entry| state.cuts.committed(entry));
         core.order.set_committed(lane, index);
-        let mut is_configured = !core.is_leading() && lane == LaneId(0);
-        for (index, item) in items {
-            match item {
-                TrackedRecord::Epoch => {
-                    self.coordinate(|it, core| it.epoch_start.committed(core, index, fx));
-                }
-                TrackedRecord::Members => is_configured = true,
-                TrackedRecord::Configured => {
-                    self.core.send(CoreId(0), message::members::Message::Configured, fx)
-                }
-                TrackedRecord::Control(number) => {
-                    self.coordinate(|it, core| it.leading.records.committed(core, number, index));
-                }
-            }
-        }
-        if is_configured && let Some(configuration) = members::latest_configuration(&done.committed)
+        if lane == LaneId(0)
+            && let Some(configuration) = members::latest_configuration(&done.committed)
         {
             // Log the commit index now. Otherwise, after a restart, this member would not know that
             // the membership is committed, and could request votes from removed members.
@@ -55,9 +42,9 @@ impl Engine {
         }
     }
 
-    /// Runs all actions that were waiting for a revision up to `watermark`.
-    pub(crate) fn release(&mut self, watermark: Revision, fx: &mut Effects) {
-        while let Some(then) = self.core.waiting.next(watermark) {
+    /// Runs all actions that were waiting for this core's position or an earlier one.
+    pub(crate) fn release(&mut self, fx: &mut Effects) {
+        while let Some(then) = self.core.waiting.next(self.core.position()) {
             match then {
                 WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),
                 WaitAction::Forwarded(id, reply) => {
@@ -68,38 +55,32 @@ impl Engine {
                         self.dispatch(id, request, fx);
                     }
                 }
-                WaitAction::Settled => self.core.send(CoreId(0), moves::Message::Settled, fx),
-                WaitAction::TakeEffect(number) => {
-                    self.coordinate(|it, core| it.leading.records.release(core, number, fx));
-                }
+                WaitAction::Notify(message) => self.core.send(CoreId(0), *message, fx),
                 WaitAction::Turn => self.core.want_turn(),
-                WaitAction::Proceed => {}
             }
         }
         if let Some(coordinator) = &mut self.coordinator {
-            let epochs = self.follower.epochs();
-            coordinator.epoch_start.release(&mut self.core, epochs, watermark, fx);
+            coordinator.epoch_start.release(&mut self.core, fx);
         }
     }
 
-    /// Publishes the lowest revision that this core is waiting for, then reloads the watermark.
+    /// Publishes the lowest position that this core is waiting for, then reloads the watermark.
     /// Returns whether [`Engine::release`] would have nothing to do.
     pub(crate) fn update_awaited(&mut self) -> bool {
         let core = &mut self.core;
         let coordinator = self.coordinator.as_deref();
         let here = core.waiting.first();
-        let watches = self.watches.awaits();
+        let watches = self.watches.awaits().map(Position::from);
         let frontier = coordinator.and_then(|it| it.leading.frontier.awaits(core));
         let awaited = here.into_iter().chain(watches).chain(frontier).min();
         core.order.await_from(core.id, awaited);
-        let watermark = core.order.watermark();
-        if watches.is_some_and(|revision| revision <= watermark && revision > core.turn_watermark())
-        {
+        let watermark = core.order.position();
+        if watches.is_some_and(|at| at <= watermark && at.revision > core.turn_watermark()) {
             // The watch hub uses the watermark from the turn's start, so it needs another turn.
             core.want_turn();
         }
-        core.want_turn_if(frontier.is_some_and(|revision| revision <= watermark));
-        here.is_none_or(|revision| revision > watermark)
+        core.want_turn_if(frontier.is_some_and(|at| at <= watermark));
+        here.is_none_or(|at| at > watermark)
     }
 
     /// Switches all lanes of this core to a committed configuration.
@@ -136,12 +117,9 @@ impl Engine {
         if core.members.is_alone {
             core.replies.confirm_all(fx);
         }
-        if let Some(coordinator) = &mut self.coordinator {
-            coordinator.leading.members.reply(core, fx);
-        }
-        let epoch = core.epoch();
         for lane in core.lanes.iter().map(LaneState::lane).collect::<Vec<_>>() {
-            core.log(lane, TrackedRecord::Configured, &Record::NoOp { epoch });
+            let at = core.log_in(lane, &Control::NoOp);
+            core.notify_coordinator_at(at, message::members::Message::Configured);
         }
     }
 }

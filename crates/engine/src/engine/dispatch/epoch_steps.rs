@@ -1,6 +1,6 @@
 //! The per-core steps of following, of taking lanes, and of a leadership transfer.
 
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::coordinator::Leadership;
 use crate::engine::core::LaneState;
@@ -8,10 +8,9 @@ use crate::engine::message::transfer;
 use crate::engine::{Engine, turn::Effects};
 
 impl Engine {
-    pub(crate) fn publish_applied(&mut self, fx: &mut Effects) -> Revision {
-        let watermark = self.follower.publish(&self.core);
-        self.take_effect(fx);
-        if !self.core.is_open() && self.follower.can_serve(watermark) {
+    /// Starts serving clients as a follower, as far as this core's position allows.
+    pub(crate) fn check_readiness(&mut self, fx: &mut Effects) {
+        if !self.core.is_open() && self.follower.can_serve(&self.core) {
             self.watches.open(&mut self.core, &mut self.reads, fx);
             // This member can now serve some of the waiting requests itself.
             self.start_waiting(fx);
@@ -20,12 +19,11 @@ impl Engine {
         // only once it has elected itself.
         if !self.core.is_restored()
             && !self.core.members.is_alone
-            && self.follower.has_proven(watermark)
+            && self.follower.recovered.proven <= self.core.position()
         {
             self.core.note_restored();
             self.start_waiting(fx);
         }
-        watermark
     }
 
     pub(super) fn begin_to_take(&mut self, term: u64) {

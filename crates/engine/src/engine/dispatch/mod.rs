@@ -13,6 +13,7 @@ pub use role_change::RoleChange;
 use cored_store::types::CoreId;
 
 use crate::engine::checkpoint::steps;
+use crate::engine::core::lane::MoveRole;
 use crate::engine::message::reads::{self, ShardsQuery, ShardsReply};
 use crate::engine::message::{
     Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members, moves,
@@ -67,13 +68,6 @@ impl Engine {
             Message::Peer { from, message } => self.peer_message(from, *message, fx),
         }
     }
-
-    /// Reports the cuts of this core's lanes for a checkpoint.
-    fn collect_cuts(&mut self, from: CoreId, fx: &mut Effects) {
-        let effective = self.effective_index();
-        steps::collect_cuts(&mut self.core, &self.follower, effective, from, fx);
-        self.growth.begin_checkpoint(&self.core);
-    }
 }
 
 fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx: &mut Effects) {
@@ -88,14 +82,8 @@ fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx
             engine.coordinate(|it, core| it.command(core, origin, request, fx));
         }
         Message::Reply { id, reply } => core.reply(id, reply, fx),
-        Message::WrongOwner { id, request, version } => {
-            if core.control.map.version() < version {
-                core.defer_until_map(version, Message::WrongOwner { id, request, version });
-            } else {
-                // This is not a new request, so it is not throttled or registered again.
-                engine.dispatch(id, request, fx);
-            }
-        }
+        // This is not a new request, so it is not throttled or registered again.
+        Message::WrongOwner { id, request } => engine.dispatch(id, request, fx),
     }
 }
 
@@ -114,12 +102,7 @@ fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Eff
             _ => engine.transactions.claimed(core, op, result, fx),
         },
         Message::Apply { op, lane, records } => {
-            for record in &records {
-                core.apply(lane, record);
-                if let (Some(lease), Some(it)) = (record.ends, &mut engine.coordinator) {
-                    it.leases.ends.gone(core, lease);
-                }
-            }
+            records.iter().for_each(|record| core.apply(lane, record));
             core.report_applied(op);
         }
         Message::Applied { op } => match &mut engine.coordinator {
@@ -162,10 +145,10 @@ fn on_epoch(engine: &mut Engine, message: epoch::Message, fx: &mut Effects) {
             engine.coordinate(|it, _| it.epoch_start.opened(lane, term, index));
         }
         Message::Committed { lane, chunk } => engine.follower.receive(core, lane, chunk, fx),
-        Message::Frontier { by, frontier } => {
+        Message::Frontier { leader, frontier } => {
             let epoch = frontier.epoch;
             engine.follower.receive_frontier(core, frontier);
-            if by.is_some_and(|leader| engine.forwarding.follow(core, leader, epoch)) {
+            if engine.forwarding.follow(core, leader, epoch) {
                 engine.start_waiting(fx);
             }
         }
@@ -190,10 +173,9 @@ fn on_transfer(engine: &mut Engine, message: transfer::Message, fx: &mut Effects
 fn on_control(engine: &mut Engine, from: CoreId, message: control::Message, fx: &mut Effects) {
     use control::Message;
     match message {
-        Message::TakeEffect { number, change } => engine.control_record(from, number, change, fx),
-        Message::Done { number } => {
-            engine.coordinate(|it, core| it.control_done(core, number, fx));
-        }
+        Message::Report { at } => engine.core.notify_coordinator_at(at, Message::Applied { at }),
+        Message::Applied { at } => engine.coordinate(|it, core| it.control_applied(core, at, fx)),
+        Message::Revoked => engine.coordinate(|it, core| it.revoked(core, fx)),
         Message::Collected { upto } => {
             engine.coordinate(|it, core| it.compaction.collected(core, from, upto, fx));
         }
@@ -203,16 +185,17 @@ fn on_control(engine: &mut Engine, from: CoreId, message: control::Message, fx: 
 fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut Effects) {
     use moves::Message;
     match message {
-        Message::Settle { range_move } => engine.core.settle(&range_move),
-        Message::Settled => {
-            engine.coordinate(|it, core| it.moves.settled(core, &mut it.leading.records));
+        Message::HandOver(range_move) => {
+            let from = range_move.from;
+            engine.core.lane(from).moving = Some(MoveRole::Sending(range_move));
+            engine.core.want_turn();
         }
-        Message::Chunk { range_move, moving, last } => {
-            for (from, message) in engine.core.receive_chunk(range_move, moving, last, fx) {
+        Message::Chunk { to, chunk, last } => {
+            for (from, message) in engine.core.receive_chunk(to, chunk, last, fx) {
                 engine.message(from, message, fx);
             }
         }
-        Message::Arrived { op } => engine.coordinate(|it, core| it.move_ended(core, op, fx)),
+        Message::Arrived => engine.coordinate(|it, core| it.move_ended(core, fx)),
         Message::Load { requested, loads } => {
             engine.coordinate(|it, _| {
                 it.silent_cores.heard(from);
@@ -231,20 +214,19 @@ fn on_checkpoint(
     use checkpoint::Message;
     let core = &mut engine.core;
     match message {
-        Message::CollectCuts => engine.collect_cuts(from, fx),
-        Message::Cuts { cuts, reach } => {
-            engine.coordinate(|it, core| it.checkpoint.receive_cuts(core, cuts, reach, fx));
+        Message::Freeze { at, epoch } => {
+            steps::freeze(core, at, &epoch, fx);
+            engine.growth.begin_checkpoint(core);
         }
-        Message::Freeze { at } => steps::freeze(core, from, at, fx),
-        Message::Frozen { layers } => {
-            engine.coordinate(|it, _| it.checkpoint.frozen(layers, fx));
+        Message::Frozen { layers, cuts } => {
+            engine.coordinate(|it, core| it.checkpoint.frozen(core, layers, cuts, fx));
         }
         Message::Swap { base, cuts, is_early } => {
             steps::swap(core, from, (&base, cuts), is_early, engine.copied_bytes_max, fx);
             engine.queries.base_changed();
         }
         Message::Swapped { dropped } => {
-            engine.coordinate(|it, core| it.swapped(core, dropped, fx));
+            engine.coordinate(|it, core| it.checkpoint.swapped(core, dropped, fx));
         }
         Message::Grown { growth, last } => {
             engine.coordinate(|it, core| it.checkpoint.grown(core, growth, last, fx));

@@ -57,9 +57,8 @@ impl Engine {
                 checkpoint::steps::on_truncation(core, from, lane, kept, fx);
             }
             PeerMessage::Frontier(frontier) => {
-                let by = Some(from);
                 core.send_to_all(
-                    || epoch::Message::Frontier { by, frontier: frontier.clone() },
+                    || epoch::Message::Frontier { leader: from, frontier: frontier.clone() },
                     fx,
                 );
             }
@@ -69,8 +68,10 @@ impl Engine {
                     self.request(id, request, fx);
                 }
             }
-            PeerMessage::Reply { requester, reply } => {
-                if let Some(id) = self.forwarding.receive_reply(core, requester, reply, fx) {
+            PeerMessage::Reply { requester, reply, others } => {
+                if let Some(id) =
+                    self.forwarding.receive_reply(core, requester, (reply, others), fx)
+                {
                     self.restart(id, fx);
                 }
             }

@@ -11,10 +11,10 @@
 //!
 //! No message is sent between the barriers, so a message never needs to say which role it is of.
 
-use cored_store::types::{CoreId, Revision};
+use cored_store::types::{CoreId, Position};
 
 use crate::engine::core::LaneState;
-use crate::engine::message::{CoreMessage, Message, control, epoch, reads, watches};
+use crate::engine::message::{CoreMessage, Message, epoch, reads, watches};
 use crate::engine::{Engine, turn::Effects};
 use crate::order::{Role, RoleRequests};
 
@@ -22,8 +22,6 @@ use crate::order::{Role, RoleRequests};
 #[must_use]
 pub struct RoleChange {
     requests: RoleRequests,
-    /// W between the barriers.
-    at: Revision,
     /// The messages that outlive the old role.
     kept: Vec<(CoreId, Message)>,
 }
@@ -59,7 +57,8 @@ impl Engine {
         messages: Vec<(CoreId, CoreMessage)>,
         fx: &mut Effects,
     ) -> RoleChange {
-        let (requests, at) = (self.core.order.roles().requests(), self.core.order.watermark());
+        self.catch_up(fx);
+        let requests = self.core.order.roles().requests();
         // A member that loses a lane before its epoch starts remains a follower.
         let is_new = requests.role() != self.core.role();
         assert!(is_new || self.core.follows(), "a leader's only next role is following");
@@ -79,16 +78,14 @@ impl Engine {
             self.core.discard_epoch_scoped(fx);
         }
         if self.core.is_leading() {
-            self.roll_back(at);
+            self.roll_back();
         }
         match requests.role() {
             Role::Following => self.give_up_lanes(),
-            Role::Leading(epoch) if self.core.is_coordinator() => {
-                self.core.order.serve(epoch, self.resume_revision());
-            }
+            Role::Leading(epoch) if self.core.is_coordinator() => self.core.order.serve(epoch),
             Role::Leading(_) => {}
         }
-        RoleChange { requests, at, kept }
+        RoleChange { requests, kept }
     }
 
     /// Starts the new role, once all cores have left the old one. The next turn must follow, and
@@ -96,28 +93,17 @@ impl Engine {
     pub fn enter_role(&mut self, change: RoleChange, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
         let was_leading = self.core.is_leading();
-        if change.requests.role() != Role::Following {
-            // These may include control records that this core received only at the barrier.
-            let resume_revision = self.resume_revision();
-            self.follower.apply_remaining(&mut self.core, resume_revision);
-            self.take_effect(fx);
-        }
         self.core.set_role(change.requests);
         if self.core.is_leading() {
             self.lead(fx);
         } else if was_leading {
-            self.follow(change.at, fx);
+            self.follow(fx);
         }
         self.run_local(fx);
         for (from, message) in change.kept {
             self.message(from, message, fx);
             self.run_local(fx);
         }
-    }
-
-    /// P of the latest epoch whose record this core has received.
-    fn resume_revision(&self) -> Revision {
-        self.follower.epochs().last().expect("the starting epoch is recorded").resume_revision
     }
 
     /// Steps down in all of this core's lanes. None can be won again in the same term (R5).
@@ -132,13 +118,12 @@ impl Engine {
         core.lanes.iter_mut().for_each(LaneState::give_up);
     }
 
-    /// Drops a leader's work in progress and everything above W (`at`). That was never
+    /// Drops a leader's work in progress and everything above W. That was never
     /// acknowledged, and may become void.
-    fn roll_back(&mut self, at: Revision) {
-        let effective = self.effective_index();
-        let core = &mut self.core;
+    fn roll_back(&mut self) {
+        let (at, core) = (self.core.revision(), &mut self.core);
         core.waiting.leave();
-        core.control.drop_above(at);
+        while core.feed.next(Position::MAX).is_some() {}
         self.watches.drop_above(at);
         self.reads.drop_above(at);
         self.transactions.leave();
@@ -146,22 +131,17 @@ impl Engine {
         self.backpressure.leave();
         for state in &mut core.lanes {
             state.shard.drop_above(at);
-            let covered = state.covered(at, effective);
-            core.order.roles().set_cut(state.lane(), state.group.cut_at(covered));
+            core.order.roles().set_cut(state.lane(), state.cuts.current());
         }
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.leave();
-            core.order.follow_from(at);
+            core.order.follow();
         }
     }
 
     fn lead(&mut self, fx: &mut Effects) {
-        let resume_revision = self.resume_revision();
         let core = &mut self.core;
-        for state in &mut core.lanes {
-            state.proposals.begin(self.follower.merge().passed(state.lane()).index);
-        }
-        self.follower.end(core, resume_revision);
+        assert_eq!(core.position(), self.follower.merge().at(), "the epoch record is the last one");
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.begin(core);
         }
@@ -171,25 +151,21 @@ impl Engine {
         }
     }
 
-    fn follow(&mut self, at: Revision, fx: &mut Effects) {
+    fn follow(&mut self, fx: &mut Effects) {
         let cuts = self.core.order.roles().cuts();
-        self.follower.begin(&mut self.core, at, &cuts, fx);
+        self.follower.begin(&mut self.core, &cuts, fx);
         self.start_waiting(fx);
-        if let Some(coordinator) = &mut self.coordinator {
-            coordinator.checkpoint.collect_cuts_again(&mut self.core, fx);
-        }
     }
 }
 
 /// Whether a message carries state that the change acts on, and so must be processed before it:
-/// events that may be above W, entries and control records to apply, and elections to abandon.
+/// events that may be above W, entries to apply, and elections to abandon.
 fn precedes_change(message: &Message) -> bool {
     use epoch::Message::{Committed, Opened, Take};
     matches!(
         message,
         Message::Watches(watches::Message::Events(_))
             | Message::Reads(reads::Message::ReadReply { .. })
-            | Message::Control(control::Message::TakeEffect { .. })
             | Message::Epoch(Committed { .. } | Take { .. } | Opened { .. })
     )
 }

@@ -1,11 +1,10 @@
 //! Admits client requests, and routes them to the shard, core or member that serves them.
 
-use cored_store::auth;
 use cored_store::txn::Footprint;
 use cored_store::types::{CoreId, KeyRange, LaneId};
 
 use crate::control_state::cost_bytes;
-use crate::engine::core::replies::{FollowerRequest, RequestStage, is_forwarded};
+use crate::engine::core::replies::{FollowerRequest, RequestStage};
 use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
 use crate::engine::requests::backpressure::STARTED_MAX;
@@ -89,12 +88,6 @@ impl Engine {
             return self.reads.begin_status(core, id, fx);
         }
         self.reports.requests += 1;
-        // The shard checks permissions again, but on a follower its core may still have older users
-        // and roles. Only this core is known to be up to date for this read.
-        if let (Request::Range(_), Err(rejection)) = (&request, core.control.auth.admit(id.permit))
-        {
-            return core.reply(id, Err(rejection.into()), fx);
-        }
         if let Request::Slice(slice) = &mut request {
             // Each slice is read from one shard.
             slice.keys = core.control.map.first_subrange(&slice.keys);
@@ -119,14 +112,8 @@ impl Engine {
                 self.core.send(CoreId(0), Message::Command { id, request }, fx);
             }
             RequestRoute::Here => {
-                let revision = self.core.order.watermark();
-                let auth = &self.core.control.auth;
-                // A follower that asks for a confirmed revision checks its clients' permissions
-                // itself. Reject its request until it has the same users and roles as this member.
-                let admitted = match is_forwarded(id) && id.permit != auth.permit() {
-                    true => Err(auth::AuthError::OldRevision.into()),
-                    false => auth.admit(id.permit).map_err(Error::from),
-                };
+                let revision = self.core.revision();
+                let admitted = self.core.control.auth.admit(id.permit).map_err(Error::from);
                 let reply = admitted.map(|()| Reply { revision, body: ReplyBody::Done });
                 self.core.reply(id, reply, fx);
             }

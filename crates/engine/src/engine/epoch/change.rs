@@ -1,15 +1,13 @@
 //! The coordinator's side of starting an epoch. The parent module lists the steps and defines P, W
 //! and barriers.
 
-use cored_store::redo::Record;
-use cored_store::types::{LaneId, Revision};
+use cored_store::redo::{self, Control, Epoch};
+use cored_store::types::LaneId;
 
-use crate::engine::core::{Core, TrackedRecord, WaitAction};
 use crate::engine::members::add_directory_ids;
 use crate::engine::message::epoch::Message;
 use crate::engine::transfer::tie_breaker;
-use crate::engine::{peer_message::Frontier, turn::Effects};
-use crate::order::{EpochRecord, Epochs};
+use crate::engine::{core::Core, turn::Effects};
 use crate::replay::Merge;
 
 /// If lane 0's leader cannot log the epoch record within this time, it transfers lane 0 to another
@@ -25,7 +23,7 @@ pub struct EpochStart {
     takes: bool,
     /// For each lane, the index of the term's first entry, once committed.
     opened: Vec<Option<u64>>,
-    record: Option<EpochRecord>,
+    is_logged: bool,
 }
 
 impl EpochStart {
@@ -53,7 +51,7 @@ impl EpochStart {
             *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
             core.lanes[0].election.won = Some(term);
         }
-        if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS && self.record.is_none() {
+        if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS && !self.is_logged {
             // Another voter may have entries that this member cannot fetch, so let it try.
             self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
@@ -83,46 +81,32 @@ impl EpochStart {
     /// Computes P and logs the epoch record, once all lanes have committed their barriers and this
     /// core has received all entries up to them.
     fn log_record(&mut self, core: &mut Core, merge: &Merge) {
-        let opened = &self.opened;
-        let Some(opened) = opened.iter().copied().collect::<Option<Vec<u64>>>() else { return };
-        let mut lanes = (0..).map(LaneId).zip(&opened);
-        if self.record.is_some() || !lanes.all(|(lane, index)| merge.latest(lane) >= *index) {
+        let Some(barriers) = self.opened.iter().copied().collect::<Option<Vec<u64>>>() else {
+            return;
+        };
+        if self.is_logged || !merge.has_received(&barriers) {
             return;
         }
-        let (epoch, resume_revision) = (self.term, merge.resume_revision());
-        let barriers: Vec<_> = opened.into_iter().map(|index| (index, epoch)).collect();
-        // Commit the quorum's directory IDs before serving the first client. The membership record
-        // and the epoch record must each be first in their entry.
+        self.is_logged = true;
+        // Commit the quorum's directory IDs before serving the first client.
         let mut list = (*core.members.configuration).clone();
         if add_directory_ids(core, &mut list) {
             list.version += 1;
-            core.log(LaneId(0), TrackedRecord::Members, &Record::Members(list));
-            core.lanes[0].propose();
+            core.log_members(list);
         }
-        let record = Record::Epoch { epoch, resume_revision, barriers: barriers.clone() };
-        core.log(LaneId(0), TrackedRecord::Epoch, &record);
-        self.record = Some(EpochRecord { epoch, resume_revision, barriers });
+        let (resume, release) = (merge.drained().at(), core.release());
+        let epoch = Control::Epoch(Epoch { number: self.term, resume, barriers });
+        redo::encode_control(
+            core.lanes[0].proposals.batch(),
+            resume.next_control(),
+            &epoch,
+            release,
+        );
     }
 
-    /// Tells all cores to apply everything up to P, once the epoch record is committed at `index`
-    /// in lane 0.
-    pub fn committed(&mut self, core: &mut Core, index: u64, fx: &mut Effects) {
-        let Some(EpochRecord { resume_revision: at, barriers, .. }) = &self.record else { return };
-        core.waiting.push(*at, WaitAction::Proceed);
-        let commits = std::iter::once(index).chain(barriers[1..].iter().map(|(index, _)| *index));
-        let (epoch, at, commits) = (self.term, *at, commits.collect());
-        let replicated = vec![0; usize::from(core.lane_count)].into();
-        let frontier = Frontier { epoch, at, commits, replicated };
-        core.send_to_all(|| Message::Frontier { by: None, frontier: frontier.clone() }, fx);
-    }
-
-    /// Requests the leader's role, once the epoch record is committed and all cores have applied
-    /// everything up to P.
-    pub fn release(&self, core: &mut Core, epochs: &Epochs, watermark: Revision, fx: &mut Effects) {
-        let Some(record) = &self.record else { return };
-        // `epochs` has only committed records.
-        let is_committed = epochs.last().is_some_and(|last| last.epoch == record.epoch);
-        if is_committed && record.resume_revision <= watermark {
+    /// Requests the leader's role, once all cores have applied the epoch record.
+    pub fn release(&self, core: &mut Core, fx: &mut Effects) {
+        if self.is_logged && core.control.epoch.number == self.term {
             core.order.roles().request_lead(self.term);
             core.check_role(fx);
         }

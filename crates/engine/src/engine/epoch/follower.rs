@@ -1,61 +1,60 @@
-//! Applies the committed records of all lanes in revision order (R8). The leader's *frontier*, its
-//! watermark W and commit indexes, says how far. A new leader also does this before starting its
-//! epoch. After a restart, a member first applies what its own logs *prove* to be committed (R15).
+//! Applies the committed records of all lanes in the order of their positions (R8): on a follower,
+//! after a restart, and on a new leader before it starts its epoch.
+//!
+//! A gap-free run of committed records can never become void. A follower nevertheless applies it
+//! only as far as a leader's W is known to be, so that a later read on the leader cannot return
+//! older data (R4). It learns that from the leader's *frontier* and from epoch records.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use cored_store::redo::{Record, part_in};
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::redo::{CHUNK_BYTES, Control, Record, RecordRef, Writes, part_in};
+use cored_store::types::{CoreId, LaneId, Position, Revision};
 
-use crate::engine::core::{Core, LaneState};
+use crate::engine::core::{Core, LaneState, WaitAction};
 use crate::engine::message::epoch::Message;
 use crate::engine::{peer_message::Frontier, turn::Effects};
 use crate::lane::{CommittedEntry, Contradiction, Cut};
-use crate::order::{Epochs, OutOfOrder};
-use crate::replay::{CommittedEntries, CommittedState, Item, Merge, epochs_in};
+use crate::replay::{CommittedEntries, CommittedState, Merge, OutOfOrder};
 
 /// A member that has been waiting this long for the leader's entries should not be elected.
 const LAG_THRESHOLD_MS: u64 = 1000;
 
-/// A core's follower state, and the recorded epochs.
+/// A core's follower state.
 pub struct Follower {
-    /// Committed records that are not applied yet, and the recorded epochs.
+    /// Committed records that are not applied yet.
     merge: Merge,
-    /// The oldest frontier that this core has not reached, and the latest one. If only the latest
-    /// were kept, a busy leader could stay ahead forever and nothing would be applied.
-    frontiers: VecDeque<Frontier>,
-    /// When this core started waiting for the oldest frontier's entries.
-    waits_since_ms: Option<u64>,
-    /// Records up to this revision may be applied.
-    upto: Revision,
-    /// Records up to this revision were applied when this turn started.
-    applied: Revision,
-    /// The W at which this member starts serving clients: the revision of the first frontier that
-    /// covers everything it may have exposed before the restart.
-    opens_at: Option<Revision>,
-    /// What this member's logs proved to be committed at startup.
-    proven: CommittedState,
-    /// The highest revision that `proven` covers. `None` until this core has received its entries.
-    proven_at: Option<Revision>,
-    /// Control records that take effect when W reaches their stamps.
-    controls: VecDeque<Record>,
+    /// Records up to this position may be applied.
+    upto: Position,
+    /// Records up to this position were applied when this turn started.
+    applied: Position,
+    /// The latest range move. Later records need the new range map, so they wait until W has
+    /// reached it (R10).
+    moved: Position,
+    /// A frontier whose entries this core has not received yet, and when it arrived.
+    awaited: Option<(Frontier, u64)>,
+    /// The entries received so far must contain every position up to this one.
+    expected: Position,
+    /// The W at which this member starts serving clients: that of the first frontier that covers
+    /// everything it may have exposed before the restart.
+    opens_at: Option<Position>,
+    /// What this member's logs held at startup.
+    pub recovered: CommittedState,
     /// When this core last received or applied a part of a large revision.
     last_part_ms: u64,
 }
 
 impl Follower {
-    pub fn new(merge: Merge, proven: CommittedState) -> Follower {
+    pub fn new(merge: Merge, recovered: CommittedState) -> Follower {
+        let at = merge.at();
         Follower {
             merge,
-            frontiers: VecDeque::new(),
-            waits_since_ms: None,
-            upto: Revision::ZERO,
-            applied: Revision::ZERO,
+            upto: recovered.proven,
+            applied: at,
+            moved: at,
+            awaited: None,
+            expected: at,
             opens_at: None,
-            proven,
-            proven_at: None,
-            controls: VecDeque::new(),
+            recovered,
             last_part_ms: 0,
         }
     }
@@ -70,16 +69,7 @@ impl Follower {
         self.last_part_ms
     }
 
-    pub fn epochs(&self) -> &Epochs {
-        self.merge.epochs()
-    }
-
-    /// An upper bound on the revisions that this core has applied or skipped.
-    pub fn reached(&self) -> Revision {
-        self.upto.max(self.merge.at())
-    }
-
-    /// Records the applied revision at the start of a turn. Events up to it are already queued on
+    /// Records the applied position at the start of a turn. Events up to it are already queued on
     /// all watching cores, so W may advance to it (R11).
     pub fn begin_turn(&mut self) {
         self.applied = self.merge.at();
@@ -93,190 +83,135 @@ impl Follower {
         fx: &mut Effects,
     ) {
         assert!(core.follows(), "only followers broadcast committed entries");
-        if lane == LaneId(0) {
-            let learned = epochs_in(&chunk).try_for_each(|epoch| self.merge.add_epoch(epoch));
-            if let Err(OutOfOrder { epoch, last }) = learned {
-                fx.contradiction = Some(Contradiction::Epoch { epoch, last });
-            }
-        }
         if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
             self.last_part_ms = core.now_ms();
         }
-        self.merge.push(lane, chunk);
+        let known = self.merge.last_epoch().number;
+        if let Err(OutOfOrder { epoch, last }) = self.merge.push(lane, chunk) {
+            fx.contradiction = Some(Contradiction::Epoch { epoch, last });
+        }
+        let epoch = self.merge.last_epoch();
+        if epoch.number > known {
+            // Earlier leaders can confirm no more reads, and this epoch's leader starts here.
+            self.upto = self.upto.max(epoch.resume.next_control());
+        }
         core.want_turn();
     }
 
-    /// Receives a frontier from the leader, or from this member if it is about to start an epoch.
-    pub fn receive_frontier(&mut self, core: &mut Core, next: Frontier) {
-        // Ignore frontiers of older epochs. A delayed one must not replace the latest, which may
-        // never be resent. And after a restart, clients may already have seen data here that an
-        // older epoch's leader does not have.
-        let latest = self.frontiers.back().map_or(self.proven.epoch, |latest| latest.epoch);
-        if next.epoch < latest {
-            return;
-        }
+    /// Receives a frontier. It may be delayed, or from an earlier epoch.
+    pub fn receive_frontier(&mut self, core: &mut Core, frontier: Frontier) {
         for state in &mut core.lanes {
             let lane = usize::from(state.lane().0);
-            state.group.commit_to(next.epoch, next.commits[lane]);
-            state.replicated_index = next.replicated[lane];
+            state.group.commit_to(frontier.epoch, frontier.commits[lane]);
+            state.replicated_index = frontier.replicated[lane];
         }
-        if self.frontiers.len() > 1 {
-            self.frontiers.pop_back();
+        self.upto = self.upto.max(frontier.at);
+        if (frontier.epoch, frontier.at) >= self.recovered.exposed {
+            self.opens_at.get_or_insert(frontier.at);
         }
-        self.frontiers.push_back(next);
+        self.awaited.get_or_insert((frontier, core.now_ms()));
         core.want_turn();
     }
 
-    /// Applies the next records that the frontiers allow. If it returns true, control records may
-    /// be ready to take effect.
-    pub fn apply_committed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        if !core.follows() || core.lanes.iter().any(LaneState::is_waiting_for_keys) {
-            return false;
+    /// Applies the next records, about `Limits::apply_bytes` of them.
+    pub fn apply_committed(&mut self, core: &mut Core, fx: &mut Effects) {
+        let Follower { merge, moved, last_part_ms, .. } = self;
+        if let Some((frontier, _)) = self.awaited.take_if(|(it, _)| merge.has_received(&it.commits))
+        {
+            self.expected = self.expected.max(frontier.at);
         }
-        if self.proven_at.is_none() && self.has_received(&self.proven.commits) {
-            // Every later epoch starts at or above this revision, so none of these records can
-            // become void (R15).
-            self.upto = self.upto.max(self.merge.proven());
-            self.proven_at = Some(self.upto);
+        let is_moving =
+            core.position() < *moved || core.lanes.iter().any(LaneState::is_waiting_for_keys);
+        if !core.follows() || is_moving {
+            return;
         }
-        while let Some(frontier @ Frontier { at, commits, .. }) = self.frontiers.front() {
-            // Until the member serves clients, wait for the frontier's entries even if they add no
-            // revision, because they may contain control records.
-            let needs_entries = *at > self.merge.at() || self.opens_at.is_none();
-            if needs_entries && !self.has_received(commits) {
-                break;
+        let (before, mut bytes) = (merge.at(), 0);
+        let is_done = merge.step(self.upto, |record| {
+            match record {
+                RecordRef::Write { at, ends, writes } => {
+                    apply_writes(core, at.revision, writes);
+                    bytes +=
+                        writes.len_bytes().max(if writes.is_last_part() { 0 } else { CHUNK_BYTES });
+                    if writes.part.is_some() {
+                        *last_part_ms = core.now_ms();
+                    }
+                    ends.into_iter()
+                        .for_each(|it| core.append_control(at, Control::Revoke(vec![it])));
+                }
+                RecordRef::Other(Record::Control { at, control }) => {
+                    bytes += size_of::<Control>();
+                    let is_move = matches!(control, Control::Move { .. });
+                    // Leases matter only to the leader, so they need not wake this core.
+                    if !matches!(
+                        control,
+                        Control::Grant { .. } | Control::Remaining(_) | Control::Revoke(_)
+                    ) {
+                        core.waiting.push(at, WaitAction::Turn);
+                    }
+                    core.append_control(at, control);
+                    if is_move {
+                        *moved = at;
+                        return false;
+                    }
+                }
+                RecordRef::Other(_) => unreachable!("it has no position"),
             }
-            self.upto = self.upto.max(*at);
-            if self.has_all_exposed(frontier) {
-                self.opens_at.get_or_insert(*at);
-            }
-            self.frontiers.pop_front();
-            self.waits_since_ms = None;
+            bytes < core.limits.apply_bytes
+        });
+        if is_done && merge.at() < self.expected {
+            fx.contradiction = Some(Contradiction::Missing { after: merge.at() });
         }
-        if !self.frontiers.is_empty() {
-            self.waits_since_ms.get_or_insert(core.now_ms());
-        }
-        let (before, upto) = (self.merge.at(), self.upto.max(self.merge.at()));
-        let done = self.apply_upto(core, upto, core.limits.apply_bytes);
-        match self.merge.missing() {
-            Some(Revision(revision)) => {
-                fx.contradiction = Some(Contradiction::Missing { revision })
-            }
-            None => core.want_turn_if(!done || upto > before),
-        }
-        true
-    }
-
-    /// Whether a frontier covers everything that clients may have seen here before the last
-    /// restart. A frontier of a later epoch does. One of the same epoch may not, even if it is
-    /// fresh: it covers only entries on the leader's own disk, whereas this member applies control
-    /// records as soon as any quorum has committed them.
-    fn has_all_exposed(&self, Frontier { epoch, at, commits, .. }: &Frontier) -> bool {
-        let logged = &self.proven;
-        let has_logged = *at >= logged.revision && commits[0] >= logged.control_index;
-        self.proven_at.is_some_and(|proven| proven <= *at) && (*epoch > logged.epoch || has_logged)
+        core.want_turn_if(!is_done || merge.at() > before);
     }
 
     /// Whether this member is missing entries, in any lane, that the leader committed a while ago.
     pub fn is_lagging(&self, core: &Core) -> bool {
-        let since_ms = self.waits_since_ms.filter(|_| core.follows());
-        since_ms.is_some_and(|since_ms| core.now_ms() >= since_ms + LAG_THRESHOLD_MS)
+        let awaited = self.awaited.as_ref().filter(|_| core.follows());
+        awaited.is_some_and(|(_, since_ms)| core.now_ms() >= since_ms + LAG_THRESHOLD_MS)
     }
 
-    /// Whether this core has received every lane's entries up to `commits`.
-    fn has_received(&self, commits: &[u64]) -> bool {
-        let mut lanes = (0..).map(LaneId).zip(commits);
-        lanes.all(|(lane, index)| self.merge.latest(lane) >= *index)
+    /// Advances W to what all cores have applied.
+    pub fn publish(&self, core: &Core) {
+        core.order.apply(core.id, self.applied);
     }
 
-    /// Applies everything up to `at` in one step. All of it must have been received.
-    pub fn apply_remaining(&mut self, core: &mut Core, at: Revision) {
-        let done = self.apply_upto(core, at, usize::MAX);
-        debug_assert!(done, "there is no limit");
+    pub fn can_serve(&self, core: &Core) -> bool {
+        self.opens_at.is_some_and(|at| at <= core.position())
     }
 
-    fn apply_upto(&mut self, core: &mut Core, upto: Revision, bytes_max: usize) -> bool {
-        let Follower { merge, controls, last_part_ms, .. } = self;
-        merge.step(upto, bytes_max, |item| match item {
-            Item::Writes(at, ended, writes) => {
-                let Core { id, core_count, lanes, control, outgoing, .. } = core;
-                for (sub, (key, change)) in writes.numbered() {
-                    let lane = control.map.lane_of(key).0;
-                    if lane % *core_count == id.0 {
-                        let shard = &mut lanes[usize::from(lane / *core_count)].shard;
-                        match writes.part {
-                            None => shard.apply_ref((at, sub), key, change, outgoing),
-                            Some(_) => shard.apply_large((at, sub), key, change),
-                        }
-                    }
-                }
-                if let Some(part) = writes.part {
-                    if part.is_last {
-                        lanes.iter_mut().for_each(|state| state.shard.finish_large(at, outgoing));
-                    }
-                    *last_part_ms = core.now_ms();
-                    core.order.note_applying(at, core.now_ms() + core.limits.applying_ms);
-                    core.want_turn();
-                }
-                if let Some(lease) = ended {
-                    let record = Record::Revoke { at, lease, writes: Vec::new() };
-                    controls.push_back(record);
-                }
-            }
-            Item::Control(record) => controls.push_back(record.clone()),
-        })
-    }
-
-    /// Returns the next control record whose stamp W has reached.
-    pub fn next_control(&mut self, watermark: Revision) -> Option<Record> {
-        let reached = |record: &mut Record| record.at().is_none_or(|stamp| stamp <= watermark);
-        self.controls.pop_front_if(reached)
-    }
-
-    /// Advances W to what all cores have applied, and returns it.
-    pub fn publish(&self, core: &Core) -> Revision {
-        core.order.apply(core.id, self.applied)
-    }
-
-    /// Whether `watermark` covers everything that the logs prove to be committed.
-    pub fn has_proven(&self, watermark: Revision) -> bool {
-        self.proven_at.is_some_and(|at| at <= watermark)
-    }
-
-    /// Whether [`Follower::has_proven`] covers everything that clients could have seen before the
-    /// last restart.
-    pub fn is_all_proven(&self) -> bool {
-        self.proven.is_all
-    }
-
-    pub fn can_serve(&self, watermark: Revision) -> bool {
-        self.opens_at.is_some_and(|at| at <= watermark)
-    }
-
-    /// Stops following because this member now leads. Everything up to `resume_revision` must be
-    /// applied.
-    pub fn end(&mut self, core: &Core, resume_revision: Revision) {
-        let cuts = vec![Cut::default(); usize::from(core.lane_count)];
-        self.proven_at.get_or_insert(resume_revision);
-        self.opens_at.get_or_insert(resume_revision);
-        self.waits_since_ms = None;
-        self.merge = Merge::new(resume_revision, &cuts, self.epochs().clone());
-    }
-
-    /// Starts following, once all cores have left the last epoch and removed everything above W
-    /// (`at`).
-    pub fn begin(&mut self, core: &mut Core, at: Revision, cuts: &[Cut], fx: &mut Effects) {
-        let epochs = self.merge.epochs().clone();
-        self.merge = Merge::new(at, cuts, epochs);
-        self.upto = at;
+    /// Starts following again, once all cores have left the last epoch and removed everything above
+    /// W. `cuts` are at or below those of W.
+    pub fn begin(&mut self, core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
+        self.merge = Merge::new(core.position(), core.control.epoch.clone(), cuts);
+        self.awaited = None;
         for place in 0..core.lanes.len() {
             let state = &core.lanes[place];
             let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
             let mut entries = state.group.above(cut.index, usize::MAX).expect("still in memory");
-            let applied = state.proposals.committed();
-            entries.retain(|entry| entry.index <= applied);
+            entries.retain(|entry| entry.index <= state.proposals.committed());
             send_chunk(core, lane, &Arc::new(entries), fx);
         }
+    }
+}
+
+/// Applies the writes of revision `at` whose keys this core's shards own.
+fn apply_writes(core: &mut Core, at: Revision, writes: Writes<'_>) {
+    let Core { id, core_count, lanes, control, outgoing, .. } = core;
+    for (sub, (key, change)) in writes.numbered() {
+        let lane = control.map.lane_of(key).0;
+        if lane % *core_count == id.0 {
+            let shard = &mut lanes[usize::from(lane / *core_count)].shard;
+            match writes.part {
+                None => shard.apply_ref((at, sub), key, change, outgoing),
+                Some(_) => shard.apply_large((at, sub), key, change),
+            }
+        }
+    }
+    if let Some(part) = writes.part {
+        if part.is_last {
+            lanes.iter_mut().for_each(|state| state.shard.finish_large(at, outgoing));
+        }
+        core.order.note_applying(at, core.now_ms() + core.limits.applying_ms);
     }
 }
 

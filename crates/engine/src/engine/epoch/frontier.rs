@@ -1,22 +1,22 @@
 //! Sends followers the *frontier*: the leader's watermark W and each lane's commit index, which
 //! tell them how far they may apply entries (R8). Runs on the leader's coordinator.
 
-use cored_store::types::Revision;
+use cored_store::types::Position;
 
 use crate::engine::peer_message::{Frontier, PeerMessage};
 use crate::engine::{core::Core, turn::Effects};
 
 #[derive(Default)]
 pub struct FrontierSender {
-    at: Revision,
+    at: Position,
     /// Whether to resend the last frontier, because messages can be lost.
     must_resend: bool,
 }
 
 impl FrontierSender {
-    /// The next revision to announce, or `None` if there are no followers.
-    pub fn awaits(&self, core: &Core) -> Option<Revision> {
-        (core.is_leading() && !core.members.is_alone).then(|| self.at.next())
+    /// The next position to announce, or `None` if there are no followers.
+    pub fn awaits(&self, core: &Core) -> Option<Position> {
+        (core.is_leading() && !core.members.is_alone).then(|| self.at.next_control())
     }
 
     /// Resends the last frontier in this turn, in case it was lost.
@@ -28,7 +28,7 @@ impl FrontierSender {
     pub fn send(&mut self, core: &Core, fx: &mut Effects) {
         let Some(next) = self.awaits(core) else { return };
         // Load W before the commit indexes, so that they cover everything up to W.
-        let at = core.order.watermark();
+        let at = core.order.position();
         if at < next && !self.must_resend {
             return;
         }

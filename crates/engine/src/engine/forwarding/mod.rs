@@ -1,8 +1,8 @@
 //! Handles client requests while this member is not the leader (R4).
 //!
-//! Reads are served locally, at a revision confirmed by the leader. All other requests are
+//! Reads are served locally, once this member has reached a position confirmed by the leader. All other requests are
 //! forwarded to the leader, at most once. Their replies are held until this member has applied
-//! everything up to the reply's revision.
+//! everything up to the reply's position.
 //!
 //! Without a leader, a request waits for a few seconds. If the leader is lost after a request was
 //! forwarded, the outcome is unknown, and the client gets an error saying so. A leader that was
@@ -15,6 +15,8 @@ pub mod digests;
 pub mod stop_notices;
 
 use std::collections::BTreeSet;
+
+use cored_store::types::Position;
 
 use crate::engine::core::replies::{
     FollowerRequest, Intake, READ_INDEX, RequestStage, is_forwarded,
@@ -46,7 +48,7 @@ const ALONE_AFTER_MS: u64 = 1000;
 /// fail after this long, so that their clients try other members.
 const STALLED_DISK_TIMEOUT_MS: u64 = 1000;
 
-/// Retry interval for requesting a confirmed revision from the leader.
+/// Retry interval for requesting a confirmed position from the leader.
 const RETRY_MS: u64 = 500;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
@@ -64,9 +66,9 @@ pub struct Forwarding {
     over: u64,
     /// Set only during shutdown.
     stop_notices: Option<StopNotices>,
-    /// The in-flight request for a confirmed revision.
+    /// The in-flight request for a confirmed position.
     read_index: Option<ReadIndex>,
-    /// Reads that need the next confirmed revision.
+    /// Reads that need the next confirmed position.
     unconfirmed: Vec<RequestId>,
     digests: PeerDigests,
     numbers: u64,
@@ -74,7 +76,7 @@ pub struct Forwarding {
     /// serving without one.
     alone_since_ms: Option<u64>,
     serves_alone: bool,
-    /// Counts of failed and of retried requests for a confirmed revision.
+    /// Counts of failed and of retried requests for a confirmed position.
     pub failed_read_indexes: u64,
     pub slow_read_indexes: u64,
     /// Changes on every restart, so that responses to requests from an earlier run are ignored.
@@ -139,7 +141,7 @@ impl Forwarding {
         None
     }
 
-    /// Requests a confirmed revision from the leader, if reads need one and no request is in
+    /// Requests a confirmed position from the leader, if reads need one and no request is in
     /// flight.
     pub fn request_read_index(&mut self, core: &Core, fx: &mut Effects) {
         let is_idle = self.read_index.is_some() || self.unconfirmed.is_empty();
@@ -153,10 +155,7 @@ impl Forwarding {
             return;
         }
         self.numbers += 1;
-        // The leader responds only if it has the same users and roles. Otherwise this member could
-        // serve clients that have lost a permission, or reject clients that have gained one.
-        let id =
-            RequestId { number: READ_INDEX | self.numbers, permit: core.control.auth.permit() };
+        let id = RequestId::of_member(READ_INDEX | self.numbers);
         let reads = std::mem::take(&mut self.unconfirmed);
         self.read_index = Some(ReadIndex { id, sent_ms: core.now_ms(), reads });
         let requester = RemoteOrigin { session: self.session, core: core.id, id };
@@ -183,14 +182,15 @@ impl Forwarding {
         &mut self,
         core: &mut Core,
         requester: RemoteOrigin,
-        reply: Result<Reply, Error>,
+        (reply, others): (Result<Reply, Error>, u64),
         fx: &mut Effects,
     ) -> Option<RequestId> {
         if requester.session != self.session {
             // A response to a request from before the last restart.
             return None;
         }
-        let (id, watermark) = (requester.id, core.order.watermark());
+        let (id, position) =
+            (requester.id, |reply: &Reply| Position { revision: reply.revision, others });
         if is_stop_notice(id) {
             self.stop_notices.iter_mut().for_each(|notices| notices.on_reply(id, &reply));
             return None;
@@ -198,9 +198,9 @@ impl Forwarding {
         if id.number & READ_INDEX != 0 {
             let ReadIndex { reads, .. } = self.read_index.take_if(|sent| sent.id == id)?;
             match reply {
-                Ok(Reply { revision, .. }) => {
+                Ok(reply) => {
                     for read in reads {
-                        core.waiting.push(revision, WaitAction::Read(read));
+                        core.waiting.push(position(&reply), WaitAction::Read(read));
                     }
                 }
                 // `request_read_index` retries on the next tick, or as soon as the leader changes.
@@ -213,7 +213,7 @@ impl Forwarding {
             core.want_turn();
             return None;
         }
-        let reply = self.digests.receive(id, reply, fx)?;
+        let (reply, reached) = (self.digests.receive(id, reply, fx)?, core.position());
         let waiting = core.replies.as_follower.get_mut(&id)?;
         let RequestStage::Sent(to) = waiting.stage else { return None };
         match reply {
@@ -227,9 +227,9 @@ impl Forwarding {
                 self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
             }
-            Ok(reply) if reply.revision > watermark => {
+            Ok(reply) if position(&reply) > reached => {
                 waiting.stage = RequestStage::Reads;
-                core.waiting.push(reply.revision, WaitAction::Forwarded(id, Ok(reply)));
+                core.waiting.push(position(&reply), WaitAction::Forwarded(id, Ok(reply)));
                 core.want_turn();
             }
             reply => core.replies.reply_as_follower(id, reply, fx),
@@ -300,7 +300,7 @@ impl Forwarding {
             self.set_leader(core, None);
         }
         let reply = Ok(StopNotices::reply(core));
-        fx.peers.push((from, PeerMessage::Reply { requester, reply }));
+        fx.peers.push((from, PeerMessage::Reply { requester, reply, others: 0 }));
     }
 
     /// Called on becoming leader. Returns the waiting requests, which this member must now execute.
@@ -337,7 +337,7 @@ impl Forwarding {
         is_new
     }
 
-    /// Times out requests, and retries a request for a confirmed revision that may have been lost.
+    /// Times out requests, and retries a request for a confirmed position that may have been lost.
     /// Returns true if the leader has rejected requests, which the caller must restart. Progress on
     /// a large revision, last made at `last_part_ms`, restarts the timeouts.
     pub fn tick(
@@ -411,7 +411,7 @@ impl Forwarding {
         };
         if accepted.is_none() {
             let reply = Err(if accepts { Error::TooManyRequests } else { Error::NoLeader });
-            fx.peers.push((from, PeerMessage::Reply { requester, reply }));
+            fx.peers.push((from, PeerMessage::Reply { requester, reply, others: 0 }));
         }
         accepted
     }

@@ -4,26 +4,18 @@ use std::sync::Arc;
 
 use cored_store::mvcc::base::Base;
 use cored_store::mvcc::{Layer, ReplacedLayers};
-use cored_store::types::{LaneId, Revision};
+use cored_store::redo::Epoch;
+use cored_store::types::{LaneId, Position};
 
 use crate::engine::peer_message::NeedsCheckpoint;
 use crate::lane::Cut;
 
 #[derive(Debug)]
 pub enum Message {
-    /// Starts a checkpoint by requesting the cuts of the receiver's lanes.
-    CollectCuts,
-    /// The reply to [`Message::CollectCuts`].
-    Cuts {
-        /// For each lane, the latest entry up to which all records are applied or void.
-        cuts: Vec<(LaneId, Cut)>,
-        /// An upper bound on the revisions in those entries.
-        reach: Revision,
-    },
-    /// Freezes all versions up to the checkpoint's revision in the receiver's shards.
-    Freeze { at: Revision },
-    /// The reply to [`Message::Freeze`].
-    Frozen { layers: Vec<Arc<Layer>> },
+    /// Freezes the state at position `at` of `epoch` in the receiver's shards.
+    Freeze { at: Position, epoch: Arc<Epoch> },
+    /// The reply to [`Message::Freeze`], with the cuts of the sender's lanes at that position.
+    Frozen { layers: Vec<Arc<Layer>>, cuts: Vec<(LaneId, Cut)> },
     /// Switches the receiver's shards to a new checkpoint.
     Swap {
         base: Arc<Base>,

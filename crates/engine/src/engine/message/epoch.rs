@@ -16,9 +16,5 @@ pub enum Message {
     /// One of the sender's lanes has committed these entries. Sent only on followers.
     Committed { lane: LaneId, chunk: CommittedEntries },
     /// How far the receiver may apply committed records (R8).
-    Frontier {
-        /// The leader, or `None` if this member is about to lead.
-        by: Option<u64>,
-        frontier: Frontier,
-    },
+    Frontier { leader: u64, frontier: Frontier },
 }

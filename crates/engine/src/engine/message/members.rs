@@ -9,7 +9,7 @@ use cored_store::types::CoreId;
 pub enum Message {
     /// Lane 0 has committed a configuration. All of the receiver's lanes switch to it.
     Switch { configuration: Arc<Configuration> },
-    /// One of the sender's lanes has committed an entry under the latest configuration.
+    /// W has passed the no-op that one of the sender's lanes logged under the latest configuration.
     Configured,
     /// To the coordinator: a joining member has nearly all entries of the lanes of `core`.
     CaughtUp { core: CoreId, member: u64 },

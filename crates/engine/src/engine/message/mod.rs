@@ -42,7 +42,7 @@ impl CoreMessage {
         const BASE_BYTES: usize = 256;
         match &self.message {
             Message::Peer { message, .. } => BASE_BYTES + message.entry_bytes(),
-            Message::Epoch(epoch::Message::Frontier { by: Some(_), .. }) => BASE_BYTES,
+            Message::Epoch(epoch::Message::Frontier { .. }) => BASE_BYTES,
             _ => 0,
         }
     }
@@ -95,11 +95,11 @@ impl Message {
             Message::Transfer(message) => message.is_epoch_scoped(),
             Message::Members(message) => message.is_epoch_scoped(),
             Message::Control(message) => message.is_epoch_scoped(),
-            Message::Moves(message) => message.is_epoch_scoped(),
             Message::Reads(_)
             | Message::Watches(_)
             | Message::Forwarding(_)
             | Message::Epoch(_)
+            | Message::Moves(_)
             | Message::Checkpoint(_)
             | Message::Peer { .. } => false,
         }

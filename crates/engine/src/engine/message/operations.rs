@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_store::redo::{Part, Write};
 use cored_store::txn::reads::TxnReads;
-use cored_store::types::{LaneId, LeaseId, Revision};
+use cored_store::types::{LaneId, LeaseId, Position};
 
 use super::Origin;
 use crate::request::Request;
@@ -62,18 +62,16 @@ pub enum ClaimResult {
     Keys(Vec<Vec<Bytes>>),
     /// The read hit a corrupt checkpoint block.
     Corrupt,
-    /// Another shard owns some of the keys as of this range map version. The operation must release
-    /// its latches and restart.
-    WrongOwner(u64),
+    /// Another shard owns some of the keys. The operation must release its latches and restart.
+    WrongOwner,
 }
 
 /// A logged record, or one shard's share of it.
 #[derive(Debug)]
 pub struct RecordToApply {
-    pub at: Revision,
+    pub at: Position,
     /// The changes with their sub-revisions.
     pub writes: Vec<(u32, Write)>,
-    pub ends: Option<LeaseId>,
-    /// The record's position within a large revision.
+    /// The record's place within a large revision.
     pub part: Option<Part>,
 }

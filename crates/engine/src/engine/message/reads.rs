@@ -90,8 +90,8 @@ pub enum ShardReadReply {
     /// The requested revision is compacted. Contains the compaction revision.
     Compacted(Revision),
     Corrupt,
-    /// Another shard owns the keys as of this range map version.
-    WrongOwner(u64),
+    /// Another shard owns the keys.
+    WrongOwner,
 }
 
 /// A query to all shards.
@@ -103,9 +103,10 @@ pub enum ShardsQuery {
     /// Return the next versions to hash for the digest (`HashKV`) at revision `at`.
     Records {
         at: Revision,
-        /// Selects which versions up to `compacted` are included; see `HashWalk::new`.
+        /// Selects which versions up to the compaction are included; see `HashWalk::new`.
         kept_at: Revision,
-        compacted: Revision,
+        /// The compaction and the range map version with which the digest started.
+        began: (Revision, u64),
     },
     /// Cancel the digest and discard its progress. Has no reply.
     Forget,
@@ -135,7 +136,7 @@ pub enum ShardsReply {
         live: bool,
     },
     Corrupt,
-    /// The core has applied a newer compaction than the one in the query.
-    Compacted,
+    /// The core has applied a compaction or a range move since the digest started.
+    Overtaken,
     Stats(CoreStats),
 }

@@ -12,6 +12,6 @@ pub enum Message {
     Command { id: RequestId, request: Request },
     /// The reply to one of the receiver's requests.
     Reply { id: RequestId, reply: Result<Reply, Error> },
-    /// Sends a request back because another shard owns the keys as of this range map version.
-    WrongOwner { id: RequestId, request: Request, version: u64 },
+    /// Sends a request back because another shard owns the keys.
+    WrongOwner { id: RequestId, request: Request },
 }

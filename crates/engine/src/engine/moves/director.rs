@@ -1,23 +1,27 @@
-//! The coordinator's side of range moves: decides what to move and drives the current move.
+//! The coordinator's side of range moves: the leader decides what to move, and every member
+//! starts the hand-overs.
+
+use std::collections::VecDeque;
 
 use cored_store::redo::Control;
 use cored_store::types::{CoreId, KeyRange, LaneId};
 
-use crate::engine::control::records::ControlRecords;
-use crate::engine::core::Core;
+use crate::engine::core::{Core, WaitAction};
 use crate::engine::message::moves::{Message, RangeMove};
-use crate::engine::message::operations::{self, ClaimResult, Want};
+use crate::engine::message::operations::{self, Want};
 use crate::engine::reports::REPORT_MS;
 use crate::engine::turn::{Decision, Effects, LogEvent};
 use crate::route::balance::{Balancer, LaneLoad, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
-/// A healthy quorum commits a move's range map within this time.
-const QUORUM_TIMEOUT_MS: u64 = 1000;
-
 pub struct RangeMoves {
-    current: Option<MoveProgress>,
+    /// The move that this member, as the leader, has planned or started.
+    current: Option<PlannedMove>,
+    /// The applied moves whose keys have not arrived yet, and whether those of the first are being
+    /// sent.
+    hand_overs: VecDeque<RangeMove>,
+    is_handing_over: bool,
     balancer: Balancer,
     due_ms: u64,
     /// Whether `balance` has already requested a checkpoint for the current series of moves.
@@ -33,54 +37,47 @@ pub enum Balance {
     Checkpoint,
 }
 
-struct MoveProgress {
+struct PlannedMove {
     range_move: RangeMove,
-    /// When it started. `None` while it waits for operations over all shards.
-    began_ms: Option<u64>,
-    /// Whether the new range map is in effect. From then on the keys move even if this member loses
-    /// leadership.
-    is_mapped: bool,
+    /// The claim on the range. `None` while the move waits for operations over all shards.
+    op: Option<ClaimId>,
 }
 
 impl RangeMoves {
     pub fn new(core_count: u16, lane_count: u16) -> RangeMoves {
-        let balancer = Balancer::new(lane_count, core_count);
-        RangeMoves { current: None, balancer, due_ms: 0, has_waited: false }
+        RangeMoves {
+            current: None,
+            hand_overs: VecDeque::new(),
+            is_handing_over: false,
+            balancer: Balancer::new(lane_count, core_count),
+            due_ms: 0,
+            has_waited: false,
+        }
     }
 
-    /// Cancels the move when the epoch ends, unless its range map is in effect and its keys are
-    /// already moving.
+    /// Drops the leader's part of the move when the epoch ends. If the record was logged, it takes
+    /// effect or becomes void like any other.
     pub fn leave(&mut self) {
-        self.current.take_if(|current| !current.is_mapped);
+        self.current = None;
     }
 
     /// Whether a move is planned or running.
     pub fn has_move(&self) -> bool {
-        self.current.is_some()
+        self.current.is_some() || !self.hand_overs.is_empty()
     }
 
     /// Whether a move is running, not merely planned.
     pub fn is_moving(&self) -> bool {
-        self.current.as_ref().is_some_and(|current| current.began_ms.is_some())
+        self.current.as_ref().is_some_and(|it| it.op.is_some()) || !self.hand_overs.is_empty()
     }
 
-    /// Whether a move has waited more than [`QUORUM_TIMEOUT_MS`] for its range map to commit.
-    pub fn waits_for_quorum(&self, now_ms: u64) -> bool {
-        let unmapped = self.current.as_ref().filter(|current| !current.is_mapped);
-        unmapped
-            .and_then(|current| current.began_ms)
-            .is_some_and(|at| now_ms > at + QUORUM_TIMEOUT_MS)
-    }
-
-    /// Restarts the quorum timer, because the move is waiting for something else.
-    pub fn restart_timer(&mut self, now_ms: u64) {
-        if let Some(MoveProgress { began_ms: Some(began_ms), .. }) = &mut self.current {
-            *began_ms = now_ms;
-        }
+    /// Whether keys are in transit between two shards.
+    pub fn is_handing_over(&self) -> bool {
+        self.is_handing_over
     }
 
     pub fn is_operation(&self, op: ClaimId) -> bool {
-        self.current.as_ref().is_some_and(|current| current.range_move.op == op)
+        self.current.as_ref().is_some_and(|current| current.op == Some(op))
     }
 
     pub fn load(&mut self, from: CoreId, requested: u64, loads: Vec<LaneLoad>) {
@@ -111,67 +108,54 @@ impl RangeMoves {
     /// Plans to move `range` to lane `to`. Returns false if it spans several lanes or `to` already
     /// owns it.
     pub fn plan(&mut self, core: &mut Core, range: KeyRange, to: LaneId) -> bool {
-        let Some(from) = core.control.map.sole_owner(&range) else { return false };
-        if range.is_empty() || from == to || to.0 >= core.lane_count {
-            return false;
-        }
-        let op = ClaimId { core: core.id, number: core.new_operation() };
-        let range_move = RangeMove { op, range, from, to };
-        self.current = Some(MoveProgress { range_move, began_ms: None, is_mapped: false });
-        true
+        let from = core.control.map.source(&range, to).filter(|_| to.0 < core.lane_count);
+        let planned = |from| PlannedMove { range_move: RangeMove { range, from, to }, op: None };
+        self.current = from.map(planned);
+        self.current.is_some()
     }
 
     /// Starts the planned move, if any, by latching its range.
     pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Some(planned) = self.current.as_mut().filter(|planned| planned.began_ms.is_none())
-        else {
-            return;
-        };
-        planned.began_ms = Some(core.now_ms());
-        let RangeMove { op, range, from, to } = planned.range_move.clone();
+        let Some(planned) = self.current.as_mut().filter(|it| it.op.is_none()) else { return };
+        let op = *planned.op.insert(ClaimId { core: core.id, number: core.new_operation() });
+        let RangeMove { range, from, to } = planned.range_move.clone();
         fx.log_events.push(LogEvent::Decision(Decision::Move { range: range.clone(), from, to }));
         let claim = Claim { ranges: vec![range], ..Claim::default() };
         let (kind, want) = (ClaimKind::First, Want::Latches);
-        core.send(
-            core.core_of(from),
-            operations::Message::Claim { op, lane: from, claim, kind, want },
-            fx,
-        );
+        let claim = operations::Message::Claim { op, lane: from, claim, kind, want };
+        core.send(core.core_of(from), claim, fx);
     }
 
-    fn running(&self) -> &RangeMove {
-        &self.current.as_ref().expect("a move in progress").range_move
+    /// Logs the move once the range is latched. All writes to the range have lower positions, so
+    /// they are committed by the time it takes effect.
+    pub fn claimed(&self, core: &mut Core) {
+        let RangeMove { range, to, .. } =
+            &self.current.as_ref().expect("a running move").range_move;
+        let at = core.log_control(Control::Move { range: range.clone(), to: *to });
+        core.waiting.push(at, WaitAction::Turn);
     }
 
-    /// Once the range is latched, asks its shard to report when everything in it is committed.
-    pub fn claimed(&self, core: &mut Core, result: &ClaimResult, fx: &mut Effects) {
-        let range_move = self.running().clone();
-        assert!(
-            !matches!(result, ClaimResult::WrongOwner(_)),
-            "{range_move:?}: only moves change the map, one at a time"
-        );
-        core.send(core.core_of(range_move.from), Message::Settle { range_move }, fx);
+    /// Queues the hand-over of a move whose record this core has applied.
+    pub fn applied(&mut self, range_move: RangeMove) {
+        self.hand_overs.push_back(range_move);
     }
 
-    /// Logs the new range map, once everything in the range is committed.
-    pub fn settled(&self, core: &mut Core, records: &mut ControlRecords) {
-        let range_move = self.running().clone();
-        let map = core.control.map.moved(&range_move.range, range_move.to);
-        let control = Control::Map { version: map.version(), ranges: map.starts().to_vec() };
-        records.log_map(core, control, range_move);
-    }
-
-    pub fn mapped(&mut self) {
-        if let Some(current) = &mut self.current {
-            current.is_mapped = true;
+    /// Starts the next hand-over, unless one is running.
+    pub fn hand_over(&mut self, core: &mut Core, fx: &mut Effects) {
+        if let Some(next) = self.hand_overs.front().filter(|_| !self.is_handing_over) {
+            self.is_handing_over = true;
+            core.send(core.core_of(next.from), Message::HandOver(next.clone()), fx);
         }
     }
 
-    /// Finishes the move and releases its latch, once the new owner has all keys.
-    pub fn arrived(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
-        let done = self.current.take().expect("a move in progress");
-        self.due_ms = core.now_ms();
-        let lane = done.range_move.from;
-        core.send(core.core_of(lane), operations::Message::Release { op, lane }, fx);
+    /// Finishes the hand-over once the new owner has all keys. The leader releases its latch.
+    pub fn arrived(&mut self, core: &mut Core, fx: &mut Effects) {
+        let lane = self.hand_overs.pop_front().expect("a running hand-over").from;
+        (self.is_handing_over, self.due_ms) = (false, core.now_ms());
+        // A checkpoint or the next hand-over may be waiting.
+        core.want_turn();
+        if let Some(op) = self.current.take().and_then(|current| current.op) {
+            core.send(core.core_of(lane), operations::Message::Release { op, lane }, fx);
+        }
     }
 }

@@ -1,17 +1,17 @@
-//! Moves key ranges between this member's shards to balance the load across cores (R10).
+//! Moves key ranges between shards to balance the load across cores (R10). A move is a control
+//! record, and every member carries it out when it applies that record.
 //!
 //! ```text
-//! core 0      Claim ─▶ old owner      latches the range; new requests for it wait
-//! core 0      Settle ─▶ old owner     replies when everything in the range is committed
-//! core 0      logs the new range map  it takes effect on all cores like any control record
-//! old owner   Chunk … ─▶ new owner    keys, history and watchers, in bounded chunks
-//! new owner   Arrived ─▶ core 0       has all of them, and the range map
-//! core 0      Release ─▶ old owner    the waiting requests go to the new owner
+//! leader's core 0   Claim ─▶ old owner      latches the range; new writes to it wait
+//! leader's core 0   logs the move           nothing has moved yet
+//! each core         applies the record      requests for the range now wait at the new owner
+//! core 0            HandOver ─▶ old owner   unless the shards are being frozen or swapped
+//! old owner         Chunk … ─▶ new owner    keys, history and watchers, in bounded chunks
+//! new owner         Arrived ─▶ core 0       on a follower, it applies later records only now
+//! leader's core 0   Release ─▶ old owner    the waiting writes go to the new owner
 //! ```
 //!
-//! A move is mutually exclusive with operations over all shards and with checkpoints that have
-//! frozen the shards; see [`Coordinator`](crate::engine::coordinator::Coordinator). A move is
-//! cancelled if its epoch ends before the new range map takes effect.
+//! The hand-over needs no quorum, and outlives a change of role.
 
 pub mod director;
 pub mod steps;

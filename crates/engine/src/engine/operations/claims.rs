@@ -10,14 +10,14 @@
 //! turn that appends the record (R3).
 //!
 //! A large revision is logged in parts and applied one part per turn (R12). Applying starts only
-//! when all its parts and all earlier revisions are committed, so it never waits for a quorum, and
+//! when all its parts and all earlier records are committed, so it never waits for a quorum, and
 //! a checkpoint can safely wait for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_store::redo::{Chunk, Chunks, Part, Write};
-use cored_store::types::{LaneId, Revision};
+use cored_store::types::{LaneId, Position};
 
 use crate::engine::core::{Core, WaitAction};
 use crate::engine::message::operations::{Message, RecordToApply, Want};
@@ -52,16 +52,16 @@ pub struct Claims {
 /// An operation's records that are logged but not yet applied in all shards.
 struct LoggedRecords {
     lane: LaneId,
-    /// The revisions of the first and last record. The lane took none in between for another
+    /// The positions of the first and last record. The lane took none in between for another
     /// operation.
-    revisions: (Revision, Revision),
+    span: (Position, Position),
     applies: usize,
     /// For a large revision, the records not yet sent to the shards.
     unapplied: Option<VecDeque<LoggedChunk>>,
 }
 
 struct LoggedChunk {
-    at: Revision,
+    at: Position,
     part: Option<Part>,
     chunk: Arc<Chunk>,
 }
@@ -70,7 +70,7 @@ impl LoggedChunk {
     fn decode(self) -> RecordToApply {
         let LoggedChunk { at, part, chunk } = self;
         let subs = part.map_or(0, |part| part.first_sub)..;
-        RecordToApply { at, writes: subs.zip(chunk.writes().to_vec()).collect(), ends: None, part }
+        RecordToApply { at, writes: subs.zip(chunk.writes().to_vec()).collect(), part }
     }
 }
 
@@ -100,13 +100,13 @@ impl Claims {
         true
     }
 
-    /// Logs the writes for the ascending revisions that `lane` has just taken, and starts applying
+    /// Logs the writes for the ascending positions that `lane` has just taken, and starts applying
     /// them. If one is large, [`Claims::proceed`] must be called every turn.
     pub fn log(
         &mut self,
         core: &mut Core,
         lane: LaneId,
-        revisions: Vec<(Revision, Chunks)>,
+        revisions: Vec<(Position, Chunks)>,
         fx: &mut Effects,
     ) {
         let state = core.lane(lane);
@@ -119,7 +119,7 @@ impl Claims {
                 } else {
                     chunk.begin_record(state.proposals.batch(), at, None);
                     state.proposals.batch().extend_from_slice(chunk.bytes());
-                    state.add_revision(at, false);
+                    state.add_write(at, false);
                 }
                 unapplied.push_back(LoggedChunk { at, part, chunk });
             }
@@ -128,23 +128,24 @@ impl Claims {
             let records = unapplied.into_iter().map(LoggedChunk::decode).collect();
             return self.apply(core, lane, records, fx);
         }
-        let revisions = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
-        core.waiting.push(revisions.0.prev(), WaitAction::Turn);
+        let span = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
+        core.waiting.push(span.0.before_write(), WaitAction::Turn);
         core.want_turn();
         let unapplied = Some(unapplied);
-        self.logged = Some(LoggedRecords { lane, revisions, applies: 0, unapplied });
+        self.logged = Some(LoggedRecords { lane, span, applies: 0, unapplied });
     }
 
     /// Sends the next part of a large revision once the shards have applied the previous one.
     /// Returns true when all parts are applied; the caller must then finish the operation.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        let Some(LoggedRecords { lane, revisions, applies: 0, unapplied: Some(unapplied) }) =
+        let Some(LoggedRecords { lane, span, applies: 0, unapplied: Some(unapplied) }) =
             &mut self.logged
         else {
             return false;
         };
-        let (first, last) = *revisions;
-        if core.order.watermark() < first.prev() || !core.lane(*lane).proposals.is_committed(last) {
+        let (first, last) = *span;
+        if core.position() < first.before_write() || !core.lane(*lane).proposals.is_committed(last)
+        {
             return false;
         }
         let Some(next) = unapplied.pop_front() else {
@@ -153,7 +154,7 @@ impl Claims {
             core.lane(*lane).proposals.applied(first, last);
             return true;
         };
-        core.order.note_applying(last, core.now_ms() + core.limits.applying_ms);
+        core.order.note_applying(last.revision, core.now_ms() + core.limits.applying_ms);
         self.send(core, vec![next.decode()], fx);
         false
     }
@@ -166,20 +167,19 @@ impl Claims {
         fx: &mut Effects,
     ) {
         let at = |record: Option<&RecordToApply>| record.expect("at least one record").at;
-        let revisions = (at(records.first()), at(records.last()));
+        let span = (at(records.first()), at(records.last()));
         let unapplied = None;
-        self.logged = Some(LoggedRecords { lane: logged_by, revisions, applies: 0, unapplied });
+        self.logged = Some(LoggedRecords { lane: logged_by, span, applies: 0, unapplied });
         self.send(core, records, fx);
     }
 
-    /// Sends records to the shards whose keys they change. A lease revocation goes to all shards,
-    /// because every core tracks all leases. So does the last part of a large revision, for the
-    /// watchers.
+    /// Sends records to the shards whose keys they change. The last part of a large revision goes
+    /// to all shards, for the watchers.
     fn send(&mut self, core: &mut Core, records: Vec<RecordToApply>, fx: &mut Effects) {
         let mut per_lane: BTreeMap<LaneId, Vec<RecordToApply>> = BTreeMap::new();
-        for RecordToApply { at, writes, ends, part } in records {
+        for RecordToApply { at, writes, part } in records {
             let mut parts: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
-            if ends.is_some() || part.is_some_and(|part| part.is_last) {
+            if part.is_some_and(|part| part.is_last) {
                 parts.extend((0..core.lane_count).map(|lane| (LaneId(lane), Vec::new())));
             }
             for (sub, write) in writes {
@@ -187,7 +187,7 @@ impl Claims {
                 parts.entry(lane).or_default().push((sub, write));
             }
             for (lane, writes) in parts {
-                per_lane.entry(lane).or_default().push(RecordToApply { at, writes, ends, part });
+                per_lane.entry(lane).or_default().push(RecordToApply { at, writes, part });
             }
         }
         self.logged.as_mut().expect("records are logged first").applies = per_lane.len();
@@ -209,7 +209,7 @@ impl Claims {
             core.want_turn();
             return false;
         }
-        let (first, last) = logged.revisions;
+        let (first, last) = logged.span;
         core.lane(logged.lane).proposals.applied(first, last);
         true
     }

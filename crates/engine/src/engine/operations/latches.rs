@@ -41,7 +41,7 @@ impl Core {
     fn grant(&mut self, op: ClaimId, lane: LaneId, claim: &Claim, want: Want, fx: &mut Effects) {
         let index = self.lane_index(lane);
         let result = if self.locate(index, &claim.ranges) != KeyLocation::Here {
-            ClaimResult::WrongOwner(self.control.map.version())
+            ClaimResult::WrongOwner
         } else {
             match want {
                 Want::Latches => ClaimResult::Latches,
@@ -49,11 +49,10 @@ impl Core {
                 Want::Reads(mut reads) => {
                     let whole = self.unless_corrupt(|core| {
                         let (shard, control) = (&core.lanes[index].shard, &core.control);
-                        let context = Core::context(control, &core.order, shard.highest());
+                        let context = Core::context(control, core.position(), shard.highest());
                         // This is the only reference, so nothing is copied.
                         let reads = Arc::make_mut(&mut reads);
                         shard.read_for_txn(reads, &claim.ranges, context);
-                        reads.state.highest = reads.state.highest.max(control.latest_revocation());
                     });
                     whole.map_or(ClaimResult::Corrupt, |()| ClaimResult::Reads(reads))
                 }
@@ -110,10 +109,12 @@ impl Core {
 
     pub fn apply(&mut self, lane: LaneId, record: &RecordToApply) {
         let index = self.lane_index(lane);
-        self.lanes[index].shard.apply(record.at, record.part, &record.writes, &mut self.outgoing);
-        if let Some(lease) = record.ends {
-            self.control.revoke_lease_at(lease, record.at);
-        }
+        self.lanes[index].shard.apply(
+            record.at.revision,
+            record.part,
+            &record.writes,
+            &mut self.outgoing,
+        );
     }
 
     pub fn report_applied(&mut self, op: ClaimId) {

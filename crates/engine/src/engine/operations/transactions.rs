@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint};
-use cored_store::types::LaneId;
 use cored_store::types::set::KeySet;
+use cored_store::types::{LaneId, Position};
 
 use super::claims::{ClaimStep, Claims};
 use crate::engine::message::operations::{ClaimResult, Message, Want};
@@ -108,10 +108,9 @@ impl CrossShardTransactions {
                     return core.want_turn();
                 }
             }
-            ClaimResult::WrongOwner(version) => {
-                // Keys have moved. Restart with this range map or a newer one.
+            ClaimResult::WrongOwner => {
                 let (origin, request) = self.end(core, op, fx);
-                return core.defer_until_map(version, Message::CrossShard { origin, request });
+                return self.begin(core, origin, request, fx);
             }
             ClaimResult::Corrupt => return self.reject(core, op, Error::Corrupt, fx),
             ClaimResult::Latches | ClaimResult::Keys(_) => {
@@ -196,10 +195,10 @@ impl CrossShardTransactions {
             self.end(core, op, fx);
             return core.respond_at(seen, origin, Err(error));
         }
-        let order = &core.order;
-        let mut take = || order.take(lane);
+        let mut taken = None;
+        let mut take = || taken.insert(core.order.take_write(lane)).revision;
         let mut executed = txn::execute(&mut state, &txn, &plan, &mut take);
-        let Some(revision) = executed.revision else {
+        let Some(at @ Position { revision, .. }) = taken else {
             txn::fill_headers(&mut executed.response, seen);
             let body = wrap(ReplyBody::Txn(executed.response));
             self.end(core, op, fx);
@@ -208,7 +207,7 @@ impl CrossShardTransactions {
         txn::fill_headers(&mut executed.response, revision.prev());
         let body = wrap(ReplyBody::Txn(executed.response));
         core.respond_at(revision, origin, Ok(Reply { revision, body }));
-        claims.log(core, lane, vec![(revision, state.writes)], fx);
+        claims.log(core, lane, vec![(at, state.writes)], fx);
         self.logged.insert(op);
     }
 }

@@ -3,7 +3,7 @@
 //! cannot be detected.
 
 use cored_store::redo::{Control, DecodeError, Reader, Record, RecordRef};
-use cored_store::types::LaneId;
+use cored_store::types::{LaneId, Position};
 
 use super::{Frontier, PeerMessage};
 use crate::lane::{Cut, RaftMessage};
@@ -61,11 +61,14 @@ impl PeerMessage {
                 }
                 // `replicated` is not checked: a leader sends `u64::MAX` if no follower needs
                 // entries.
-                numbers([epoch, &(at.0 as u64)])?;
+                numbers([epoch])?;
+                position(*at)?;
                 numbers(&**commits)
             }
             PeerMessage::Members(list) => numbers([&list.version]),
-            PeerMessage::Reply { reply: Ok(reply), .. } => numbers([&(reply.revision.0 as u64)]),
+            PeerMessage::Reply { reply: Ok(reply), others, .. } => {
+                position(Position { revision: reply.revision, others: *others })
+            }
             // A forwarded request is validated like a client's, when it is decoded.
             PeerMessage::Forward { .. }
             | PeerMessage::Reply { .. }
@@ -82,7 +85,11 @@ fn numbers<'a>(all: impl IntoIterator<Item = &'a u64>) -> Result<(), InvalidMess
     wrong.map_or(Ok(()), |number| Err(InvalidMessage::Number(*number)))
 }
 
-/// Only the position before the first entry has term 0. raft-rs would mistake an entry with that
+fn position(at: Position) -> Result<(), InvalidMessage> {
+    numbers([&(at.revision.0 as u64), &at.others])
+}
+
+/// Only the cut before the first entry has term 0. raft-rs would mistake an entry with that
 /// term for one that it already has.
 fn check_cut(Cut { index, term }: Cut) -> Result<(), InvalidMessage> {
     numbers([&index, &term])?;
@@ -115,14 +122,16 @@ fn entry(
     let malformed = |source| InvalidMessage::Entry { lane: lane.0, index, source };
     while let Some(seen) = reader.record().map_err(malformed)? {
         let has_all_lanes = match seen {
-            RecordRef::Write { .. } | RecordRef::Other(Record::NoOp { .. }) => continue,
+            RecordRef::Write { ends: None, .. }
+            | RecordRef::Other(Record::Control { control: Control::NoOp, .. }) => continue,
             _ if lane != LaneId(0) => return Err(InvalidMessage::Control { lane: lane.0, index }),
-            RecordRef::Other(Record::Epoch { barriers, .. }) => {
-                barriers.len() == usize::from(lanes)
-            }
-            RecordRef::Other(Record::Control { control: Control::Map { ranges, .. }, .. }) => {
-                ranges.iter().all(|(_, owner)| owner.0 < lanes)
-            }
+            RecordRef::Other(Record::Control { control, .. }) => match control {
+                Control::Epoch(epoch) => epoch.barriers.len() == usize::from(lanes),
+                Control::Move { to, .. } => to.0 < lanes,
+                // Only a checkpoint replaces the whole range map.
+                Control::Map { .. } => false,
+                _ => continue,
+            },
             _ => continue,
         };
         if !has_all_lanes {
@@ -137,15 +146,15 @@ mod tests {
     use std::sync::Arc;
 
     use cored_store::format_version::Release;
-    use cored_store::redo::{self, Configuration};
-    use cored_store::types::Revision;
+    use cored_store::redo::{self, Configuration, Epoch};
+    use cored_store::types::{KeyRange, Revision};
     use raft::eraftpb::{Entry, MessageType};
 
     use super::*;
 
     fn frontier(commits: &[u64], replicated: &[u64], at: i64) -> PeerMessage {
         let (commits, replicated) = (Arc::from(commits), Arc::from(replicated));
-        PeerMessage::Frontier(Frontier { epoch: 3, at: Revision(at), commits, replicated })
+        PeerMessage::Frontier(Frontier { epoch: 3, at: Revision(at).into(), commits, replicated })
     }
 
     /// Builds a message that appends an entry with `record` to a lane.
@@ -168,17 +177,12 @@ mod tests {
 
     #[test]
     fn invalid_peer_messages_are_rejected() {
-        let map = |owner| {
-            let ranges = vec![("".into(), LaneId(0)), ("m".into(), LaneId(owner))];
-            let control = Control::Map { version: 2, ranges };
-            Record::Control { stamp: Revision(4), control }
-        };
-        let epoch = |lanes| Record::Epoch {
-            epoch: 3,
-            resume_revision: Revision(4),
-            barriers: vec![(1, 1); lanes],
-        };
-        let no_op = Record::NoOp { epoch: 3 };
+        let control = |control| Record::Control { at: Position::START.next_control(), control };
+        let map = |to| control(Control::Move { range: KeyRange::single(b"m"), to: LaneId(to) });
+        let whole_map = control(Control::Map { version: 2, ranges: vec![("".into(), LaneId(0))] });
+        let epoch =
+            |lanes| control(Control::Epoch(Epoch { barriers: vec![1; lanes], ..Epoch::default() }));
+        let no_op = control(Control::NoOp);
         let no_members = Record::Members(Configuration { version: 2, ..Configuration::default() });
         let unreadable = || {
             let source = DecodeError::At { offset_bytes: 4 };
@@ -198,6 +202,7 @@ mod tests {
             (append(0, 1, &map(1)), Ok(())),
             (append(0, 1, &map(2)), Err(InvalidMessage::Lanes)),
             (append(1, 1, &map(1)), Err(InvalidMessage::Control { lane: 1, index: 8 })),
+            (append(0, 1, &whole_map), Err(InvalidMessage::Lanes)),
             (append(0, 1, &no_members), unreadable()),
             (heartbeat(5, 5), Ok(())),
             (heartbeat(0, 5), Ok(())),

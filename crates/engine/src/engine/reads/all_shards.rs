@@ -1,8 +1,8 @@
 //! Operations over all shards, run by the coordinator. This file implements those that only read:
 //! listing or searching a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
 //!
-//! While a range is moving, some of its keys are in no shard, so these operations and range moves
-//! are mutually exclusive; see [`Coordinator`](crate::engine::coordinator::Coordinator).
+//! While a range is moving, some of its keys are in no shard, so these operations wait for it. The
+//! leader also starts no move during one. A follower cannot delay a move, so its digests restart.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -49,16 +49,20 @@ struct ShardsRead {
     keys: Vec<Bytes>,
     found: bool,
     records: Vec<(VersionId, Bytes)>,
-    compacted: Revision,
+    /// The [`digest_basis`] when the read started.
+    began: (Revision, u64),
     /// For each core, the position before which all its records have arrived.
     reached: Vec<VersionId>,
     digest: Digest,
     /// Whether any key is live at the digest's revision.
     live: bool,
     corrupt: bool,
-    /// Whether another core has applied a newer compaction. On a follower, it can do so before this
-    /// core does.
-    overtaken: bool,
+}
+
+/// The compaction and the range map version. A digest restarts if either changes, because shards
+/// then lose versions that it needs.
+pub fn digest_basis(core: &Core) -> (Revision, u64) {
+    (core.control.compacted, core.control.map.version())
 }
 
 /// Whether an operation has finished, which may unblock a range move.
@@ -83,7 +87,7 @@ impl ShardsOperations {
     /// Returns the digest operation for `revision` (0 means current), or `None` if the client was
     /// replied to directly.
     pub fn hash(core: &mut Core, origin: Origin, revision: i64) -> Option<ShardsOperation> {
-        let watermark = core.order.watermark();
+        let watermark = core.revision();
         let compact_revision = core.control.compacted.0;
         let reply = match revision {
             0 => return Some(ShardsOperation::Hash { at: watermark, kept_at: watermark, origin }),
@@ -110,7 +114,7 @@ impl ShardsOperations {
         operation: ShardsOperation,
         fx: &mut Effects,
     ) -> OperationProgress {
-        let watermark = core.order.watermark();
+        let watermark = core.revision();
         let query = match &operation {
             ShardsOperation::KeysOf { lease, .. } => ShardsQuery::KeysOf(*lease, watermark),
             ShardsOperation::Search { search, .. } => ShardsQuery::Search(Arc::clone(search)),
@@ -139,7 +143,7 @@ impl ShardsOperations {
             core.reply_state(origin, Err(Error::Rejected(TxnError::Compacted)));
             return OperationProgress::Ended;
         }
-        let query = ShardsQuery::Records { at, kept_at, compacted };
+        let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
         self.query_all(core, ShardsOperation::Hash { at, kept_at, origin }, at, query, fx);
         OperationProgress::Waits
     }
@@ -160,12 +164,11 @@ impl ShardsOperations {
             keys: Vec::new(),
             found: false,
             records: Vec::new(),
-            compacted: core.control.compacted,
+            began: digest_basis(core),
             reached: vec![(Revision::ZERO, 0); usize::from(core.core_count)],
             digest: Digest::new(),
             live: false,
             corrupt: false,
-            overtaken: false,
         };
         self.reads.insert(op, read);
         core.send_to_all(|| Message::QueryAll { op, query: query.clone() }, fx);
@@ -190,7 +193,8 @@ impl ShardsOperations {
                 read.reached[usize::from(from.0)] = next;
             }
             ShardsReply::Corrupt => read.corrupt = true,
-            ShardsReply::Compacted => read.overtaken = true,
+            // This core has applied the same record by now.
+            ShardsReply::Overtaken => {}
             ShardsReply::Stats(_) => unreachable!("`ShardedReads` handles them"),
         }
         if read.missing > 0 {
@@ -215,16 +219,14 @@ impl ShardsOperations {
         fx: &mut Effects,
     ) -> OperationProgress {
         let read = self.reads.get_mut(&op).expect("a read in progress");
-        // After a newer compaction, cores may remove versions that the digest needs, so restart it.
-        let overtaken = read.overtaken || core.control.compacted > read.compacted;
-        if read.corrupt || overtaken {
+        if read.corrupt || read.began != digest_basis(core) {
             let corrupt = read.corrupt;
             self.reads.remove(&op);
             core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Forget }, fx);
-            if !corrupt {
-                return self.begin_digest(core, at, at, origin, fx);
+            match corrupt {
+                true => core.respond(origin, Err(Error::Corrupt), fx),
+                false => self.waiting.push_back(ShardsOperation::Hash { at, kept_at: at, origin }),
             }
-            core.respond(origin, Err(Error::Corrupt), fx);
             return OperationProgress::Ended;
         }
         let next = read.reached.iter().copied().min().expect("there is a core");
@@ -233,7 +235,7 @@ impl ShardsOperations {
         for (_, bytes) in read.records.drain(..complete) {
             read.digest.add(&bytes);
         }
-        let compacted = read.compacted;
+        let (compacted, _) = read.began;
         if next.0 <= at {
             // Query only the cores that are furthest behind, so that the others' records do not
             // pile up here.
@@ -241,7 +243,7 @@ impl ShardsOperations {
             let behind: Vec<CoreId> = behind.map(|(core, _)| core).collect();
             read.missing = behind.len() as u16;
             for to in behind {
-                let query = ShardsQuery::Records { at, kept_at, compacted };
+                let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
                 core.send(to, Message::QueryAll { op, query }, fx);
             }
             return OperationProgress::Waits;
@@ -254,7 +256,7 @@ impl ShardsOperations {
         self.reads.remove(&op);
         let body = ReplyBody::Hash { hash, compact_revision, hash_revision: at.0 };
         // As in etcd, the header carries the current revision and the body the digest's.
-        let revision = core.order.watermark();
+        let revision = core.revision();
         core.respond(origin, Ok(Reply { revision, body }), fx);
         OperationProgress::Ended
     }

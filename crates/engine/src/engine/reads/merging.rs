@@ -40,7 +40,7 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
             ShardReadReply::TooFar => too_far = true,
             ShardReadReply::Compacted(at) => return WatcherRead::Compacted(at),
             ShardReadReply::Corrupt => return WatcherRead::Corrupt,
-            ShardReadReply::Rows(_) | ShardReadReply::WrongOwner(_) => {
+            ShardReadReply::Rows(_) | ShardReadReply::WrongOwner => {
                 unreachable!("not a history reply")
             }
         }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cored_store::mvcc::HashWalk;
 use cored_store::types::{CoreId, Revision};
 
+use super::all_shards::digest_basis;
 use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, turn::Effects};
 
@@ -72,8 +73,8 @@ impl ShardsQueries {
                     core.lanes.iter().any(|state| state.shard.holds(leases.as_deref(), range))
                 }))
             }
-            ShardsQuery::Records { at, kept_at, compacted } => {
-                self.next_records(core, op, at, kept_at, compacted)
+            ShardsQuery::Records { at, kept_at, began } => {
+                self.next_records(core, op, at, kept_at, began)
             }
         };
         core.send(from, Message::All { op, found }, fx);
@@ -87,10 +88,10 @@ impl ShardsQueries {
         op: u64,
         at: Revision,
         kept_at: Revision,
-        compacted: Revision,
+        began @ (compacted, _): (Revision, u64),
     ) -> ShardsReply {
-        if core.control.compacted > compacted {
-            return ShardsReply::Compacted;
+        if began != digest_basis(core) {
+            return ShardsReply::Overtaken;
         }
         let begin = || core.lanes.iter().map(|_| HashWalk::new(at, kept_at, compacted)).collect();
         let mut walks: Vec<HashWalk> = self.digests.remove(&op).unwrap_or_else(begin);

@@ -55,7 +55,7 @@ impl ShardedReads {
         request: pb::RangeRequest,
         fx: &mut Effects,
     ) {
-        let watermark = core.order.watermark();
+        let watermark = core.revision();
         let at = match read_revision(&request, watermark, core.control.compacted) {
             Ok(at) => at,
             Err(error) => return core.reply(id, Err(error), fx),
@@ -161,15 +161,9 @@ impl ShardedReads {
     ) -> WatcherResult {
         let running = self.reads.get_mut(&op)?;
         running.missing -= 1;
-        if let ShardReadReply::WrongOwner(version) = found {
+        if let ShardReadReply::WrongOwner = found {
             let range = running.parts[part].0.clone();
-            if core.control.map.version() >= version {
-                self.add_parts(core, op, &range, fx);
-            } else {
-                // Retry once this core has the newer range map.
-                running.missing += 1;
-                core.defer_until_map(version, Message::ReadReply { op, part, found });
-            }
+            self.add_parts(core, op, &range, fx);
         } else {
             running.parts[part].1 = Some(found);
         }
@@ -272,7 +266,7 @@ impl ShardedReads {
             alarms: core.control.alarms.of(0).collect(),
             members: core.control.known_members(&core.members.configuration).members,
         };
-        let revision = core.order.watermark();
+        let revision = core.revision();
         let origin = Origin { core: core.id, id };
         core.respond(origin, Ok(Reply { revision, body: ReplyBody::Status(status) }), fx);
     }

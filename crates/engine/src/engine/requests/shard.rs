@@ -152,15 +152,15 @@ impl ShardRequests {
         core.evaluate(index, origin, request, fx);
     }
 
-    /// Reads a range from one shard. The read is linearizable (R4): everything up to the watermark
-    /// is applied, and the watermark covers all writes acknowledged before the request arrived.
+    /// Reads a range from one shard at the core's position, so that keys, users and the compaction
+    /// belong together. It covers everything acknowledged before the request arrived (R4).
     fn range(
         &mut self,
         core: &mut Core,
         index: usize,
         request: &pb::RangeRequest,
     ) -> Result<Reply, Error> {
-        let watermark = core.order.watermark();
+        let watermark = core.revision();
         let revision = read_revision(request, watermark, core.control.compacted)?;
         let keys = KeyRange::from_request(&request.key, &request.range_end);
         let limits = ReadLimits::of(request);
@@ -201,7 +201,7 @@ impl ShardRequests {
                 let part = reads::Message::Read(PartRead { op, part, lane, range, read });
                 return core.lanes[index].awaiting_keys.push((from, part.into()));
             }
-            KeyLocation::Elsewhere => ShardReadReply::WrongOwner(core.control.map.version()),
+            KeyLocation::Elsewhere => ShardReadReply::WrongOwner,
         };
         core.send(from, reads::Message::ReadReply { op, part, found }, fx);
     }

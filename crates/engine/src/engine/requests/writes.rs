@@ -66,10 +66,7 @@ impl Core {
                 let message = Message::Request { id, lane: state.lane(), request };
                 state.awaiting_keys.push((core, message.into()));
             }
-            KeyLocation::Elsewhere => {
-                let version = self.control.map.version();
-                self.send(core, Message::WrongOwner { id, request, version }, fx);
-            }
+            KeyLocation::Elsewhere => self.send(core, Message::WrongOwner { id, request }, fx),
         }
         None
     }
@@ -83,13 +80,14 @@ impl Core {
         if self.lanes[index].shard.has_large_delete(&request) {
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
+        let position = self.position();
         let state = &mut self.lanes[index];
         let lane = state.lane();
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
-        let context = Core::context(&self.control, &self.order, shard.highest());
+        let context = Core::context(&self.control, position, shard.highest());
         let current = context.current;
         let order = &self.order;
-        let mut take = || order.take(lane);
+        let mut take = || order.take_write(lane);
         let outgoing = &mut self.outgoing;
         let (alarms, auth) = (&self.control.alarms, &self.control.auth);
         let mut evaluate = || {
@@ -111,12 +109,7 @@ impl Core {
             outcome.map_err(Error::from)
         };
         let outcome = evaluate();
-        self.respond_to_write(
-            index,
-            origin,
-            outcome,
-            current.max(self.control.latest_revocation()),
-        );
+        self.respond_to_write(index, origin, outcome, current);
     }
 
     /// Queues the reply until the watermark reaches the write's revision (R1). If nothing was
@@ -129,11 +122,11 @@ impl Core {
         seen: Revision,
     ) {
         let (gate, response) = match outcome {
-            Ok(Outcome { body, revision: Some(revision) }) => {
-                self.lanes[index].add_revision(revision, true);
-                (revision, Ok(Reply { revision, body }))
+            Ok(Outcome { body, at: Some(at) }) => {
+                self.lanes[index].add_write(at, true);
+                (at.revision, Ok(Reply { revision: at.revision, body }))
             }
-            Ok(Outcome { body, revision: None }) => (seen, Ok(Reply { revision: seen, body })),
+            Ok(Outcome { body, at: None }) => (seen, Ok(Reply { revision: seen, body })),
             Err(error) => (seen, Err(error)),
         };
         self.respond_at(gate, origin, response);
@@ -182,7 +175,7 @@ pub fn as_txn(delete: pb::DeleteRangeRequest) -> pb::TxnRequest {
 
 /// Converts the result of [`as_txn`] back into the delete's result.
 fn unwrap_delete(outcome: Outcome) -> Outcome {
-    Outcome { body: delete_reply(outcome.body), revision: outcome.revision }
+    Outcome { body: delete_reply(outcome.body), at: outcome.at }
 }
 
 pub fn delete_reply(body: ReplyBody) -> ReplyBody {

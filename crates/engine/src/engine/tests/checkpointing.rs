@@ -38,7 +38,7 @@ fn small_values_are_charged_by_the_memory_of_their_versions() {
     fill(&mut node, 5);
     assert!(node.build.is_none());
     fill(&mut node, 10);
-    assert_eq!(node.build.map(|build| build.at), Some(Revision(16)));
+    assert_eq!(node.build.map(|build| build.at.revision), Some(Revision(16)));
 }
 
 /// Recovery must read the logs twice as long as they contain void records, so a checkpoint is

@@ -32,7 +32,7 @@ fn three() -> Configuration {
 impl Node {
     fn receive_leader_frontier(&mut self) {
         let zero: Arc<[u64]> = [0].into();
-        let at = self.order.watermark();
+        let at = self.order.position();
         let frontier = Frontier { epoch: 5, at, commits: zero.clone(), replicated: zero };
         self.hear(LEADER, PeerMessage::Frontier(frontier));
     }
@@ -125,27 +125,25 @@ fn a_member_without_a_leader_serves_all_its_earlier_data_or_nothing() {
 /// A frontier can be older than what clients saw if it was delayed or the leader's disk lags.
 #[test]
 fn an_old_frontier_does_not_expose_stale_data_after_a_restart() {
-    let serves_at = |log: &[Vec<(u8, Bytes)>], at, commits: [u64; 2]| {
+    let serves_at = |log: &[Vec<(u8, Bytes)>], at| {
         let mut node = Node::start_among(three(), 2, 2, log.to_vec(), None);
         let epoch = node.engines[0].term();
-        let (commits, replicated) = (commits.into(), [0; 2].into());
-        let frontier = Frontier { epoch, at: Revision(at), commits, replicated };
+        let commits = node.engines.iter().map(|it| it.core.lanes[0].group.last_index()).collect();
+        let frontier = Frontier { epoch, at, commits, replicated: [0; 2].into() };
         node.hear(LEADER, PeerMessage::Frontier(frontier));
         node.engines.iter().all(|engine| engine.core.is_open())
     };
-    let commits =
-        |node: &Node| [0, 1].map(|at| node.engines[at].core.lanes[0].group.commit_index());
     let mut before = two();
     before.put(0, "a", "1");
-    let first = commits(&before);
+    let first = before.order.position();
     before.put(1, "x", "2");
-    let second = commits(&before);
-    assert!(!serves_at(&before.log, 2, first), "revision 3 was visible");
-    assert!(serves_at(&before.log, 3, second));
+    let second = before.order.position();
+    assert!(!serves_at(&before.log, first), "revision 3 was visible");
+    assert!(serves_at(&before.log, second));
 
     before.call(0, Request::Compact { revision: 3, physical: false }).expect("compacted");
-    assert!(!serves_at(&before.log, 3, second), "the compaction was in effect");
-    assert!(serves_at(&before.log, 3, commits(&before)));
+    assert!(!serves_at(&before.log, second), "the compaction was in effect");
+    assert!(serves_at(&before.log, before.order.position()));
 }
 
 /// The followers have committed revision 3, but the leader's disk is lagging, so its reads still
@@ -162,13 +160,14 @@ fn a_linearizable_read_after_a_restart_is_not_ahead_of_the_leader() {
         let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
         let epoch = node.engines[0].term();
         let id = node.send(1, request);
-        let mut read_with_leader_at = |at| {
+        let mut read_with_leader_at = |revision| {
+            let at = Position { revision, ..before.order.position() };
             let (commits, replicated) = (commits.into(), [0; 2].into());
             node.hear(LEADER, PeerMessage::Frontier(Frontier { epoch, at, commits, replicated }));
             for (_, message) in std::mem::take(&mut node.sent) {
                 if let PeerMessage::Forward { requester, .. } = message {
-                    let reply = Ok(Reply { revision: at, body: ReplyBody::Done });
-                    node.hear(LEADER, PeerMessage::Reply { requester, reply });
+                    let reply = Ok(Reply { revision, body: ReplyBody::Done });
+                    node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 0 });
                 }
             }
             node.replies.remove(&id).map(|reply| reply.expect("a read").revision)
@@ -195,7 +194,7 @@ fn log_commits(node: &mut Node) {
 fn a_follower_keeps_no_lease_timers() {
     let mut node = following(None);
     let grant = redo::Control::Grant { lease: LeaseId(7), ttl_s: 60 };
-    node.engines[0].apply_control(grant, None, &mut Effects::default());
+    node.engines[0].apply_control(&grant, &mut Effects::default());
     let coordinator = node.engines[0].coordinator.as_ref().expect("on the core of lane 0");
     assert_eq!(coordinator.leases.ends.clock.by_expiry().count(), 0, "nothing would remove them");
 }
@@ -242,10 +241,9 @@ fn requests_that_run_locally_on_a_follower_do_not_time_out() {
     assert!(node.replies.remove(&id).expect("a reply").is_ok());
 }
 
-/// A starting member may know of a downgrade while its log still receives entries in newer formats.
 #[test]
-fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
-    let mut node = starting(None);
+fn each_downgrade_needs_a_checkpoint_before_the_older_release_can_start() {
+    let mut node = following(None);
     let core = &mut node.engines[0].core;
     core.releases.insert(1, Release::from_number(Release::default().number() + 1));
     core.control.version.downgrade = Downgrade::Written;
@@ -256,15 +254,13 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
         node.settle();
         node.engines[0].stats().has_newer_formats
     };
-    node.order.request_checkpoint();
-    assert!(has_newer_formats_after_checkpoint(&mut node));
-    node.receive_leader_frontier();
+    assert!(node.engines[0].stats().has_newer_formats);
     assert!(!has_newer_formats_after_checkpoint(&mut node));
     // The operator requests the downgrade again. Both records take effect between two ticks.
     for downgrade in [Downgrade::Begun, Downgrade::Written] {
         let version = ClusterVersion { downgrade, ..ClusterVersion::default() };
         let version = redo::Control::Version(version);
-        node.engines[0].apply_control(version, None, &mut Effects::default());
+        node.engines[0].apply_control(&version, &mut Effects::default());
     }
     assert!(node.engines[0].stats().has_newer_formats);
 }
@@ -273,24 +269,39 @@ fn a_member_that_has_just_started_cannot_be_replaced_by_an_older_release() {
 #[test]
 fn a_member_that_is_ready_too_late_keeps_the_writes_of_the_next_leader() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
-    let (mut data, revision) = (Vec::new(), Revision(2));
-    let writes = vec![redo::Write { key: "x".into(), change: redo::Change::Delete }];
-    redo::encode(&mut data, &redo::Record::Write { revision, writes }, Release::OLDEST);
-    let entries = vec![Entry { index: 1, term: 7, data: data.into(), ..Entry::default() }].into();
-    let (msg_type, from, to) = (MessageType::MsgAppend, LEADER, 1);
-    let append = RaftMessage { msg_type, from, to, term: 7, commit: 1, entries, ..<_>::default() };
-    node.hear(LEADER, PeerMessage::Raft(LaneId(1), append));
+    let epoch = redo::Epoch { number: 7, resume: Position::START, barriers: vec![1, 1] };
+    let first = Position::START.next_control();
+    let (at, writes) =
+        (first.next_write(), vec![redo::Write { key: "x".into(), change: redo::Change::Delete }]);
+    let records = [
+        redo::Record::Control { at: first, control: redo::Control::Epoch(epoch) },
+        redo::Record::Write { at, ends: None, writes },
+    ];
+    for (lane, record) in (0..).map(LaneId).zip(records) {
+        let mut data = Vec::new();
+        redo::encode(&mut data, &record, Release::OLDEST);
+        let entry = |(index, data): (u64, Vec<u8>)| Entry {
+            index,
+            term: 7,
+            data: data.into(),
+            ..Entry::default()
+        };
+        let entries = Vec::from([(1, Vec::new()), (2, data)].map(entry)).into();
+        let (msg_type, from, to) = (MessageType::MsgAppend, LEADER, 1);
+        let append =
+            RaftMessage { msg_type, from, to, term: 7, commit: 2, entries, ..<_>::default() };
+        node.hear(LEADER, PeerMessage::Raft(lane, append));
+    }
     node.lead_too_late(6);
-    let (commits, replicated) = ([0, 1].into(), [0; 2].into());
-    let frontier = Frontier { epoch: 7, at: revision, commits, replicated };
-    node.hear(LEADER, PeerMessage::Frontier(frontier));
-    assert_eq!(node.order.watermark(), revision);
+    let (commits, replicated) = ([2, 2].into(), [0; 2].into());
+    node.hear(LEADER, PeerMessage::Frontier(Frontier { epoch: 7, at, commits, replicated }));
+    assert_eq!(node.order.position(), at);
 }
 
 #[test]
 fn a_read_completes_across_an_epoch_that_never_starts() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
-    let (at, zeros) = (node.order.watermark(), Arc::<[u64]>::from([0; 2]));
+    let (at, zeros) = (node.order.position(), Arc::<[u64]>::from([0; 2]));
     let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
     node.hear(LEADER, PeerMessage::Frontier(frontier));
     let read = pb::RangeRequest { serializable: true, ..everything() };
@@ -303,7 +314,7 @@ fn a_read_completes_across_an_epoch_that_never_starts() {
 fn a_follower_retries_a_request_that_the_leader_rejected() {
     let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
     let read = Request::Range(everything());
-    let behind = Error::Auth(cored_store::auth::AuthError::OldRevision);
+    let behind = Error::TooManyRequests;
     for (request, sent, error) in [
         (put.clone(), put, Error::NoLeader),
         (read.clone(), Request::ReadIndex, Error::NoLeader),
@@ -313,8 +324,8 @@ fn a_follower_retries_a_request_that_the_leader_rejected() {
         node.send(0, request);
         let (_, requester, first) = node.forwarded();
         assert_eq!(first, sent);
-        // The leader is not serving on all cores yet, or has newer users.
-        node.hear(LEADER, PeerMessage::Reply { requester, reply: Err(error) });
+        // The leader is about to step down, or is overloaded.
+        node.hear(LEADER, PeerMessage::Reply { requester, reply: Err(error), others: 0 });
         node.send(0, Request::Range(everything()));
         assert!(node.sent.is_empty(), "not before the next tick");
         node.tick(100);
@@ -353,10 +364,13 @@ fn a_follower_with_a_corrupt_block_requests_the_alarm_and_a_peers_checkpoint() {
 #[test]
 fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
     let mut before = two();
-    let revisions = ["1", "2", "3"].map(|value| before.put(1, "x", value));
-    let [_, second, third] = revisions.map(Revision);
-    let compact = Request::Compact { revision: third.0, physical: false };
+    let [_, second, third] = ["1", "2", "3"].map(|value| {
+        before.put(1, "x", value);
+        before.order.position()
+    });
+    let compact = Request::Compact { revision: third.revision.0, physical: false };
     before.call(0, compact).expect("a compaction");
+    let third = third.next_control();
     let lanes = before.engines.iter().flat_map(|engine| &engine.core.lanes);
     let commits: Arc<[u64]> = lanes.map(|state| state.group.last_index()).collect();
     let (epoch, replicated) = (before.order.epoch(), vec![0; 2].into());
@@ -368,26 +382,26 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
     clear_commit_indexes(&mut before.log);
     let mut node = Node::start_among(three(), 2, 2, before.log, None);
     node.hear(LEADER, frontier(second));
-    assert_eq!(node.order.watermark(), second);
+    assert_eq!(node.order.position(), second);
 
     // Core 0 starts a checkpoint at the second revision, but its message has not reached core 1
     // yet.
     node.order.request_checkpoint();
     node.turn(0, Vec::new());
-    node.turn(1, Vec::new());
-    node.turn(0, vec![Input::Peer(LEADER, frontier(third))]);
     let freeze = node.mesh[1].pop_back().expect("a message");
+    node.turn(0, vec![Input::Peer(LEADER, frontier(third))]);
     assert!(
-        matches!(freeze.1.message, Message::Checkpoint(checkpoint::Message::Freeze { at }) if at == second),
+        matches!(freeze.1.message, Message::Checkpoint(checkpoint::Message::Freeze { at, .. }) if at == second),
         "{freeze:?}"
     );
     // Meanwhile both cores apply the third revision, and core 1 learns of the compaction.
     node.settle();
-    assert_eq!(node.order.watermark(), third);
-    assert_eq!(node.engines[1].core.control.compacted, third);
+    assert_eq!(node.order.position(), third);
+    assert_eq!(node.engines[1].core.control.compacted, third.revision);
     node.mesh[1].push_back(freeze);
     node.settle();
-    assert_eq!(node.build.expect("a checkpoint").at, second);
+    let build = node.build.expect("a checkpoint");
+    assert_eq!((build.at, build.cuts[1].index), (second, commits[1] - 1));
 }
 
 #[test]
@@ -438,7 +452,7 @@ fn a_mismatched_reply_leaves_the_outcome_unknown() {
     let id = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
     let (_, requester, _) = node.forwarded();
     let reply = Ok(Reply { revision: node.order.watermark(), body: ReplyBody::Done });
-    node.hear(LEADER, PeerMessage::Reply { requester, reply });
+    node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 0 });
     assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Timeout));
 }
 
@@ -452,8 +466,8 @@ fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
     let (to, question, request) = node.forwarded();
     assert_eq!((to, request), (LEADER, Request::ReadIndex));
     let reply = Ok(Reply { revision: node.order.watermark(), body: ReplyBody::Done });
-    node.hear(LEADER, PeerMessage::Reply { requester: question, reply });
-    let Some((3, PeerMessage::Reply { requester: replied, reply })) = node.sent.pop() else {
+    node.hear(LEADER, PeerMessage::Reply { requester: question, reply, others: 0 });
+    let Some((3, PeerMessage::Reply { requester: replied, reply, .. })) = node.sent.pop() else {
         panic!("no response")
     };
     assert_eq!(replied, requester);
@@ -477,7 +491,7 @@ fn a_peer_digest_request_completes_or_times_out() {
     assert_eq!((to, request), (3, Request::HashKv { revision: 4 }));
     let body = ReplyBody::Hash { hash: 8, compact_revision: -1, hash_revision: 4 };
     let reply = Ok(Reply { revision: Revision(5), body });
-    node.hear(3, PeerMessage::Reply { requester, reply });
+    node.hear(3, PeerMessage::Reply { requester, reply, others: 0 });
     let reply = node.replies.remove(&id).expect("a reply").expect("a digest");
     assert_eq!(reply.revision, Revision(5));
 
@@ -514,13 +528,13 @@ fn the_cluster_version_is_not_upgraded_while_a_member_is_down() {
 #[test]
 fn requests_on_all_cores_fail_early_when_one_log_stalls() {
     let mut node = Node::start_among(three(), 2, 2, vec![Vec::new(); 2], None);
-    let (at, zeros) = (node.order.watermark(), Arc::<[u64]>::from([0; 2]));
+    let (at, zeros) = (node.order.position(), Arc::<[u64]>::from([0; 2]));
     let frontier = Frontier { epoch: 5, at, commits: Arc::clone(&zeros), replicated: zeros };
     node.hear(LEADER, PeerMessage::Frontier(frontier));
     let id = node.send(1, Request::Range(everything()));
     let (_, requester, _) = node.forwarded();
-    let reply = Ok(Reply { revision: at.next(), body: ReplyBody::Done });
-    node.turn(1, vec![Input::Peer(LEADER, PeerMessage::Reply { requester, reply })]);
+    let reply = Ok(Reply { revision: at.revision.next(), body: ReplyBody::Done });
+    node.turn(1, vec![Input::Peer(LEADER, PeerMessage::Reply { requester, reply, others: 0 })]);
     // Core 0's disk has stalled, so it cannot log this revision.
     node.order.note_stall(900);
     node.tick(999);
@@ -615,7 +629,7 @@ fn a_lagging_member_lets_others_campaign_first() {
     let mut node = following(None);
     let frontier = Frontier {
         epoch: 5,
-        at: node.order.watermark().next(),
+        at: node.order.position().next_write(),
         commits: [9].into(),
         replicated: [0].into(),
     };

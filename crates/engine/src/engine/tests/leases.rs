@@ -1,7 +1,6 @@
 //! Leases whose keys span several shards.
 
 use super::*;
-use crate::engine::message::{Message, control};
 
 fn revoke(lease: i64) -> Request {
     Request::LeaseRevoke { id: LeaseId(lease), forbidden: Arc::default() }
@@ -134,28 +133,21 @@ fn a_key_attached_during_a_revocation_is_deleted_too() {
     assert_eq!(node.all(0), "a=t@2");
 }
 
-/// A node in the middle of a grant. Core 1 has acknowledged it, but that message is returned to the
-/// caller instead of being delivered.
-fn half_granted() -> (Node, (u16, u64), VecDeque<(CoreId, CoreMessage)>) {
+/// A node that has acknowledged a grant without giving core 1 a turn.
+fn granted_by_core_0() -> Node {
     let mut node = two();
     let grant = node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 });
-    while !node.engines[0].core.control.leases.contains(LeaseId(7)) {
+    while !node.replies.contains_key(&grant) {
         node.persist_and_turn(0);
     }
-    node.turn(1, Vec::new());
-    let sent = std::mem::take(&mut node.mesh[0]);
-    let is_done = |mail: &CoreMessage| {
-        matches!(mail.message, Message::Control(control::Message::Done { .. }))
-    };
-    let (done, others) = sent.into_iter().partition::<VecDeque<_>, _>(|(_, m)| is_done(m));
-    assert_eq!(done.len(), 1);
-    node.mesh[0] = others;
-    (node, grant, done)
+    assert!(node.mesh[1].is_empty(), "a grant needs no other core");
+    assert!(!node.engines[1].core.control.leases.contains(LeaseId(7)));
+    node
 }
 
 #[test]
-fn a_lease_is_visible_as_soon_as_a_key_can_be_attached_to_it() {
-    let (mut node, ..) = half_granted();
+fn every_core_knows_a_lease_before_it_evaluates_a_later_request() {
+    let mut node = granted_by_core_0();
     node.put_leased(1, "x", "1", 7).expect("attached");
     let reply = node.call(0, with_keys(7)).expect("a reply");
     let ReplyBody::TimeToLive { ttl_s, keys, .. } = reply.body else { panic!("a TTL") };
@@ -163,13 +155,10 @@ fn a_lease_is_visible_as_soon_as_a_key_can_be_attached_to_it() {
 }
 
 #[test]
-fn a_lease_revoked_before_its_grant_is_acknowledged_stays_revoked() {
-    let (mut node, grant, done) = half_granted();
-    node.put_leased(0, "a", "1", 7).expect("attached");
+fn a_lease_revoked_before_a_core_has_applied_its_grant_stays_revoked() {
+    let mut node = granted_by_core_0();
     node.call(0, revoke(7)).expect("revoked");
-    node.mesh[0].extend(done);
-    node.settle();
-    assert!(node.replies.remove(&grant).expect("a reply").is_ok());
+    assert!(node.put_leased(1, "x", "1", 7).is_err());
     let reply = node.call(0, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] }).expect("a reply");
     assert!(matches!(&reply.body, ReplyBody::Ttls(ttls) if *ttls == [0]), "{reply:?}");
 }

@@ -6,8 +6,8 @@ use cored_store::format_version::Release;
 use cored_store::mvcc::Layer;
 use cored_store::mvcc::base::{Base, BlockRef};
 use cored_store::mvcc::build::{self, Sink};
-use cored_store::redo::{self, Control, Record};
-use cored_store::types::Revision;
+use cored_store::redo::{self, Control};
+use cored_store::types::{Position, Revision};
 
 use crate::checkpoint_format::Manifest;
 use crate::lane::Cut;
@@ -16,13 +16,13 @@ use crate::lane::Cut;
 /// long.
 #[derive(Clone, Debug)]
 pub struct CheckpointBuild {
-    /// R: the checkpoint contains everything up to this revision.
-    pub at: Revision,
+    /// The position whose state the checkpoint holds.
+    pub at: Position,
     /// History below this revision is omitted.
     pub compacted: Revision,
     /// For each lane, the last entry up to which the checkpoint contains all records.
     pub cuts: Arc<[Cut]>,
-    /// Control state, epochs and membership, encoded as redo records.
+    /// Control state and membership, encoded as redo records.
     pub control: Vec<u8>,
     /// The frozen layers of all shards.
     pub layers: Vec<Arc<Layer>>,
@@ -34,12 +34,11 @@ impl CheckpointBuild {
     /// Omits the history below `compacted`, for a compaction that took effect after the freeze. On
     /// a full disk, the checkpoint may only fit without that history.
     pub(crate) fn compact(&mut self, compacted: Revision) {
-        let compacted = compacted.min(self.at);
+        let compacted = compacted.min(self.at.revision);
         if compacted > self.compacted {
             self.compacted = compacted;
             let control = Control::Compact(compacted);
-            let record = Record::Control { stamp: self.at, control };
-            redo::encode(&mut self.control, &record, Release::OLDEST);
+            redo::encode_control(&mut self.control, self.at, &control, Release::OLDEST);
         }
     }
 
@@ -61,7 +60,8 @@ impl CheckpointBuild {
             number,
             cluster,
             member,
-            at: self.at,
+            at: self.at.revision,
+            others: self.at.others,
             compacted: self.compacted,
             cuts: self.cuts.to_vec(),
             control: self.control.clone(),

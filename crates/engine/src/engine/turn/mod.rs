@@ -17,9 +17,9 @@ use cored_store::watch::{HubConfig, StreamId, WatchInput};
 
 use crate::engine::message::CoreMessage;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
-use crate::lane::{Contradiction, Cut, LogRecord};
+use crate::lane::{Contradiction, Cut, LogRecord, RecoveredLane};
 use crate::order::Order;
-use crate::replay::{InitialState, LaneRecovery};
+use crate::replay::InitialState;
 use crate::request::{Error, Reply, Request, RequestId};
 
 pub use build::CheckpointBuild;
@@ -42,7 +42,7 @@ pub struct Setup {
     /// The recovered state that all cores start from.
     pub start: InitialState,
     /// This core's recovered lanes, in ascending order.
-    pub groups: Vec<(LaneId, LaneRecovery)>,
+    pub groups: Vec<(LaneId, RecoveredLane)>,
     /// The checkpoint that belongs to `start`.
     pub base: Option<Arc<Base>>,
     /// The size of the logs with records after that checkpoint, including padding.

@@ -92,31 +92,6 @@ impl Leaf {
         bits
     }
 
-    /// Removes the keys in `start..end`, passes them to the callback in order, and returns their
-    /// counts.
-    pub(super) fn remove_range(
-        &mut self,
-        start: Option<&[u8]>,
-        end: Option<&[u8]>,
-        slots: &Slots,
-        visit_entry: &mut dyn FnMut(SlotId, Bits),
-    ) -> Sum {
-        let from = start.map_or(0, |start| self.keys.lower_bound(start, slots));
-        let to = self.stop(end, slots).max(from);
-        let mut removed = Sum::default();
-        for at in from..to {
-            let bits = self.bits(at);
-            removed.add(bits.sum());
-            visit_entry(self.keys.slot(at), bits);
-        }
-        for bits in [&mut self.live, &mut self.below] {
-            let above = bits.checked_shr(to as u32).unwrap_or(0);
-            *bits = *bits & before(from) | above.checked_shl(from as u32).unwrap_or(0);
-        }
-        self.keys.remove(from..to);
-        removed
-    }
-
     /// The index of the first entry at or after `end`. One comparison if all entries are before it.
     pub(super) fn stop(&self, end: Option<&[u8]>, slots: &Slots) -> usize {
         let len = self.keys.len();

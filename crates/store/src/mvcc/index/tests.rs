@@ -3,7 +3,7 @@
 use cored_random::Random;
 
 use super::super::slots::{KeyEntry, Slots};
-use super::{Bits, Finger, Index, Sum, Visit};
+use super::{Bits, Index, Sum, Visit};
 
 struct IndexAndModel {
     slots: Slots,
@@ -44,13 +44,8 @@ impl IndexAndModel {
     fn remove_range(&mut self, start: &[u8], end: Option<&[u8]>) {
         let from = self.locate(start).unwrap_or_else(|at| at);
         let to = end.map_or(self.list.len(), |end| self.locate(end).unwrap_or_else(|at| at));
-        let mut gone = Vec::new();
-        self.index.remove_range(start, end, &self.slots, &mut |slot, bits| gone.push((slot, bits)));
-        let gone: Vec<_> = gone
-            .into_iter()
-            .map(|(slot, bits)| (self.slots.take(slot).key().to_vec(), bits))
-            .collect();
-        assert_eq!(self.list.drain(from..to.max(from)).collect::<Vec<_>>(), gone);
+        let keys: Vec<_> = self.list[from..to.max(from)].iter().map(|it| it.0.clone()).collect();
+        keys.iter().rev().for_each(|key| self.remove(key));
     }
 
     fn toggle_live(&mut self, key: &[u8]) {
@@ -191,33 +186,6 @@ fn removing_ranges_matches_the_model() {
         assert_eq!(pair.index.nodes, 1, "an empty index is one leaf");
         pair.insert(b"again", true);
         pair.check_all();
-    }
-}
-
-#[test]
-fn finger_search_matches_a_plain_search() {
-    for seed in 0..4 {
-        let mut random = Random::new(seed);
-        let mut pair = IndexAndModel::new();
-        for _ in 0..60 {
-            let mut batch: Vec<_> = (0..random.index(500)).map(|_| key(&mut random)).collect();
-            batch.sort();
-            let mut finger = Finger::default();
-            for key in batch {
-                match pair.index.locate_after(&mut finger, &key, &pair.slots) {
-                    Ok(slot) => assert_eq!(pair.slots.key(slot), key),
-                    Err(path) => {
-                        let at = pair.locate(&key).expect_err("it was not found");
-                        let slot = pair.slots.insert(KeyEntry::new(&key));
-                        let bits = Bits { live: true, below: false };
-                        pair.index.insert(&path, slot, bits, &pair.slots);
-                        pair.list.insert(at, (key, bits));
-                    }
-                }
-            }
-            pair.check_all();
-        }
-        assert!(pair.index.nodes > 40, "the tree must be large enough to invalidate fingers");
     }
 }
 

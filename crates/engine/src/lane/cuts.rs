@@ -1,0 +1,109 @@
+//! The *cut* of a lane at a position: the last entry that the state at that position contains
+//! (R16).
+//!
+//! It is the lane's last entry of the position's epoch that ends at or below the position, or else
+//! the epoch's barrier. All members therefore compute the same cuts for a position, and no cut
+//! falls as the position grows.
+
+use std::collections::VecDeque;
+
+use cored_store::redo::{self, Epoch, RecordRef};
+use cored_store::types::{LaneId, Position};
+
+use super::{CommittedEntry, Cut};
+
+/// A lane's cut at some position, and the candidates for later ones.
+#[derive(Debug)]
+pub struct Cuts {
+    current: Cut,
+    /// The later committed entries that complete a position, each with its last one.
+    later: VecDeque<(Cut, Position)>,
+}
+
+impl Cuts {
+    pub fn new(current: Cut) -> Cuts {
+        Cuts { current, later: VecDeque::new() }
+    }
+
+    /// The cut at the position last passed to [`Cuts::advance`].
+    pub fn current(&self) -> Cut {
+        self.current
+    }
+
+    /// Adds the lane's next committed entry.
+    pub fn committed(&mut self, entry: &CommittedEntry) {
+        let completed = redo::records_in(&entry.data).filter_map(|record| match record {
+            RecordRef::Write { writes, .. } if !writes.is_last_part() => None,
+            record => record.at(),
+        });
+        let cut = Cut { index: entry.index, term: entry.term };
+        self.later.extend(completed.last().map(|last| (cut, last)));
+    }
+
+    /// Moves to the cut at position `at` of `epoch`, which W must have reached.
+    pub fn advance(&mut self, lane: LaneId, epoch: &Epoch, at: Position) -> Cut {
+        let term = epoch.number;
+        if self.current.term < term {
+            self.current = Cut { index: epoch.barriers[usize::from(lane.0)], term };
+        }
+        let is_passed = |(cut, last): &mut (Cut, Position)| (cut.term, *last) <= (term, at);
+        while let Some((cut, _)) = self.later.pop_front_if(is_passed) {
+            if cut.term == term {
+                self.current = cut;
+            }
+        }
+        self.current
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_store::format_version::Release;
+    use cored_store::redo::{Configuration, Control, Record};
+    use cored_store::types::Revision;
+
+    use super::*;
+
+    fn at(revision: i64, others: u64) -> Position {
+        Position { revision: Revision(revision), others }
+    }
+
+    #[test]
+    fn a_cut_depends_only_on_the_position() {
+        let write = |at| Record::Write { at, ends: None, writes: Vec::new() };
+        let entries = [
+            (1, vec![]),
+            (1, vec![write(at(2, 1)), write(at(4, 1))]),
+            (1, vec![Record::Members(Configuration::single(1))]),
+            (1, vec![Record::Control { at: at(4, 2), control: Control::NoOp }]),
+            // Void, because 5+2 was lost. Term 2 failed before it had an epoch.
+            (1, vec![write(at(6, 2))]),
+            (2, vec![]),
+            (3, vec![]),
+            (3, vec![write(at(6, 3))]),
+        ];
+        let epoch = |number, barrier| Epoch { number, barriers: vec![barrier], ..Epoch::default() };
+        let (first, third) = (epoch(1, 1), epoch(3, 7));
+        let expected = [
+            (&first, at(1, 1), 1),
+            (&first, at(3, 1), 1),
+            (&first, at(4, 1), 2),
+            (&first, at(4, 2), 4),
+            (&third, at(4, 3), 7),
+            (&third, at(5, 3), 7),
+            (&third, at(6, 3), 8),
+        ];
+        // A member may have skipped positions, and may already have later entries.
+        for skipped in 0..expected.len() {
+            let mut cuts = Cuts::new(Cut::default());
+            for (index, (term, records)) in (1..).zip(&entries) {
+                let mut data = Vec::new();
+                records.iter().for_each(|record| redo::encode(&mut data, record, Release::OWN));
+                cuts.committed(&CommittedEntry { index, term: *term, data: data.into() });
+            }
+            for &(epoch, at, index) in &expected[skipped..] {
+                assert_eq!(cuts.advance(LaneId(0), epoch, at), Cut { index, term: epoch.number });
+            }
+        }
+    }
+}

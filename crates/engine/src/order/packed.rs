@@ -1,0 +1,92 @@
+//! Packs a [`Position`] into one word, so that one `fetch_add` takes both a revision and a
+//! position, and one load reads both.
+//!
+//! The word is `revision + 2³² · others`, modulo 2⁶³. Both counts wrap, so a word is decoded as the
+//! position nearest to a reference that follows the watermark. No position in use is 2³⁰ records
+//! away from that.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+
+use cored_store::types::{Position, Revision};
+
+/// What a write and a control record add to a word.
+pub const WRITE: u64 = 1;
+pub const CONTROL: u64 = 1 << 32;
+
+/// The word of no position.
+pub const NONE: u64 = u64::MAX;
+
+/// The reference moves when it is this many records behind, so its cache line is rarely written.
+const DRIFT_MAX: u64 = 1 << 20;
+
+pub fn pack(at: Position) -> u64 {
+    (at.revision.0 as u64).wrapping_add(at.others << 32) & NONE >> 1
+}
+
+/// A position near all those in use. Its two counts are independent of each other, so all accesses
+/// are relaxed.
+#[derive(Debug)]
+pub struct Reference(AtomicI64, AtomicU64);
+
+impl Reference {
+    pub fn new(at: Position) -> Reference {
+        Reference(at.revision.0.into(), at.others.into())
+    }
+
+    pub fn unpack(&self, word: u64) -> Position {
+        let (revision, others) = (self.0.load(Relaxed), self.1.load(Relaxed));
+        let distance = word.wrapping_sub(pack(Position { revision: Revision(revision), others }));
+        let writes = i64::from(distance as i32);
+        // Shifting left first drops bit 63 and extends the sign of the remaining 31 bits.
+        let controls = ((distance as i64).wrapping_sub(writes) << 1) >> 33;
+        Position {
+            revision: Revision(revision + writes),
+            others: others.wrapping_add_signed(controls),
+        }
+    }
+
+    /// Keeps the reference near the watermark `at`.
+    pub fn follow(&self, at: Position) {
+        let writes = at.revision.0.abs_diff(self.0.load(Relaxed));
+        if writes + at.others.abs_diff(self.1.load(Relaxed)) > DRIFT_MAX {
+            self.0.store(at.revision.0, Relaxed);
+            self.1.store(at.others, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_decode_on_both_sides_of_every_wraparound() {
+        let counts = [0, 1 << 31, 1 << 32, 3 << 31, 1 << 48, (1 << 62) + 12_345]
+            .map(|it: i64| it.max(8) - 1);
+        let steps = [-7, -1, 0, 1, 9, 1 << 29];
+        for (revision, others) in counts.iter().flat_map(|a| counts.map(|b| (*a, b))) {
+            let at = |writes: i64, controls: i64| Position {
+                revision: Revision(revision + writes),
+                others: (others + controls) as u64,
+            };
+            let reference = Reference::new(at(0, 0));
+            for (writes, controls) in steps.iter().flat_map(|a| steps.map(|b| (*a, b))) {
+                let word = pack(at(writes, controls));
+                assert_ne!(word, NONE);
+                assert_eq!(reference.unpack(word), at(writes, controls));
+                assert_eq!(reference.unpack(word + WRITE), at(writes + 1, controls));
+                assert_eq!(reference.unpack(word + CONTROL), at(writes, controls + 1));
+            }
+        }
+        let reference = Reference::new(Position::START);
+        let mut at = Position::START;
+        for _ in 0..100 {
+            at = Position {
+                revision: Revision(at.revision.0 + (1 << 29)),
+                others: at.others + (1 << 28),
+            };
+            assert_eq!(reference.unpack(pack(at)), at);
+            reference.follow(at);
+        }
+    }
+}

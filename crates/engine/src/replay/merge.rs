@@ -1,0 +1,244 @@
+//! Merges the committed records of all lanes in the order of their positions (R8).
+//!
+//! ```text
+//! lane 0:  2+1   3+2 (grant)     | 4+3 (epoch 2)       merged:  2+1 3+1 3+2 4+2 4+3 5+3
+//! lane 1:     3+1    4+2  [6+2]  | barrier   5+3       6+2 is void, because 5+2 was lost
+//! ```
+//!
+//! Positions have no gaps, so there is one rule: *take the record with the next position*. Where an
+//! epoch lost a record, nothing but the next epoch's record can have that position (R6). Taking it
+//! skips the rest of the earlier epochs in all lanes, which is all that voiding means.
+//!
+//! Each core has its own [`Merge`], which receives the committed entries of all lanes.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use cored_store::redo::{self, Control, Epoch, Reader, Record, RecordRef};
+use cored_store::types::{LaneId, Position, Revision};
+
+use crate::lane::{CommittedEntry, Cut};
+
+/// A batch of consecutive committed entries of one lane, shared by all cores.
+pub type CommittedEntries = Arc<Vec<CommittedEntry>>;
+
+/// An epoch record contradicts its predecessor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("epoch {epoch} cannot follow epoch {last}")]
+pub struct OutOfOrder {
+    pub epoch: u64,
+    pub last: u64,
+}
+
+/// The records of all lanes that are committed but not yet applied.
+#[derive(Clone, Debug)]
+pub struct Merge {
+    /// The position of the last record taken.
+    at: Position,
+    /// The epoch of `at`, followed by those whose records were received but not taken yet.
+    epochs: VecDeque<Epoch>,
+    lanes: Vec<Lane>,
+    /// The term and revision of each large revision whose last part was received but not taken yet.
+    complete: BTreeSet<(u64, Revision)>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Lane {
+    chunks: VecDeque<CommittedEntries>,
+    next: Offset,
+    /// The last entry received.
+    last: Cut,
+}
+
+/// The place of a record in a lane's `chunks`.
+#[derive(Clone, Copy, Debug, Default)]
+struct Offset {
+    chunk: usize,
+    entry: usize,
+    byte: usize,
+}
+
+impl Merge {
+    /// Resumes from the state at position `at` of `epoch`, with the entries after `cuts`.
+    pub fn new(at: Position, epoch: Epoch, cuts: &[Cut]) -> Merge {
+        let lanes = cuts.iter().map(|cut| Lane { last: *cut, ..Lane::default() }).collect();
+        Merge { at, epochs: [epoch].into(), lanes, complete: BTreeSet::new() }
+    }
+
+    /// The position up to which all records were taken.
+    pub fn at(&self) -> Position {
+        self.at
+    }
+
+    /// The epoch of [`Merge::at`].
+    pub fn epoch(&self) -> &Epoch {
+        &self.epochs[0]
+    }
+
+    /// The latest epoch whose record was received, whether or not it was taken.
+    pub fn last_epoch(&self) -> &Epoch {
+        &self.epochs[self.epochs.len() - 1]
+    }
+
+    /// Whether every lane's entries up to its index in `indexes` were received.
+    pub fn has_received(&self, indexes: &[u64]) -> bool {
+        self.lanes.iter().zip(indexes).all(|(lane, index)| lane.last.index >= *index)
+    }
+
+    /// Adds a lane's next committed entries.
+    ///
+    /// # Errors
+    /// If they record an epoch that would void known positions, which clients may have seen, or
+    /// that differs from the one with the same number and so belongs to another history.
+    pub fn push(&mut self, lane: LaneId, chunk: CommittedEntries) -> Result<(), OutOfOrder> {
+        for entry in chunk.iter() {
+            let last = &mut self.lanes[usize::from(lane.0)].last;
+            assert_eq!(entry.index, last.index + 1, "entries of a lane come without a gap");
+            *last = Cut { index: entry.index, term: entry.term };
+            if let Some((revision, part)) = redo::part_in(&entry.data) {
+                self.complete.extend(part.is_last.then_some((entry.term, revision)));
+            } else if lane == LaneId(0)
+                && let Some(RecordRef::Other(Record::Control { control, .. })) =
+                    redo::records_in(&entry.data).next()
+                && let Control::Epoch(epoch) = control
+            {
+                self.add_epoch(epoch)?;
+            }
+        }
+        self.lanes[usize::from(lane.0)].chunks.push_back(chunk);
+        Ok(())
+    }
+
+    fn add_epoch(&mut self, epoch: Epoch) -> Result<(), OutOfOrder> {
+        let last = self.last_epoch();
+        if epoch.number < last.number || epoch == *last {
+            // The state that the merge resumed from already contains it.
+            return Ok(());
+        }
+        if epoch.number == last.number || epoch.resume < self.at.max(last.resume) {
+            return Err(OutOfOrder { epoch: epoch.number, last: last.number });
+        }
+        self.epochs.push_back(epoch);
+        Ok(())
+    }
+
+    /// The merge after taking every record up to the first gap. O(records).
+    pub fn drained(&self) -> Merge {
+        let mut merge = self.clone();
+        merge.step(Position::MAX, |_| true);
+        merge
+    }
+
+    /// Passes the next records to `visit`, until it returns false. Returns true if it stopped
+    /// instead at `upto` or at a record that has not been received.
+    ///
+    /// If a completely received large revision follows `upto`, all its parts but the last are
+    /// visited too. No epoch can void them, and followers thus apply them at the same time as the
+    /// leader (R12).
+    pub fn step(&mut self, upto: Position, mut visit: impl FnMut(RecordRef<'_>) -> bool) -> bool {
+        while self.step_in_epoch(upto, &mut visit) {
+            let Some(epoch) = self.epochs.get(1).filter(|it| it.resume == self.at) else {
+                return true;
+            };
+            // The cuts of the epoch's positions are its barriers or later entries, so they must be
+            // in this member's log (R16).
+            let has_barriers = self.lanes.iter().all(|lane| lane.last.term >= epoch.number);
+            if self.at >= upto || !has_barriers || !self.has_received(&epoch.barriers) {
+                return true;
+            }
+            let (at, control) = (self.at.next_control(), Control::Epoch(epoch.clone()));
+            self.at = at;
+            self.epochs.pop_front();
+            if !visit(RecordRef::Other(Record::Control { at, control })) {
+                break;
+            }
+        }
+        false
+    }
+
+    /// Like [`Merge::step`], but stays in the current epoch.
+    fn step_in_epoch(
+        &mut self,
+        upto: Position,
+        visit: &mut impl FnMut(RecordRef<'_>) -> bool,
+    ) -> bool {
+        let term = self.epoch().number;
+        let end = self.epochs.get(1).map_or(Position::MAX, |next| next.resume);
+        let mut heads: Vec<_> =
+            self.lanes.iter().map(|lane| Head::new(lane, term, self.at)).collect();
+        let mut is_done = true;
+        while is_done && self.at < end {
+            let Some(head) = heads.iter_mut().find(|head| head.follows(self.at)) else { break };
+            let (record, after) = head.record.take().expect("it follows");
+            let at = record.at().expect("it follows");
+            match record {
+                RecordRef::Write { writes, .. } if !writes.is_last_part() => {
+                    if !self.complete.contains(&(term, at.revision)) {
+                        break;
+                    }
+                }
+                _ if at > upto => break,
+                _ => self.at = at,
+            }
+            is_done = visit(record);
+            head.offset = after;
+            head.read(term, self.at);
+        }
+        let offsets: Vec<_> = heads.into_iter().map(|head| head.offset).collect();
+        for (lane, offset) in self.lanes.iter_mut().zip(offsets) {
+            lane.chunks.drain(..offset.chunk);
+            lane.next = Offset { chunk: 0, ..offset };
+        }
+        self.complete.retain(|large| *large > (term, self.at.revision));
+        is_done
+    }
+}
+
+/// A lane's first record that was not taken yet.
+struct Head<'a> {
+    chunks: &'a VecDeque<CommittedEntries>,
+    offset: Offset,
+    /// The record at `offset` and the offset after it, unless the lane has no more in this epoch.
+    record: Option<(RecordRef<'a>, Offset)>,
+}
+
+impl<'a> Head<'a> {
+    fn new(lane: &'a Lane, term: u64, taken: Position) -> Head<'a> {
+        let mut head = Head { chunks: &lane.chunks, offset: lane.next, record: None };
+        head.read(term, taken);
+        head
+    }
+
+    fn follows(&self, taken: Position) -> bool {
+        match &self.record {
+            Some((RecordRef::Write { at, .. }, _)) => *at == taken.next_write(),
+            Some((record, _)) => record.at() == Some(taken.next_control()),
+            None => false,
+        }
+    }
+
+    /// Moves to the first record of `term` whose position is above `taken`.
+    fn read(&mut self, term: u64, taken: Position) {
+        while let Some(chunk) = self.chunks.get(self.offset.chunk) {
+            let Some(entry) = chunk.get(self.offset.entry) else {
+                self.offset = Offset { chunk: self.offset.chunk + 1, ..Offset::default() };
+                continue;
+            };
+            if entry.term > term {
+                return;
+            }
+            let mut reader = Reader::from(&entry.data, self.offset.byte);
+            // Entries were validated when they were received or read from the log.
+            while entry.term == term
+                && let Some(record) = reader.record().expect("a batch of redo records")
+            {
+                let after = Offset { byte: reader.at(), ..self.offset };
+                if record.at() > Some(taken) {
+                    return self.record = Some((record, after));
+                }
+                self.offset = after;
+            }
+            self.offset = Offset { entry: self.offset.entry + 1, byte: 0, ..self.offset };
+        }
+    }
+}
