@@ -625,6 +625,17 @@ fn a_member_campaigns_early_if_its_log_is_ahead_of_the_candidates() {
 }
 
 #[test]
+fn a_member_campaigns_early_if_its_leader_campaigns() {
+    let mut node = starting(None);
+    let msg_type = MessageType::MsgHeartbeat;
+    let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term: 1, ..Default::default() };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
+    assert!(!campaigns_on_next_tick(&mut node));
+    node.hear(LEADER, pre_vote(LEADER, 1, Cut { index: 1, term: 1 }));
+    assert_eq!([(); 2].map(|()| campaigns_on_next_tick(&mut node)), [false, true]);
+}
+
+#[test]
 fn a_lagging_member_lets_others_campaign_first() {
     let mut node = following(None);
     let frontier = Frontier {
