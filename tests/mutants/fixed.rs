@@ -6,7 +6,7 @@ use super::table::Mutant;
 /// For each bug that the simulation can run, words that identify its row and the name of its
 /// mutant. The last column of any other row says why it has none.
 pub const BUGS: &[(&str, &str)] = &[
-    ("restart with a large WAL", "an epoch that starts during replay voids revisions"),
+    ("restart with a large WAL", "an epoch resumes before the logs are replayed"),
     ("paused while members were removed", "a leader adopts the membership of a peer"),
     ("After a crash during a write", "the logged commit index covers entries that are"),
     ("lost its disk voted", "a member that has lost its disk votes"),
@@ -36,8 +36,8 @@ pub const CLUSTER: &[Mutant] = &[
         name: "the logged commit index covers entries that are being overwritten",
         rule: "R15",
         file: "crates/engine/src/lane/mod.rs",
-        replace: "commit: commit.min(before),",
-        with: "commit,",
+        replace: "hard_state(&state, commit.min(before))",
+        with: "hard_state(&state, commit)",
     },
     Mutant {
         name: "a member does not notice that it has lost acknowledged entries",
@@ -56,7 +56,7 @@ pub const CLUSTER: &[Mutant] = &[
     Mutant {
         name: "overwritten entries are recycled before their replacements are durable",
         rule: "R15",
-        file: "crates/engine/src/lane/retention.rs",
+        file: "crates/disk/src/logs/retention.rs",
         replace: "self.overwritten.map_or(first, |(_, oldest)| oldest.min(first))",
         with: "first",
     },

@@ -24,6 +24,7 @@ use std::{env, fs, thread};
 mod cluster;
 mod fixed;
 mod load;
+mod positions;
 mod report;
 mod table;
 
@@ -42,6 +43,8 @@ struct Simulation {
 const SIMULATIONS: &[Simulation] = &[
     Simulation { flags: &[], required: table::MUTANTS, optional: &[] },
     Simulation { flags: &["--members", "3"], required: cluster::MUTANTS, optional: fixed::CLUSTER },
+    Simulation { flags: &[], required: positions::MUTANTS, optional: &[] },
+    Simulation { flags: &["--members", "3"], required: positions::OF_CLUSTER, optional: &[] },
     Simulation { flags: &["--members", "2"], required: cluster::TWO_MEMBERS, optional: &[] },
     Simulation {
         flags: &["--members", "3", "--follow"],

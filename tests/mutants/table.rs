@@ -16,9 +16,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a write is acknowledged before its gate",
         rule: "R1",
         file: "crates/engine/src/engine/core/mod.rs",
-        replace: "self.waiting.push(gate, WaitAction::Reply(origin, reply));",
-        with: "let _ = gate;
-        self.waiting.push(Revision::ZERO, WaitAction::Reply(origin, reply));",
+        replace: "self.waiting.push(gate.into(), ",
+        with: "self.waiting.push(Position::default(), ",
     },
     Mutant {
         name: "the response to a failed compare is not gated",
@@ -40,7 +39,8 @@ pub const MUTANTS: &[Mutant] = &[
         file: "crates/engine/src/engine/dispatch/commits.rs",
         replace: "WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),",
         with: "WaitAction::Reply(origin, reply) => {
-                    let reply = reply.map(|a| crate::request::Reply { revision: watermark, ..a });
+                    let revision = self.core.revision();
+                    let reply = reply.map(|a| crate::request::Reply { revision, ..a });
                     self.core.respond(origin, reply, fx);
                 }",
     },
@@ -48,24 +48,24 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a read sees uncommitted writes",
         rule: "R1",
         file: "crates/engine/src/engine/requests/shard.rs",
-        replace: "let watermark = core.order.watermark();
+        replace: "let watermark = core.revision();
         let revision = read_revision(request, watermark, core.control.compacted)?;",
-        with: "let watermark = core.order.counter();
+        with: "let watermark = core.order.counter().revision;
         let revision = read_revision(request, watermark, core.control.compacted)?;",
     },
     Mutant {
         name: "the second batch of a lane overwrites its bound",
         rule: "R2",
         file: "crates/engine/src/order/watermark.rs",
-        replace: "bound.store(bound.load(SeqCst).min(next), SeqCst);",
-        with: "bound.store(next, SeqCst);",
+        replace: "if bound.load(Relaxed) == NONE {",
+        with: "if true {",
     },
     Mutant {
         name: "the watermark ignores a lane",
         rule: "R2",
         file: "crates/engine/src/order/watermark.rs",
-        replace: "self.oldest_inflight.iter().map(|bound| bound.0.load(SeqCst))",
-        with: "self.oldest_inflight.iter().skip(1).map(|bound| bound.0.load(SeqCst))",
+        replace: "self.bounds.iter().map(",
+        with: "self.bounds.iter().skip(1).map(",
     },
     Mutant {
         name: "a revision is finished before every shard has applied it",
@@ -93,58 +93,32 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the leader serves before the last barrier is committed",
         rule: "R6",
         file: "crates/engine/src/engine/epoch/change.rs",
-        replace: "opened.iter().copied().collect::<Option<Vec<u64>>>()",
-        with: "Some(opened.iter().map(|at| at.unwrap_or_default()).collect::<Vec<u64>>())",
+        replace: "self.opened.iter().copied().collect::<Option<Vec<u64>>>()",
+        with: "Some(self.opened.iter().map(|at| at.unwrap_or_default()).collect::<Vec<u64>>())",
     },
     Mutant {
         name: "the epoch record ignores a lane",
         rule: "R6",
         file: "crates/engine/src/engine/epoch/change.rs",
-        replace: "let barriers: Vec<_> = opened.into_iter().map(|index| (index, epoch)).collect();",
-        with: "let mut barriers: Vec<_> = opened.into_iter().map(|index| (index, epoch)).collect();
-        *barriers.last_mut().expect(\"a lane\") = (0, 0);",
+        replace: "let epoch = Control::Epoch(",
+        with: "let barriers = [&barriers[..barriers.len() - 1], &[0]].concat();
+        let epoch = Control::Epoch(",
     },
     Mutant {
-        name: "the resume revision ignores a lane",
+        name: "a checkpoint omits its epoch",
         rule: "R6",
-        file: "crates/engine/src/replay/mod.rs",
-        replace: "epoch::resume_revision(self.at.max(self.visited), &runs.collect::<Vec<_>>())",
-        with: "epoch::resume_revision(self.at.max(self.visited), &runs.skip(1).collect::<Vec<_>>())",
+        file: "crates/engine/src/engine/checkpoint/director.rs",
+        replace: "redo::encode_control(&mut control, at, &record, release);",
+        with: "if !matches!(record, redo::Control::Epoch(_)) {
+                redo::encode_control(&mut control, at, &record, release);
+            }",
     },
     Mutant {
-        name: "no write is void",
-        rule: "R6",
-        file: "crates/engine/src/order/epoch.rs",
-        replace: "self.0.get(behind).map(|epoch| epoch.resume_revision)",
-        with: "self.0.get(behind).map(|_| Revision::MAX)",
-    },
-    Mutant {
-        name: "only the latest epoch voids records",
-        rule: "R6",
-        file: "crates/engine/src/order/epoch.rs",
-        replace: "self.0.get(behind).map(|epoch| epoch.resume_revision)",
-        with: "self.0.get(behind).and(self.0.last()).map(|epoch| epoch.resume_revision)",
-    },
-    Mutant {
-        name: "a checkpoint keeps only the latest epoch",
-        rule: "R6",
-        file: "crates/engine/src/order/epoch.rs",
-        replace: "self.0.retain(needed);",
-        with: "self.0.retain(|epoch| needed(epoch) && false);",
-    },
-    Mutant {
-        name: "no control record is void",
-        rule: "R6",
-        file: "crates/engine/src/replay/mod.rs",
-        replace: "RecordRef::Other(record @ Record::Control { stamp, .. }) if stamp <= self.limit => {",
-        with: "RecordRef::Other(record @ Record::Control { stamp, .. }) => {",
-    },
-    Mutant {
-        name: "lanes are replayed in lane order instead of revision order",
+        name: "lanes are replayed in lane order instead of position order",
         rule: "R8",
-        file: "crates/engine/src/replay/mod.rs",
-        replace: ".min_by_key(|(_, next)| next.as_ref().map(Next::order))",
-        with: ".min_by_key(|(cursor, _)| cursor.number)",
+        file: "crates/engine/src/replay/merge.rs",
+        replace: ".find(|head| head.follows(self.at))",
+        with: ".find(|head| head.record.is_some())",
     },
     Mutant {
         name: "latches are released before the writes are applied",
@@ -182,8 +156,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a revocation does not latch the keys of its lease",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
-        replace: "} else if let Round::Keys = ending.round {",
-        with: "} else if let Round::Keys | Round::Query = ending.round {",
+        replace: "if let Round::Query = ending.round {",
+        with: "if false {",
     },
     Mutant {
         name: "a shard serves keys that are still being moved to it",
@@ -256,10 +230,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a large revision is valid without its last part",
         rule: "R12",
-        file: "crates/engine/src/replay/mod.rs",
-        replace: "                    && writes.is_last_part()
-",
-        with: "                    && writes.part.is_none_or(|part| part.first_sub == 0)\n",
+        file: "crates/engine/src/replay/merge.rs",
+        replace: "if !writes.is_last_part() => {",
+        with: "if !writes.is_last_part() && self.complete.contains(&(term, at.revision)) => {",
     },
     Mutant {
         name: "acknowledgements are sent before events",
@@ -300,11 +273,11 @@ pub const MUTANTS: &[Mutant] = &[
         with: "let is_durable = out.stored.is_empty();",
     },
     Mutant {
-        name: "a control record takes effect before the watermark reaches its stamp",
+        name: "a control record takes effect before the watermark reaches it",
         rule: "R13",
-        file: "crates/engine/src/engine/control/records.rs",
-        replace: "core.waiting.push(pending.stamp, ",
-        with: "core.waiting.push(Revision::ZERO, ",
+        file: "crates/engine/src/engine/dispatch/control_records.rs",
+        replace: "feed.next(self.core.position())",
+        with: "feed.next(cored_store::types::Position::MAX)",
     },
     Mutant {
         name: "a renewal is acknowledged before it is logged",
@@ -335,19 +308,18 @@ pub const MUTANTS: &[Mutant] = &[
         with: "        if lease.is_some() {\n            self.attached.bind(key, lease);\n        }\n        if",
     },
     Mutant {
-        name: "a checkpoint is taken at a revision above the watermark",
+        name: "a checkpoint is taken at a position above the watermark",
         rule: "R13",
         file: "crates/engine/src/engine/checkpoint/director.rs",
-        replace: "let control = control_at(core, epochs, watermark, &cuts);",
-        with: "let watermark = core.order.counter();
-        let control = control_at(core, epochs, watermark, &cuts);",
+        replace: "let at = core.position();",
+        with: "let at = core.position().max(core.order.counter());",
     },
     Mutant {
-        name: "a checkpoint's cut is one entry too high",
+        name: "a checkpoint's cuts are those of the next revision",
         rule: "R13",
         file: "crates/engine/src/engine/checkpoint/steps.rs",
-        replace: "state.group.cut_at(covered)",
-        with: "state.group.cut_at(covered + 1)",
+        replace: "state.group.lane(), epoch, at)",
+        with: "state.group.lane(), epoch, at.next_write())",
     },
     Mutant {
         name: "a checkpoint omits the writes of its own revision",
@@ -371,13 +343,11 @@ pub const MUTANTS: &[Mutant] = &[
         with: "first.or(self.segments.last_key_value()).map(|(&segment, _)| segment + 1)",
     },
     Mutant {
-        name: "writes that the checkpoint contains are applied again",
+        name: "records that the checkpoint contains are not skipped",
         rule: "R13",
-        file: "crates/engine/src/replay/mod.rs",
-        replace: "RecordRef::Write { revision, writes }
-                    if revision > at && revision <= self.limit =>
-                {",
-        with: "RecordRef::Write { revision, writes } if revision <= self.limit => {",
+        file: "crates/engine/src/replay/merge.rs",
+        replace: "if record.at() > Some(taken) {",
+        with: "if record.at().is_some() {",
     },
     Mutant {
         name: "a tombstone that shadows a checkpointed key is collected",
@@ -390,25 +360,23 @@ pub const MUTANTS: &[Mutant] = &[
         name: "shards do not learn their new ranges after a move",
         rule: "R10",
         file: "crates/engine/src/engine/moves/steps.rs",
-        replace: "        self.own_ranges();",
+        replace: "state.shard.own(self.control.map.of_lane(lane).collect());",
         with: "",
     },
     Mutant {
         name: "a lease's keys are listed before it is latched in all shards",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
-        replace: "let steps =
-            ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
+        replace:
+            "&Want::Latches);
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
-        let (keyless, round) = (Vec::new(), Round::Leases);
-        self.operation = Some(RevokeOperation { claims, leases, listed: 0, keyless, round });",
-        with: "let want = Want::KeysOf(revokes.iter().copied().collect());
-        let steps = ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &want);
+        self.operation = Some(RevokeOperation { claims, leases, listed: 0, round: Round::Leases });",
+        with: "&Want::KeysOf(leases.iter().map(|lease| lease.id).collect()));
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
-        let (listed, keyless, round) = (leases.len(), Vec::new(), Round::Query);
-        self.operation = Some(RevokeOperation { claims, leases, listed, keyless, round });",
+        let (listed, round) = (leases.len(), Round::Query);
+        self.operation = Some(RevokeOperation { claims, leases, listed, round });",
     },
     Mutant {
         name: "a lease is revoked before every shard has reported its keys",
@@ -444,43 +412,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "hashing continues after its revision is compacted",
         rule: "R13",
         file: "crates/engine/src/engine/reads/all_shards.rs",
-        replace: "if read.corrupt || overtaken {",
-        with: "if read.corrupt || overtaken && false {",
-    },
-    Mutant {
-        name: "a draft keeps what the next epoch voids",
-        rule: "R6",
-        file: "crates/engine/src/replay/draft.rs",
-        replace: "if draft.store.highest() > resume_revision {",
-        with: "if draft.store.highest() > Revision::MAX {",
-    },
-    Mutant {
-        name: "a draft keeps what an earlier epoch voided",
-        rule: "R6",
-        file: "crates/engine/src/replay/lane.rs",
-        replace: "self.sections.iter().all(is_kept)",
-        with: "(true || self.sections.iter().all(is_kept))",
-    },
-    Mutant {
-        name: "a draft applies lease revocations that an epoch has voided",
-        rule: "R6",
-        file: "crates/engine/src/replay/lane.rs",
-        replace: "self.control.iter().all(takes_effect)",
-        with: "(true || self.control.iter().all(takes_effect))",
-    },
-    Mutant {
-        name: "a shard initialized from a draft loses its lease bindings",
-        rule: "R9",
-        file: "crates/engine/src/replay/draft.rs",
-        replace: "shard.init_with(self.store, owned, self.has_leases)",
-        with: "shard.init_with(self.store, owned, false)",
-    },
-    Mutant {
-        name: "versions that other lanes wrote stay in their drafts",
-        rule: "R8",
-        file: "crates/store/src/mvcc/redistribute.rs",
-        replace: ".unindex_ranges(|to| usize::from(to) != from, owners)",
-        with: ".unindex_ranges(|to| usize::from(to) > from, owners)",
+        replace: "read.began != digest_basis(core)",
+        with: "read.began.1 != digest_basis(core).1",
     },
     Mutant {
         name: "garbage collection runs in a range that is being moved",
@@ -490,24 +423,10 @@ pub const MUTANTS: &[Mutant] = &[
         with: "if false {",
     },
     Mutant {
-        name: "drafts are merged in lane order instead of revision order",
-        rule: "R8",
-        file: "crates/store/src/mvcc/slots.rs",
-        replace: "all.sort_by_key(Version::id);",
-        with: "",
-    },
-    Mutant {
-        name: "a key's checkpointed version is taken from the wrong draft",
-        rule: "R8",
-        file: "crates/store/src/mvcc/layer.rs",
-        replace: "match oldest(&entry) < oldest(own) {",
-        with: "match oldest(&entry) > oldest(own) {",
-    },
-    Mutant {
-        name: "an epoch that starts during replay voids revisions that were already applied",
+        name: "an epoch resumes before the logs are replayed",
         rule: "R6",
-        file: "crates/engine/src/replay/mod.rs",
-        replace: "epoch::resume_revision(self.at.max(self.visited),",
-        with: "epoch::resume_revision(self.at,",
+        file: "crates/engine/src/engine/epoch/change.rs",
+        replace: "merge.drained().at()",
+        with: "merge.at()",
     },
 ];
