@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::common;
 use crate::common::cluster::Cluster;
 use crate::common::http::{b64, number, text};
-use crate::common::{Http, Server, ServerSetup};
+use crate::common::{Http, Process, Server, ServerSetup};
 
 const DISK_BYTES: u64 = 768 << 20;
 const WRITERS: usize = 4;
@@ -257,6 +257,33 @@ fn a_server_starts_on_a_disk_that_others_fill_and_the_alarm_stays_until_there_is
     server.put("more", "v");
     assert_all_there(&server, &known);
     assert!(server.stop().0.success());
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn rewriting_the_logs_uses_the_reserve_and_fails_cleanly_without_it() {
+    let disk = Disk::new();
+    let mut server = start(&disk);
+    let known = AckedKeys::default();
+    for n in 0..50 {
+        let key = format!("key/{n}");
+        let revision = server.put(&key, &value(&key));
+        known.lock().unwrap().insert(key, revision);
+    }
+    let one_core = |command: &mut Command| {
+        command.args(["--cores", "1"]);
+    };
+    server.process.kill();
+    disk.fill();
+    server.restart_with(one_core);
+    assert_all_there(&server, &known);
+
+    server.process.kill();
+    disk.fill();
+    let (status, log) = Process::spawn(server.place.command().args(["--cores", "2"])).end();
+    assert!(status.code() == Some(20) && log.contains("cannot rewrite the logs"), "{log}");
+    server.restart_with(one_core);
+    assert_all_there(&server, &known);
 }
 
 #[test]
