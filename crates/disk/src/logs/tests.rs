@@ -4,7 +4,7 @@ use std::fs;
 
 use bytes::Bytes;
 use cored_engine::Effects;
-use cored_engine::lane::LogRecord;
+use cored_engine::lane::{Cut, LogRecord, LogRecordKind};
 use cored_engine::order::Order;
 use cored_engine::replay::CheckpointState;
 use cored_store::limits::Limits;
@@ -27,8 +27,7 @@ fn start(data_dir: &mut DataDirectory, config: &Config) -> Result<Logs<DirectDis
     data_dir.startup(config, &directory, &CheckpointState::default(), None).open()
 }
 
-/// Makes a vote for member 7 in term 3 durable in each of the first lanes, one per log.
-fn vote(logs: Logs<DirectDisk>) {
+fn core_logs(logs: Logs<DirectDisk>) -> impl Iterator<Item = CoreLog<DirectDisk>> {
     let settings = EngineSettings {
         member: 1,
         session: 1,
@@ -43,11 +42,26 @@ fn vote(logs: Logs<DirectDisk>) {
         auto_compaction: None,
         limits: Limits::SMALL,
     };
-    let head = Bytes::from([3_u64, 7, 0].map(u64::to_le_bytes).concat());
-    for (setup, mut log) in logs.into_cores(&settings) {
-        let mut fx = Effects::default();
-        fx.records.push((LaneId(setup.core.0), LogRecord::decode(2, &head).expect("a hard state")));
-        log.write_turn(&mut fx, 0).and_then(|()| log.close()).expect("written");
+    logs.into_cores(&settings).into_iter().map(|(_, log)| log)
+}
+
+fn write(
+    log: &mut CoreLog<DirectDisk>,
+    lane: u16,
+    kind: LogRecordKind,
+    fields: [u64; 3],
+    body: Bytes,
+) {
+    let head = fields.map(u64::to_le_bytes).as_flattened().try_into().expect("three fields");
+    let mut fx = Effects::default();
+    fx.records.push((LaneId(lane), LogRecord { kind, head, body }));
+    log.write_turn(&mut fx, 0).and_then(|()| log.flush()).expect("written");
+}
+
+/// Logs a vote for member 7 in term 3 in each of the first lanes, one per log.
+fn vote(logs: Logs<DirectDisk>) {
+    for (lane, mut log) in (0..).zip(core_logs(logs)) {
+        write(&mut log, lane, LogRecordKind::HardState, [3, 7, 0], Bytes::new());
     }
 }
 
@@ -82,6 +96,28 @@ fn a_new_member_rejects_an_earlier_members_records() {
     vote(start(&mut again(), &config).expect("logs without records"));
     let failure = start(&mut again(), &config).err().expect("a record");
     assert!(matches!(failure, Error::EarlierLogs { .. }), "{failure}");
+}
+
+#[test]
+fn a_vote_from_before_a_restart_survives_the_recycling_of_its_segment() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let config = config(directory.path(), "1");
+    let mut data_dir = DataDirectory::open_founding(&config).expect("a new directory");
+    vote(start(&mut data_dir, &config).expect("no logs"));
+    let mut log = core_logs(start(&mut data_dir, &config).expect("logs")).next().expect("a core");
+    for index in 1..=6 {
+        write(&mut log, 0, LogRecordKind::Entry, [3, index, 0], vec![0; 1 << 20].into());
+    }
+    let lanes = vec![Cut { index: 6, term: 3 }];
+    log.recycle(&lanes).expect("recycled");
+    assert_eq!(log.oldest_segment(), 2);
+    log.close().expect("closed");
+
+    let checkpoint = CheckpointState { lanes, ..CheckpointState::default() };
+    let wal = WalDirectory::open(&config.wal_dir, IoBackend::Threads).expect("not locked");
+    let logs = data_dir.startup(&config, &wal, &checkpoint, None).open().expect("logs");
+    let records = logs.recovery.lanes[0].records().map(|record| record.fields());
+    assert_eq!(records.collect::<Vec<_>>(), [[3, 7, 6]]);
 }
 
 #[test]
