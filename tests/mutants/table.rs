@@ -429,4 +429,11 @@ pub const MUTANTS: &[Mutant] = &[
         replace: "merge.drained().at()",
         with: "merge.at()",
     },
+    Mutant {
+        name: "a rewrite removes the old logs before the switch",
+        rule: "R15",
+        file: "crates/disk/src/logs/startup.rs",
+        replace: "drop(lanes);",
+        with: "self.directory.retain(next.clone())?;",
+    },
 ];
