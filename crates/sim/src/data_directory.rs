@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cored_disk::Error;
+use cored_disk::checkpoints::Checkpoints;
 use cored_disk::data_dir::{self, Identity};
 use cored_disk::logs::{LogDirectory, Logs, Startup};
 use cored_engine::replay::CheckpointState;
@@ -62,6 +63,14 @@ impl DataDirectory {
     pub(super) fn identity(&self) -> Identity {
         let read = data_dir::read_identity(&self.fs, Path::new(MEMBER_DIR));
         read.expect("the identity file is intact").expect("the identity file exists")
+    }
+
+    pub(super) fn checkpoints(&self) -> Result<Checkpoints, Error> {
+        let checkpoints =
+            Checkpoints::open(Arc::new(self.fs.clone()), Path::new(MEMBER_DIR), &self.identity())?;
+        // Throttling would sleep in real time.
+        checkpoints.hurry().disable_permanently();
+        Ok(checkpoints)
     }
 
     /// The disks of all logs. After a startup, there is one for each core.

@@ -16,11 +16,9 @@
 
 mod attribution;
 mod checker;
-mod checkpoints;
 mod client;
 mod clock;
 mod data_directory;
-#[expect(dead_code, reason = "checkpoints do not use it yet")]
 mod file_system;
 mod history;
 mod leases;
@@ -35,6 +33,7 @@ mod settings;
 mod source;
 mod statistics;
 mod trace;
+mod transport;
 mod users;
 mod watch_checker;
 mod world;

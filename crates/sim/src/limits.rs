@@ -194,7 +194,7 @@ impl WriteVolume {
     /// Checks a member's memory and log usage.
     pub(super) fn check(&self, member: &Member) -> Result<(), Violation> {
         let Sizes { log_bytes: due_log, memory_bytes: due_memory, .. } = member.sizes;
-        let from = member.checkpoints.at().next();
+        let from = member.checkpoints.latest().map_or(Revision::FIRST, |it| it.manifest.at).next();
         let upto = member.order.watermark().max(from);
         let memory: u64 = self.versions.range(from..=upto).map(|(_, bytes)| bytes).sum();
         let log = member.log_bytes();

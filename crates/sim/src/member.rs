@@ -3,23 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use cored_disk::checkpoints::Checkpoints;
 use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, EngineSettings, Logs};
 use cored_engine::order::Order;
-use cored_engine::{CoreMessage, Effects, Engine, Input, NeedsCheckpoint};
-use cored_store::cluster::{DataIdentity, IdentityError, check_data_identity};
+use cored_engine::{CoreMessage, Effects, Engine, Input};
+use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 use cored_store::types::Position;
-use cored_store::types::{CoreId, Revision};
+use cored_store::types::CoreId;
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 
-use super::checkpoints::Checkpoints;
 use super::clock::Clock;
 use super::data_directory::{DataDirectory, StartupInput};
 use super::history::LoggedEntry;
 use super::limits::Sizes;
 use super::trace::{Actor, Trace};
+use super::transport::Transport;
+use super::world::Job;
 use super::{Plan, Random};
 
 /// A core's progress through its turn.
@@ -112,15 +114,17 @@ pub(super) struct Member {
     configuration: Configuration,
     /// The directory ID.
     directory_id: u64,
-    /// The latest membership that the engine has reported, used to accept or reject peers.
-    pub(super) list: Configuration,
+    pub(super) transport: Transport,
+    /// The peer URLs that the member has had, oldest first. It has left the first `former_addresses`.
+    pub(super) addresses: Vec<Vec<String>>,
+    pub(super) former_addresses: usize,
+    /// Whether it is an added member that copies a checkpoint before it connects.
+    pub(super) joins: bool,
     /// The running release, and the one that the next restart will use.
     pub(super) release: Release,
     pub(super) binary: Release,
     /// Whether the operator downgraded this member too early, before the cluster was ready for it.
     pub(super) is_too_early: bool,
-    /// The releases of the peers this process has connected with.
-    pub(super) releases: BTreeMap<u64, Release>,
     /// Whether it was removed from the cluster, or rejected after losing its disk.
     pub(super) is_removed: bool,
     /// Whether its checkpoint was replaced by another member's. It then stops, after a delay.
@@ -137,6 +141,8 @@ pub(super) struct Member {
     /// Whether the next start has `--force-new-cluster`.
     pub(super) is_forced: bool,
     pub(super) checkpoints: Checkpoints,
+    /// The queue of the background thread.
+    pub(super) jobs: VecDeque<Job>,
     pub(super) sizes: Sizes,
     pub(super) clock: Clock,
     pub(super) is_full: bool,
@@ -171,15 +177,25 @@ impl Member {
             name: String::new(),
             configuration: if is_single { Configuration::default() } else { configuration.clone() },
         };
+        let (directory, directory_id) =
+            (DataDirectory::new(&identity, random), identity.directory_id);
+        let members = Members {
+            cluster_id: 1,
+            own_id: id,
+            directory_id,
+            configuration: configuration.clone(),
+        };
         Member {
             id,
-            directory_id: identity.directory_id,
-            list: configuration.clone(),
+            directory_id,
+            transport: Transport::new(&members, lanes, 0),
+            addresses: vec![Vec::new()],
+            former_addresses: 0,
+            joins: false,
             configuration,
             release: Release::default(),
             binary: Release::default(),
             is_too_early: false,
-            releases: BTreeMap::new(),
             is_removed: false,
             is_replaced: false,
             stopping: None,
@@ -187,10 +203,11 @@ impl Member {
             lanes,
             order: Arc::new(Order::new(lanes, 1, Position::START)),
             cores: Vec::new(),
-            directory: DataDirectory::new(&identity, random),
+            checkpoints: directory.checkpoints().expect("the directory is empty"),
+            jobs: VecDeque::new(),
+            directory,
             disks: Vec::new(),
             is_forced: false,
-            checkpoints: Checkpoints::default(),
             sizes,
             clock: Clock::default(),
             is_full: false,
@@ -209,6 +226,8 @@ impl Member {
 
     fn begin(&mut self, plan: Plan, random: &mut Random) -> Option<Configuration> {
         let logs = self.open_logs(plan, random);
+        self.checkpoints.set_identity(&self.directory.identity());
+        self.jobs.push_back(Job::TidyUp);
         self.disks = self.directory.disks();
         for disk in &self.disks {
             disk.set_pace(Pace::Stepwise);
@@ -219,9 +238,10 @@ impl Member {
         let known = logs.recovery.start.members.clone();
         self.order =
             Arc::new(Order::new(self.lanes, self.disks.len() as u16, logs.recovery.start.at));
+        let session = random.number();
         let cores = logs.into_cores(&EngineSettings {
             member: self.id,
-            session: random.number(),
+            session,
             members: self.configuration.clone(),
             order: Arc::clone(&self.order),
             checkpoint_bytes: self.sizes.log_bytes,
@@ -234,7 +254,10 @@ impl Member {
             limits: self.sizes.limits,
         });
         let latest = known.as_ref().filter(|it| it.replaces(&self.configuration));
-        self.list = latest.unwrap_or(&self.configuration).clone();
+        let configuration = latest.unwrap_or(&self.configuration).clone();
+        let Member { id: member, directory_id, release, .. } = *self;
+        let members = Members { cluster_id: 1, own_id: member, directory_id, configuration };
+        self.transport = Transport::new(&members, self.lanes, session);
         self.cores = cores
             .into_iter()
             .map(|(setup, log)| Core {
@@ -252,18 +275,13 @@ impl Member {
                 logged_bytes: 0,
             })
             .collect();
-        let Member { id: member, directory_id, release, .. } = *self;
         self.cores[0].inputs.push_back(Input::DirectoryId { member, directory_id });
-        self.releases = [(member, release)].into();
-        if plan.releases {
-            self.cores[0].inputs.push_back(Input::Release { member, release });
-        }
+        self.cores[0].inputs.push_back(Input::Release { member, release });
         known
     }
 
     /// Runs the server's startup, possibly after some that crash.
     fn open_logs(&mut self, plan: Plan, random: &mut Random) -> Logs<MemoryDisk> {
-        let (checkpoint, base) = &self.checkpoints.load();
         let (sizes, is_forced) = (self.sizes, std::mem::take(&mut self.is_forced));
         loop {
             // Another core count rewrites the logs, so keep it often enough for them to grow old.
@@ -271,7 +289,10 @@ impl Member {
                 same @ 1.. if random.coin() => same,
                 _ => 1 + random.below(u64::from(sizes.cores_max)) as u16,
             };
-            let input = StartupInput { checkpoint, base: base.as_ref(), cores, sizes, is_forced };
+            self.checkpoints = self.directory.checkpoints().expect("the checkpoint is valid");
+            let checkpoint = &self.checkpoints.state().expect("the checkpoint is valid");
+            let base = self.checkpoints.latest().map(|found| &found.base);
+            let input = StartupInput { checkpoint, base, cores, sizes, is_forced };
             if !plan.crashes || !random.one_in(3) {
                 return self.directory.start(input).expect("logs and checkpoint are valid");
             }
@@ -283,25 +304,13 @@ impl Member {
     pub(super) fn lose_disk(&mut self, random: &mut Random) {
         let Member { id, configuration, lanes, sizes, binary, .. } = &*self;
         let empty = Member::new(*id, configuration, *lanes, *sizes, random);
-        *self = Member { binary: *binary, ..empty };
+        let (addresses, former_addresses) = (self.addresses.clone(), self.former_addresses);
+        *self = Member { binary: *binary, addresses, former_addresses, ..empty };
     }
 
-    /// The directory ID and incarnation ID that the member sends when connecting.
-    pub(super) fn data_identity(&self) -> DataIdentity {
-        DataIdentity { own: self.directory_id, incarnation: self.list.incarnation }
-    }
-
-    /// Decides whether to accept a peer, as the server's peer transport does. Reports the peer's
-    /// directory ID to the engine if the membership lacks it.
-    pub(super) fn accepts(&mut self, from: u64, theirs: DataIdentity) -> Result<(), IdentityError> {
-        let checked = check_data_identity(&self.list, from, theirs);
-        let is_new = !self.list.directory_ids.contains_key(&from);
-        if is_new && matches!(checked, Ok(()) | Err(IdentityError::Unlisted)) {
-            self.cores[0]
-                .inputs
-                .push_back(Input::DirectoryId { member: from, directory_id: theirs.own });
-        }
-        checked
+    /// The latest membership that the engine has reported.
+    pub(super) fn list(&self) -> &Configuration {
+        self.transport.greeter.list()
     }
 
     pub(super) fn trace_startup(&self, trace: Trace) {
@@ -309,17 +318,6 @@ impl Member {
         let at = self.order.watermark();
         let what = format_args!("starts at revision {at}, cores: {cores}, lanes: {lanes}");
         trace.line(Actor::Member(self.id), what);
-    }
-
-    /// Adopts another member's latest checkpoint if it has what this member needs, and returns
-    /// whether it did. The caller then restarts this member.
-    pub(super) fn take_checkpoint(
-        &mut self,
-        checkpoints: &Checkpoints,
-        behind: NeedsCheckpoint,
-        watermark: Revision,
-    ) -> bool {
-        self.release.run(|| self.checkpoints.take(checkpoints, behind, watermark)).is_some()
     }
 
     /// Fills the disks, as another application might, leaving room for `segments` segments per log.
@@ -366,40 +364,27 @@ impl Member {
     /// Whether the next restart's release can read the logs and the checkpoint. If not, the real
     /// binary exits with code 16 and changes nothing.
     pub(super) fn can_start(&self) -> bool {
-        self.binary.run(|| {
-            let Some(checkpoint) = self.checkpoints.known() else { return false };
-            let (cores, sizes) = (self.disks.len() as u16, self.sizes);
-            let (checkpoint, base) = (&checkpoint, self.checkpoints.load().1);
-            let input =
-                StartupInput { checkpoint, base: base.as_ref(), cores, sizes, is_forced: false };
-            let started = self.directory.crash(Crash::Kill).start(input);
-            !matches!(started, Err(cored_disk::Error::NewerRecord { .. }))
-        })
+        let directory = self.directory.crash(Crash::Kill);
+        let started = self.binary.run(|| {
+            let checkpoints = directory.checkpoints()?;
+            let base = checkpoints.latest().map(|found| &found.base);
+            let (checkpoint, cores, sizes) =
+                (&checkpoints.state()?, self.disks.len() as u16, self.sizes);
+            directory.start(StartupInput { checkpoint, base, cores, sizes, is_forced: false })
+        });
+        !started.is_err_and(|error| error.code() == 16)
     }
 
     /// Kills the process, or cuts the power.
     pub(super) fn crash(&mut self, how: Crash) {
         self.directory = self.directory.crash(how);
         self.disks = self.directory.disks();
-        self.checkpoints.fail();
+        self.jobs.clear();
         self.is_replaced = false;
         self.cores.clear();
         // The disks have space again after a restart.
         self.is_full = false;
         self.stopping = None;
-    }
-
-    pub(super) fn finish_building(&mut self, works: bool, trace: Trace) {
-        let at = self.checkpoints.building_at().expect("something is being built");
-        let what = if works { "is finished" } else { "fails" };
-        trace.line(Actor::Member(self.id), format_args!("checkpoint at revision {at} {what}"));
-        let built = if works {
-            self.release.run(|| self.checkpoints.finish())
-        } else {
-            self.checkpoints.fail();
-            None
-        };
-        self.cores[0].inputs.push_back(Input::Built(built));
     }
 }
 

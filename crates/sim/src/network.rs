@@ -162,6 +162,11 @@ impl Network {
         !self.interrupted.contains(&(from, to))
     }
 
+    /// Whether bytes from `from` reach `to` on a connection that belongs to no core.
+    pub(super) fn is_flowing(&self, from: usize, to: usize) -> bool {
+        self.is_reachable(from, to) && !self.stalled.contains(&(from, None, to))
+    }
+
     fn is_stalled(&self, &Packet { from, core, to, .. }: &Packet) -> bool {
         self.stalled.contains(&(from, None, to)) || self.stalled.contains(&(from, Some(core), to))
     }

@@ -192,6 +192,7 @@ impl fmt::Display for Brief<'_, Request> {
                 write!(out, "add member {}{learner}", member.id)
             }
             Request::Members(MemberChange::Remove(member)) => write!(out, "remove member {member}"),
+            Request::Members(MemberChange::Update(it)) => write!(out, "move member {}", it.id),
             Request::Members(MemberChange::Promote(id)) => write!(out, "promote member {id}"),
             other => out.write_str(first_word(&debug_prefix(other))),
         }

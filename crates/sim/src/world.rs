@@ -3,15 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
 
 use cored_engine::lane::Contradiction;
 use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request, RequestId};
-use cored_engine::{Input, LogEvent, NeedsCheckpoint, PeerMessage, Step};
+use cored_engine::{Input, LogEvent, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
-use cored_store::types::{CoreId, LaneId, Revision};
+use cored_store::types::{CoreId, Revision};
 use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::disk::memory::Crash;
 use prost::Message as _;
@@ -20,7 +19,7 @@ use super::checker::{Checker, Violation};
 use super::client::Workload;
 use super::limits::WriteVolume;
 use super::member::{Member, Phase};
-use super::network::{Network, Packet};
+use super::network::Network;
 use super::restarts::Restarts;
 use super::settings::Settings;
 use super::statistics::{Category, Statistics};
@@ -28,7 +27,9 @@ use super::trace::{Actor, Brief, Trace};
 use super::users::Users;
 use super::{Outcome, Plan, Random};
 
+mod background;
 mod clients;
+mod connections;
 mod failures;
 mod faults;
 mod finish;
@@ -42,6 +43,7 @@ mod scenarios;
 mod scheduler;
 mod standby;
 
+pub(crate) use background::Job;
 pub(super) use faults::Fault;
 use faults::Faults;
 use finish::EarlyStop;
@@ -49,9 +51,6 @@ use invariants::Invariants;
 use releases::Operator;
 use scheduler::Scheduler;
 use standby::Standby;
-
-/// A member that copies a checkpoint restarts from it within this time.
-const COPY_MS: u64 = 2000;
 
 /// Member index and core index.
 type CoreIndex = (usize, usize);
@@ -69,6 +68,8 @@ pub struct World {
     /// For each lane 0 term, the latest membership version known to be committed in or before it.
     lists: BTreeMap<u64, u64>,
     network: Network,
+    /// A buffer for encoded messages.
+    frame: Vec<u8>,
     /// Cores that are paused, as if their threads were starved of CPU.
     paused: Vec<CoreIndex>,
     workload: Workload,
@@ -133,6 +134,7 @@ impl World {
             configuration,
             lists: BTreeMap::new(),
             network: Network::default(),
+            frame: Vec::new(),
             paused: Vec::new(),
             workload,
             clients: vec![None; plan.clients],
@@ -218,7 +220,7 @@ impl World {
         (member, self.random.index(self.members[member].cores.len()))
     }
 
-    /// Has a client add, remove or promote a member.
+    /// Has a client add, remove, promote or move a member.
     fn change_members(&mut self) {
         // Scenarios need a client for each member that there has ever been.
         if self.members.len() + 2 >= self.clients.len() {
@@ -226,9 +228,14 @@ impl World {
         }
         let client = self.clients.iter().position(Option::is_none).unwrap_or(0);
         let any = 1 + self.random.below(self.members.len() as u64);
-        let change = match self.random.below(4) {
+        let change = match self.random.below(5) {
             0 => MemberChange::Remove(any),
             1 => MemberChange::Promote(any),
+            4 => MemberChange::Update(pb::Member {
+                id: any,
+                peer_ur_ls: vec![format!("http://host-{}", self.next)],
+                ..Default::default()
+            }),
             _ if self.present().count() > self.plan.members.max(2) => MemberChange::Remove(any),
             kind => MemberChange::Add(pb::Member {
                 id: self.members.len() as u64 + 1,
@@ -256,25 +263,14 @@ impl World {
             self.members.push(Member::new(id, configuration, lanes, sizes, &mut self.random));
             let new = self.members.len() - 1;
             self.members[new].binary = binary.unwrap_or_default();
-            if let Some(leader) = self.leader().filter(|_| self.random.one_in(2)) {
-                let member = self.members[leader].id;
-                self.copy_checkpoint(new, NeedsCheckpoint { member, lane: LaneId(0), kept: 0 });
-            }
+            // The server always copies a checkpoint first, but the engine must not depend on that.
+            self.members[new].joins = self.random.coin();
             self.start(new);
             if self.has_faults() {
                 self.apply_faults();
             }
         }
-    }
-
-    /// Completes or fails a random member's checkpoint build.
-    fn finish_a_checkpoint(&mut self) {
-        let member = self.any_member();
-        if self.members[member].checkpoints.is_building() && !self.members[member].builds_stalled {
-            let works = !self.plan.disk_faults || !self.random.one_in(4);
-            let trace = self.trace();
-            self.members[member].finish_building(works, trace);
-        }
+        self.record_addresses(configuration);
     }
 
     fn receive_a_watch_response(&mut self) {
@@ -361,15 +357,18 @@ impl World {
             cores[usize::from(core.0)].woken = true;
         }
         self.check_knowledge(place)?;
-        let fx = &mut self.members[member].cores[at].fx;
-        for (to, message) in std::mem::take(&mut fx.peers) {
+        self.queue_jobs(place);
+        let Member { cores, transport, .. } = &mut self.members[member];
+        transport.greeter.set_version(cores[at].engine.version().release);
+        for (to, message) in std::mem::take(&mut cores[at].fx.peers) {
             trace.line(who, format_args!("sends to member {to}: {}", Brief(&message)));
             self.statistics.count(Category::PeerMessage, &message);
             if let PeerMessage::Raft(_, raft) = &message {
                 self.statistics.count(Category::RaftMessage, &raft.msg_type);
             }
-            self.network.send(Packet { from: member, core: at, to: to as usize - 1, message });
+            self.send(place, to, message);
         }
+        let fx = &mut self.members[member].cores[at].fx;
         let (replies, failed) = (std::mem::take(&mut fx.replies), fx.failed.take());
         let watch = std::mem::take(&mut fx.watch);
         for (id, reply) in replies {
@@ -411,16 +410,7 @@ impl World {
             }
             _ => {}
         }
-        fx.dropped.clear();
         let recycle = fx.recycle.take();
-        if let Some(build) = fx.build.take() {
-            trace.line(who, format_args!("begins a checkpoint at revision {}", build.at));
-            if member.is_replaced {
-                member.cores[at].inputs.push_back(Input::Built(None));
-            } else {
-                member.checkpoints.begin(build);
-            }
-        }
         let core = &mut member.cores[at];
         if let Some(cuts) = recycle {
             // Any error resurfaces in the core's next step.
@@ -431,15 +421,11 @@ impl World {
         core.phase = Phase::Resting;
         let configuration = core.fx.members.take();
         let removed = std::mem::take(&mut core.fx.removed);
-        let repair = core.fx.repair_from.take();
-        let repair = repair.map(|member| NeedsCheckpoint { member, lane: LaneId(0), kept: 0 });
-        if let Some(behind) = core.fx.needs_checkpoint.take().or(repair) {
-            self.fetch_checkpoint(place.0, behind);
-        }
         if let Some(configuration) = configuration {
             let ids: Vec<u64> = configuration.members.iter().map(|member| member.id).collect();
             trace.line(who, format_args!("learns that the members are {ids:?}"));
-            self.members[place.0].list.clone_from(&configuration);
+            let member = &mut self.members[place.0];
+            member.transport.configure(member.id, &configuration);
             self.record_committed_membership(configuration.version);
             self.configured(&configuration);
         }
@@ -464,36 +450,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// Copies another member's latest checkpoint, or requests a new one if it is too old. After a
-    /// copy, the member restarts at the next tick.
-    fn fetch_checkpoint(&mut self, member: usize, behind: NeedsCheckpoint) {
-        let Member { is_replaced, checkpoints, .. } = &self.members[member];
-        // A member copies or builds one checkpoint at a time. `NeedsCheckpoint` will be resent.
-        if !is_replaced && !checkpoints.is_building() {
-            self.members[member].is_replaced = self.copy_checkpoint(member, behind);
-        }
-    }
-
-    /// Returns whether the other member's latest checkpoint was copied.
-    fn copy_checkpoint(&mut self, member: usize, behind: NeedsCheckpoint) -> bool {
-        let from = &self.members[behind.member as usize - 1];
-        from.order.keep_for_copy(from.clock.now_ms(self.now_ms) + COPY_MS);
-        let theirs = from.checkpoints.clone();
-        let has_rest = theirs.cuts().is_some_and(|cuts| from.order.has_all_after(cuts));
-        let order = Arc::clone(&from.order);
-        let is_known = theirs.is_readable_by(self.members[member].release);
-        let works = has_rest
-            && is_known
-            && self.members[member].take_checkpoint(&theirs, behind, order.watermark());
-        let what = if works { "copies the checkpoint" } else { "asks for a newer checkpoint" };
-        let who = Actor::Member(self.members[member].id);
-        self.log(who, format_args!("{what} of member {}", behind.member));
-        if !works {
-            order.request_checkpoint();
-        }
-        works
     }
 
     fn deliver(&mut self, id: RequestId, reply: Result<Reply, Error>) -> Result<(), Violation> {
@@ -521,6 +477,8 @@ impl World {
             self.statistics.errors += 1;
             self.statistics.count(Category::Error, error);
             self.failed_requests.insert(id.number);
+        } else if !self.plan.malformed {
+            self.move_member(id.number);
         }
         match (self.clients.get_mut(client), &mut self.following) {
             (Some(waits), _) => drop(waits.take_if(|awaited| *awaited == id.number)),
@@ -560,7 +518,7 @@ impl World {
 
     fn tick_all(&mut self, ms: u64) {
         self.now_ms += ms;
-        (0..self.members.len()).for_each(|member| self.exit_if_due(member));
+        (0..self.members.len()).for_each(|member| self.run_threads(member));
         for member in 0..self.members.len() {
             (0..self.members[member].cores.len()).for_each(|core| self.tick((member, core)));
         }

@@ -9,7 +9,6 @@ use cored_wal::disk::memory::Crash;
 
 use super::World;
 use crate::clock::Clock;
-use crate::member::Member;
 use crate::trace::Actor;
 
 /// The time a member has to drain on shutdown, as in the server.
@@ -83,11 +82,19 @@ impl World {
         }
     }
 
-    /// Restarts a member that has copied a checkpoint, or whose shutdown has timed out.
-    pub(super) fn exit_if_due(&mut self, member: usize) {
-        let Member { is_replaced, stopping, stop_by_ms, .. } = &self.members[member];
-        if *is_replaced || stopping.is_some() && *stop_by_ms <= self.now_ms {
-            self.crash(member, Crash::Kill);
+    /// Does what a member's other threads do over time: they dial, copy a checkpoint, and end the
+    /// process when it has copied one, was rejected, or has timed out in its shutdown.
+    pub(super) fn run_threads(&mut self, at: usize) {
+        if self.members[at].is_removed {
+            return;
+        }
+        self.maintain_connections(at);
+        self.advance_copy(at);
+        let member = &mut self.members[at];
+        member.is_removed = member.transport.is_rejected;
+        let is_overdue = member.stopping.is_some() && member.stop_by_ms <= self.now_ms;
+        if member.is_replaced || member.is_removed || is_overdue {
+            self.crash(at, Crash::Kill);
         }
     }
 
@@ -102,9 +109,12 @@ impl World {
 
     /// Tells the cores of member `to` that they have lost their connections to `gone`.
     pub(super) fn report_gone(&mut self, gone: usize, to: usize) {
+        let gone_id = self.members[gone].id;
+        self.members[to].transport.disconnect(gone_id);
+        self.members[to].break_download(gone_id);
         if gone != to && !self.is_down(to) {
             for core in 0..self.members[to].cores.len() {
-                self.input((to, core), Input::PeerGone(self.members[gone].id));
+                self.input((to, core), Input::PeerGone(gone_id));
             }
         }
     }

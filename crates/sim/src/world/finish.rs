@@ -142,10 +142,8 @@ impl World {
         let mut had_work = !self.network.is_empty() || !self.unreceived.is_empty();
         self.receive_a_watch_response();
         self.deliver_packet();
-        let (member, trace) = (self.any_member(), self.trace());
-        if self.members[member].checkpoints.is_building() && !self.members[member].builds_stalled {
-            self.members[member].finish_building(true, trace);
-        }
+        let member = self.any_member();
+        self.run_jobs(member, false);
         if let Some((member, core)) = self.any_core_with_work() {
             had_work = true;
             let disk = &self.members[member].disks[core];
@@ -206,7 +204,7 @@ impl World {
                 break;
             }
             let mut cores = self.members.iter().flat_map(|member| &member.cores);
-            let is_building = self.members.iter().any(|it| it.checkpoints.is_building());
+            let is_building = self.members.iter().any(|it| it.has_job());
             if is_building || !cores.all(|core| core.is_idle()) {
                 continue;
             }
@@ -214,8 +212,11 @@ impl World {
                 self.present().map(|at| self.members[at].order.watermark()).collect();
             let mut cores = self.members.iter().flat_map(|member| &member.cores);
             let is_open = cores.all(|core| core.is_open);
-            // A member that has copied a checkpoint restarts at the next tick.
-            let stops = self.members.iter().any(|it| it.stopping.is_some() || it.is_replaced);
+            // A member that copies a checkpoint restarts afterwards.
+            let stops = self
+                .members
+                .iter()
+                .any(|it| it.stopping.is_some() || it.is_replaced || it.is_copying());
             let is_done = self.pending.is_empty() && reached.len() == 1 && is_open && !stops;
             if is_done && self.leader().is_some() {
                 return Ok(());

@@ -36,13 +36,12 @@ impl World {
             }
             self.work_a_millisecond()?;
             for (member, built_at_ms) in built_at_ms.iter_mut().enumerate() {
-                if !self.members[member].checkpoints.is_building() {
+                if !self.members[member].has_job() {
                     *built_at_ms = None;
                 } else if *built_at_ms.get_or_insert(self.now_ms + self.random.below(BUILD_MS))
                     <= self.now_ms
                 {
-                    let trace = self.trace();
-                    self.members[member].finish_building(true, trace);
+                    self.run_jobs(member, false);
                 }
             }
             if self.plan.crashes && self.random.one_in(5000) {

@@ -116,7 +116,7 @@ impl World {
             let voters = Voters::from(list).voters;
             2 * voters.iter().filter(can_vote).count() > voters.len()
         };
-        self.present().map(|at| &self.members[at].list).chain([&self.configuration]).all(is_quorum)
+        self.present().map(|at| self.members[at].list()).chain([&self.configuration]).all(is_quorum)
     }
 
     /// Sends the writer's next attempt if that is due. Returns whether it needs no more.

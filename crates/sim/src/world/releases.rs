@@ -2,7 +2,6 @@
 //! the "Upgrades" section of `docs/operations/upgrades.md`. Sometimes a member is downgraded too
 //! early.
 
-use cored_engine::Input;
 use cored_engine::request::Request;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::types::LeaseId;
@@ -115,27 +114,6 @@ impl World {
         early.is_some()
     }
 
-    /// Exchanges releases and cluster versions, as members do when they connect. Returns whether
-    /// both support the cluster version.
-    pub(super) fn exchange_versions(&mut self, from: usize, to: usize) -> bool {
-        for (one, other) in [(from, to), (to, from)] {
-            let Member { release, is_too_early, id, .. } = self.members[one];
-            let versions = self.members[other].cores.iter().map(|core| core.engine.version());
-            if versions.map(|version| version.release).max() > Some(release) {
-                assert!(is_too_early, "member {id} does not know the version of the cluster");
-                return false;
-            }
-        }
-        for (one, other) in [(from, to), (to, from)] {
-            let Member { id: member, release, .. } = self.members[one];
-            let other = &mut self.members[other];
-            if other.releases.insert(member, release) != Some(release) {
-                other.cores[0].inputs.push_back(Input::Release { member, release });
-            }
-        }
-        true
-    }
-
     /// Upgrades the cluster to the next release, and downgrades it again.
     pub(super) fn change_release(&mut self) -> Result<(), EarlyStop> {
         let mut was_newer = false;
@@ -169,8 +147,9 @@ impl World {
         self.members[lagging].binary = Release::NEXT;
         self.crash(lagging, Crash::Kill);
         let id = self.members[lagging].id;
-        let is_known =
-            |world: &World| world.members[leader].releases.get(&id) == Some(&Release::NEXT);
+        let is_known = |world: &World| {
+            world.members[leader].transport.links.get(&id).is_some_and(|link| link.is_connected)
+        };
         self.work_until("an upgraded member does not connect", is_known)?;
         let receives = self.random.one_in(2);
         if receives {

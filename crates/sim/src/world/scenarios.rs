@@ -482,7 +482,7 @@ impl World {
     /// must not return wrong data, and must copy another member's checkpoint.
     pub(super) fn corrupt_checkpoint(&mut self) -> Result<(), EarlyStop> {
         let member = self.any_member();
-        if !self.members[member].checkpoints.corrupt(&mut self.random) {
+        if !self.members[member].corrupt_checkpoint(&mut self.random) {
             return Ok(());
         }
         let who = Actor::Member(self.members[member].id);

@@ -110,7 +110,8 @@ impl World {
             self.receive_a_watch_response();
         }
         if self.is_due(self.settings.background_period) {
-            self.finish_a_checkpoint();
+            let member = self.any_member();
+            self.run_jobs(member, self.plan.disk_faults);
         }
         let task = self.choose_task();
         match task {
@@ -201,17 +202,13 @@ impl World {
         let slot = self.scheduler.slot as usize;
         self.network.release(self.now_ms);
         for member in self.present() {
-            self.exit_if_due(member);
+            self.run_threads(member);
             for core in 0..self.members[member].cores.len() {
                 let last = self.members[member].cores[core].inputs.back();
                 let has_tick = matches!(last, Some(Input::Tick { .. }));
                 if (slot + 2 * member + 3 * core).is_multiple_of(5) && !has_tick {
                     self.tick((member, core));
                 }
-            }
-            // The others keep trying to connect.
-            if slot.is_multiple_of(15) && self.is_down(member) {
-                self.present().for_each(|other| self.report_gone(member, other));
             }
         }
     }

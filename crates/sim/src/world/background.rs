@@ -1,0 +1,255 @@
+//! Runs the jobs of each member's background thread on the server's own checkpoint directory:
+//! builds, cleanups, and copies of a peer's checkpoint. Any file system call of a job can fail, or
+//! be the last one before a crash.
+//!
+//! A copy takes time, stalls in a partition, and breaks when its connection does. The receiver's
+//! code runs once the stream has ended, with the bytes that have arrived.
+
+use cored_disk::checkpoints::transfer::{Purpose, Request, Upload, UploadStep};
+use cored_disk::checkpoints::{BuildError, block_file};
+use cored_engine::{CheckpointBuild, Input, NeedsCheckpoint};
+use cored_handshake::CHECKPOINT;
+use cored_wal::disk::memory::Crash;
+
+use super::{CoreIndex, World};
+use crate::Random;
+use crate::file_system::Fault;
+use crate::member::Member;
+use crate::trace::{Actor, Trace};
+
+/// A copy fails after this long without progress, as in the server.
+const IO_TIMEOUT_MS: u64 = 20_000;
+
+/// More than the file system calls of a typical job.
+const CALLS_MAX: u64 = 24;
+
+/// Jobs run one at a time, in order.
+pub(crate) enum Job {
+    Build(Box<CheckpointBuild>),
+    TidyUp,
+    /// Copy the checkpoint of the member with this ID. Becomes a `Download` when its turn comes.
+    Copy(Purpose, u64),
+    Download(Box<Download>),
+}
+
+pub(crate) struct Download {
+    peer: u64,
+    request: Request,
+    /// The sender's side, until the stream ends.
+    upload: Option<Upload>,
+    received: Vec<u8>,
+    /// The time that each chunk takes at most.
+    chunk_ms: u64,
+    /// When the next chunk can arrive.
+    next_ms: u64,
+    timeout_ms: u64,
+}
+
+impl World {
+    /// Queues the jobs that a core has requested in its turn.
+    pub(super) fn queue_jobs(&mut self, (member, core): CoreIndex) {
+        let (trace, member) = (self.trace(), &mut self.members[member]);
+        let is_copying = member.is_copying();
+        let core = &mut member.cores[core];
+        if let Some(build) = core.fx.build.take() {
+            trace.line(core.who, format_args!("begins a checkpoint at revision {}", build.at));
+            member.jobs.push_back(Job::Build(build));
+        }
+        let catch_up = |NeedsCheckpoint { member, lane, kept: index }| {
+            Job::Copy(Purpose::CatchUp { lane, index }, member)
+        };
+        let repair = core.fx.repair_from.take().map(|peer| Job::Copy(Purpose::Repair, peer));
+        let copy = core.fx.needs_checkpoint.take().map(catch_up).or(repair);
+        member.jobs.extend(copy.filter(|_| !is_copying));
+        if !std::mem::take(&mut core.fx.dropped).is_empty() {
+            member.jobs.push_back(Job::TidyUp);
+        }
+    }
+
+    /// Runs a member's jobs until one has to wait for the network.
+    pub(super) fn run_jobs(&mut self, at: usize, may_fail: bool) {
+        while self.members[at].has_job() && !self.members[at].builds_stalled {
+            let fault = (may_fail && self.random.one_in(4)).then(|| self.any_file_fault());
+            let (trace, member) = (self.trace(), &mut self.members[at]);
+            if let Some(fault) = fault {
+                member.directory.fs.plan(self.random.below(CALLS_MAX), fault);
+            }
+            let job = member.jobs.pop_front().expect("it has a job");
+            let result = { member.release }.run(|| member.run_job(job, trace));
+            if let Err(error) = &result {
+                trace.line(Actor::Member(member.id), format_args!("checkpoint fails: {error}"));
+            }
+            match result {
+                Err(BuildError::Io { .. }) if fault.is_some() => {}
+                Err(BuildError::Corrupt(_) | BuildError::ReadBack { .. }) if self.is_corrupt => {}
+                Ok(()) | Err(BuildError::Replaced) => {}
+                Err(error) => panic!("a checkpoint fails without a fault: {error}"),
+            }
+            if let Some(how) = member.directory.fs.end_plan() {
+                return self.crash(at, how);
+            }
+        }
+    }
+
+    fn any_file_fault(&mut self) -> Fault {
+        let faults =
+            [Fault::Error, Fault::Full, Fault::Crash(Crash::Kill), Fault::Crash(Crash::Power)];
+        faults[self.random.index(if self.plan.crashes { 4 } else { 2 })]
+    }
+
+    /// Starts or continues a member's copy of a checkpoint, if it is the next job.
+    pub(super) fn advance_copy(&mut self, at: usize) {
+        let member = &mut self.members[at];
+        if member.builds_stalled {
+            return;
+        }
+        if member.is_joining() && !member.is_copying() {
+            self.join(at);
+        }
+        if let Some(&Job::Copy(purpose, peer)) = self.members[at].jobs.front() {
+            self.members[at].jobs.pop_front();
+            if let Some(download) = self.request_checkpoint(at, purpose, peer) {
+                self.members[at].jobs.push_front(Job::Download(Box::new(download)));
+            }
+        }
+        let is_download = |job: &mut Job| matches!(job, Job::Download(_));
+        if let Some(Job::Download(mut download)) = self.members[at].jobs.pop_front_if(is_download) {
+            self.transmit(&mut download, at);
+            self.members[at].jobs.push_front(Job::Download(download));
+        }
+    }
+
+    /// Has a new member ask any other for its checkpoint, or exit if it was removed meanwhile.
+    fn join(&mut self, at: usize) {
+        let (member, listed) = (&mut self.members[at], &self.configuration.members);
+        member.transport.is_rejected = listed.iter().all(|it| it.id != member.id);
+        for peer in listed.iter().filter(|it| it.id != member.id) {
+            member.transport.links.entry(peer.id).or_default().urls.clone_from(&peer.peer_ur_ls);
+        }
+        let (peer, must_lead) = (listed[self.random.index(listed.len())].id, self.random.coin());
+        member.jobs.push_back(Job::Copy(Purpose::Join { must_lead }, peer));
+    }
+
+    fn request_checkpoint(&mut self, at: usize, purpose: Purpose, peer: u64) -> Option<Download> {
+        let request = self.members[at].checkpoints.request(purpose)?;
+        let dialed = self.dial(at, peer, CHECKPOINT);
+        let what =
+            format_args!("requests the checkpoint of member {peer}: {purpose:?}, {dialed:?}");
+        self.log(Actor::Member(self.members[at].id), what);
+        dialed.ok()?;
+        let sender = &self.members[peer as usize - 1];
+        let received = Request::read(&mut &request.encode()[..]).expect("a request round-trips");
+        let source = sender.checkpoints.source(sender.order.clone());
+        let (release, now_ms) = (self.members[at].release, sender.clock.now_ms(self.now_ms));
+        Some(Download {
+            peer,
+            request,
+            upload: Some(source.upload(received, release, now_ms)),
+            received: Vec::new(),
+            chunk_ms: [1, 1, 50, 700][self.random.index(4)],
+            next_ms: self.now_ms,
+            timeout_ms: self.now_ms + IO_TIMEOUT_MS,
+        })
+    }
+
+    /// Moves the chunks that are due from the sender to member `to`.
+    fn transmit(&mut self, download: &mut Download, to: usize) {
+        let from = download.peer as usize - 1;
+        let sender = &mut self.members[from];
+        if download.timeout_ms <= self.now_ms {
+            download.upload = None;
+        }
+        while let Some(upload) = &mut download.upload
+            && download.next_ms <= self.now_ms
+            && self.network.is_flowing(from, to)
+            && !sender.builds_stalled
+        {
+            match sender.release.run(|| upload.step(sender.clock.now_ms(self.now_ms))) {
+                Ok(UploadStep::Wait { .. }) => return sender.cores[0].woken = true,
+                Ok(UploadStep::Send(bytes)) => {
+                    download.received.extend(bytes);
+                    download.next_ms = self.now_ms + self.random.below(download.chunk_ms);
+                    download.timeout_ms = self.now_ms + IO_TIMEOUT_MS;
+                }
+                Ok(UploadStep::Done) => download.upload = None,
+                Err(error) => {
+                    assert!(self.is_corrupt, "cannot send an intact checkpoint: {error}");
+                    download.upload = None;
+                }
+            }
+        }
+    }
+}
+
+impl Member {
+    /// Whether the member is new and waits for its first checkpoint. The server has not started its
+    /// cores by then. Here they run, but without connections.
+    pub(crate) fn is_joining(&self) -> bool {
+        self.joins && self.checkpoints.latest().is_none()
+    }
+
+    pub(super) fn is_copying(&self) -> bool {
+        self.jobs.iter().any(|job| matches!(job, Job::Copy(..) | Job::Download(_)))
+    }
+
+    /// Whether [`World::run_jobs`] has work.
+    pub(super) fn has_job(&self) -> bool {
+        match self.jobs.front() {
+            Some(Job::Build(_) | Job::TidyUp) => true,
+            Some(Job::Download(download)) => download.upload.is_none(),
+            Some(Job::Copy(..)) | None => false,
+        }
+    }
+
+    /// Ends the stream of a copy from `peer`, whose connections have closed.
+    pub(super) fn break_download(&mut self, peer: u64) {
+        if let Some(Job::Download(download)) = self.jobs.front_mut()
+            && download.peer == peer
+        {
+            download.upload = None;
+        }
+    }
+
+    fn run_job(&mut self, job: Job, trace: Trace) -> Result<(), BuildError> {
+        let who = Actor::Member(self.id);
+        match job {
+            Job::Build(build) => {
+                let built = self.checkpoints.build(&build);
+                let base = built.as_ref().ok().map(|found| found.base.clone());
+                self.cores[0].inputs.push_back(Input::Built(base));
+                built?;
+                trace.line(who, format_args!("checkpoint at revision {} is finished", build.at));
+            }
+            Job::TidyUp => self.checkpoints.tidy_up(),
+            Job::Copy(..) => unreachable!("it waits for the network"),
+            Job::Download(download) => {
+                let Download { peer, request, received, .. } = *download;
+                let what = match self.checkpoints.receive(&request, &mut &received[..]) {
+                    Ok(None) => "gets no checkpoint",
+                    Ok(Some(_)) => {
+                        self.is_replaced = true;
+                        "copies the checkpoint"
+                    }
+                    Err(BuildError::Io { source, .. })
+                        if source.kind() == std::io::ErrorKind::UnexpectedEof =>
+                    {
+                        "gets an incomplete checkpoint"
+                    }
+                    Err(error) => return Err(error),
+                };
+                trace.line(who, format_args!("{what} of member {peer}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Flips a bit in a block of the latest checkpoint, which the next process then finds. Returns
+    /// false if there is no block.
+    pub(super) fn corrupt_checkpoint(&self, random: &mut Random) -> bool {
+        let blocks = self.checkpoints.latest().map_or(&[][..], |found| &found.manifest.blocks);
+        let Some(block) = blocks.get(random.index(blocks.len().max(1))) else { return false };
+        let path = block_file(self.checkpoints.path(), block.file);
+        self.directory.fs.flip_bit(&path, block.offset as usize + random.index(block.len as usize));
+        true
+    }
+}

@@ -1,0 +1,164 @@
+//! Connections between members, which the server's own handshake establishes. A member reaches a
+//! peer only at the address in its own membership.
+
+use std::io;
+
+use cored_engine::request::{Error, MemberChange, Request};
+use cored_engine::{Input, PeerMessage};
+use cored_handshake::{CHECKPOINT, Exchange, Greeting, Hello, Rejection};
+use cored_store::redo::Configuration;
+
+use super::World;
+use crate::member::Member;
+use crate::trace::Actor;
+
+#[derive(Debug)]
+pub(super) enum DialError {
+    Unreachable,
+    /// By the peer.
+    Rejected(Rejection),
+    /// The dialing member has rejected the peer, or the membership that either has sent is invalid.
+    Closed,
+}
+
+impl World {
+    /// Dials the peers whose backoff is over, and offers a received membership to the engine.
+    pub(super) fn maintain_connections(&mut self, member: usize) {
+        if self.members[member].is_joining() || self.is_down(member) {
+            return;
+        }
+        let links = self.members[member].transport.links.iter();
+        let due: Vec<u64> =
+            links.filter(|(_, link)| link.is_due(self.now_ms)).map(|(id, _)| *id).collect();
+        due.into_iter().for_each(|peer| self.connect(member, peer));
+        if !self.paused.contains(&(member, 0))
+            && let Some((from, list)) = self.members[member].transport.greeter.offer_received()
+        {
+            self.input((member, 0), Input::Peer(from, PeerMessage::Members(list)));
+        }
+    }
+
+    /// Tries to connect to the member with the ID `peer`, and sends or rejects what has waited.
+    pub(super) fn connect(&mut self, from: usize, peer: u64) {
+        let to = peer as usize - 1;
+        let dialed = self.dial(from, peer, 0);
+        let transport = &mut self.members[from].transport;
+        let link = transport.links.get_mut(&peer).expect("only known peers are dialed");
+        let waiting = std::mem::take(&mut link.waiting);
+        let Err(error) = dialed else {
+            link.is_connected = true;
+            self.log(Actor::Network, format_args!("connects {} → {peer}", from + 1));
+            // The peer now skips its backoff.
+            if let Some(back) = self.members[to].transport.links.get_mut(&(from as u64 + 1)) {
+                back.retry_at_ms = 0;
+            }
+            return waiting.into_iter().for_each(|(core, it)| self.send((from, core), peer, it));
+        };
+        link.back_off(self.now_ms);
+        let is_request = |(_, it): &(usize, PeerMessage)| matches!(it, PeerMessage::Forward { .. });
+        let requests: Vec<_>;
+        (requests, link.waiting) = waiting.into_iter().partition(is_request);
+        link.waiting.retain(|(_, message)| matches!(message, PeerMessage::Reply { .. }));
+        if transport.greeter.list().members.iter().all(|member| member.id != peer) {
+            link.retry_at_ms = u64::MAX;
+        }
+        transport.is_rejected |= matches!(error, DialError::Rejected(Rejection::Replaced));
+        self.log(Actor::Network, format_args!("cannot connect {} → {peer}: {error:?}", from + 1));
+        for (core, request) in requests {
+            let PeerMessage::Forward { requester, .. } = request else { unreachable!() };
+            let reply = PeerMessage::Reply { requester, reply: Err(Error::NoLeader), others: 0 };
+            self.input((from, core), Input::Peer(peer, reply));
+        }
+        for core in 0..self.members[from].cores.len() {
+            self.input((from, core), Input::PeerGone(peer));
+        }
+    }
+
+    /// Runs both sides of a handshake. `core` is [`Hello::core`].
+    ///
+    /// The handshake takes no time, and needs only the direction `from` → `peer`. That way, a
+    /// one-way cut has the same effect whether it started before or after the connection.
+    pub(super) fn dial(&mut self, from: usize, peer: u64, core: u16) -> Result<(), DialError> {
+        let to = peer as usize - 1;
+        let (dialer, acceptor) = (&self.members[from], self.members.get(to));
+        let link = dialer.transport.links.get(&peer);
+        let acceptor = acceptor.filter(|it| link.is_some_and(|link| it.listens_at(&link.urls)));
+        let Some(acceptor) = acceptor.filter(|_| self.network.is_reachable(from, to)) else {
+            return Err(DialError::Unreachable);
+        };
+        let greeter = match core {
+            CHECKPOINT => &dialer.transport.checkpoint_greeter,
+            _ => &dialer.transport.greeter,
+        };
+        let transmit = |hello: Hello| Hello::decode(&hello.encode()).expect("a hello round-trips");
+        let hello = greeter.hello(peer, core);
+        let accepted = acceptor.release.run(|| acceptor.transport.greeter.accept(transmit(hello)));
+        let reply = transmit(accepted.own);
+        let concluded = dialer.release.run(|| greeter.conclude(hello, reply));
+        let is_too_early = dialer.is_too_early || acceptor.is_too_early;
+        assert!(
+            accepted.checked != Err(Rejection::Version) || is_too_early || self.plan.malformed,
+            "member {} or {peer} does not know the version of the cluster",
+            dialer.id
+        );
+        self.members[to].report(&accepted);
+        let concluded = concluded.map_err(DialError::Rejected)?;
+        if core != CHECKPOINT {
+            self.members[from].report(&concluded);
+        }
+        let exchanged = match (&concluded.exchange, &accepted.exchange) {
+            (Exchange::Nothing, Exchange::Nothing) => Ok(()),
+            (Exchange::Send(list), Exchange::Receive) => self.members[to].receive(hello.from, list),
+            (Exchange::Receive, Exchange::Send(list)) => self.members[from].receive(peer, list),
+            both => panic!("the two sides of a handshake disagree: {both:?}"),
+        };
+        assert!(exchanged.is_ok() || self.plan.malformed, "invalid membership: {exchanged:?}");
+        reply.verdict().map_err(DialError::Rejected)?;
+        if concluded.checked.is_ok() && exchanged.is_ok() { Ok(()) } else { Err(DialError::Closed) }
+    }
+
+    /// Records the addresses in the latest membership. A member listens at all of its addresses
+    /// until [`World::move_member`].
+    pub(super) fn record_addresses(&mut self, list: &Configuration) {
+        for listed in &list.members {
+            let addresses = &mut self.members[listed.id as usize - 1].addresses;
+            if !addresses.contains(&listed.peer_ur_ls) {
+                addresses.push(listed.peer_ur_ls.clone());
+            }
+        }
+    }
+
+    /// If the successful request `id` has changed a member's address, moves the member there.
+    pub(super) fn move_member(&mut self, id: u64) {
+        let Some(Request::Members(MemberChange::Update(moved))) = self.checker.request(id) else {
+            return;
+        };
+        let at = moved.id as usize - 1;
+        let member = &mut self.members[at];
+        let former = member.addresses.iter().position(|urls| *urls == moved.peer_ur_ls);
+        member.former_addresses = member.former_addresses.max(former.unwrap_or(0));
+        if !member.is_removed {
+            self.log(Actor::Member(moved.id), format_args!("moves to another address"));
+            self.present().filter(|it| *it != at).for_each(|it| self.reset_connections(at, it));
+        }
+    }
+}
+
+impl Member {
+    fn listens_at(&self, urls: &[String]) -> bool {
+        let has_moved = self.addresses[..self.former_addresses].iter().any(|it| it == urls);
+        !self.is_removed && !self.is_joining() && !has_moved
+    }
+
+    /// Tells the engine what the hellos have revealed.
+    fn report(&mut self, greeting: &Greeting) {
+        let (member, inputs) = (greeting.theirs.from, &mut self.cores[0].inputs);
+        inputs.extend(greeting.release.map(|release| Input::Release { member, release }));
+        let directory_id = greeting.directory_id;
+        inputs.extend(directory_id.map(|directory_id| Input::DirectoryId { member, directory_id }));
+    }
+
+    fn receive(&mut self, from: u64, list: &[u8]) -> io::Result<()> {
+        self.release.run(|| self.transport.greeter.receive(from, list))
+    }
+}
