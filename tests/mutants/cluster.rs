@@ -265,9 +265,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a member rejects a peer's checkpoint at the same revision as its own",
         rule: "R16",
-        file: "crates/engine/src/checkpoint_format/join.rs",
-        replace: "self.at >= needs.at",
-        with: "self.at > needs.at",
+        file: "crates/disk/src/checkpoints/transfer.rs",
+        replace: "manifest.position() >= self.own",
+        with: "manifest.position() > self.own",
     },
     Mutant {
         name: "a log that conflicts with a copied checkpoint is kept",

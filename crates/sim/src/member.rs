@@ -11,8 +11,8 @@ use cored_engine::{CoreMessage, Effects, Engine, Input};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
-use cored_store::types::Position;
 use cored_store::types::CoreId;
+use cored_store::types::Position;
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 
 use super::clock::Clock;

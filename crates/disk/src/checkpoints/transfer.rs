@@ -8,13 +8,17 @@
 //!                               or, if none is ready in time ─▶ 0
 //! ```
 //!
+//! A checkpoint is the state at one position, and no cut falls when the position grows. The later of
+//! two checkpoints therefore contains the other, and replaces it whole. The receiver keeps its
+//! terms and votes, and its entries after the cuts.
+//!
 //! This module knows only byte streams. The caller connects, and authenticates the peer.
 
 use std::io::{self, Read};
 
-use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Needs, Snapshot};
+use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
-use cored_store::types::{LaneId, Revision};
+use cored_store::types::{LaneId, Position, Revision};
 
 use super::{BLOCKS, BuildError, Checkpoints, failed_in};
 use crate::file_system::{Access, Advice};
@@ -51,15 +55,13 @@ pub enum Purpose {
 ///      0     1  purpose  0: join; 1: join, only from the leader; 2: catch up; 3: repair
 ///      1     2  lane     to catch up, else 0
 ///      3     8  index    likewise
-///     11     8  at       revision of the requester's checkpoint
-///     19     8  cut      its cut of lane 0
+///     11    16  own      position of the requester's checkpoint: revision, other records
 ///     27     4  crc32c   over all preceding bytes
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     purpose: Purpose,
-    at: Revision,
-    cut: u64,
+    own: Position,
 }
 
 impl Request {
@@ -71,7 +73,8 @@ impl Request {
         };
         let mut out = vec![purpose];
         out.extend(lane.to_le_bytes());
-        out.extend([index, self.at.0 as u64, self.cut].map(u64::to_le_bytes).as_flattened());
+        let numbers = [index, self.own.revision.0 as u64, self.own.others];
+        out.extend(numbers.map(u64::to_le_bytes).as_flattened());
         out.extend(crc32c::crc32c(&out).to_le_bytes());
         out
     }
@@ -86,31 +89,38 @@ impl Request {
             2 => Purpose::CatchUp { lane, index: number(3) },
             _ => Purpose::Repair,
         };
-        let request = Request { purpose, at: Revision(number(11) as i64), cut: number(19) };
+        let own = Position { revision: Revision(number(11) as i64), others: number(19) };
+        let request = Request { purpose, own };
         // This also verifies the checksum.
         if request.encode() == bytes { Ok(request) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 
-    fn needs(&self) -> Needs {
-        let needs = Needs { at: self.at, cuts: vec![self.cut], lacks_entries: false };
-        match self.purpose {
-            Purpose::CatchUp { lane, index } => needs.with(lane, index),
-            Purpose::Join { .. } | Purpose::Repair => needs,
-        }
+    /// Whether the requester can use this checkpoint. It must not be older than its own, because its
+    /// logs may hold nothing before that.
+    fn is_met_by(&self, manifest: &Manifest) -> bool {
+        let has_entries = match self.purpose {
+            Purpose::CatchUp { lane, index } => {
+                manifest.cuts.get(usize::from(lane.0)).is_some_and(|cut| cut.index >= index)
+            }
+            Purpose::Join { .. } | Purpose::Repair => true,
+        };
+        has_entries && manifest.position() >= self.own
     }
 }
 
 impl Checkpoints {
     /// Returns the request to send to a peer, or `None` if this member needs no checkpoint.
     pub fn request(&self, purpose: Purpose) -> Option<Request> {
-        let own = self.latest().map(|found| (found.manifest.at, found.manifest.cuts[0].index));
-        let (at, cut) = own.unwrap_or_default();
-        (!self.is_replaced).then_some(Request { purpose, at, cut })
+        let own = self.latest().map(|found| &*found.manifest);
+        let request = Request { purpose, own: own.map(Manifest::position).unwrap_or_default() };
+        // A late message can report entries as missing that the member's own checkpoint contains.
+        let is_late = matches!(purpose, Purpose::CatchUp { .. })
+            && own.is_some_and(|own| request.is_met_by(own));
+        (!self.is_replaced && !is_late).then_some(request)
     }
 
-    /// Reads a peer's response to `request`, merges its checkpoint with the local one
-    /// ([`Manifest::join`]), and publishes the result. Returns its revision, or `None` if the peer
-    /// had none to send.
+    /// Reads a peer's response to `request`, and publishes its checkpoint. Returns the revision, or
+    /// `None` if the peer had none to send. There must have been no build since the request.
     ///
     /// The new checkpoint is loaded when the directory is next opened. Until then, builds fail.
     pub fn receive(
@@ -134,7 +144,7 @@ impl Checkpoints {
         self.hurry.until(100);
         let number = self.next;
         self.next += 1;
-        let manifest = self.receive_as(number, from).inspect_err(|_| {
+        let manifest = self.receive_as(number, request, from).inspect_err(|_| {
             if let Err(error) = self.discard(number) {
                 tracing::warn!(%error, number, "cannot remove an incomplete checkpoint");
             }
@@ -147,7 +157,12 @@ impl Checkpoints {
         Ok(Some(manifest.at))
     }
 
-    fn receive_as(&self, number: u64, from: &mut impl Read) -> Result<Manifest, BuildError> {
+    fn receive_as(
+        &self,
+        number: u64,
+        request: &Request,
+        from: &mut impl Read,
+    ) -> Result<Manifest, BuildError> {
         let path = self.name(number, BLOCKS);
         let corrupt =
             |what: String| failed_in(&path)(io::Error::new(io::ErrorKind::InvalidData, what));
@@ -166,16 +181,12 @@ impl Checkpoints {
         {
             return Err(corrupt("it belongs to another cluster".to_owned()));
         }
-        // Check that the control state decodes, because `Manifest::join` would silently drop all
-        // records after one that it cannot decode.
-        CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
-        let own = self.latest().map(|found| &*found.manifest);
-        let (joined, is_theirs) = Manifest::join(own, manifest);
-        let mut manifest = Manifest { number, member: self.identity.member, ..joined };
-        if !is_theirs {
-            self.publish(&manifest)?;
-            return Ok(manifest);
+        if !request.is_met_by(&manifest) {
+            return Err(corrupt("it is older than requested".to_owned()));
         }
+        // The next startup would fail on a control state that does not decode.
+        CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
+        let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
         // Store the whole stream as the block file, because the manifest's offsets refer to the
         // stream.
         let file = self.fs.open(&path, Access::Create).map_err(failed_in(&path))?;

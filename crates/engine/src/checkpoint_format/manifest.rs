@@ -85,19 +85,11 @@ impl Manifest {
         Position { revision: self.at, others: self.others }
     }
 
-    /// Iterates over the control state's records, each with its encoded bytes.
-    pub(super) fn records(&self) -> impl Iterator<Item = (RecordRef<'_>, &[u8])> {
-        let mut records = Reader::new(&self.control);
-        std::iter::from_fn(move || {
-            let begin = records.at();
-            let record = records.record().ok()??;
-            Some((record, &self.control[begin..records.at()]))
-        })
-    }
-
     /// The oldest release that can read this checkpoint: the cluster version when it was taken.
     pub fn release(&self) -> Release {
-        let versions = self.records().filter_map(|(record, _)| match record {
+        let mut reader = Reader::new(&self.control);
+        let records = std::iter::from_fn(|| reader.record().ok()?);
+        let versions = records.filter_map(|record| match record {
             RecordRef::Other(Record::Control { control: Control::Version(version), .. }) => {
                 Some(version)
             }

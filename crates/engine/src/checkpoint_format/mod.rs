@@ -4,13 +4,11 @@
 //! (`engine::checkpoint`) decides when to take a checkpoint, and `cored_disk` writes the files.
 
 mod coding;
-mod join;
 mod manifest;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 
 pub use coding::DecodeError;
-pub use join::Needs;
 pub use manifest::{Manifest, ManifestError};
 pub use snapshot::{ALIGN_BYTES, HEAD, Snapshot};

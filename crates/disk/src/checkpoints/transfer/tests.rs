@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use cored_engine::order::Order;
 use cored_store::format_version::Release;
-use cored_store::types::Position;
 
 use super::*;
 use crate::checkpoints::tests::TestDirectory;
@@ -87,4 +86,20 @@ fn a_member_resumes_from_a_peers_checkpoint() {
     drop(own);
     let keys = |of: &Checkpoints| of.latest().expect("a checkpoint").base.keys();
     assert_eq!(keys(&to.open()), keys(&checkpoints));
+}
+
+#[test]
+fn a_checkpoint_is_never_replaced_by_an_older_one() {
+    let (_from, older) = TestDirectory::with(10);
+    let (_to, mut own) = TestDirectory::with(20);
+    let source = older.source(Arc::new(Order::new(2, 1, Position::START)));
+    let request = own.request(Purpose::Repair).expect("needed");
+    assert_eq!(response(&source, request), [NO_CHECKPOINT]);
+    let unrequested = response(&source, older.request(Purpose::Repair).expect("needed"));
+    let error = own.receive(&request, &mut &unrequested[..]).expect_err("it is older");
+    assert!(error.to_string().contains("older than requested"), "{error}");
+
+    let cut = own.latest().expect("made").manifest.cuts[1].index;
+    let needs = |index| own.request(Purpose::CatchUp { lane: LaneId(1), index }).is_some();
+    assert!(!needs(cut) && needs(cut + 1));
 }

@@ -168,9 +168,8 @@ impl Upload {
     /// Whether a checkpoint satisfies the request, the peer can read it, and this member still has
     /// all log entries after it.
     fn is_enough(&self, MappedCheckpoint { manifest, .. }: &MappedCheckpoint) -> bool {
-        let order = &self.source.order;
-        manifest.has(&self.request.needs(), order.watermark())
+        self.request.is_met_by(manifest)
             && manifest.release() <= self.release
-            && order.has_all_after(manifest.cuts.iter().map(|cut| cut.index))
+            && self.source.order.has_all_after(manifest.cuts.iter().map(|cut| cut.index))
     }
 }
