@@ -254,7 +254,6 @@ impl Checkpoints {
             tracing::warn!(%error, number, "cannot remove an incomplete checkpoint");
         }
         let (manifest, files, base) = result?;
-        self.record_in_identity()?;
         for (file, mapped) in std::mem::replace(&mut self.files, files) {
             if !self.files.contains_key(&file) {
                 self.retired.insert(file, Arc::downgrade(&mapped));
@@ -264,6 +263,8 @@ impl Checkpoints {
         if let Some(before) = self.latest.replace(found.clone()) {
             self.older.push(Arc::downgrade(&before.base));
         }
+        // The checkpoint is published even if this fails, so cleanup must already know it.
+        self.record_in_identity()?;
         Ok(found)
     }
 
@@ -430,6 +431,8 @@ impl Checkpoints {
 
     /// Writes the manifest and renames it into place. All its blocks must be durable.
     fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
+        // Syncing the block file has not made its name durable.
+        self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;
         let (new, path) = (self.name(manifest.number, NEW), self.name(manifest.number, MANIFEST));
         self.fs.replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
     }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use cored_engine::checkpoint_format::ALIGN_BYTES;
 use cored_store::mvcc::base::Base;
 
-use super::{BLOCKS, Checkpoints, MANIFEST, NEW, Throttle, list};
+use super::{BLOCKS, Checkpoints, MANIFEST, NEW, Throttle, list, published};
 use crate::file_system::{Access, File, FileSystem};
 
 const STEP_BYTES: u64 = 1 << 20;
@@ -37,6 +37,12 @@ impl Checkpoints {
         let mut pace = self.pace();
         let latest = self.latest.as_ref().map(|found| &found.manifest);
         self.retired.retain(|_, mapped| mapped.strong_count() > 0);
+        // Startup would choose the manifest of a failed attempt, so it must go before its blocks.
+        for number in published(&*self.fs, &self.path)? {
+            if latest.is_none_or(|latest| latest.number < number) {
+                self.discard(number)?;
+            }
+        }
         for (number, kind) in list(&*self.fs, &self.path)? {
             let named = match kind.as_str() {
                 MANIFEST => latest.is_some_and(|latest| latest.number == number),

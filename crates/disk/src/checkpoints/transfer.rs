@@ -149,8 +149,11 @@ impl Checkpoints {
                 tracing::warn!(%error, number, "cannot remove an incomplete checkpoint");
             }
         })?;
-        self.record_in_identity()?;
         self.is_replaced = true;
+        if let Err(error) = self.record_in_identity() {
+            // The checkpoint is published, so the member must restart. Its next build retries this.
+            tracing::warn!(%error, "cannot record in the identity file that a checkpoint exists");
+        }
         if request.purpose == Purpose::Repair {
             self.note_repair();
         }
