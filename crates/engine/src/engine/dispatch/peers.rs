@@ -80,8 +80,10 @@ impl Engine {
 
     pub(crate) fn peer_gone(&mut self, member: u64, fx: &mut Effects) {
         self.forwarding.member_gone(&mut self.core, member, fx);
-        if let Some(coordinator) = &mut self.coordinator {
-            coordinator.replacement.member_gone(&mut self.core, member);
+        if let Some(coordinator) = &mut self.coordinator
+            && let Some(message) = coordinator.replacement.member_gone(&mut self.core, member)
+        {
+            self.peer_message(message.from, PeerMessage::Raft(LaneId(0), message), fx);
         }
     }
 }

@@ -15,6 +15,8 @@
 //! Several voters can have the same reason at the same time. If they campaigned simultaneously,
 //! each would vote for itself, so they are staggered by member ID.
 
+use raft::eraftpb::MessageType;
+
 use crate::engine::core::Core;
 use crate::lane::{ELECTION_TICKS, RaftMessage};
 
@@ -31,6 +33,9 @@ pub struct LeaderReplacement {
     /// leader.
     exited_leader: Option<(u64, u64)>,
     planned: Option<PlannedCampaigns>,
+    /// The latest pre-vote request that arrived while there was a leader, and so was ignored. Its
+    /// sender may have noticed the leader's exit a moment before this member.
+    ignored_pre_vote: Option<RaftMessage>,
 }
 
 /// Campaigns planned for the next Raft ticks, valid while there is no leader and no new term.
@@ -47,20 +52,19 @@ impl LeaderReplacement {
         let wait_ticks = LISTEN_TICKS + steps_to_wait(core, None);
         let left = ELECTION_TICKS.saturating_sub(wait_ticks);
         let planned = PlannedCampaigns { term: core.term(), wait_ticks, left };
-        LeaderReplacement { exited_leader: None, planned: Some(planned) }
+        LeaderReplacement { exited_leader: None, planned: Some(planned), ignored_pre_vote: None }
     }
 
     /// Handles a member that has exited or is unreachable. Called repeatedly while that lasts, so
     /// each voter campaigns after its staggered delay and retries if it is not elected.
-    pub fn member_gone(&mut self, core: &mut Core, gone: u64) {
+    /// Returns a message that lane 0 must receive again.
+    pub fn member_gone(&mut self, core: &mut Core, gone: u64) -> Option<RaftMessage> {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();
             core.set_step_down_reason("its process has exited or is unreachable");
             self.exited_leader = Some((gone, core.now_ms()));
         }
-        let Some((_, since_ms)) = self.exited_leader.filter(|(member, _)| *member == gone) else {
-            return;
-        };
+        let (_, since_ms) = self.exited_leader.filter(|(member, _)| *member == gone)?;
         if !can_campaign(core) {
             self.exited_leader = None;
         } else if core.now_ms()
@@ -68,6 +72,7 @@ impl LeaderReplacement {
         {
             start_campaign(core);
         }
+        self.ignored_pre_vote.take()
     }
 
     /// Inspects each lane 0 Raft message before the group receives it.
@@ -76,6 +81,9 @@ impl LeaderReplacement {
         if has_resigned {
             core.lanes[0].group.step_down();
             core.set_step_down_reason("it has stepped down");
+        }
+        if message.msg_type == MessageType::MsgRequestPreVote {
+            self.ignored_pre_vote = core.lanes[0].group.leader().map(|_| message.clone());
         }
         let is_ahead = core.lanes[0].group.is_ahead_of_candidate(message);
         if (has_resigned || is_ahead) && can_campaign(core) {

@@ -1,6 +1,10 @@
-//! Role changes of a single member with two cores, which loses a lane and is elected again.
+//! Role changes. Most tests use a single member with two cores, which loses a lane and is elected
+//! again.
+
+use raft::eraftpb::MessageType;
 
 use super::*;
+use crate::lane::RaftMessage;
 
 fn put(key: &str) -> Request {
     Request::Put(pb::PutRequest { key: key.to_owned().into(), ..Default::default() })
@@ -83,4 +87,27 @@ fn no_core_leads_if_a_lane_is_lost_while_another_core_waits_to_lead() {
     assert!(!node.engines[0].core.lanes[0].group.is_leader());
     node.settle();
     assert_eq!(node.put(1, "x", "2"), 3, "it leads in a later term");
+}
+
+#[test]
+fn a_pre_vote_that_arrives_just_before_the_leaders_exit_is_noticed_is_granted() {
+    let members = [1, 2, 3].map(|id| pb::Member { id, ..Default::default() }).into();
+    let members = Configuration { members, ..Configuration::default() };
+    let mut node = Node::start_among(members, 1, 1, vec![Vec::new()], None);
+    for (msg_type, from, term) in
+        [(MessageType::MsgHeartbeat, 2, 5), (MessageType::MsgRequestPreVote, 3, 6)]
+    {
+        let message = RaftMessage { msg_type, from, to: 1, term, ..RaftMessage::default() };
+        node.turn(0, vec![Input::Peer(from, PeerMessage::Raft(LaneId(0), message))]);
+        node.settle();
+    }
+    let (engine, mut fx) = (&mut node.engines[0], Effects::default());
+    engine.begin();
+    engine.step(Input::PeerGone(2), 0, &mut fx);
+    engine.flush(0, &mut fx);
+    let is_grant =
+        |it: &RaftMessage| it.msg_type == MessageType::MsgRequestPreVoteResponse && !it.reject;
+    assert!(
+        fx.peers.iter().any(|sent| matches!(sent, (3, PeerMessage::Raft(_, it)) if is_grant(it)))
+    );
 }
