@@ -35,6 +35,8 @@ pub enum Category {
     CoreMessage,
     LogEvent,
     Error,
+    Job,
+    Dial,
 }
 
 impl Statistics {
@@ -42,7 +44,7 @@ impl Statistics {
     /// without any change here, and the engine's private messages stay private.
     pub(super) fn count(&mut self, category: Category, value: &impl fmt::Debug) {
         let levels = match category {
-            Category::CoreMessage | Category::LogEvent | Category::Error => 2,
+            Category::CoreMessage | Category::LogEvent | Category::Error | Category::Dial => 2,
             _ => 1,
         };
         let mut writer = NameWriter { name: Name([0; 48]), len: 0, levels };

@@ -5,6 +5,8 @@
 //! A copy takes time, stalls in a partition, and breaks when its connection does. The receiver's
 //! code runs once the stream has ended, with the bytes that have arrived.
 
+use std::io::ErrorKind::UnexpectedEof;
+
 use cored_disk::checkpoints::transfer::{Purpose, Request, Upload, UploadStep};
 use cored_disk::checkpoints::{BuildError, block_file};
 use cored_engine::{CheckpointBuild, Input, NeedsCheckpoint};
@@ -15,13 +17,14 @@ use super::{CoreIndex, World};
 use crate::Random;
 use crate::file_system::Fault;
 use crate::member::Member;
+use crate::statistics::Category;
 use crate::trace::{Actor, Trace};
 
 /// A copy fails after this long without progress, as in the server.
 const IO_TIMEOUT_MS: u64 = 20_000;
 
-/// More than the file system calls of a typical job.
-const CALLS_MAX: u64 = 24;
+/// The number of file system calls of a member's first build. Most jobs have fewer.
+const CALLS_MAX: u64 = 18;
 
 /// Jobs run one at a time, in order.
 pub(crate) enum Job {
@@ -43,6 +46,20 @@ pub(crate) struct Download {
     /// When the next chunk can arrive.
     next_ms: u64,
     timeout_ms: u64,
+}
+
+/// How a job has ended.
+#[derive(Debug)]
+enum JobOutcome {
+    Built,
+    TidiedUp,
+    Copied,
+    /// The peer had no checkpoint to send.
+    Declined,
+    /// The stream ended early.
+    Interrupted,
+    Failed,
+    Crashed,
 }
 
 impl World {
@@ -69,23 +86,26 @@ impl World {
     /// Runs a member's jobs until one has to wait for the network.
     pub(super) fn run_jobs(&mut self, at: usize, may_fail: bool) {
         while self.members[at].has_job() && !self.members[at].builds_stalled {
-            let fault = (may_fail && self.random.one_in(4)).then(|| self.any_file_fault());
+            let fault = (may_fail && self.random.one_in(3)).then(|| self.any_file_fault());
             let (trace, member) = (self.trace(), &mut self.members[at]);
             if let Some(fault) = fault {
                 member.directory.fs.plan(self.random.below(CALLS_MAX), fault);
             }
             let job = member.jobs.pop_front().expect("it has a job");
             let result = { member.release }.run(|| member.run_job(job, trace));
-            if let Err(error) = &result {
-                trace.line(Actor::Member(member.id), format_args!("checkpoint fails: {error}"));
-            }
-            match result {
-                Err(BuildError::Io { .. }) if fault.is_some() => {}
-                Err(BuildError::Corrupt(_) | BuildError::ReadBack { .. }) if self.is_corrupt => {}
-                Ok(()) | Err(BuildError::Replaced) => {}
+            let crash = member.directory.fs.end_plan();
+            let outcome = match result {
+                _ if crash.is_some() => JobOutcome::Crashed,
+                Ok(outcome) => outcome,
+                Err(BuildError::Io { .. }) if fault.is_some() => JobOutcome::Failed,
+                Err(BuildError::Corrupt(_) | BuildError::ReadBack { .. }) if self.is_corrupt => {
+                    JobOutcome::Failed
+                }
+                Err(BuildError::Replaced) => JobOutcome::Failed,
                 Err(error) => panic!("a checkpoint fails without a fault: {error}"),
-            }
-            if let Some(how) = member.directory.fs.end_plan() {
+            };
+            self.statistics.count(Category::Job, &outcome);
+            if let Some(how) = crash {
                 return self.crash(at, how);
             }
         }
@@ -210,37 +230,40 @@ impl Member {
         }
     }
 
-    fn run_job(&mut self, job: Job, trace: Trace) -> Result<(), BuildError> {
+    fn run_job(&mut self, job: Job, trace: Trace) -> Result<JobOutcome, BuildError> {
         let who = Actor::Member(self.id);
+        let failed =
+            |error: &BuildError| trace.line(who, format_args!("checkpoint fails: {error}"));
         match job {
             Job::Build(build) => {
-                let built = self.checkpoints.build(&build);
+                let built = self.checkpoints.build(&build).inspect_err(failed);
                 let base = built.as_ref().ok().map(|found| found.base.clone());
                 self.cores[0].inputs.push_back(Input::Built(base));
                 built?;
                 trace.line(who, format_args!("checkpoint at revision {} is finished", build.at));
+                Ok(JobOutcome::Built)
             }
-            Job::TidyUp => self.checkpoints.tidy_up(),
+            Job::TidyUp => {
+                self.checkpoints.tidy_up();
+                Ok(JobOutcome::TidiedUp)
+            }
             Job::Copy(..) => unreachable!("it waits for the network"),
             Job::Download(download) => {
                 let Download { peer, request, received, .. } = *download;
-                let what = match self.checkpoints.receive(&request, &mut &received[..]) {
-                    Ok(None) => "gets no checkpoint",
+                match self.checkpoints.receive(&request, &mut &received[..]).inspect_err(failed) {
+                    Ok(None) => Ok(JobOutcome::Declined),
                     Ok(Some(_)) => {
+                        trace.line(who, format_args!("copies the checkpoint of member {peer}"));
                         self.is_replaced = true;
-                        "copies the checkpoint"
+                        Ok(JobOutcome::Copied)
                     }
-                    Err(BuildError::Io { source, .. })
-                        if source.kind() == std::io::ErrorKind::UnexpectedEof =>
-                    {
-                        "gets an incomplete checkpoint"
+                    Err(BuildError::Io { source, .. }) if source.kind() == UnexpectedEof => {
+                        Ok(JobOutcome::Interrupted)
                     }
-                    Err(error) => return Err(error),
-                };
-                trace.line(who, format_args!("{what} of member {peer}"));
+                    Err(error) => Err(error),
+                }
             }
         }
-        Ok(())
     }
 
     /// Flips a bit in a block of the latest checkpoint, which the next process then finds. Returns

@@ -10,6 +10,7 @@ use cored_store::redo::Configuration;
 
 use super::World;
 use crate::member::Member;
+use crate::statistics::Category;
 use crate::trace::Actor;
 
 #[derive(Debug)]
@@ -62,6 +63,7 @@ impl World {
         if transport.greeter.list().members.iter().all(|member| member.id != peer) {
             link.retry_at_ms = u64::MAX;
         }
+        self.statistics.count(Category::Dial, &error);
         transport.is_rejected |= matches!(error, DialError::Rejected(Rejection::Replaced));
         self.log(Actor::Network, format_args!("cannot connect {} → {peer}: {error:?}", from + 1));
         for (core, request) in requests {
