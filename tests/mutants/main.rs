@@ -154,11 +154,7 @@ fn measure(binary: &Path, is_wanted: impl Fn(&Mutant) -> bool, budget_s: u64) ->
 
 /// Runs the simulation with the mutant of this name.
 fn simulate(binary: &Path, name: &str, flags: &[&str]) -> Option<Failure> {
-    let output = Command::new(binary)
-        .args(flags)
-        .args(["--failures", "1"])
-        .env("CORED_MUTANT", name)
-        .output();
+    let output = Command::new(binary).args(flags).env("CORED_MUTANT", name).output();
     let Output { status, stdout, .. } = output.expect("the simulation starts");
     let text = String::from_utf8_lossy(&stdout);
     let failure = || {
