@@ -116,6 +116,11 @@ impl Sizes {
         }
     }
 
+    /// Whether the clients can fill a lane, which then rejects their writes.
+    pub(super) fn limits_in_flight_records(self) -> bool {
+        self.limits.in_flight_bytes < Limits::SERVER.in_flight_bytes
+    }
+
     pub(super) fn suit_large_values(self) -> bool {
         self.memory_bytes > self.log_bytes
     }
@@ -147,6 +152,8 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         apply_bytes: tiny.apply_bytes, 2000;
         election_entries_bytes: 300, tiny.election_entries_bytes;
         log_backlog_bytes: tiny.log_backlog_bytes, 16 << 10;
+        in_flight_bytes: 3000, 20_000;
+        batch_bytes: 1, 300;
         raft_message_bytes: 1, 2000;
         raft_in_flight: 2, 8;
         raft_committed_bytes: 1, 2000;

@@ -140,6 +140,8 @@ impl Settings {
         // At this duration of a step, ticks and heartbeats alone would take all the time.
         let members = plan.members.max(2) as u64;
         let saturated_us = 100_000 / (members * u64::from(3 * lanes + sizes.cores_max));
+        // With many lanes and cores, an election takes more steps, so faults must be rarer.
+        let scale = u64::from(lanes + sizes.cores_max).div_ceil(10);
         let settings = Settings {
             lanes,
             sizes,
@@ -156,7 +158,7 @@ impl Settings {
             move_period: draws.period("move_period", 25, 40, 3000),
             background_period: draws.period("background_period", 0, 5, 1000),
             has_serializable_reads: draws.flag("serializable_reads", 50),
-            fault_period: draws.period("fault_period", 0, 150, 3000),
+            fault_period: draws.period("fault_period", 0, 150 * scale, 3000 * scale),
             faults_max: draws.one_of("faults_max", &[1, 2, 2, 3, 5]) as usize,
             fault_ms_max: draws.one_of("fault_ms_max", &[300, 3000, 3000, 10_000]),
             downtime_percent: draws.one_of("downtime_percent", &[0, 30, 80]),

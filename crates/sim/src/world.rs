@@ -504,8 +504,10 @@ impl World {
         let is_rejected = match reply {
             Err(Error::Corrupt) => self.is_corrupt,
             Err(Error::NoSpace) => self.was_full,
-            // Expected on a standby, which rejects an import while another is running.
-            Err(Error::TooManyRequests) => self.following.is_some(),
+            // A standby also rejects an import while another is running.
+            Err(Error::TooManyRequests) => {
+                self.following.is_some() || self.settings.sizes.limits_in_flight_records()
+            }
             _ => false,
         };
         self.rejected += usize::from(matches!(reply, Err(Error::NoSpace)));

@@ -34,6 +34,11 @@ pub struct Limits {
     /// A follower drops new entries while more than this many bytes wait for its disk, and the
     /// leader resends them. An unbounded backlog would fill its memory and delay its votes.
     pub log_backlog_bytes: usize,
+    /// Limit on a lane's in-flight records. Above it, requests are rejected (R3).
+    pub in_flight_bytes: usize,
+    /// A larger batch of records is proposed immediately, so an entry exceeds this size by at most
+    /// one record.
+    pub batch_bytes: usize,
     /// Soft limit on the bytes of entries in one Raft message.
     pub raft_message_bytes: u64,
     /// Raft messages with entries that a follower has not yet acknowledged, per lane.
@@ -62,6 +67,8 @@ impl Limits {
         apply_bytes: 1 << 20,
         election_entries_bytes: 16 << 20,
         log_backlog_bytes: 32 << 20,
+        in_flight_bytes: 256 << 20,
+        batch_bytes: 1 << 20,
         raft_message_bytes: 1 << 20,
         raft_in_flight: 256,
         raft_committed_bytes: 1 << 20,

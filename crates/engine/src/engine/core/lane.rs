@@ -70,7 +70,7 @@ impl LaneState {
             shard,
             group,
             cuts: Cuts::new(cut),
-            proposals: Proposals::new(limits.parts_window_bytes),
+            proposals: Proposals::new(*limits),
             latches: Latches::default(),
             moving: None,
             awaiting_keys: Vec::new(),

@@ -4,16 +4,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use cored_store::limits::Limits;
 use cored_store::redo::{Chunk, Part};
 use cored_store::types::Position;
 
 use crate::lane::Group;
-
-/// Limit on a lane's in-flight records. Above it, requests are rejected (R3).
-const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
-
-/// A larger batch is proposed immediately, so an entry exceeds this size by at most one record.
-const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// A position that the lane has taken but not finished (R2).
 #[derive(Debug)]
@@ -37,8 +32,7 @@ struct QueuedEntry {
 
 #[derive(Default)]
 pub struct Proposals {
-    /// See `Limits::parts_window_bytes`.
-    window_bytes: usize,
+    limits: Limits,
     /// This turn's records.
     batch: Vec<u8>,
     flights: VecDeque<InFlight>,
@@ -53,14 +47,14 @@ pub struct Proposals {
 }
 
 impl Proposals {
-    pub fn new(window_bytes: usize) -> Proposals {
-        Proposals { window_bytes, ..Proposals::default() }
+    pub fn new(limits: Limits) -> Proposals {
+        Proposals { limits, ..Proposals::default() }
     }
 
     /// Drops everything in flight when the epoch ends. Positions in the batch are never logged; the
     /// next epoch reuses them.
     pub fn leave(&mut self) {
-        *self = Proposals { committed: self.committed, ..Proposals::new(self.window_bytes) };
+        *self = Proposals { committed: self.committed, ..Proposals::new(self.limits) };
     }
 
     pub fn committed(&self) -> u64 {
@@ -69,7 +63,7 @@ impl Proposals {
 
     /// Whether another record may be appended. Must be checked before taking a position (R3).
     pub fn has_capacity(&self) -> bool {
-        self.bytes_in_flight + self.queued_bytes + self.batch.len() < IN_FLIGHT_BYTES_MAX
+        self.bytes_in_flight + self.queued_bytes + self.batch.len() < self.limits.in_flight_bytes
     }
 
     /// This turn's records. After appending one whose position the lane has taken, the caller must
@@ -85,7 +79,7 @@ impl Proposals {
     /// kept, and the role change after this turn discards it.
     pub fn add(&mut self, group: &mut Group, before: Position, is_applied: bool) {
         self.flights.push_back(InFlight { before, index: u64::MAX, is_applied });
-        if self.batch.len() > BATCH_BYTES_MAX && group.is_leader() {
+        if self.batch.len() > self.limits.batch_bytes && group.is_leader() {
             self.propose(group);
         }
     }
@@ -115,17 +109,16 @@ impl Proposals {
     }
 
     /// Turns the batch into one entry, and proposes as many queued entries as
-    /// `window_bytes` allows.
+    /// `Limits::parts_window_bytes` allows.
     ///
     /// # Panics
     /// If this member does not lead the lane, because the batch's positions would leave a gap (R3).
     /// `Engine::check_leadership` runs before a turn's batches are proposed.
     pub fn propose(&mut self, group: &mut Group) {
         self.enqueue_batch(group);
-        while let Some(QueuedEntry { index, mut data, part }) = self
-            .queue
-            .pop_front_if(|next| next.part.is_none() || self.bytes_in_flight < self.window_bytes)
-        {
+        while let Some(QueuedEntry { index, mut data, part }) = self.queue.pop_front_if(|next| {
+            next.part.is_none() || self.bytes_in_flight < self.limits.parts_window_bytes
+        }) {
             self.queued_bytes -= data.len();
             data.extend_from_slice(part.as_deref().map_or(&[], Chunk::bytes));
             self.bytes_in_flight += data.len();
@@ -214,7 +207,6 @@ impl Proposals {
 
 #[cfg(test)]
 mod tests {
-    use cored_store::limits::Limits;
     use cored_store::types::LaneId;
 
     use super::*;
@@ -224,8 +216,8 @@ mod tests {
     fn a_lane_that_was_just_lost_keeps_a_large_batch() {
         let mut group =
             Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default(), &Limits::SERVER);
-        let mut proposals = Proposals::new(32);
-        proposals.batch().resize(2 * BATCH_BYTES_MAX, 0);
+        let mut proposals = Proposals::new(Limits::SMALL);
+        proposals.batch().resize(2 * Limits::SERVER.batch_bytes, 0);
         proposals.add(&mut group, Position::START, true);
         assert!(proposals.has_batch());
         proposals.leave();
