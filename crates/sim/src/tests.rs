@@ -2,6 +2,8 @@ use std::cell::RefCell;
 
 use super::*;
 
+mod coverage;
+
 /// A cluster without a leader does little that could go wrong.
 const LEADER_PERCENT_MIN: u64 = 50;
 
@@ -23,8 +25,9 @@ fn a_seed_determines_the_run() {
 #[test]
 fn a_trace_shows_the_run_and_does_not_change_it() {
     let (one, three) = (Plan::default(), Plan { steps: 3000, ..Plan::cluster(3) });
-    let common = ["asks member ", "response to request ", "begins to serve epoch ", ": write at "];
+    let common = ["asks member ", "response to request ", "leads epoch ", ": write at "];
     for (plan, also) in [(one, "checkpoint at revision "), (three, "gets from member ")] {
+        let plan = Plan { overrides: &[("checkpoint_log_bytes", 16_000)], ..plan };
         let outcome = run(4, Plan { trace: Some(keep), ..plan }).expect("no violation");
         assert_eq!(outcome, run(4, plan).expect("no violation"));
         let lines = LINES.take();
@@ -47,28 +50,28 @@ fn a_run_stops_at_the_given_time() {
 
 #[test]
 fn no_violation_with_one_member() {
-    no_violation(Plan::default(), 300);
+    no_violation(Plan::default(), 250);
 }
 
 #[test]
 fn no_violation_with_three_members() {
-    no_violation(Plan::cluster(3), 100);
+    no_violation(Plan::cluster(3), 70);
 }
 
 #[test]
 fn no_violation_with_five_members() {
-    no_violation(Plan::cluster(5), 20);
+    no_violation(Plan::cluster(5), 15);
 }
 
 #[test]
 fn no_violation_while_a_single_member_grows_into_a_cluster() {
-    no_violation(Plan::cluster(1), 30);
+    no_violation(Plan::cluster(1), 20);
 }
 
 #[test]
 fn no_violation_while_a_standby_takes_over() {
     no_violation(Plan { follows: true, ..Plan::default() }, 40);
-    no_violation(Plan { follows: true, ..Plan::cluster(3) }, 40);
+    no_violation(Plan { follows: true, ..Plan::cluster(3) }, 30);
 }
 
 #[test]

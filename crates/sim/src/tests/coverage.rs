@@ -1,0 +1,94 @@
+//! Checks that the simulation reaches every kind of fault, message, log event and error. The kinds
+//! are read from the enums' source text, so a new variant must occur or be listed here.
+
+use std::fs;
+use std::path::Path;
+
+use crate::{Batch, Category, Plan, Statistics};
+
+/// Kinds that cannot occur in the simulation, each with the reason.
+const EXCEPTIONS: &[(Category, &str, &str)] = &[
+    (Category::PeerMessage, "Token", "the server issues tokens outside the engine"),
+    (Category::PeerMessage, "Ping", "the server measures round trips outside the engine"),
+    (Category::PeerMessage, "Pong", "the response to a `Ping`"),
+    (Category::CoreMessage, "Control::Revoked", "core 0 sends it only to itself, within a turn"),
+];
+
+#[test]
+#[ignore = "takes a minute of CPU time"]
+fn every_kind_of_message_and_error_occurs() {
+    let mut total = Statistics::default();
+    let standby = Plan { follows: true, ..Plan::cluster(3) };
+    for (plan, seeds) in [(Plan::cluster(3), 500), (Plan::cluster(5), 100), (standby, 100)] {
+        // The other tests start at seed 0.
+        let report = Batch::new(1_000_000..1_000_000 + seeds).run(plan);
+        assert_eq!(report.failed(), 0, "{plan:?}\n{report}");
+        total.add(&report.statistics);
+    }
+    let mut wrong = Vec::new();
+    for (category, name) in declared_kinds() {
+        let nested = format!("{name}::");
+        let occurs = total.kinds(category).any(|(it, _)| it == name || it.starts_with(&nested));
+        match (occurs, EXCEPTIONS.iter().any(|it| (it.0, it.1) == (category, &name))) {
+            (false, false) => wrong.push(format!("{category:?} {name} never occurs")),
+            (true, true) => wrong.push(format!("{category:?} {name} needs no exception")),
+            _ => {}
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_counted_names_are_those_in_the_source() {
+    let declared = declared_kinds();
+    let is_declared = |category, name: &str| declared.contains(&(category, name.to_owned()));
+    assert!(EXCEPTIONS.iter().all(|(category, name, _)| is_declared(*category, name)));
+    let statistics = Batch::new(0..3).run(Plan::cluster(3)).statistics;
+    for (category, _) in &declared {
+        assert!(statistics.kinds(*category).next().is_some(), "no {category:?}");
+        for (name, _) in statistics.kinds(*category) {
+            let outer = name.split_once("::").map_or(name, |(outer, _)| outer);
+            assert!(is_declared(*category, name) || is_declared(*category, outer), "{name}");
+        }
+    }
+}
+
+fn declared_kinds() -> Vec<(Category, String)> {
+    let mut kinds = Vec::new();
+    for (category, file, name) in [
+        (Category::Fault, "sim/src/world/faults.rs", "Fault"),
+        (Category::PeerMessage, "engine/src/engine/peer_message.rs", "PeerMessage"),
+        (Category::LogEvent, "engine/src/engine/turn/log_event.rs", "LogEvent"),
+        (Category::Error, "engine/src/request/mod.rs", "Error"),
+    ] {
+        kinds.extend(variants(file, name).into_iter().map(|(variant, _)| (category, variant)));
+    }
+    // Most core messages wrap the messages of one protocol, as in `Reads(reads::Message)`.
+    for (outer, rest) in variants("engine/src/engine/message/mod.rs", "Message") {
+        match rest.strip_prefix('(').and_then(|rest| rest.strip_suffix("::Message),")) {
+            Some(module) => {
+                let inner = variants(&format!("engine/src/engine/message/{module}.rs"), "Message");
+                let names = inner.into_iter().map(|(inner, _)| format!("{outer}::{inner}"));
+                kinds.extend(names.map(|name| (Category::CoreMessage, name)));
+            }
+            None => kinds.push((Category::CoreMessage, outer)),
+        }
+    }
+    kinds
+}
+
+/// The variants of an enum, each with the rest of its line. Relies on the layout of rustfmt.
+fn variants(file: &str, name: &str) -> Vec<(String, String)> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
+    let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{file}: {error}"));
+    let Some((_, body)) = text.split_once(&format!(" enum {name} {{\n")) else {
+        panic!("{file} has no enum {name}");
+    };
+    let lines = body.lines().take_while(|line| *line != "}");
+    let variant = |line: &str| {
+        let line = line.strip_prefix("    ").filter(|it| it.starts_with(char::is_uppercase))?;
+        let (variant, rest) = line.split_at(line.find(|c: char| !c.is_alphanumeric())?);
+        Some((variant.to_owned(), rest.to_owned()))
+    };
+    lines.filter_map(variant).collect()
+}
