@@ -1,9 +1,9 @@
 //! Cluster membership and membership changes (R14).
 //!
 //! ```text
-//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed
+//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed ─▶ responds
 //! any member  all its lanes switch to it
-//! leader      logs a no-op in each lane ─▶ W passes them ─▶ responds, and the next change starts
+//! leader      logs a no-op in each lane ─▶ W passes them ─▶ the next change starts
 //! ```
 //!
 //! A new member is *joining*: it becomes a voter only once it has caught up and the membership
@@ -18,8 +18,9 @@
 //! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
 //! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.
 //!
-//! The membership has no position, but the no-ops do. A linearizable read after the response
-//! therefore sees the change on any member.
+//! The membership has no position, but the no-ops do. Linearizable reads wait for them, and so see
+//! the change on any member. The response itself cannot wait: it may have to reach the client
+//! through the member that was just removed.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -166,9 +167,9 @@ impl MemberChanges {
         }
     }
 
-    /// Responds to the client whose change is complete. The response to a promotion
+    /// Responds to the client whose configuration was just committed. The response to a promotion
     /// waits until the member can vote.
-    fn reply(&mut self, core: &mut Core, fx: &mut Effects) {
+    pub fn reply(&mut self, core: &mut Core, fx: &mut Effects) {
         self.requesters.extend(self.running.as_mut().and_then(|running| running.requester.take()));
         let configuration = Arc::clone(&core.members.configuration);
         let done = |requester: &mut (Origin, Option<u64>)| {
@@ -189,7 +190,6 @@ impl MemberChanges {
         if *lanes > 0 {
             return;
         }
-        self.reply(core, fx);
         self.running = None;
         self.proceed(core, fx);
     }

@@ -58,6 +58,8 @@ pub(super) struct Core {
     pub(super) limits: Limits,
     pub(super) order: Arc<Order>,
     pub(super) members: Membership,
+    /// Leader only: a position that no member can reach without knowing `members` (R14).
+    pub(super) configured_at: Position,
     /// Coordinator only: the directory IDs of this member and its connected peers.
     pub(super) directory_ids: BTreeMap<u64, u64>,
     /// Coordinator only: the releases of this member and of every peer it has connected to.
@@ -115,6 +117,7 @@ impl Core {
             limits,
             order,
             members,
+            configured_at: Position::default(),
             directory_ids: BTreeMap::new(),
             releases: BTreeMap::new(),
             behind: BTreeMap::new(),
@@ -284,6 +287,7 @@ impl Core {
     pub(super) fn set_role(&mut self, requests: RoleRequests) {
         (self.role, self.is_changing_role) = (requests, false);
         self.behind.clear();
+        self.configured_at = Position::default();
         self.want_turn();
     }
 

@@ -112,10 +112,18 @@ impl Engine {
                 self.core.send(CoreId(0), Message::Command { id, request }, fx);
             }
             RequestRoute::Here => {
-                let revision = self.core.revision();
-                let admitted = self.core.control.auth.admit(id.permit).map_err(Error::from);
-                let reply = admitted.map(|()| Reply { revision, body: ReplyBody::Done });
-                self.core.reply(id, reply, fx);
+                let core = &mut self.core;
+                let body = core
+                    .control
+                    .auth
+                    .admit(id.permit)
+                    .map(|()| ReplyBody::Done)
+                    .map_err(Error::from);
+                if matches!(request, Request::ReadIndex) && core.configured_at > core.position() {
+                    return core.reply_at(core.configured_at, origin, body);
+                }
+                let revision = core.revision();
+                core.reply(id, body.map(|body| Reply { revision, body }), fx);
             }
         }
     }
