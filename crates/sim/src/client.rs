@@ -164,8 +164,7 @@ pub(super) enum Workload {
     /// Grant and revoke leases, and attach keys to them. These operations take several steps across
     /// shards, so it takes many to hit a conflict at every step.
     Leases,
-    /// Write one key at a time, with few range moves. Each lane then holds all writes to its keys,
-    /// so recovery need not merge drafts (see `replay`).
+    /// Write one key at a time, with few range moves. Each lane then holds all writes to its keys.
     SingleKeys,
     /// Compact often, and read revisions that will soon be compacted.
     OldRevisions,

@@ -172,7 +172,7 @@ impl World {
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
         }
-        // A control record takes effect only once the watermark reaches its stamp (R13), so the
+        // A control record takes effect only once the watermark reaches its position (R13), so the
         // compaction revision can never be above the watermark.
         let (compacted, watermark) =
             (core.engine.control().compacted, core.engine.order().watermark());
