@@ -126,7 +126,10 @@ fn entry(
             | RecordRef::Other(Record::Control { control: Control::NoOp, .. }) => continue,
             _ if lane != LaneId(0) => return Err(InvalidMessage::Control { lane: lane.0, index }),
             RecordRef::Other(Record::Control { control, .. }) => match control {
-                Control::Epoch(epoch) => epoch.barriers.len() == usize::from(lanes),
+                Control::Epoch(epoch) => {
+                    position(epoch.resume)?;
+                    epoch.barriers.len() == usize::from(lanes)
+                }
                 Control::Move { to, .. } => to.0 < lanes,
                 // Only a checkpoint replaces the whole range map.
                 Control::Map { .. } => false,
