@@ -186,7 +186,7 @@ fn log_decision(decision: Decision) {
                 end = end.as_deref(),
                 from = from.0,
                 to = to.0,
-                "moving keys to another lane to balance the cores"
+                "the balancer moves keys to another lane"
             );
         }
         Decision::Backpressure { on: true } => {

@@ -114,7 +114,7 @@ impl Workload {
 
     /// Waits until the leader has moved some keys to another lane. Requires the `debug` log level.
     pub fn wait_for_lanes(&self, leader: &Process) {
-        let moves = "moving keys to another lane";
+        let moves = "moves keys to another lane";
         assert!(leader.output.wait_for(moves, 0), "{}", leader.output.text());
         self.wait_for(200);
     }
