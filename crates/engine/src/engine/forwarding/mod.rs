@@ -26,7 +26,7 @@ use crate::engine::message::forwarding::Message;
 use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
 use crate::engine::turn::Effects;
 use crate::order::Role;
-use crate::request::{Error, Reply, Request, RequestId, Responder, responder};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder, responder};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
 
@@ -227,7 +227,8 @@ impl Forwarding {
                 self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
             }
-            Ok(reply) if position(&reply) > reached => {
+            // A removed member receives no more entries, so it cannot wait for any.
+            Ok(reply) if position(&reply) > reached && !removes(&reply, core.members.id) => {
                 waiting.stage = RequestStage::Reads;
                 core.waiting.push(position(&reply), WaitAction::Forwarded(id, Ok(reply)));
                 core.want_turn();
@@ -415,4 +416,9 @@ impl Forwarding {
         }
         accepted
     }
+}
+
+/// Whether a reply has a membership without `member`.
+fn removes(reply: &Reply, member: u64) -> bool {
+    matches!(&reply.body, ReplyBody::Members(list) if list.iter().all(|it| it.id != member))
 }

@@ -447,6 +447,22 @@ fn a_leader_changes_its_quorum_only_by_its_own_log() {
 }
 
 #[test]
+fn a_follower_holds_replies_until_it_has_applied_their_control_records() {
+    let grant = (Request::LeaseGrant { id: LeaseId(7), ttl_s: 9 }, ReplyBody::Ttl(9));
+    let read = (Request::Range(everything()), ReplyBody::Done);
+    let rest = ReplyBody::Members(three().members.split_off(1));
+    let removal = (Request::Members(MemberChange::Remove(1)), rest);
+    for ((request, body), is_held) in [(grant, true), (read, true), (removal, false)] {
+        let mut node = following(None);
+        let id = node.send(0, request);
+        let (_, requester, _) = node.forwarded();
+        let reply = Ok(Reply { revision: node.order.watermark(), body });
+        node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 1 });
+        assert_eq!(node.replies.contains_key(&id), !is_held);
+    }
+}
+
+#[test]
 fn a_mismatched_reply_leaves_the_outcome_unknown() {
     let mut node = following(None);
     let id = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
