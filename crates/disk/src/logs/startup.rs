@@ -12,8 +12,8 @@ use cored_engine::order::Order;
 use cored_engine::replay::{CheckpointState, RecoverError, Recovery, new_cluster};
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::Base;
-use cored_store::redo::{self, Configuration};
+use cored_store::mvcc::{self, base::Base};
+use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Retention};
 use cored_store::watch::HubConfig;
 use cored_wal::{Log, Options, Record, RecoverySummary};
@@ -230,7 +230,7 @@ impl<L: LogDirectory> Startup<'_, L> {
             index.into_iter().for_each(|index| retained.append(segment, LaneId(lane), index, 0));
             let is_replayed = index > Some(past.cut().index);
             let fits =
-                memory.add(if is_replayed { redo::version_bytes(&record.body) as u64 } else { 0 });
+                memory.add(if is_replayed { mvcc::version_bytes(&record.body) as u64 } else { 0 });
             if fits { past.add(&record).map_err(corrupt) } else { Ok(()) }
         };
         let mut added = Ok(());

@@ -6,7 +6,8 @@ mod validate;
 use std::sync::Arc;
 
 use cored_store::auth::IssuedToken;
-use cored_store::redo::{self, Configuration};
+use cored_store::mvcc;
+use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
 
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
@@ -75,7 +76,7 @@ impl PeerMessage {
 
     /// The approximate memory that the entries' versions need once applied. O(size of the entries).
     pub(super) fn version_bytes(&self) -> usize {
-        self.sum_of_entries(redo::version_bytes)
+        self.sum_of_entries(mvcc::version_bytes)
     }
 
     fn sum_of_entries(&self, of: impl Fn(&[u8]) -> usize) -> usize {

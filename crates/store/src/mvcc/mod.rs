@@ -51,7 +51,7 @@ pub use version::{VersionId, VersionRef};
 
 use std::fmt;
 
-use crate::redo::ChangeRef;
+use crate::redo::{ChangeRef, Reader, RecordRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 use compact::GcProgress;
 use frozen::{FrozenPart, FrozenView};
@@ -65,6 +65,17 @@ use version::Version;
 /// Memory overhead per version, excluding key and value. Measured with 16-byte keys: from 77 bytes
 /// (many versions per key) to 118 bytes (two versions per key).
 pub const VERSION_BYTES: usize = 110;
+
+/// The approximate memory that a log entry's versions need once applied. O(size of the entry).
+pub fn version_bytes(entry: &[u8]) -> usize {
+    let (mut reader, mut versions) = (Reader::new(entry), 0);
+    while let Ok(Some(record)) = reader.record() {
+        if let RecordRef::Write { writes, .. } = record {
+            versions += writes.count();
+        }
+    }
+    entry.len() + versions * VERSION_BYTES
+}
 
 /// The versions of a shard's keys.
 ///

@@ -157,17 +157,6 @@ pub fn records_in(entry: &[u8]) -> impl Iterator<Item = RecordRef<'_>> {
     std::iter::from_fn(move || reader.record().expect("a batch of redo records"))
 }
 
-/// The approximate memory that an entry's versions need once applied. O(size of the entry).
-pub fn version_bytes(entry: &[u8]) -> usize {
-    let (mut reader, mut versions) = (Reader::new(entry), 0);
-    while let Ok(Some(record)) = reader.record() {
-        if let RecordRef::Write { writes, .. } = record {
-            versions += writes.count();
-        }
-    }
-    entry.len() + versions * crate::mvcc::VERSION_BYTES
-}
-
 impl<'a> Reader<'a> {
     /// Decodes the next record, or returns `None` at the end.
     pub fn record(&mut self) -> Result<Option<RecordRef<'a>>, DecodeError> {

@@ -11,9 +11,7 @@ pub mod fields;
 mod text;
 
 pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};
-pub use decode::{
-    ChangeRef, DecodeError, RecordRef, WriteRef, Writes, part_in, records_in, version_bytes,
-};
+pub use decode::{ChangeRef, DecodeError, RecordRef, WriteRef, Writes, part_in, records_in};
 pub use fields::Reader;
 
 use std::collections::BTreeMap;
