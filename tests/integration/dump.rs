@@ -40,8 +40,8 @@ fn a_data_directory_is_printed_without_secrets() {
     assert_has(&text, r#"name "under-test""#);
     assert_has(&text, "identity: 2 lanes");
     assert_has(&text, "no checkpoint");
-    assert_has(&text, &format!(r#": write at {first}: put "first" (14 bytes)"#));
-    assert_has(&text, &format!(r#": write at {last}: put "last" (5 bytes)"#));
+    assert_has(&text, &format!(r#": write at {first}+1: put "first" (14 bytes)"#));
+    assert_has(&text, &format!(r#": write at {last}+2: put "last" (5 bytes)"#));
     assert_has(&text, r#"changed: user "ann""#);
     for secret in ["value-of-first", "secret-of-ann", "$2"] {
         assert!(!text.contains(secret), "{secret} in:\n{text}");

@@ -172,14 +172,17 @@ fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
     assert!(node.watch.last().is_some_and(|(_, response)| response.canceled));
 }
 
-/// A follower's cores apply an auth change at different times. Here the client's core has it, but
-/// the core of the key's shard does not.
 #[test]
-fn a_read_is_rejected_even_if_the_shards_core_has_stale_users() {
+fn an_auth_change_is_acknowledged_only_after_every_core_has_had_a_turn() {
     let mut node = node_with_auth();
-    let before = Arc::<cored_store::auth::Store>::default();
-    let permit = before.permit();
-    node.engines[0].core.control.auth = before;
-    let read = Request::Range(pb::RangeRequest { key: "a".into(), ..Default::default() });
-    assert_eq!(node.call_with(1, permit, read).err(), Some(AuthError::UserEmpty.into()));
+    let (permit, revision) = (node.engines[0].auth().permit(), node.engines[0].auth().revision());
+    let by = Some(Principal { user: ROOT.into(), revision });
+    let change = node.send(0, Request::Auth { by, command: user("bob") });
+    (0..10).for_each(|_| node.persist_and_turn(0));
+    assert_ne!(node.engines[0].auth().permit(), permit);
+    assert!(!node.replies.contains_key(&change), "core 1 may be about to log a write");
+    // Core 1 applies the change before it evaluates anything else.
+    assert_eq!(node.engines[1].auth().permit(), permit);
+    assert_eq!(node.call_with(1, permit, put("x")).err(), Some(AuthError::OldRevision.into()));
+    assert!(node.replies.remove(&change).is_some_and(|reply| reply.is_ok()));
 }

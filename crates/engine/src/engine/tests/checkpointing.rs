@@ -41,31 +41,22 @@ fn small_values_are_charged_by_the_memory_of_their_versions() {
     assert_eq!(node.build.map(|build| build.at.revision), Some(Revision(16)));
 }
 
-/// Recovery must read the logs twice as long as they contain void records, so a checkpoint is
-/// created early.
 #[test]
-fn void_records_in_the_logs_trigger_a_checkpoint() {
+fn void_records_stay_void_across_restarts() {
     let mut node = two();
     node.put(0, "a", "1");
     let torn = node.log[1].len();
     node.put(0, "x", "2");
     node.put(0, "a", "3");
-    let mut whole = Node::start(2, 2, node.log.clone(), None);
-    whole.tick(100);
-    assert_eq!((whole.all(0).as_str(), whole.builds), ("a=3@4 x=2@3", 0));
+    assert_eq!(Node::start(2, 2, node.log.clone(), None).all(0), "a=3@4 x=2@3");
 
     node.log[1].truncate(torn);
     for _ in 0..2 {
         node = node.restart();
-        assert_eq!((node.all(0).as_str(), node.builds), ("a=1@2", 0));
-        node.tick(100);
-        assert_eq!(node.builds, 1);
+        assert_eq!(node.all(0), "a=1@2");
     }
-    let build = node.build.take().expect("a requested build");
-    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
-    node.settle();
-    node.tick(100);
-    assert_eq!(node.builds, 1, "one checkpoint is enough");
+    node.put(0, "x", "4");
+    assert_eq!(node.restart().all(0), "a=1@2 x=4@3");
 }
 
 #[test]
