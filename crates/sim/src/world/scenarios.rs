@@ -323,7 +323,9 @@ impl World {
     /// Each of the leader's disk writes takes 500 ms, so another member must take over, unless the
     /// others take 400 ms too.
     pub(super) fn slow_down_disks(&mut self) -> Result<(), EarlyStop> {
-        if Voters::from(&self.configuration).voters.len() < 3 {
+        // The disks below run in step with the client. Any other write could be fast.
+        let has_other_writes = self.settings.sizes.auto_compaction.is_some();
+        if Voters::from(&self.configuration).voters.len() < 3 || has_other_writes {
             return Ok(());
         }
         // A previously stalled core reports within a second that it is running again.
@@ -370,6 +372,11 @@ impl World {
         let (behind, lost) = (others.next().expect("two"), others.next().expect("two"));
         // A member that started alone forms a new cluster after losing its disk.
         if !present.iter().all(of_voters) || self.plan.members == 1 {
+            return Ok(());
+        }
+        // An empty member knows only the initial addresses. It learns that it is rejected only if a
+        // peer still listens at one.
+        if present.iter().filter(|at| self.members[**at].former_addresses > 0).count() > 1 {
             return Ok(());
         }
         self.isolate(behind);
