@@ -136,7 +136,10 @@ fn draw_limits(draws: &mut Draws) -> Limits {
     macro_rules! draw {
         ($($field:ident: $tiny:expr, $middle:expr;)*) => {
             Limits {
-                $($field: limit(draws, stringify!($field), [$tiny as _, $middle, real.$field as _]) as _,)*
+                $($field: {
+                    let values = [$tiny as _, $middle, real.$field as _];
+                    limit(draws, stringify!($field), values) as _
+                },)*
                 // A transaction beyond one of its limits is rejected, so the model must know them.
                 ..tiny
             }
