@@ -74,7 +74,8 @@ impl ControlState {
                 leases.iter().for_each(|(lease, left_s)| self.leases.set_left(*lease, *left_s));
             }
             Control::Revoke(leases) => leases.iter().for_each(|it| _ = self.leases.revoke(*it)),
-            Control::Compact(at) => self.compacted = *at,
+            // The checkpoint may already include a later one; see `CheckpointBuild::compact`.
+            Control::Compact(at) => self.compacted = self.compacted.max(*at),
             Control::Alarm { member, alarm, on } => {
                 self.alarms.set(*alarm, *member, *on);
             }
