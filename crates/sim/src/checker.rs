@@ -88,6 +88,21 @@ impl States {
         before: Revision,
         leases: BTreeSet<LeaseId>,
     ) -> Result<(pb::TxnResponse, Vec<Write>), Violation> {
+        let mut model = self.gather(txn, before, leases)?;
+        let plan = txn::plan(&model, txn).map_err(|rejection| {
+            Violation::new(format!("it should have been rejected: {rejection}"))
+        })?;
+        let executed = txn::execute(&mut model, txn, &plan, &mut || before.next());
+        Ok((executed.response, model.writes.to_vec()))
+    }
+
+    /// The state at `before`, as far as a transaction needs it.
+    pub(super) fn gather(
+        &self,
+        txn: &pb::TxnRequest,
+        before: Revision,
+        leases: BTreeSet<LeaseId>,
+    ) -> Result<GatheredState, Violation> {
         let mut model = GatheredState {
             latest: self.at(before)?.clone(),
             leases,
@@ -100,11 +115,7 @@ impl States {
                 model.past.insert(revision, self.at(revision)?.clone());
             }
         }
-        let plan = txn::plan(&model, txn).map_err(|rejection| {
-            Violation::new(format!("it should have been rejected: {rejection}"))
-        })?;
-        let executed = txn::execute(&mut model, txn, &plan, &mut || before.next());
-        Ok((executed.response, model.writes.to_vec()))
+        Ok(model)
     }
 
     pub(super) fn at(&self, revision: Revision) -> Result<&Rows, Violation> {
@@ -178,7 +189,7 @@ struct RecordedRequest {
 pub(super) struct Checker {
     requests: BTreeMap<u64, RecordedRequest>,
     unknown: Vec<UnknownOutcome>,
-    /// The last revision of any import that was sent.
+    /// The last revision that an import, or the cluster before a forced start, may have written.
     imported: Revision,
     watched: BTreeMap<u64, WatchChecker>,
     highest_seen: Revision,
@@ -193,6 +204,11 @@ pub(super) struct Checker {
 impl Checker {
     pub(super) fn new(is_alone: bool) -> Checker {
         Checker { is_alone, ..Checker::default() }
+    }
+
+    /// A checker for new clients of a single member that has the revisions up to `latest`.
+    pub(super) fn resuming(latest: Revision) -> Checker {
+        Checker { imported: latest, highest_seen: latest, ..Checker::new(true) }
     }
 
     pub(super) fn on_request(&mut self, id: u64, request: Request, now_ms: u64) {

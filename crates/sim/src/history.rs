@@ -6,17 +6,19 @@
 //!
 //! ```text
 //! epoch 2 logs   5  6     8
-//! epoch 3 logs         7  8      a watermark reaches 8: the history is 5 and 6 of epoch 2, 7 and 8 of epoch 3
+//! epoch 3 logs         7  8      the history is 5 and 6 of epoch 2, then 7 and 8 of epoch 3
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_engine::lane::LogRecord;
-use cored_store::redo::{Control, Reader, Record, RecordRef, Write, Writes};
-use cored_store::types::{LaneId, LeaseId, Revision};
+use cored_engine::lane::{Cut, LogRecord};
+use cored_store::redo::{self, Configuration, Control, Record, RecordRef, Write};
+use cored_store::types::{LaneId, LeaseId, Position};
 
 use crate::checker::{States, Violation, expect_equal, keys_of_lease};
+use crate::model::ControlModel;
 
 /// A Raft entry that a member has appended to its log.
 pub(super) struct LoggedEntry {
@@ -32,28 +34,65 @@ impl LoggedEntry {
         let [term, ..] = record.fields();
         Some(LoggedEntry { lane, term, index, data: record.body.clone() })
     }
+
+    /// The resume position, if this entry starts an epoch.
+    pub(super) fn resume(&self) -> Option<Position> {
+        match redo::records_in(&self.data).next()? {
+            RecordRef::Other(Record::Control { control: Control::Epoch(epoch), .. }) => {
+                Some(epoch.resume)
+            }
+            _ => None,
+        }
+    }
 }
 
-#[derive(Default)]
+#[derive(Clone)]
 struct Proposal {
+    at: Position,
+    control: Option<Control>,
     writes: Vec<Write>,
-    /// The lease whose revocation caused the writes.
-    revoked: Option<LeaseId>,
+    /// The lease that ends with the writes.
+    ends: Option<LeaseId>,
     /// False while parts of a large revision are missing.
     is_complete: bool,
 }
 
-#[derive(Default)]
+/// The control state at a position. Its keys are in [`History::states`].
+pub(super) struct Point {
+    pub(super) at: Position,
+    pub(super) control: Arc<ControlModel>,
+}
+
 pub(super) struct History {
-    /// The last entry seen of each lane and term. Its leader logs an entry first, and in order.
-    last_seen: BTreeMap<(LaneId, u64), u64>,
-    /// By revision and epoch.
-    proposals: BTreeMap<(Revision, u64), Proposal>,
-    /// The epoch of the last record in the history.
-    epoch: u64,
-    /// The highest resume revision of any epoch.
-    resumed: Revision,
+    /// For each lane and term, the index of each entry with the position of its last record.
+    entries: BTreeMap<(LaneId, u64), Vec<(u64, Option<Position>)>>,
+    /// By [`number`] and epoch.
+    proposals: BTreeMap<(usize, u64), Proposal>,
+    /// The highest resume position of any epoch.
+    resumed: Position,
+    /// All logged memberships, committed or not. They have no positions.
+    memberships: Vec<Configuration>,
+    /// By [`number`].
+    points: Vec<Point>,
     states: States,
+}
+
+/// The number of records up to a position.
+fn number(at: Position) -> usize {
+    (at.revision.0 - Position::START.revision.0) as usize + at.others as usize
+}
+
+impl Default for History {
+    fn default() -> History {
+        History {
+            entries: BTreeMap::new(),
+            proposals: BTreeMap::new(),
+            resumed: Position::START,
+            memberships: Vec::new(),
+            points: vec![Point { at: Position::START, control: Arc::default() }],
+            states: States::default(),
+        }
+    }
 }
 
 impl History {
@@ -61,73 +100,145 @@ impl History {
         &self.states
     }
 
-    pub(super) fn resumed(&self) -> Revision {
+    pub(super) fn resumed(&self) -> Position {
         self.resumed
+    }
+
+    pub(super) fn memberships(&self) -> &[Configuration] {
+        &self.memberships
+    }
+
+    fn latest(&self) -> &Point {
+        self.points.last().expect("the start at least")
+    }
+
+    /// The points from `at` to the end.
+    pub(super) fn since(&self, at: Position) -> Result<&[Point], Violation> {
+        match self.points.get(number(at)..) {
+            Some(points @ [first, ..]) if first.at == at => Ok(points),
+            _ => Err(Violation::new(format!("position {at} is not in the history"))),
+        }
+    }
+
+    pub(super) fn control_at(&self, at: Position) -> Result<&Arc<ControlModel>, Violation> {
+        Ok(&self.since(at)?[0].control)
     }
 
     /// Records the proposals in an entry. Fails if a new epoch would void a part of the history.
     pub(super) fn logged(&mut self, entry: &LoggedEntry) -> Result<(), Violation> {
-        let last_seen = self.last_seen.entry((entry.lane, entry.term)).or_default();
-        if entry.index <= *last_seen {
+        let LoggedEntry { lane, term, index, ref data } = *entry;
+        // An entry is first logged by its leader, and in order.
+        let known = self.entries.entry((lane, term)).or_default();
+        if known.last().is_some_and(|(last, _)| index <= *last) {
             return Ok(());
         }
-        *last_seen = entry.index;
-        let mut reader = Reader::new(&entry.data);
-        while let Some(record) = reader.record().expect("an entry of a correct member") {
-            match record {
+        known.push((index, redo::records_in(data).filter_map(|record| record.at()).last()));
+        for record in redo::records_in(data) {
+            let proposal = match record {
                 RecordRef::Write { at, ends, writes } => {
-                    self.propose((at.revision, entry.term), ends, writes)?;
+                    let is_complete = writes.is_last_part();
+                    Proposal { at, control: None, writes: writes.to_vec(), ends, is_complete }
                 }
-                RecordRef::Other(Record::Control { control: Control::Epoch(epoch), .. }) => {
-                    let (epoch, resume_revision) = (epoch.number, epoch.resume.revision);
-                    self.resumed = self.resumed.max(resume_revision);
-                    let latest = self.states.latest();
-                    if epoch > self.epoch && resume_revision < latest {
-                        let text =
-                            format!("resumes at {resume_revision}, but {latest} was exposed");
-                        return Err(Violation::new(format!("epoch {epoch} {text}")));
-                    }
+                RecordRef::Other(Record::Control { at, control }) => {
+                    let control = Some(control);
+                    Proposal { at, control, writes: Vec::new(), ends: None, is_complete: true }
                 }
-                RecordRef::Other(_) => {}
-            }
+                RecordRef::Other(Record::Members(membership)) => {
+                    self.memberships.push(membership);
+                    continue;
+                }
+                RecordRef::Other(Record::Write { .. }) => unreachable!("it has its own variant"),
+            };
+            self.propose(term, proposal)?;
         }
         Ok(())
     }
 
-    fn propose(
-        &mut self,
-        (at, epoch): (Revision, u64),
-        revoked: Option<LeaseId>,
-        writes: Writes<'_>,
-    ) -> Result<(), Violation> {
-        let proposal = self.proposals.entry((at, epoch)).or_default();
-        if proposal.is_complete {
-            return Err(Violation::new(format!("epoch {epoch} logs revision {at} twice")));
+    fn propose(&mut self, epoch: u64, mut proposal: Proposal) -> Result<(), Violation> {
+        let (at, latest) = (proposal.at, self.latest());
+        if epoch >= latest.control.epoch.number && number(at) <= number(latest.at) {
+            let text = format!("logs a record at {at}, but {} was exposed", latest.at);
+            return Err(Violation::new(format!("epoch {epoch} {text}")));
         }
-        proposal.revoked = revoked;
-        proposal.is_complete = writes.is_last_part();
-        proposal.writes.extend(writes.to_vec());
+        if let Some(Control::Epoch(_)) = proposal.control {
+            self.resumed = self.resumed.max(at);
+        }
+        if let Some(parts) = self.proposals.remove(&(number(at), epoch)) {
+            if parts.is_complete || parts.at != at {
+                return Err(Violation::new(format!("epoch {epoch} logs position {at} twice")));
+            }
+            proposal.writes.splice(..0, parts.writes);
+        }
+        self.proposals.insert((number(at), epoch), proposal);
         Ok(())
     }
 
     /// Extends the history up to a member's watermark.
-    pub(super) fn extend_to(&mut self, watermark: Revision) -> Result<(), Violation> {
-        while self.states.latest() < watermark {
-            let (before, at) = (self.states.latest(), self.states.latest().next());
-            let latest = self.proposals.range((at, self.epoch)..=(at, u64::MAX)).next_back();
+    pub(super) fn extend_to(&mut self, watermark: Position) -> Result<(), Violation> {
+        for next in self.points.len()..=number(watermark) {
+            let latest = self.proposals.range((next, 0)..=(next, u64::MAX)).next_back();
             let Some((&(_, epoch), proposal)) = latest.filter(|(_, it)| it.is_complete) else {
-                return Err(Violation::new(format!(
-                    "a watermark covers {at}, which is not logged"
-                )));
+                let text = format!("the record after {} is not logged", self.latest().at);
+                return Err(Violation::new(format!("a watermark is {watermark}, but {text}")));
             };
-            if let Some(lease) = proposal.revoked {
-                let gone: Vec<&Bytes> = proposal.writes.iter().map(|write| &write.key).collect();
-                let held = keys_of_lease(self.states.at(before)?, lease).collect();
-                expect_equal("keys deleted with their lease", &gone, &held)?;
-            }
-            self.epoch = epoch;
-            self.states.push(proposal.writes.clone());
+            self.apply(epoch, proposal.clone())?;
         }
+        self.since(watermark).map(drop)
+    }
+
+    fn apply(&mut self, epoch: u64, record: Proposal) -> Result<(), Violation> {
+        let (before, mut control) = (self.latest().at, Arc::clone(&self.latest().control));
+        let rows = self.states.at(before.revision)?;
+        let wrong = |what| Violation::new(format!("the record at {}: {what}", record.at));
+        if let Some(change) = &record.control {
+            Arc::make_mut(&mut control).apply(change, before, rows).map_err(wrong)?;
+        } else {
+            control.check_writes(&record.writes).map_err(wrong)?;
+        }
+        if let Some(lease) = record.ends {
+            let gone: Vec<&Bytes> = record.writes.iter().map(|write| &write.key).collect();
+            let held = keys_of_lease(rows, lease).collect();
+            expect_equal("keys deleted with their lease", &gone, &held)?;
+            Arc::make_mut(&mut control).revoke(lease).map_err(wrong)?;
+        }
+        let next =
+            if record.control.is_some() { before.next_control() } else { before.next_write() };
+        expect_equal("position and epoch", &(record.at, epoch), &(next, control.epoch.number))?;
+        if record.control.is_none() {
+            self.states.push(record.writes);
+        }
+        self.points.push(Point { at: next, control });
         Ok(())
+    }
+
+    /// The cuts that every checkpoint at `at` must have: each lane's last entry of that epoch that
+    /// has positions, all of them at most `at`, or else the epoch's barrier.
+    pub(super) fn cuts(&self, at: Position) -> Result<Vec<Cut>, Violation> {
+        let epoch = &self.control_at(at)?.epoch;
+        let cut = |(lane, barrier): (LaneId, &u64)| {
+            let entries = self.entries.get(&(lane, epoch.number)).into_iter().flatten();
+            let covered = entries.filter(|(_, last)| last.is_some_and(|last| last <= at)).last();
+            Cut { index: covered.map_or(*barrier, |(index, _)| *index), term: epoch.number }
+        };
+        Ok((0..).map(LaneId).zip(&epoch.barriers).map(cut).collect())
+    }
+
+    /// The histories up to `at` that a member can have in its own logs, latest epoch first. They
+    /// contain `exposed`, and may end with records that the rest of the cluster has voided.
+    pub(super) fn branches(
+        &self,
+        exposed: Position,
+        at: Position,
+    ) -> impl Iterator<Item = History> {
+        let first = self.control_at(exposed).map_or(u64::MAX, |control| control.epoch.number);
+        let epochs = self.proposals.keys().map(|(_, epoch)| *epoch).chain([0]);
+        let epochs: BTreeSet<u64> = epochs.filter(|epoch| *epoch >= first).collect();
+        epochs.into_iter().rev().filter_map(move |last| {
+            let mut branch = History { proposals: self.proposals.clone(), ..History::default() };
+            branch.proposals.retain(|(_, epoch), _| *epoch <= last);
+            branch.extend_to(at).and_then(|()| branch.since(exposed).map(drop)).ok()?;
+            branch.proposals.clear();
+            Some(branch)
+        })
     }
 }

@@ -25,6 +25,7 @@ mod leases;
 mod limits;
 mod malformed;
 mod member;
+mod model;
 mod network;
 mod plan;
 mod restarts;
@@ -35,6 +36,7 @@ mod statistics;
 mod trace;
 mod transport;
 mod users;
+mod verdicts;
 mod watch_checker;
 mod world;
 

@@ -33,6 +33,7 @@ mod connections;
 mod failures;
 mod faults;
 mod finish;
+mod forced_start;
 mod invariants;
 mod load;
 mod messages;

@@ -65,6 +65,7 @@ impl World {
         let auth = self.members[place.0].cores[place.1].engine.auth();
         self.restarts.pending(id, place.0, &request, auth);
         let permit = self.users.permit(id, &request, auth);
+        self.record_request(place, RequestId { number: id, permit }, &request);
         self.input(place, Input::Request(RequestId { number: id, permit }, request));
         id
     }

@@ -41,6 +41,10 @@ impl World {
         if self.plan.malformed {
             return Ok(());
         }
+        let can_be_forced = self.plan.changes && !self.plan.follows && !self.plan.releases;
+        if can_be_forced && self.random.one_in(8) && self.force_new_cluster()? {
+            return Ok(());
+        }
         // A standby accepts no writes, and a member that was downgraded too early is faulty too.
         if !self.settings.has_scenarios && self.has_taken_over() && !self.correct_mistakes() {
             self.write_with_faulty_minority()?;

@@ -1,21 +1,30 @@
 //! Compares the members' internal state with the [history](crate::history) during the run. Clients
 //! would notice a violation only if they asked the right member at the right moment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use cored_engine::PeerMessage;
-use cored_engine::request::{Error, Reply, Request};
+use bytes::Bytes;
+use cored_engine::control_state::ControlState;
+use cored_engine::order::Order;
+use cored_engine::replay::CheckpointState;
+use cored_engine::request::{Error, Reply, Request, RequestId};
+use cored_engine::{CheckpointBuild, PeerMessage};
+use cored_store::auth::Permit;
 use cored_store::mvcc::VersionRef;
 use cored_store::mvcc::base::Base;
+use cored_store::redo::Configuration;
 use cored_store::txn::gathered_state::OwnedRow;
-use cored_store::types::{KeyRange, Revision};
+use cored_store::types::{KeyRange, LaneId, Position, Revision};
 
 use super::finish::EarlyStop;
 use super::{CoreIndex, World};
-use crate::checker::{Rows, Violation};
-use crate::history::History;
+use crate::checker::{Rows, Violation, expect_equal};
+use crate::history::{History, LoggedEntry, Point};
 use crate::member::Phase;
+use crate::model::ControlModel;
+use crate::trace::Brief;
+use crate::verdicts::Window;
 
 /// The end of a run waits for the expiry of leases with at most this TTL.
 const AWAITED_TTL_MAX_S: i64 = 10;
@@ -23,96 +32,159 @@ const AWAITED_TTL_MAX_S: i64 = 10;
 #[derive(Default)]
 pub(super) struct Invariants {
     pub(super) history: History,
+    /// Set after a forced start, until it is known which branch of the history the member has.
+    /// Holds the entries that it has logged since.
+    pub(super) unplaced: Option<Vec<LoggedEntry>>,
+    /// The compactions that checkpoints have included before their positions. The retry of a failed
+    /// build does that, to fit on a full disk.
+    pub(super) early_compactions: BTreeSet<Revision>,
     /// The highest watermark of any leader.
-    published: Revision,
+    published: Option<Position>,
     /// What each core had when it was last compared with the history.
     compared: BTreeMap<CoreIndex, Comparison>,
+    requests: BTreeMap<u64, RequestStart>,
+}
+
+impl Invariants {
+    pub(super) fn reset(&mut self, history: History) {
+        *self = Invariants { history, ..Invariants::default() };
+    }
 }
 
 #[derive(Default)]
 struct Comparison {
     /// The addresses identify the process and its checkpoint.
-    order: Weak<cored_engine::order::Order>,
+    order: Weak<Order>,
     base: Weak<Base>,
-    at: Revision,
-    map_version: u64,
+    at: Position,
+    /// The lanes whose keys have been compared at that position.
+    lanes: Vec<LaneId>,
+}
+
+/// The earliest state in which a request may be evaluated.
+struct RequestStart {
+    at: Position,
+    membership: Configuration,
+    permit: Permit,
 }
 
 impl World {
-    /// Called after each step of a core. Extends the history and, at the end of a turn, compares the
-    /// core with it.
+    /// Called after each step of a core. Extends the history and, at the end of a turn, compares
+    /// the core with it.
     pub(super) fn check_step(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
         let entries = std::mem::take(&mut self.members[member].cores[core].entries);
-        if self.plan.malformed || self.plan.load {
-            return Ok(());
-        }
-        let Invariants { history, published, .. } = &mut self.invariants;
-        entries.iter().try_for_each(|entry| history.logged(entry))?;
-        let cores = &self.members[member].cores;
-        let watermark = self.members[member].order.watermark();
-        history.extend_to(watermark)?;
-        if watermark > *published && cores.iter().any(|it| it.engine.is_serving()) {
-            *published = watermark;
-        }
-        // Reading a corrupt block would start its repair.
-        if cores[core].phase != Phase::Acting || self.is_corrupt {
-            return Ok(());
-        }
-        let who = cores[core].who;
-        self.compare_core((member, core)).map_err(|what| Violation::new(format!("{who}: {what}")))
-    }
-
-    /// Compares a core's keys and checkpoint with the history, if they may have changed.
-    fn compare_core(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
-        let (order, engine) =
-            (&self.members[member].order, &self.members[member].cores[core].engine);
-        let Invariants { history, compared, .. } = &mut self.invariants;
-        let last = compared.entry((member, core)).or_default();
-        if last.order.as_ptr() != Arc::as_ptr(order) {
-            *last = Comparison { order: Arc::downgrade(order), ..Comparison::default() };
-        }
-        let (at, map) = (order.watermark(), &engine.control().map);
-        let mut is_new = (last.at, last.map_version) != (at, map.version());
-        (last.at, last.map_version) = (at, map.version());
-        for (lane, shard) in engine.settled_shards() {
-            if let Some(base) =
-                shard.store().base().filter(|it| last.base.as_ptr() != Arc::as_ptr(it))
-            {
-                (last.base, is_new) = (Arc::downgrade(base), true);
-                compare_checkpoint(base, history.states().at(base.at())?)?;
-            }
-            if is_new {
-                let mut found = Vec::new();
-                let ranges: Vec<KeyRange> = map.of_lane(lane).collect();
-                for range in &ranges {
-                    shard.store().scan(range, Some(at), &mut |version| {
-                        found.push(version);
-                        true
-                    });
-                }
-                let rows = history.states().at(at)?.iter();
-                let expected = rows.filter(|(key, _)| map.lane_of(key) == lane);
-                compare_keys(format_args!("shard {} at {at}", lane.0), &found, expected)?;
+        if let Some(unplaced) = &mut self.invariants.unplaced {
+            unplaced.extend(entries);
+        } else if !self.plan.malformed && !self.plan.load {
+            self.extend_history(member, &entries)?;
+            let stepped = &self.members[member].cores[core];
+            if stepped.phase == Phase::Acting {
+                let who = stepped.who;
+                let compared = self.compare_core((member, core));
+                compared.map_err(|what| Violation::new(format!("{who}: {what}")))?;
             }
         }
         Ok(())
     }
 
+    /// Like [`World::check_step`], for all cores of an idle member.
+    pub(super) fn compare_member(
+        &mut self,
+        member: usize,
+        entries: &[LoggedEntry],
+    ) -> Result<(), Violation> {
+        self.extend_history(member, entries)?;
+        (0..self.members[member].cores.len()).try_for_each(|core| self.compare_core((member, core)))
+    }
+
+    fn extend_history(&mut self, member: usize, entries: &[LoggedEntry]) -> Result<(), Violation> {
+        let Invariants { history, published, .. } = &mut self.invariants;
+        entries.iter().try_for_each(|entry| history.logged(entry))?;
+        let watermark = self.members[member].order.position();
+        if self.members[member].cores[0].engine.is_serving() {
+            *published = Some(watermark).max(*published);
+        }
+        history.extend_to(watermark)
+    }
+
+    /// Checks that a core's control state, keys and checkpoints are those of the history (R13).
+    fn compare_core(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
+        let (order, stepped) = (&self.members[member].order, &self.members[member].cores[core]);
+        let Invariants { history, compared, early_compactions, .. } = &mut self.invariants;
+        let (engine, last) = (&stepped.engine, compared.entry((member, core)).or_default());
+        if last.order.as_ptr() != Arc::as_ptr(order) {
+            *last = Comparison { order: Arc::downgrade(order), ..Comparison::default() };
+        }
+        let (at, control) = (engine.position(), engine.control());
+        if last.at != at {
+            last.at = at;
+            last.lanes.clear();
+            compare_control("the control state", at, control, history, early_compactions)?;
+        }
+        if let Some(build) = &stepped.fx.build {
+            compare_manifest(build, history, early_compactions)?;
+        }
+        // Reading a corrupt block would start its repair.
+        for (lane, shard) in engine.settled_shards().filter(|_| !self.is_corrupt) {
+            let is_new = |base: &&Arc<Base>| last.base.as_ptr() != Arc::as_ptr(base);
+            if let Some(base) = shard.store().base().filter(is_new) {
+                last.base = Arc::downgrade(base);
+                last.lanes.clear();
+                compare_blocks(base, history.states().at(base.at())?)?;
+            }
+            if last.lanes.contains(&lane) {
+                continue;
+            }
+            last.lanes.push(lane);
+            let mut found = Vec::new();
+            let ranges: Vec<KeyRange> = control.map.of_lane(lane).collect();
+            for range in &ranges {
+                shard.store().scan(range, Some(at.revision), &mut |version| {
+                    found.push(version);
+                    true
+                });
+            }
+            let rows = history.states().at(at.revision)?.iter();
+            let expected = rows.filter(|(key, _)| control.map.lane_of(key) == lane);
+            compare_keys(format_args!("shard {} at {at}", lane.0), &found, expected)?;
+        }
+        Ok(())
+    }
+
+    /// Records that a request is sent to the core at `place`.
+    pub(super) fn record_request(&mut self, place: CoreIndex, id: RequestId, request: &Request) {
+        let at = match needs_leader(request) {
+            true => self.invariants.published.unwrap_or(Position::START),
+            false => self.members[place.0].cores[place.1].engine.position(),
+        };
+        let start = RequestStart { at, membership: self.configuration.clone(), permit: id.permit };
+        self.invariants.requests.insert(id.number, start);
+    }
+
     /// Checks a response of the core at `place`.
     pub(super) fn check_response(
-        &self,
+        &mut self,
         place: CoreIndex,
         id: u64,
         reply: &Result<Reply, Error>,
     ) -> Result<(), Violation> {
-        let needs_leader = match self.checker.request(id) {
-            Some(Request::Range(range)) => !range.serializable,
-            Some(Request::Status | Request::HashKv { .. } | Request::Watermark) => false,
-            _ => true,
-        };
+        let Invariants { history, requests, .. } = &mut self.invariants;
+        let RequestStart { at, membership, permit } = requests.remove(&id).expect("it was sent");
+        let request = self.checker.request(id).expect("it was sent");
+        let later = history.memberships().iter().filter(|it| it.version > membership.version);
+        let (points, memberships) = (history.since(at)?, later.chain([&membership]).collect());
+        let window = Window { request, permit, points, states: history.states(), memberships };
+        if !window.allows(reply) {
+            let (request, reply, last) = (Brief(request), Brief(reply), &points[points.len() - 1]);
+            return Err(Violation::new(format!(
+                "no state allows \"{reply}\" for request {id}, {request}, with {permit:?}: \
+                 from {at} {:?} to {} {:?}",
+                points[0].control, last.at, last.control
+            )));
+        }
         // A member that has found no leader since its start serves what its own logs prove (R4).
         match reply {
-            Ok(reply) if needs_leader || self.members[place.0].cores[place.1].is_open => {
+            Ok(reply) if needs_leader(request) || self.members[place.0].cores[place.1].is_open => {
                 self.check_published(place, reply.revision)
             }
             _ => Ok(()),
@@ -122,7 +194,8 @@ impl World {
     /// No member may expose a revision before a leader does, or a later read there could go back.
     pub(super) fn check_published(&self, place: CoreIndex, at: Revision) -> Result<(), Violation> {
         // A new leader publishes its resume revision with the epoch record, before it serves.
-        let published = self.invariants.published.max(self.invariants.history.resumed());
+        let published = self.invariants.published.unwrap_or_default();
+        let published = published.max(self.invariants.history.resumed()).revision;
         if at <= published {
             return Ok(());
         }
@@ -172,14 +245,6 @@ impl World {
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
         }
-        // A control record takes effect only once the watermark reaches its position (R13), so the
-        // compaction revision can never be above the watermark.
-        let (compacted, watermark) =
-            (core.engine.control().compacted, core.engine.order().watermark());
-        if compacted > watermark {
-            let text = format!("has compacted below {compacted}, and its watermark is {watermark}");
-            return Err(Violation::new(format!("member {} {text}", member + 1)));
-        }
         let known = core.engine.membership_version();
         for (_, message) in &core.fx.peers {
             // A new leader must know the latest committed membership before it takes over a lane.
@@ -196,7 +261,57 @@ impl World {
     }
 }
 
-fn compare_checkpoint(base: &Base, rows: &Rows) -> Result<(), Violation> {
+fn needs_leader(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => !range.serializable,
+        Request::Status | Request::HashKv { .. } | Request::Watermark => false,
+        _ => true,
+    }
+}
+
+/// Checks a checkpoint's control state and cuts. Both are a function of its position, so all
+/// members agree on them (R16).
+fn compare_manifest(
+    build: &CheckpointBuild,
+    history: &History,
+    early_compactions: &mut BTreeSet<Revision>,
+) -> Result<(), Violation> {
+    let (at, manifest) = (build.at, build.manifest(0, 0, 0, Vec::new()));
+    let control = CheckpointState::of(&manifest).expect("just encoded").control;
+    let is_later = |point: &Point| control.compacted == point.control.compacted.min(at.revision);
+    if control.compacted > history.control_at(at)?.compacted
+        && history.since(at)?.iter().any(is_later)
+    {
+        early_compactions.insert(control.compacted);
+    }
+    compare_control(
+        "the control state of the checkpoint",
+        at,
+        &control,
+        history,
+        early_compactions,
+    )?;
+    let mut cuts = history.cuts(at)?;
+    cuts.resize(manifest.cuts.len(), Default::default());
+    expect_equal(&format!("the cuts of the checkpoint at {at}"), &manifest.cuts, &cuts)
+}
+
+fn compare_control(
+    what: &str,
+    at: Position,
+    found: &ControlState,
+    history: &History,
+    early_compactions: &BTreeSet<Revision>,
+) -> Result<(), Violation> {
+    let (mut found, expected) = (ControlModel::of(found), history.control_at(at)?);
+    if early_compactions.contains(&found.compacted) {
+        found.compacted = found.compacted.min(expected.compacted);
+    }
+    expect_equal("it differs from the history", &found, expected)
+        .map_err(|why| Violation::new(format!("{what} at {at}: {why}")))
+}
+
+fn compare_blocks(base: &Base, rows: &Rows) -> Result<(), Violation> {
     let at = base.at();
     let found: Vec<_> = rows.keys().filter_map(|key| base.latest(key).ok()?).collect();
     compare_keys(format_args!("the checkpoint at {at}"), &found, rows.iter())?;
@@ -209,7 +324,7 @@ fn compare_checkpoint(base: &Base, rows: &Rows) -> Result<(), Violation> {
 fn compare_keys<'a>(
     what: std::fmt::Arguments<'_>,
     found: &[VersionRef<'_>],
-    expected: impl Iterator<Item = (&'a bytes::Bytes, &'a OwnedRow)> + Clone,
+    expected: impl Iterator<Item = (&'a Bytes, &'a OwnedRow)> + Clone,
 ) -> Result<(), Violation> {
     let found =
         found.iter().map(|it| (it.key, it.modified, it.create, it.version, it.lease, it.value));

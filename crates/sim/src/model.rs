@@ -1,0 +1,138 @@
+//! The control state as a plain sequential function of the history's records.
+//!
+//! It also rejects records that no correct leader logs, such as a key with an unknown lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use cored_engine::control_state::ControlState;
+use cored_engine::route::RangeMap;
+use cored_store::auth;
+use cored_store::format_version::ClusterVersion;
+use cored_store::lease::LoggedLease;
+use cored_store::redo::{Change, Control, Epoch, FOLLOWS, Write};
+use cored_store::types::{LeaseId, Position, Revision};
+
+use crate::checker::{Rows, keys_of_lease};
+
+/// The replicated state, apart from keys and members.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct ControlModel {
+    pub(super) leases: BTreeMap<LeaseId, LoggedLease>,
+    pub(super) auth: Arc<auth::Store>,
+    /// By alarm type and member ID.
+    pub(super) alarms: BTreeSet<(i32, u64)>,
+    pub(super) compacted: Revision,
+    pub(super) epoch: Epoch,
+    version: ClusterVersion,
+    map: RangeMap,
+}
+
+impl Default for ControlModel {
+    fn default() -> ControlModel {
+        ControlModel::of(&ControlState::default())
+    }
+}
+
+impl ControlModel {
+    /// Copies the state of a core or checkpoint, for comparison.
+    pub(super) fn of(state: &ControlState) -> ControlModel {
+        ControlModel {
+            leases: state.leases.iter().collect(),
+            auth: Arc::clone(&state.auth),
+            alarms: state.alarms.logged().collect(),
+            compacted: state.compacted,
+            epoch: state.epoch.clone(),
+            version: state.version,
+            map: state.map.clone(),
+        }
+    }
+
+    fn is_standby(&self) -> bool {
+        self.alarms.contains(&(FOLLOWS, 0))
+    }
+
+    /// Applies the control record that follows position `before`, whose keys are `rows`.
+    pub(super) fn apply(
+        &mut self,
+        control: &Control,
+        before: Position,
+        rows: &Rows,
+    ) -> Result<(), String> {
+        match control {
+            Control::Grant { lease, ttl_s } => {
+                if self.leases.insert(*lease, LoggedLease { ttl_s: *ttl_s, left_s: 0 }).is_some() {
+                    return Err(format!("{lease:?} is granted twice"));
+                }
+            }
+            Control::Revoke(leases) => {
+                for lease in leases {
+                    if let Some(key) = keys_of_lease(rows, *lease).next() {
+                        return Err(format!("{lease:?} is revoked without its key {key:?}"));
+                    }
+                    self.revoke(*lease)?;
+                }
+            }
+            Control::Remaining(remaining) => {
+                for (lease, left_s) in remaining {
+                    self.leases.entry(*lease).and_modify(|lease| lease.left_s = *left_s);
+                }
+            }
+            Control::Compact(at) if *at <= self.compacted || *at > before.revision => {
+                return Err(format!("a compaction at {at} follows one at {}", self.compacted));
+            }
+            Control::Compact(at) => self.compacted = *at,
+            Control::Alarm { member, alarm, on: true } => {
+                self.alarms.insert((*alarm, *member));
+            }
+            Control::Alarm { member, alarm, on: false } => {
+                self.alarms.remove(&(*alarm, *member));
+            }
+            Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
+            Control::Version(version) => self.version = *version,
+            Control::Move { range, to } if self.map.source(range, *to).is_some() => {
+                self.map = self.map.moved(range, *to);
+            }
+            Control::Epoch(epoch)
+                if epoch.resume != before || epoch.number <= self.epoch.number =>
+            {
+                return Err(format!("{epoch:?} follows epoch {}", self.epoch.number));
+            }
+            Control::Epoch(epoch) => self.epoch = epoch.clone(),
+            Control::Map { .. } => return Err("only checkpoints contain a whole range map".into()),
+            Control::Move { .. } | Control::Member(_) | Control::NoOp => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<(), String> {
+        self.leases.remove(&lease).map(drop).ok_or_else(|| format!("{lease:?} is revoked twice"))
+    }
+
+    /// Checks that keys are attached only to existing leases. A standby can import keys whose lease
+    /// has since expired at the source.
+    pub(super) fn check_writes(&self, writes: &[Write]) -> Result<(), String> {
+        let is_missing = |lease: LeaseId| lease.is_some() && !self.leases.contains_key(&lease);
+        let is_orphan =
+            |it: &&Write| matches!(it.change, Change::Put { lease, .. } if is_missing(lease));
+        match writes.iter().find(is_orphan) {
+            Some(write) if !self.is_standby() => {
+                Err(format!("the lease of {write:?} does not exist"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for ControlModel {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ControlModel { leases, auth, alarms, compacted, epoch, version, map } = self;
+        let lease = |(id, it): (&LeaseId, &LoggedLease)| (id.0, (it.ttl_s, it.left_s));
+        let leases: BTreeMap<_, _> = leases.iter().map(lease).collect();
+        let (users, permit) = (auth.users().count(), auth.permit());
+        write!(out, "(leases {leases:?}, {users} users with {permit:?}, alarms {alarms:?}, ")?;
+        write!(out, "compacted at {compacted}, epoch {}, {version:?}, ", epoch.number)?;
+        write!(out, "range map {})", map.version())
+    }
+}

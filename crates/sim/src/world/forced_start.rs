@@ -1,0 +1,84 @@
+//! Ends a run with `--force-new-cluster`: in whatever state the random phase has left, all members
+//! but one are lost. That one must continue from a state that its cluster had or was about to have,
+//! and not from before anything that it has exposed.
+
+use cored_store::redo::Configuration;
+use cored_store::types::Position;
+use cored_wal::disk::memory::Crash;
+
+use super::World;
+use super::finish::EarlyStop;
+use crate::checker::{Checker, Violation};
+use crate::history::LoggedEntry;
+use crate::trace::Actor;
+use crate::users::Users;
+
+/// Requests that the new cluster serves before its next restart.
+const REQUESTS: usize = 20;
+
+impl World {
+    /// Returns false and does nothing if the chosen member is alone or has no data.
+    pub(super) fn force_new_cluster(&mut self) -> Result<bool, EarlyStop> {
+        let survivor = self.any_member();
+        let member = &self.members[survivor];
+        let exposed = member.order.position();
+        let is_listed = member.list().members.iter().any(|it| it.id == member.id);
+        if !is_listed || member.list().members.len() == 1 || exposed == Position::START {
+            return Ok(false);
+        }
+        self.invariants.history.extend_to(exposed)?;
+        // The branch might lack the record of a compaction that the member's checkpoint includes.
+        let compacted = self.invariants.history.control_at(exposed)?.compacted;
+        if self.invariants.early_compactions.last().is_some_and(|early| *early > compacted) {
+            return Ok(false);
+        }
+        self.log(Actor::Member(member.id), format_args!("is forced to continue alone"));
+        self.members[survivor].is_forced = true;
+        for other in self.present().filter(|other| *other != survivor) {
+            self.members[other].is_removed = true;
+            self.crash(other, Crash::Kill);
+        }
+        let how = if self.random.coin() { Crash::Power } else { Crash::Kill };
+        self.crash(survivor, how);
+        self.checker.finish(self.invariants.history.states())?;
+        self.end_faults();
+        self.configuration = Configuration::clone(&self.members[survivor].list());
+        self.invariants.unplaced = Some(Vec::new());
+        self.work_until("a forced member does not serve", |world| world.leader().is_some())?;
+        self.run_until_idle()?;
+        let entries = self.invariants.unplaced.take().expect("just set");
+        self.switch_to_branch(survivor, exposed, &entries)?;
+
+        // Clients may have seen more at other members, so they start afresh.
+        let latest = self.invariants.history.states().latest();
+        (self.checker, self.users) = (Checker::resuming(latest), Users::default());
+        for _ in 0..REQUESTS {
+            self.client_acts();
+            self.run_until_idle()?;
+        }
+        self.crash(survivor, Crash::Power);
+        self.run_until_idle()?;
+        self.checker.finish(self.invariants.history.states())?;
+        Ok(true)
+    }
+
+    /// Finds the branch of the history that the survivor has continued with `entries`.
+    fn switch_to_branch(
+        &mut self,
+        survivor: usize,
+        exposed: Position,
+        entries: &[LoggedEntry],
+    ) -> Result<(), Violation> {
+        let resume = entries.iter().find_map(LoggedEntry::resume).expect("it serves an epoch");
+        let old = std::mem::take(&mut self.invariants.history);
+        let mut outcome = Err(Violation::new(format!("no branch of the history has {exposed}")));
+        for branch in old.branches(exposed, resume) {
+            self.invariants.reset(branch);
+            outcome = self.compare_member(survivor, entries);
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome.map_err(|why| Violation::new(format!("a forced start resumes at {resume}: {why}")))
+    }
+}
