@@ -263,11 +263,11 @@ pub const MUTANTS: &[Mutant] = &[
         with: "self.ends.clock.grant(lease, ttl_s.min(1), left_s, core.now_ms());",
     },
     Mutant {
-        name: "a member rejects a peer's checkpoint at the same revision as its own",
+        name: "a copied checkpoint is published before its blocks are durable",
         rule: "R16",
         file: "crates/disk/src/checkpoints/transfer.rs",
-        replace: "manifest.position() >= self.own",
-        with: "manifest.position() > self.own",
+        replace: "file.sync().map_err(failed_in(&path))?;",
+        with: "",
     },
     Mutant {
         name: "a log that conflicts with a copied checkpoint is kept",

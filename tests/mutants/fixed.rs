@@ -21,10 +21,18 @@ pub const BUGS: &[(&str, &str)] = &[
     ("missed a membership change", "a newer membership is not sent"),
     ("An invalid message", "peer messages are not validated"),
     ("Each crash during a checkpoint", "the write limit ignores the versions"),
+    ("manifest without its blocks", "a manifest is published before the name of its"),
 ];
 
 /// Run with three members.
 pub const CLUSTER: &[Mutant] = &[
+    Mutant {
+        name: "a manifest is published before the name of its block file is durable",
+        rule: "R15",
+        file: "crates/disk/src/checkpoints.rs",
+        replace: "self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;",
+        with: "",
+    },
     Mutant {
         name: "a leader adopts the membership of a peer",
         rule: "R14",

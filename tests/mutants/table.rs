@@ -436,4 +436,18 @@ pub const MUTANTS: &[Mutant] = &[
         replace: "drop(lanes);",
         with: "self.directory.retain(next.clone())?;",
     },
+    Mutant {
+        name: "a checkpoint is published before its blocks are durable",
+        rule: "R15",
+        file: "crates/disk/src/checkpoints/block_file.rs",
+        replace: "self.file.sync().map_err(failed_in(&self.path))?;",
+        with: "",
+    },
+    Mutant {
+        name: "the renaming of a manifest is not made durable",
+        rule: "R15",
+        file: "crates/disk/src/file_system.rs",
+        replace: "self.sync_directory(path.parent().unwrap_or(path))",
+        with: "Ok(())",
+    },
 ];

@@ -358,3 +358,6 @@ impl File for MemoryFile {
 
     fn advise(&self, _: Advice) {}
 }
+
+#[cfg(test)]
+mod tests;

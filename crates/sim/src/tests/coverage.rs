@@ -57,6 +57,7 @@ fn declared_kinds() -> Vec<(Category, String)> {
     let mut kinds = Vec::new();
     for (category, file, name) in [
         (Category::Fault, "sim/src/world/faults.rs", "Fault"),
+        (Category::Job, "sim/src/world/background.rs", "JobOutcome"),
         (Category::PeerMessage, "engine/src/engine/peer_message.rs", "PeerMessage"),
         (Category::LogEvent, "engine/src/engine/turn/log_event.rs", "LogEvent"),
         (Category::Error, "engine/src/request/mod.rs", "Error"),

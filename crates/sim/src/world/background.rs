@@ -50,7 +50,7 @@ pub(crate) struct Download {
 
 /// How a job has ended.
 #[derive(Debug)]
-enum JobOutcome {
+pub(super) enum JobOutcome {
     Built,
     TidiedUp,
     Copied,
