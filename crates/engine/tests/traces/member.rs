@@ -1,0 +1,196 @@
+//! A member's engines, with a log and a checkpoint in memory. Writes are durable by the next turn.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cored_engine::checkpoint_format::Manifest;
+use cored_engine::lane::{LogRecord, RecoveredLane};
+use cored_engine::order::{Order, Role};
+use cored_engine::replay::{CheckpointState, Recovery};
+use cored_engine::{CheckpointBuild, CoreMessage, Effects, Engine, Input, Setup};
+use cored_store::limits::Limits;
+use cored_store::mvcc::base::{Base, Image, MappedBlocks};
+use cored_store::mvcc::build::MemorySink;
+use cored_store::redo::Configuration;
+use cored_store::types::{CoreId, LaneId, Position};
+use cored_store::watch::HubConfig;
+
+const HUB: HubConfig = HubConfig {
+    watchers_max: 1,
+    cluster_id: 1,
+    member_id: 1,
+    max_request_bytes: 1 << 20,
+    progress_notify_ms: 600_000,
+    waiting_bytes_max: 1 << 20,
+    responses_bytes_max: 1 << 20,
+    history_bytes: 1 << 20,
+};
+
+pub struct Core {
+    pub engine: Engine,
+    pub inputs: Vec<Input>,
+    pub inbox: Vec<(CoreId, CoreMessage)>,
+    pub is_woken: bool,
+    fx: Effects,
+}
+
+#[derive(Clone, Default)]
+pub struct Checkpoint {
+    pub manifest: Option<Manifest>,
+    files: BTreeMap<u64, MappedBlocks>,
+}
+
+struct File(Vec<u8>);
+
+impl Image for File {
+    fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Checkpoint {
+    fn base(&self) -> Option<Arc<Base>> {
+        let Manifest { at, blocks, .. } = self.manifest.clone()?;
+        let files = self.files.clone().into_iter().collect();
+        Some(Arc::new(Base::open(at, blocks, files).expect("all files are there")))
+    }
+
+    pub fn build(&mut self, build: &CheckpointBuild) -> Option<Arc<Base>> {
+        let number = self.manifest.as_ref().map_or(1, |last| last.number + 1);
+        let mut sink = MemorySink::new(number);
+        let blocks = build.image(&mut sink).expect("no errors in memory");
+        self.files.insert(number, Arc::new(File(sink.bytes)));
+        self.manifest = Some(build.manifest(number, 1, 1, blocks));
+        self.base()
+    }
+}
+
+pub struct Member {
+    pub id: u64,
+    core_count: u16,
+    first_membership: Configuration,
+    /// Each lane's log records.
+    log: Vec<Vec<LogRecord>>,
+    pub checkpoint: Checkpoint,
+    pub order: Arc<Order>,
+    /// Empty while the member is down.
+    pub cores: Vec<Core>,
+    starts: u64,
+}
+
+impl Member {
+    pub fn new(id: u64, core_count: u16, lanes: u16, first_membership: Configuration) -> Member {
+        Member {
+            id,
+            core_count,
+            first_membership,
+            log: vec![Vec::new(); usize::from(lanes)],
+            checkpoint: Checkpoint::default(),
+            order: Arc::new(Order::new(lanes, core_count, Position::START)),
+            cores: Vec::new(),
+            starts: 0,
+        }
+    }
+
+    pub fn start(&mut self) {
+        let state = self.checkpoint.manifest.as_ref().map(CheckpointState::of);
+        let state: CheckpointState =
+            state.transpose().expect("a valid manifest").unwrap_or_default();
+        // Like the server, rewrite the log, in case the checkpoint is a copy.
+        self.log = self.recover(&state).lanes.iter().map(|lane| lane.records().collect()).collect();
+        let recovery = self.recover(&state);
+        let (cores, lanes, base) = (self.core_count, self.log.len() as u16, self.checkpoint.base());
+        let mut groups: Vec<_> = (0..).map(LaneId).zip(recovery.lanes).collect();
+        self.order = Arc::new(Order::new(lanes, cores, recovery.start.at));
+        self.starts += 1;
+        let core = |core| {
+            let engine = Engine::new(Setup {
+                core: CoreId(core),
+                cores,
+                lanes,
+                member: self.id,
+                session: self.starts,
+                members: self.first_membership.clone(),
+                order: Arc::clone(&self.order),
+                start: recovery.start.clone(),
+                groups: groups.extract_if(.., |(lane, _)| lane.0 % cores == core).collect(),
+                base: base.clone(),
+                log_bytes: 0,
+                checkpoint_bytes: 1 << 30,
+                scales_wal_limit: false,
+                memory_bytes_max: 1 << 30,
+                chunk_bytes: 1 << 20,
+                raft_tick_ms: 100,
+                hub: HubConfig { member_id: self.id, ..HUB },
+                auto_compaction: None,
+                limits: Limits::SERVER,
+            });
+            Core {
+                engine,
+                inputs: Vec::new(),
+                inbox: Vec::new(),
+                is_woken: true,
+                fx: Effects::default(),
+            }
+        };
+        self.cores = (0..cores).map(core).collect();
+    }
+
+    fn recover(&self, state: &CheckpointState) -> Recovery {
+        let read = |(lane, records): (usize, &Vec<LogRecord>)| {
+            let mut read = RecoveredLane::new(state.lanes.get(lane).copied().unwrap_or_default());
+            records.iter().for_each(|record| read.add(record).expect("a valid record"));
+            read
+        };
+        Recovery::new(self.log.iter().enumerate().map(read).collect(), state).expect("a valid log")
+    }
+
+    /// Queues an input at core 0.
+    pub fn input(&mut self, input: Input) {
+        self.cores[0].inputs.push(input);
+    }
+
+    pub fn core_of(&mut self, lane: LaneId) -> &mut Core {
+        &mut self.cores[usize::from(lane.0 % self.core_count)]
+    }
+
+    pub fn lose(&mut self, lane: LaneId) {
+        let core = self.core_of(lane);
+        core.engine.lose(lane);
+        core.is_woken = true;
+    }
+
+    /// Runs a turn of a core and logs its records, unless it has no work or waits at the barrier.
+    pub fn turn(&mut self, core: usize, now_ms: u64) -> Option<Effects> {
+        let Core { engine, inputs, inbox, is_woken, fx } = &mut self.cores[core];
+        let has_work = *is_woken || engine.wants_turn() || !inputs.is_empty() || !inbox.is_empty();
+        if !has_work || engine.wants_role_change() {
+            return None;
+        }
+        *is_woken = false;
+        engine.begin();
+        let messages = inbox.drain(..).map(|(from, message)| Input::Mesh(from, message));
+        messages.chain(inputs.drain(..)).for_each(|input| engine.step(input, now_ms, fx));
+        engine.flush(now_ms, fx);
+        engine.check();
+        assert!(fx.contradiction.is_none(), "{:?}", fx.contradiction);
+        for (lane, record) in &fx.records {
+            self.log[usize::from(lane.0)].push(record.clone());
+        }
+        inputs.extend(fx.turn.map(Input::Persisted));
+        Some(std::mem::take(fx))
+    }
+
+    /// Changes the role if all cores are at the barrier, and returns the new one.
+    pub fn change_role(&mut self, now_ms: u64) -> Option<Role> {
+        if self.cores.is_empty() || !self.cores.iter().all(|it| it.engine.wants_role_change()) {
+            return None;
+        }
+        let leave = |it: &mut Core| it.engine.leave_role(std::mem::take(&mut it.inbox), &mut it.fx);
+        let changes: Vec<_> = self.cores.iter_mut().map(leave).collect();
+        for (core, change) in self.cores.iter_mut().zip(changes) {
+            core.engine.enter_role(change, now_ms, &mut core.fx);
+        }
+        Some(self.cores[0].engine.role())
+    }
+}
