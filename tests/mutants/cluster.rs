@@ -270,6 +270,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "",
     },
     Mutant {
+        name: "a checkpoint older than the own one is installed",
+        rule: "R16",
+        file: "crates/disk/src/checkpoints/transfer.rs",
+        replace: "has_entries && manifest.position() >= self.own",
+        with: "has_entries",
+    },
+    Mutant {
         name: "a log that conflicts with a copied checkpoint is kept",
         rule: "R16",
         file: "crates/engine/src/lane/log.rs",
