@@ -446,9 +446,8 @@ impl Engine {
     fn publish(&mut self, fx: &mut Effects) {
         if self.core.is_leading() {
             for state in &mut self.core.lanes {
-                if state.proposals.retire() {
-                    self.core.order.hold(state.lane(), state.proposals.bound());
-                }
+                state.proposals.retire();
+                self.core.order.hold(state.lane(), state.proposals.bound());
             }
             self.core.order.publish();
         } else {

@@ -144,9 +144,14 @@ impl Order {
         self.unpack(self.counter.0.fetch_add(step, SeqCst))
     }
 
-    /// Sets the position before the oldest unfinished one of `lane`, if there is any.
+    /// Sets the position before the oldest unfinished one of `lane`, if there is any. Must be
+    /// called in every turn: the bound from taking a position is too low if another core took one
+    /// at the same moment.
     pub fn hold(&self, lane: LaneId, bound: Option<Position>) {
-        self.bounds[usize::from(lane.0)].0.store(bound.map_or(NONE, pack), SeqCst);
+        let (published, word) = (&self.bounds[usize::from(lane.0)].0, bound.map_or(NONE, pack));
+        if published.load(Relaxed) != word {
+            published.store(word, SeqCst);
+        }
     }
 
     /// Advances the leader's watermark as far as the lanes allow.

@@ -168,17 +168,14 @@ impl Proposals {
         flights.for_each(|flight| flight.is_applied = true);
     }
 
-    /// Finishes the positions that are committed and applied in all shards (R2). Returns whether
-    /// [`Proposals::bound`] changed.
-    pub fn retire(&mut self) -> bool {
-        let before = self.flights.len();
+    /// Finishes the positions that are committed and applied in all shards (R2).
+    pub fn retire(&mut self) {
         while let Some(flight) = self.flights.front()
             && flight.index <= self.committed
             && flight.is_applied
         {
             self.flights.pop_front();
         }
-        self.flights.len() != before
     }
 
     /// The position before the oldest one that the lane has taken but not finished (R2).
