@@ -100,8 +100,8 @@ enum Stage {
     Idle,
     /// Waiting to freeze the shards.
     Wanted,
-    /// Waiting for all cores to freeze their shards. The pin stops garbage collection above the
-    /// checkpoint's revision until then.
+    /// Waiting for all cores to freeze their shards. The pin keeps the checkpoint's history
+    /// until then, in case a core applies a later compaction first.
     Freezing { missing: u16, build: CheckpointBuild, _pin: Pin },
     /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
     Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
@@ -305,10 +305,12 @@ impl CheckpointDirector {
 
     /// Freezes all shards at this core's position, which must have been loaded since the checkpoint
     /// became [wanted](CheckpointDirector::is_wanted). If another core has already collected
-    /// garbage beyond it, retries in the next turn.
+    /// garbage that the state there has, retries in the next turn.
     pub fn freeze(&mut self, core: &mut Core, fx: &mut Effects) {
-        let at = core.position();
-        let Some(pin) = core.order.pins().pin(at.revision) else { return core.want_turn() };
+        let (at, pins) = (core.position(), core.order.pins());
+        // Keep the history that pinned reads need. Later reads never need older history.
+        let compacted = pins.limit_collection(core.control.compacted);
+        let Some(pin) = pins.pin(compacted.max(Revision::ZERO)) else { return core.want_turn() };
         let (mut control, release) = (Vec::new(), core.release());
         redo::encode(
             &mut control,
@@ -320,8 +322,7 @@ impl CheckpointDirector {
         }
         let build = CheckpointBuild {
             at,
-            // Keep the history that pinned reads need. Later reads never need older history.
-            compacted: core.order.pins().limit_collection(core.control.compacted),
+            compacted,
             cuts: vec![Cut::default(); usize::from(core.lane_count)].into(),
             control,
             layers: Vec::new(),

@@ -402,6 +402,8 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
     node.settle();
     let build = node.build.expect("a checkpoint");
     assert_eq!((build.at, build.cuts[1].index), (second, commits[1] - 1));
+    let versions: usize = build.layers.iter().map(|layer| layer.versions()).sum();
+    assert_eq!((versions, build.compacted), (2, Revision::NEVER), "it has its whole history");
 }
 
 #[test]
