@@ -12,15 +12,11 @@
 //! Each core has its own [`Merge`], which receives the committed entries of all lanes.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use cored_store::redo::{self, Control, Epoch, Reader, Record, RecordRef};
 use cored_store::types::{LaneId, Position, Revision};
 
 use crate::lane::{CommittedEntry, Cut};
-
-/// A batch of consecutive committed entries of one lane, shared by all cores.
-pub type CommittedEntries = Arc<Vec<CommittedEntry>>;
 
 /// An epoch record contradicts its predecessor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -44,16 +40,16 @@ pub struct Merge {
 
 #[derive(Clone, Debug, Default)]
 struct Lane {
-    chunks: VecDeque<CommittedEntries>,
-    next: Offset,
+    entries: VecDeque<CommittedEntry>,
+    /// The offset of the next record in the first entry.
+    byte: usize,
     /// The last entry received.
     last: Cut,
 }
 
-/// The place of a record in a lane's `chunks`.
-#[derive(Clone, Copy, Debug, Default)]
+/// The place of a record in a lane's `entries`.
+#[derive(Clone, Copy, Debug)]
 struct Offset {
-    chunk: usize,
     entry: usize,
     byte: usize,
 }
@@ -90,8 +86,8 @@ impl Merge {
     /// # Errors
     /// If they record an epoch that would void known positions, which clients may have seen, or
     /// that differs from the one with the same number and so belongs to another history.
-    pub fn push(&mut self, lane: LaneId, chunk: CommittedEntries) -> Result<(), OutOfOrder> {
-        for entry in chunk.iter() {
+    pub fn push(&mut self, lane: LaneId, entries: &[CommittedEntry]) -> Result<(), OutOfOrder> {
+        for entry in entries {
             let last = &mut self.lanes[usize::from(lane.0)].last;
             assert_eq!(entry.index, last.index + 1, "entries of a lane come without a gap");
             *last = Cut { index: entry.index, term: entry.term };
@@ -105,7 +101,7 @@ impl Merge {
                 self.add_epoch(epoch)?;
             }
         }
-        self.lanes[usize::from(lane.0)].chunks.push_back(chunk);
+        self.lanes[usize::from(lane.0)].entries.extend(entries.iter().cloned());
         Ok(())
     }
 
@@ -186,8 +182,8 @@ impl Merge {
         }
         let offsets: Vec<_> = heads.into_iter().map(|head| head.offset).collect();
         for (lane, offset) in self.lanes.iter_mut().zip(offsets) {
-            lane.chunks.drain(..offset.chunk);
-            lane.next = Offset { chunk: 0, ..offset };
+            lane.entries.drain(..offset.entry);
+            lane.byte = offset.byte;
         }
         self.complete.retain(|large| *large > (term, self.at.revision));
         is_done
@@ -196,7 +192,7 @@ impl Merge {
 
 /// A lane's first record that was not taken yet.
 struct Head<'a> {
-    chunks: &'a VecDeque<CommittedEntries>,
+    entries: &'a VecDeque<CommittedEntry>,
     offset: Offset,
     /// The record at `offset` and the offset after it, unless the lane has no more in this epoch.
     record: Option<(RecordRef<'a>, Offset)>,
@@ -204,7 +200,8 @@ struct Head<'a> {
 
 impl<'a> Head<'a> {
     fn new(lane: &'a Lane, term: u64, taken: Position) -> Head<'a> {
-        let mut head = Head { chunks: &lane.chunks, offset: lane.next, record: None };
+        let offset = Offset { entry: 0, byte: lane.byte };
+        let mut head = Head { entries: &lane.entries, offset, record: None };
         head.read(term, taken);
         head
     }
@@ -219,14 +216,7 @@ impl<'a> Head<'a> {
 
     /// Moves to the first record of `term` whose position is above `taken`.
     fn read(&mut self, term: u64, taken: Position) {
-        while let Some(chunk) = self.chunks.get(self.offset.chunk) {
-            let Some(entry) = chunk.get(self.offset.entry) else {
-                self.offset = Offset { chunk: self.offset.chunk + 1, ..Offset::default() };
-                continue;
-            };
-            if entry.term > term {
-                return;
-            }
+        while let Some(entry) = self.entries.get(self.offset.entry).filter(|it| it.term <= term) {
             let mut reader = Reader::from(&entry.data, self.offset.byte);
             // Entries were validated when they were received or read from the log.
             while entry.term == term
@@ -238,7 +228,7 @@ impl<'a> Head<'a> {
                 }
                 self.offset = after;
             }
-            self.offset = Offset { entry: self.offset.entry + 1, byte: 0, ..self.offset };
+            self.offset = Offset { entry: self.offset.entry + 1, byte: 0 };
         }
     }
 }

@@ -218,7 +218,7 @@ fn push(merge: &mut Merge, lanes: &[RecoveredLane], is_committed: bool) -> Resul
             term,
             data: data.clone(),
         };
-        merge.push(lane, entries.map(entry).collect::<Vec<_>>().into())
+        merge.push(lane, &entries.map(entry).collect::<Vec<_>>())
     })
 }
 

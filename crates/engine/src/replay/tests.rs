@@ -107,7 +107,7 @@ fn replayed(recovery: &Recovery) -> (String, Position) {
     for (lane, past) in (0..).map(LaneId).zip(&recovery.lanes) {
         for (index, term, data) in past.entries() {
             let entry = CommittedEntry { index, term, data: data.clone() };
-            merge.push(lane, vec![entry].into()).expect("valid epochs");
+            merge.push(lane, &[entry]).expect("valid epochs");
         }
     }
     let (end, mut seen) = (merge.drained().at(), Vec::new());

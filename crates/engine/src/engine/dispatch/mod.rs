@@ -144,7 +144,7 @@ fn on_epoch(engine: &mut Engine, message: epoch::Message, fx: &mut Effects) {
         Message::Opened { lane, term, index } => {
             engine.coordinate(|it, _| it.epoch_start.opened(lane, term, index));
         }
-        Message::Committed { lane, chunk } => engine.follower.receive(core, lane, chunk, fx),
+        Message::Committed { lane, chunk } => engine.follower.receive(core, lane, &chunk, fx),
         Message::Frontier { leader, frontier } => {
             let epoch = frontier.epoch;
             engine.follower.receive_frontier(core, frontier);

@@ -14,7 +14,7 @@ use crate::engine::core::{Core, LaneState, WaitAction};
 use crate::engine::message::epoch::Message;
 use crate::engine::{peer_message::Frontier, turn::Effects};
 use crate::lane::{CommittedEntry, Contradiction, Cut};
-use crate::replay::{CommittedEntries, CommittedState, Merge, OutOfOrder};
+use crate::replay::{CommittedState, Merge, OutOfOrder};
 
 /// A member that has been waiting this long for the leader's entries should not be elected.
 const LAG_THRESHOLD_MS: u64 = 1000;
@@ -79,7 +79,7 @@ impl Follower {
         &mut self,
         core: &mut Core,
         lane: LaneId,
-        chunk: CommittedEntries,
+        chunk: &[CommittedEntry],
         fx: &mut Effects,
     ) {
         assert!(core.follows(), "only followers broadcast committed entries");
@@ -189,7 +189,7 @@ impl Follower {
             let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
             let mut entries = state.group.above(cut.index, usize::MAX).expect("still in memory");
             entries.retain(|entry| entry.index <= state.proposals.committed());
-            send_chunk(core, lane, &Arc::new(entries), fx);
+            send_chunk(core, lane, &entries.into(), fx);
         }
     }
 }
@@ -223,12 +223,12 @@ pub fn send_committed(
     fx: &mut Effects,
 ) {
     let (lane, term) = (core.lanes[lane_index].lane(), core.lanes[lane_index].group.term());
-    let chunk = Arc::new(entries);
+    let chunk = entries.into();
     send_chunk(core, lane, &chunk, fx);
     report_opened(core, lane_index, term, &chunk, fx);
 }
 
-fn send_chunk(core: &mut Core, lane: LaneId, chunk: &CommittedEntries, fx: &mut Effects) {
+fn send_chunk(core: &mut Core, lane: LaneId, chunk: &Arc<[CommittedEntry]>, fx: &mut Effects) {
     core.send_to_all(|| Message::Committed { lane, chunk: Arc::clone(chunk) }, fx);
 }
 
