@@ -311,8 +311,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a checkpoint is taken at a position above the watermark",
         rule: "R13",
         file: "crates/engine/src/engine/checkpoint/director.rs",
-        replace: "let at = core.position();",
-        with: "let at = core.position().max(core.order.counter());",
+        replace: "(core.position(), core.order.pins());",
+        with: "(core.position().max(core.order.counter()), core.order.pins());",
     },
     Mutant {
         name: "a checkpoint's cuts are those of the next revision",
