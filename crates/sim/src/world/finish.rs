@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::{LeaseId, Position};
 use cored_wal::disk::memory::{Crash, FaultRates};
 
 use super::{CoreIndex, World};
@@ -212,8 +212,8 @@ impl World {
             if is_building || !cores.all(|core| core.is_idle()) {
                 continue;
             }
-            let reached: BTreeSet<Revision> =
-                self.present().map(|at| self.members[at].order.watermark()).collect();
+            let reached: BTreeSet<Position> =
+                self.present().map(|at| self.members[at].order.position()).collect();
             let mut cores = self.members.iter().flat_map(|member| &member.cores);
             let is_open = cores.all(|core| core.is_open);
             // A member that copies a checkpoint restarts afterwards.

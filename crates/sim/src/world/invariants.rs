@@ -47,7 +47,9 @@ pub(super) struct Invariants {
 
 impl Invariants {
     pub(super) fn reset(&mut self, history: History) {
-        *self = Invariants { history, ..Invariants::default() };
+        // The member that continues still has its checkpoint.
+        let early_compactions = std::mem::take(&mut self.early_compactions);
+        *self = Invariants { history, early_compactions, ..Invariants::default() };
     }
 }
 

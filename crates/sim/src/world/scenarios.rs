@@ -15,6 +15,7 @@ use super::World;
 use super::finish::EarlyStop;
 use crate::client;
 use crate::member::Member;
+use crate::network::Behavior;
 use crate::trace::Actor;
 
 /// Maximum duration of an election. Most take under 5 s here, with about 100 ms per message.
@@ -121,6 +122,8 @@ impl World {
         }
         (0..60).try_for_each(|_| self.work_for(100))?;
         self.network.repair();
+        // With one entry per message, a network that reorders them makes catching up too slow.
+        self.network.behavior = Behavior::RELIABLE;
         self.isolate(lost);
         for _ in 0..self.random.below(30) {
             self.move_a_range();
@@ -376,7 +379,9 @@ impl World {
         }
         // An empty member knows only the initial addresses. It learns that it is rejected only if a
         // peer still listens at one.
-        if present.iter().filter(|at| self.members[**at].former_addresses > 0).count() > 1 {
+        let is_elsewhere =
+            |at: &&usize| **at >= self.plan.members || self.members[**at].former_addresses > 0;
+        if present.iter().filter(is_elsewhere).count() > 1 {
             return Ok(());
         }
         self.isolate(behind);
