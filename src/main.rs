@@ -46,7 +46,7 @@ fn run() -> ExitCode {
         return dev(rest);
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
-    match cored_config::read(arguments, environment, cored_os::cpus().len()) {
+    match cored_config::read(arguments, environment, node::limits::usable_cpus()) {
         Ok((config, notices)) => {
             node::prepare();
             start_housekeeping();

@@ -25,15 +25,28 @@ pub(super) struct Machine {
     pub nofile: u64,
 }
 
-/// Assigns a CPU to each core. Cores are only pinned if they use every CPU available to the
-/// process; otherwise several processes on one machine would crowd onto the same CPUs.
-pub(super) fn assign_cpus(cores: u16, cpus: &[usize]) -> Vec<Option<usize>> {
-    let is_pinned = usize::from(cores) == cpus.len();
+/// The number of CPUs that this process can keep busy: those of its affinity mask, up to the lowest
+/// CPU quota of its cgroup (v1 or v2) and that group's ancestors. A fractional quota is rounded
+/// down, to at least 1, because a process that exceeds it is paused for the rest of the period.
+pub fn usable_cpus() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Assigns one of `cpus` to each core. Cores are only pinned if there is one for each CPU, and a
+/// quota does not make fewer CPUs `usable`. Otherwise several processes on one machine would crowd
+/// onto the same CPUs.
+pub(super) fn assign_cpus(cores: u16, cpus: &[usize], usable: usize) -> Vec<Option<usize>> {
+    let is_pinned = usize::from(cores) == cpus.len() && usable >= cpus.len();
     (0..usize::from(cores)).map(|core| cpus.get(core).copied().filter(|_| is_pinned)).collect()
 }
 
-/// Raises the file descriptor limit to its maximum, and checks that it suffices for `cores`.
+/// Raises the file descriptor limit to its maximum, and checks that it suffices for `cores`. Warns
+/// if the CPUs do not.
 pub(super) fn check(cores: u16) -> Result<Machine, Failure> {
+    let cpus = usable_cpus();
+    if usize::from(cores) > cpus {
+        tracing::warn!(cores, cpus, "--cores exceeds the available CPUs, which reduces throughput");
+    }
     let nofile = raise(Resource::Nofile);
     let needed = FILES + FILES_PER_CORE * u64::from(cores);
     if nofile < needed {
@@ -97,8 +110,10 @@ mod tests {
 
     #[test]
     fn cores_are_pinned_only_if_they_use_all_cpus() {
-        assert_eq!(assign_cpus(2, &[4, 6]), [Some(4), Some(6)]);
-        assert_eq!(assign_cpus(2, &[4, 5, 6, 7]), [None, None]);
+        assert_eq!(assign_cpus(2, &[4, 6], 2), [Some(4), Some(6)]);
+        assert_eq!(assign_cpus(2, &[4, 5, 6, 7], 4), [None, None]);
+        assert_eq!(assign_cpus(3, &[4, 6], 2), [None, None, None]);
+        assert_eq!(assign_cpus(2, &[4, 6], 1), [None, None], "a lower quota");
     }
 
     #[test]

@@ -272,7 +272,7 @@ fn start_cores(
     events: &Sender<Event>,
 ) -> Result<(), Failure> {
     let mut background = Some(background);
-    let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus());
+    let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus(), limits::usable_cpus());
     let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter().zip(places);
     for (((engine, log), cpu), ((mesh, links_setup), incoming)) in cores.zip(connections) {
         let setup = CoreSetup {

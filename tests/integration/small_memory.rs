@@ -2,16 +2,12 @@
 //! every recovery must fit in the limit. The tests need permission to create a cgroup, which root
 //! usually has, and are skipped otherwise.
 
-use std::fs::{self, File};
-use std::io::Write as _;
-use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::common;
+use crate::common::cgroup::Cgroup;
 use crate::common::http::{b64, number};
 use crate::common::{Http, Process, Server};
 use serde_json::{Value, json};
@@ -28,40 +24,6 @@ const CLIENTS: usize = 4;
 
 /// Keys that a client writes with one request.
 const TXN_KEYS: usize = 100;
-
-/// A cgroup with a memory limit. All its processes must have exited before it is dropped.
-struct Cgroup(PathBuf);
-
-impl Cgroup {
-    /// `None` without permission to create one.
-    fn create(name: &str, memory_bytes: u64) -> Option<Cgroup> {
-        let versions =
-            [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
-        versions.into_iter().find_map(|(root, limit)| {
-            let group = Path::new(root).join(format!("cored-test-{name}-{}", std::process::id()));
-            fs::create_dir(&group).ok()?;
-            let group = Cgroup(group);
-            fs::write(group.0.join(limit), memory_bytes.to_string()).ok()?;
-            Some(group)
-        })
-    }
-
-    /// Starts the command's process in this group.
-    fn add(&self, command: &mut Command) {
-        let processes = File::options().write(true).open(self.0.join("cgroup.procs"));
-        let processes = processes.expect("a list of processes");
-        // "0" is the calling process.
-        let enter = move || (&processes).write_all(b"0");
-        // SAFETY: between fork and exec the closure allocates nothing and takes no lock.
-        unsafe { command.pre_exec(enter) };
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir(&self.0);
-    }
-}
 
 /// Writes new keys until it is time to kill the member. Returns how many.
 fn write(port: u16, run: usize) -> usize {
@@ -93,7 +55,7 @@ fn write(port: u16, run: usize) -> usize {
 /// The first run has no memory limit, so it takes no checkpoint and leaves all data in the WAL.
 #[test]
 fn startup_without_enough_memory_reports_how_much_it_needs() {
-    let Some(cgroup) = Cgroup::create("less", 160 << 20) else {
+    let Some(cgroup) = Cgroup::with_memory("less", 160 << 20) else {
         return common::skip("permission to create a cgroup with a memory limit");
     };
     let mut server = Server::start();
@@ -113,7 +75,7 @@ fn startup_without_enough_memory_reports_how_much_it_needs() {
 
 #[test]
 fn a_killed_member_has_enough_memory_to_recover() {
-    let Some(cgroup) = Cgroup::create("killed", MEMORY_BYTES) else {
+    let Some(cgroup) = Cgroup::with_memory("killed", MEMORY_BYTES) else {
         return common::skip("permission to create a cgroup with a memory limit");
     };
     let mut server = Server::start_with(|command| cgroup.add(command));

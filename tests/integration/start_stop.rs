@@ -158,6 +158,33 @@ fn logs_are_read_completely_after_the_number_of_cores_has_changed() {
 }
 
 #[test]
+fn more_cores_than_cpus_work_with_a_warning() {
+    if common::is_other_server() {
+        return;
+    }
+    let cores = std::thread::available_parallelism().map_or(1, usize::from).max(63) + 1;
+    let server = Server::start_with(|command| {
+        command.arg(format!("--cores={cores}"));
+    });
+    server.put("k", "1");
+    assert_eq!(server.get("k").as_deref(), Some("1"));
+    assert!(server.process.output.wait_for("--cores exceeds the available CPUs", 0));
+}
+
+#[test]
+fn the_default_number_of_cores_respects_a_cpu_quota() {
+    if common::is_other_server() {
+        return;
+    }
+    let Some(cgroup) = common::cgroup::Cgroup::with_cpu("quota", 150) else {
+        return common::skip("permission to create a cgroup with a CPU quota");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let metrics = server.http().request("GET", "/metrics", b"").expect("a response").text();
+    assert!(metrics.contains("\ncored_cores 1\n"), "{metrics}");
+}
+
+#[test]
 fn an_unknown_flag_gets_the_usual_error() {
     let place = ServerSetup::new();
     let text = assert_fails(

@@ -513,8 +513,9 @@ pub const FLAGS: &[Flag] = &[
         "cores",
         "0",
         Form::Count,
-        "Number of cores to use, each with its own thread and WAL; 0 for all available CPUs. Threads\n\
-         are pinned to CPUs only when all of them are used.",
+        "Number of cores to use, each with its own thread and WAL; 0 for all available CPUs, up to\n\
+         the cgroup's CPU quota, rounded down. More cores than that only help in tests. Threads are\n\
+         pinned only if there is one for each CPU and no lower quota.",
     ),
     own(
         "lanes",

@@ -30,6 +30,9 @@ const YEARS_MAX: u64 = 7900;
 /// Minimum `--checkpoint-wal-bytes`. Any lower, and every write would trigger a checkpoint.
 const CHECKPOINT_WAL_BYTES_MIN: u64 = 32 << 10;
 
+/// Maximum `--cores`. A member accepts this many connections from each peer, one per core.
+const CORES_MAX: u64 = 1024;
+
 /// Maximum `--lanes`. A WAL segment's header holds the state of every lane, and is limited in size.
 const LANES_MAX: u64 = 256;
 
@@ -106,9 +109,8 @@ pub(super) fn config(
     };
     let keepalive_timeout = duration(values, "grpc-keepalive-timeout");
     within(values, "self-signed-cert-validity", 0, YEARS_MAX)?;
-    let cpus = (cpus as u64).clamp(1, u16::MAX.into());
-    let cores = match within(values, "cores", 0, cpus)? {
-        0 => cpus,
+    let cores = match within(values, "cores", 0, CORES_MAX)? {
+        0 => (cpus as u64).clamp(1, CORES_MAX),
         cores => cores,
     };
     let checkpoint_wal_bytes =
@@ -178,7 +180,7 @@ pub(super) fn config(
         bcrypt_cost: bcrypt_cost(values, notices),
         metrics_extensive: values.text("metrics") == "extensive",
         log,
-        cores: u16::try_from(cores).expect("at most the CPUs"),
+        cores: u16::try_from(cores).expect("at most CORES_MAX"),
         lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
         checkpoint_wal_bytes,
         scales_wal_limit: !values.is_set("checkpoint-wal-bytes"),

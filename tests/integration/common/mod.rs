@@ -10,6 +10,7 @@
 
 pub mod attack;
 pub mod certificates;
+pub mod cgroup;
 pub mod client;
 pub mod cluster;
 pub mod dns;
