@@ -180,9 +180,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a follower publishes a revision before its events are queued",
         rule: "R11",
-        file: "crates/engine/src/engine/epoch/follower.rs",
-        replace: "core.order.apply(core.id, self.applied)",
-        with: "core.order.apply(core.id, self.merge.at())",
+        file: "crates/engine/src/engine/epoch/applier.rs",
+        replace: "core.outgoing.events.iter().all(|(to, _)| *to == core.id)",
+        with: "true",
     },
     Mutant {
         name: "the early parts of an incomplete large revision are applied",
@@ -229,7 +229,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "an idle member does not log its commit indexes",
         rule: "R15",
-        file: "crates/engine/src/engine/mod.rs",
+        file: "crates/engine/src/engine/dispatch/timers.rs",
         replace: "        self.log.tick(core, fx);\n",
         with: "",
     },
@@ -244,16 +244,15 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a restarted member opens at any frontier",
         rule: "R8",
         file: "crates/engine/src/engine/epoch/follower.rs",
-        replace: "(frontier.epoch, frontier.at) >= self.recovered.exposed",
+        replace: "(epoch, frontier.at) >= *exposed",
         with: "true",
     },
     Mutant {
         name: "a restarted member serves without the latest control records",
         rule: "R8",
         file: "crates/engine/src/engine/epoch/follower.rs",
-        replace: "(frontier.epoch, frontier.at) >= self.recovered.exposed",
-        with: "(frontier.epoch, frontier.at.revision)
-            >= (self.recovered.exposed.0, self.recovered.exposed.1.revision)",
+        replace: "(epoch, frontier.at) >= *exposed",
+        with: "(epoch, frontier.at.revision) >= (exposed.0, exposed.1.revision)",
     },
     Mutant {
         name: "a new leader gives leases less than their logged TTL",

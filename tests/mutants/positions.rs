@@ -8,7 +8,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a control record takes no bound",
         rule: "R2",
         file: "crates/engine/src/order/watermark.rs",
-        replace: "self.take(lane, packed::CONTROL)",
+        replace: "self.take(core, packed::CONTROL)",
         with: "self.unpack(self.counter.0.fetch_add(packed::CONTROL, SeqCst))",
     },
     Mutant {
@@ -132,7 +132,7 @@ pub const OF_CLUSTER: &[Mutant] = &[
         name: "a follower applies records before the moved keys arrive",
         rule: "R10",
         file: "crates/engine/src/engine/epoch/follower.rs",
-        replace: " || core.lanes.iter().any(LaneState::is_waiting_for_keys)",
+        replace: " || has_move",
         with: "",
     },
     Mutant {

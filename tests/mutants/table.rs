@@ -54,14 +54,14 @@ pub const MUTANTS: &[Mutant] = &[
         let revision = read_revision(request, watermark, core.control.compacted)?;",
     },
     Mutant {
-        name: "the second batch of a lane overwrites its bound",
+        name: "the second batch of a core overwrites its bound",
         rule: "R2",
         file: "crates/engine/src/order/watermark.rs",
         replace: "if bound.load(Relaxed) == NONE {",
         with: "if true {",
     },
     Mutant {
-        name: "the watermark ignores a lane",
+        name: "the watermark ignores a core",
         rule: "R2",
         file: "crates/engine/src/order/watermark.rs",
         replace: "self.bounds.iter().map(",

@@ -43,6 +43,8 @@ pub(super) struct Core {
     pub(super) woken: bool,
     /// Whether the core has started serving clients.
     pub(super) is_open: bool,
+    /// The time of the last tick, by the member's clock.
+    pub(super) ticked_ms: u64,
     pub(super) fx: Effects,
     pub(super) mesh: VecDeque<(CoreId, CoreMessage)>,
     /// The entries that the last step logged, for `World::check_step`.
@@ -269,6 +271,7 @@ impl Member {
                 inbox: VecDeque::new(),
                 woken: true,
                 is_open: false,
+                ticked_ms: 0,
                 fx: Effects::default(),
                 mesh: VecDeque::new(),
                 entries: Vec::new(),

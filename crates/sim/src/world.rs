@@ -293,8 +293,13 @@ impl World {
         }
         let now_ms = self.members[member].clock.now_ms(self.now_ms);
         let core = &mut self.members[member].cores[core];
-        let logged_bytes = core.take_logged_bytes();
-        core.inputs.push_back(Input::Tick { logged_bytes });
+        let interval_ms = core.engine.tick_interval_ms();
+        // Ticks at the shortest interval are not skipped, even if the member's clock is slow.
+        if interval_ms <= 100 || now_ms >= core.ticked_ms + interval_ms {
+            let logged_bytes = core.take_logged_bytes();
+            core.ticked_ms = now_ms;
+            core.inputs.push_back(Input::Tick { logged_bytes });
+        }
         let _ = core.log.tick(now_ms);
     }
 

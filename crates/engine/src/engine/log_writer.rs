@@ -19,6 +19,8 @@ pub struct LogWriter {
     members_version: u64,
     comparison: DiskComparison,
     turn_at_tick: u64,
+    /// Whether the last tick logged the commit indexes, and none has advanced since.
+    has_logged_commits: bool,
     /// Whether the final commit indexes have been logged at shutdown.
     has_ended: bool,
 }
@@ -54,6 +56,7 @@ impl LogWriter {
             members_version,
             comparison: DiskComparison::default(),
             turn_at_tick: 0,
+            has_logged_commits: false,
             has_ended: false,
         }
     }
@@ -115,11 +118,16 @@ impl LogWriter {
     /// Logs the commit indexes if nothing was logged since the last tick. Under load they are
     /// logged with the next entries instead. A single-member cluster does not need them.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
-        let is_quiet = self.turn == self.turn_at_tick && self.is_idle();
-        self.turn_at_tick = self.turn;
-        if is_quiet && !core.members.is_alone {
+        let has_paused = self.turn == self.turn_at_tick && self.is_idle();
+        (self.turn_at_tick, self.has_logged_commits) = (self.turn, has_paused);
+        if has_paused && !core.members.is_alone {
             self.log_commits(core, fx);
         }
+    }
+
+    /// Whether [`LogWriter::tick`] has nothing to do.
+    pub fn is_quiet(&self) -> bool {
+        self.has_logged_commits && self.turn == self.turn_at_tick
     }
 
     /// Logs the final commit indexes at shutdown, once this core has finished its work.
@@ -198,6 +206,7 @@ impl LogWriter {
             latest.messages.extend(messages);
         }
         fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));
+        self.has_logged_commits &= out.committed.is_empty();
         let confirmed = out.confirmed.iter().copied().max();
         Some(LaneProgress { confirmed, committed: out.committed, has_more: is_durable })
     }

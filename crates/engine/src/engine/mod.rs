@@ -74,7 +74,8 @@ use control::compaction::Compaction;
 use control::gc::GarbageCollection;
 use control::leases::Leases;
 use coordinator::Coordinator;
-use epoch::follower::Follower;
+use dispatch::Timers;
+use epoch::{applier::Applier, follower::Follower};
 use forwarding::Forwarding;
 use log_writer::LogWriter;
 use message::checkpoint::Growth;
@@ -104,7 +105,7 @@ pub struct Engine {
     core: Core,
     /// Present only on lane 0's core.
     coordinator: Option<Box<Coordinator>>,
-    follower: Follower,
+    applier: Applier,
     forwarding: Forwarding,
     requests: ShardRequests,
     transactions: CrossShardTransactions,
@@ -117,10 +118,8 @@ pub struct Engine {
     growth: GrowthMeter,
     reports: Reports,
     chunk_bytes: usize,
-    raft_tick_ms: u64,
-    raft_tick_due_ms: u64,
-    late_heartbeats: u64,
-    /// Per-lane limit on the entries retained in memory for unresponsive members.
+    timers: Timers,
+    /// Limit on the entries that all lanes retain in memory for unresponsive members.
     kept_bytes_max: u64,
     /// Replaces `kept_bytes_max` while another member is copying this member's checkpoint.
     copied_bytes_max: u64,
@@ -134,13 +133,16 @@ impl Engine {
         let members = known.filter(|known| known.replaces(&setup.members));
         let members = Membership::new(setup.member, Arc::new(members.unwrap_or(setup.members)));
         let base = setup.base;
-        let mut are_keys_known = true;
+        let (in_use, mut are_keys_known) = (control.map.lanes(), true);
         let lanes = setup.groups.into_iter().map(|(lane, group)| {
             let mut shard = Shard::new(setup.limits);
             let owned = control.map.of_lane(lane).collect();
-            // Loading fails if a checkpoint block with leased keys is corrupt; the alarm is raised
-            // later. Every core reads all such blocks, so all cores compute the same value.
-            are_keys_known &= shard.begin(owned, base.as_ref());
+            shard.begin(owned, base.as_ref());
+            if lane == LaneId(0) || in_use.contains(&lane) {
+                // Loading fails if a checkpoint block with leased keys is corrupt; the alarm is
+                // raised later. Lane 0 reads all such blocks, so the coordinator knows.
+                are_keys_known &= shard.load_leases().is_ok();
+            }
             shard.compact(control.compacted);
             LaneState::new(
                 shard,
@@ -153,7 +155,7 @@ impl Engine {
         let merge = Merge::new(at, control.epoch.clone(), &cuts);
         let has_garbage = control.compacted > Revision::ZERO;
         let counts = (setup.cores, setup.lanes);
-        let core =
+        let mut core =
             Core::new(setup.core, counts, setup.limits, setup.order, members, control, lanes);
         let is_coordinator = core.is_coordinator();
         let members_version = core.members.configuration.version;
@@ -163,12 +165,13 @@ impl Engine {
                 Growth { log_bytes: setup.checkpoint_bytes, memory_bytes: setup.memory_bytes_max };
             let checkpoint = CheckpointDirector::new(base, due, setup.scales_wal_limit);
             let leases = Leases::new(are_keys_known);
-            let member_id = setup.hub.member_id;
-            Box::new(Coordinator::new(&core, member_id, compaction, leases, checkpoint))
+            let (member_id, follower) =
+                (setup.hub.member_id, Follower::new(merge, &committed, setup.cores));
+            Box::new(Coordinator::new(&core, member_id, compaction, leases, checkpoint, follower))
         });
         Engine {
             coordinator,
-            follower: Follower::new(merge, committed),
+            applier: Applier::new(&mut core, committed),
             forwarding: Forwarding::new(setup.session),
             requests: ShardRequests::default(),
             transactions: CrossShardTransactions::default(),
@@ -181,13 +184,9 @@ impl Engine {
             growth: GrowthMeter::new(if is_coordinator { setup.log_bytes } else { 0 }),
             reports: Reports::default(),
             chunk_bytes: setup.chunk_bytes,
-            raft_tick_ms: setup.raft_tick_ms,
-            raft_tick_due_ms: 0,
-            late_heartbeats: 0,
-            kept_bytes_max: setup.checkpoint_bytes.min(setup.memory_bytes_max)
-                / 2
-                / u64::from(setup.lanes),
-            copied_bytes_max: setup.memory_bytes_max / u64::from(setup.lanes),
+            timers: Timers::new(setup.raft_tick_ms),
+            kept_bytes_max: setup.checkpoint_bytes.min(setup.memory_bytes_max) / 2,
+            copied_bytes_max: setup.memory_bytes_max,
             core,
         }
     }
@@ -197,7 +196,6 @@ impl Engine {
     /// watermark (R11).
     pub fn begin(&mut self) {
         self.core.begin_turn();
-        self.follower.begin_turn();
     }
 
     pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {
@@ -255,12 +253,14 @@ impl Engine {
             self.log.end(&mut self.core, fx);
         }
         self.core.events_sent(fx);
-        self.reports.usage(&self.core);
+        self.reports.usage(&mut self.core);
+        self.core.lanes.deactivate_settled();
         // `Watches::advance` may have changed the revision that watchers wait for, and the
         // watermark may already have reached it. Reads of keys that just moved here may also be
         // pending.
         let is_settled = self.update_awaited() && self.requests.is_empty();
-        if !is_settled || self.has_batch() {
+        let has_entries = self.coordinator.as_ref().is_some_and(|it| it.follower.has_new_entries);
+        if !is_settled || self.has_batch() || has_entries {
             self.core.want_turn();
         }
         if self.core.is_changing_role() && self.core.is_leading() {
@@ -272,9 +272,8 @@ impl Engine {
     /// Applies, proposes and commits records, until nothing is left to do or the role must change.
     fn advance_lanes(&mut self, fx: &mut Effects) {
         self.take_lanes(fx);
-        self.follower.apply_committed(&mut self.core, fx);
-        if let Some(coordinator) = &mut self.coordinator {
-            coordinator.epoch_start.proceed(&mut self.core, self.follower.merge(), fx);
+        if self.core.follows() {
+            self.follow_lanes(fx);
         }
         self.continue_incremental_work(fx);
         self.run_local(fx);
@@ -425,12 +424,15 @@ impl Engine {
     }
 
     fn has_batch(&self) -> bool {
-        self.core.lanes.iter().any(|state| state.proposals.has_batch())
+        self.core.lanes.active().any(|state| state.proposals.has_batch())
     }
 
-    /// Proposes every lane's batch and processes the output of its Raft group.
+    /// Proposes each active lane's batch and processes the output of its Raft group.
     fn drain_lanes(&mut self, fx: &mut Effects) {
         for lane_index in 0..self.core.lanes.len() {
+            if !self.core.lanes.is_active(lane_index) {
+                continue;
+            }
             self.core.lanes[lane_index].propose();
             while let Some(progress) = self.log.drain(&mut self.core, lane_index, fx) {
                 let has_more = progress.has_more;
@@ -442,21 +444,14 @@ impl Engine {
         }
     }
 
-    /// Finishes positions (R2), publishes the watermark, and wakes the cores waiting for it.
+    /// Finishes the leader's positions (R2), advances the watermark, and wakes the cores waiting
+    /// for it.
     fn publish(&mut self, fx: &mut Effects) {
-        if self.core.is_leading() {
-            for state in &mut self.core.lanes {
-                state.proposals.retire();
-                self.core.order.hold(state.lane(), state.proposals.bound());
-            }
-            self.core.order.publish();
-        } else {
-            self.follower.publish(&self.core);
-        }
-        for core in self.core.other_cores() {
-            if self.core.order.is_awaited(core) && !fx.wake.contains(&core) {
-                fx.wake.push(core);
-            }
+        let core = &mut self.core;
+        core.lanes.active_mut().for_each(|state| state.proposals.retire());
+        let bound = core.lanes.active().filter_map(|state| state.proposals.bound()).min();
+        if core.is_leading() && core.order.hold(core.id, bound) {
+            core.wake_waiting(fx);
         }
     }
 
@@ -499,57 +494,6 @@ impl Engine {
         self.garbage.collect(&mut self.core, fx);
     }
 
-    fn tick(&mut self, fx: &mut Effects) {
-        let core = &mut self.core;
-        if core.now_ms() >= self.raft_tick_due_ms {
-            // As in etcd, a heartbeat is late after twice its interval.
-            let is_late = core.now_ms() > self.raft_tick_due_ms + self.raft_tick_ms;
-            let sends = core.is_coordinator() && core.is_leading() && !core.members.is_alone;
-            self.late_heartbeats += u64::from(is_late && sends);
-            self.raft_tick_due_ms = core.now_ms() + self.raft_tick_ms;
-            // Only lane 0 starts an election after a timeout (R5).
-            let ticks =
-                |state: &&mut LaneState| state.lane() == LaneId(0) || state.group.is_leader();
-            core.lanes.iter_mut().filter(ticks).for_each(|state| state.group.tick());
-            self.log.raft_tick(core, self.raft_tick_ms, fx);
-            members::check_if_removed(core, fx);
-            if let Some(coordinator) = &mut self.coordinator {
-                coordinator.replacement.tick(core);
-                coordinator.leading.members.log_directory_ids(core);
-            }
-            if !core.members.is_alone && core.is_leading() {
-                let is_copied = core.order.is_copied(core.now_ms());
-                let most = if is_copied { self.copied_bytes_max } else { self.kept_bytes_max };
-                epoch::frontier::publish_replicated(core, most);
-                transfer::report_lagging(core, fx);
-                if let Some(coordinator) = &mut self.coordinator {
-                    coordinator.leading.frontier.repeat();
-                }
-            }
-        }
-        self.log.tick(core, fx);
-        let is_all_proven = self.follower.recovered.is_all_proven;
-        let serves_alone = self.forwarding.start_serving_alone(core, is_all_proven);
-        if self.log.is_stalled(core.now_ms(), self.raft_tick_ms) {
-            core.order.note_stall(core.now_ms());
-        }
-        if self.forwarding.tick(core, self.follower.last_part_ms(), self.raft_tick_ms, fx)
-            || serves_alone
-        {
-            self.start_waiting(fx);
-        }
-        self.garbage.tick();
-        if self.reports.load(&mut self.core, fx) {
-            self.growth.report(&mut self.core, false, fx);
-        } else {
-            self.growth.report_if_large(&mut self.core, fx);
-        }
-        if let Some(coordinator) = &mut self.coordinator {
-            let lags = self.follower.is_lagging(&self.core);
-            coordinator.tick(&mut self.core, lags, fx);
-        }
-    }
-
     fn stop(&mut self, fx: &mut Effects) {
         self.core.stop();
         self.backpressure.limit(&mut self.core, None);
@@ -572,7 +516,8 @@ impl Engine {
             events: self.watches.sent_events(),
             has_newer_formats: coordinator
                 .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core)),
-            late_heartbeats: self.late_heartbeats,
+            decoded: self.core.decoded,
+            late_heartbeats: self.timers.late_heartbeats,
             read_indexes_failed: self.forwarding.failed_read_indexes,
             read_indexes_slow: self.forwarding.slow_read_indexes,
             ..CoreStats::default()

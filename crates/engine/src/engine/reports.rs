@@ -21,8 +21,8 @@ pub struct Reports {
     /// Requests since the last load report.
     pub requests: u64,
     load_due_ms: u64,
-    /// The last reported bytes in use.
-    bytes_in_use: i64,
+    /// The last reported size of the leases.
+    lease_bytes: i64,
 }
 
 impl Reports {
@@ -45,13 +45,17 @@ impl Reports {
     }
 
     /// Publishes this core's bytes in use, for the quota.
-    pub fn usage(&mut self, core: &Core) {
-        let parts = core.lanes.iter().map(|state| state.shard.store().bytes_in_use());
+    pub fn usage(&mut self, core: &mut Core) {
         // Every core tracks all leases, so only the coordinator counts them.
         let leases = if core.is_coordinator() { core.control.leases.len() } else { 0 };
-        let now = parts.sum::<i64>() + (leases * LEASE_MEMORY_BYTES) as i64;
-        core.order.usage().changed(self.bytes_in_use, now);
-        self.bytes_in_use = now;
+        let mut now = (leases * LEASE_MEMORY_BYTES) as i64;
+        let mut before = std::mem::replace(&mut self.lease_bytes, now);
+        for state in core.lanes.active_mut() {
+            before += state.bytes_in_use;
+            state.bytes_in_use = state.shard.store().bytes_in_use();
+            now += state.bytes_in_use;
+        }
+        core.order.usage().changed(before, now);
     }
 }
 

@@ -34,6 +34,8 @@ pub struct CoreStats {
     pub has_newer_formats: bool,
     /// Heartbeats that this member sent late as leader.
     pub late_heartbeats: u64,
+    /// The number of records that this core has merged or applied as a follower.
+    pub decoded: u64,
     /// Read index requests that failed because the leader changed or rejected them.
     pub read_indexes_failed: u64,
     /// Read index requests that timed out and were retried.

@@ -45,6 +45,11 @@ impl Watches {
         self.hub.awaits()
     }
 
+    /// When the hub needs a turn at the latest; see [`Hub::next_due_ms`].
+    pub(super) fn next_due_ms(&self) -> u64 {
+        self.hub.next_due_ms()
+    }
+
     pub(super) fn counts(&self) -> Counts {
         self.hub.counts()
     }

@@ -30,6 +30,11 @@ impl Cuts {
         self.current
     }
 
+    /// Whether no committed entry is beyond the cut.
+    pub fn is_latest(&self) -> bool {
+        self.later.is_empty()
+    }
+
     /// Adds the lane's next committed entry.
     pub fn committed(&mut self, entry: &CommittedEntry) {
         let completed = redo::records_in(&entry.data).filter_map(|record| match record {

@@ -103,6 +103,8 @@ pub struct Group {
     node: RawNode<log::Storage>,
     /// The latest commit index written to the log.
     logged_commit: u64,
+    /// The highest commit index that a leader has reported, with that leader's term.
+    reported_commit: Cut,
     election: Election,
 }
 
@@ -146,7 +148,7 @@ impl Group {
         let node = RawNode::new(&config, storage, &quiet)
             .expect("the configuration is valid and the log has been checked");
         let election = Election::default();
-        Group { lane, node, logged_commit, election }
+        Group { lane, node, logged_commit, reported_commit: Cut::default(), election }
     }
 
     pub fn lane(&self) -> LaneId {
@@ -235,6 +237,7 @@ impl Group {
                 self.observe(&message);
                 // raft-rs fails only for senders outside the configuration.
                 let _ = self.node.step(message);
+                self.commit_to(self.reported_commit);
             }
             Validation::Ignored => {}
             Validation::Contradicts(contradiction) => return Err(contradiction),
@@ -293,9 +296,14 @@ impl Group {
         log.maybe_append(previous.index, previous.term, 0, &entries).is_some()
     }
 
-    /// Advances the commit index to `index`, as reported by the leader of `term`. Does so only if
-    /// our last entry is from that term, which proves that our log matches the leader's.
-    pub fn commit_to(&mut self, term: u64, index: u64) {
+    /// Advances the commit index to `commit.index`, as reported by the leader of `commit.term`, now
+    /// or when the entries arrive. Does so only if our last entry is from that term, which proves
+    /// that our log matches the leader's.
+    pub fn commit_to(&mut self, commit: Cut) {
+        if commit.is_ahead_of(self.reported_commit) {
+            self.reported_commit = commit;
+        }
+        let Cut { index, term } = self.reported_commit;
         let last = self.last();
         let raft = &mut self.node.raft;
         if raft.state == StateRole::Follower && raft.term == term && last.term == term {
@@ -434,6 +442,11 @@ impl Group {
             index: self.commit_index().min(self.node.raft.raft_log.persisted),
             ..Message::default()
         })
+    }
+
+    /// Whether [`Group::drain`] would return a `Ready`.
+    pub fn has_output(&self) -> bool {
+        self.node.has_ready()
     }
 
     /// Appends the output of every pending `Ready` to `out`.

@@ -1,6 +1,6 @@
 //! The counter of positions and the watermark, shared by all of a member's cores.
 //!
-//! A lane takes a position with [`Order::take_write`] or [`Order::take_control`] and logs it. The
+//! A core takes a position with [`Order::take_write`] or [`Order::take_control`] and logs it. The
 //! record becomes visible when the [watermark](Order::position) reaches it: everything up to the
 //! watermark is committed, applied and queued for watchers, without gaps. See R1, R2 and R6 in
 //! `docs/design.md`.
@@ -25,21 +25,31 @@ use super::usage::Usage;
 #[derive(Debug)]
 struct CachePadded<T>(T);
 
+/// The positions up to which a follower's core was sent its records, and has applied them. If they
+/// are equal, it does not hold W back, and they may be too old to unpack.
+#[derive(Debug, Default)]
+struct Dispatched {
+    sent: AtomicU64,
+    applied: AtomicU64,
+}
+
 /// How long an [`Order::note_stall`] report stays valid: a few ticks.
 const STALL_REPORT_MS: u64 = 500;
 
 /// State shared by all of a member's cores. The proof of R2 needs a total order over the counter,
-/// the lanes' bounds and the published watermark, so their accesses are sequentially consistent.
+/// the cores' bounds and the published watermark, so their accesses are sequentially consistent.
 #[derive(Debug)]
 pub struct Order {
-    /// The latest position that any lane has taken, [packed](packed) like the next three.
+    /// The latest position that the leader has taken, or that a follower has dispatched. It is
+    /// [packed](packed), like the next three.
     counter: CachePadded<AtomicU64>,
     /// The published watermark W.
     watermark: CachePadded<AtomicU64>,
-    /// For each lane, a position before all its unfinished ones; [`NONE`] if there are none.
+    /// Leader only: for each core, a position before all its unfinished ones; [`NONE`] if there are
+    /// none.
     bounds: Box<[CachePadded<AtomicU64>]>,
-    /// Followers only: for each core, the position up to which it has applied everything.
-    applied: Box<[CachePadded<AtomicU64>]>,
+    /// Followers only: the progress of each core.
+    applying_cores: Box<[CachePadded<Dispatched>]>,
     reference: CachePadded<Reference>,
     /// The epoch being served, or 0.
     epoch: CachePadded<AtomicU64>,
@@ -54,6 +64,8 @@ pub struct Order {
     replicated: Box<[CachePadded<AtomicU64>]>,
     /// For each lane, the index up to which entries were evicted from memory.
     forgotten: Box<[CachePadded<AtomicU64>]>,
+    /// For each core, the size of its lanes' entries in memory, as of its last tick.
+    entry_bytes: Box<[AtomicU64]>,
     /// Set when another member needs a newer checkpoint.
     wants_checkpoint: AtomicBool,
     /// Until this time, another member may be copying this member's checkpoint or restarting from
@@ -63,6 +75,8 @@ pub struct Order {
     stalled_until_ms: AtomicU64,
     /// The large revision (R12) being applied part by part, and when this report expires.
     applying: (AtomicI64, AtomicU64),
+    /// When a follower last received or applied a part of a large revision.
+    last_part_ms: AtomicU64,
     usage: Arc<Usage>,
     leader: Arc<Leader>,
     pins: Arc<Pins>,
@@ -80,8 +94,10 @@ impl Order {
             forgotten: indexes(),
             counter: CachePadded(pack(at).into()),
             watermark: CachePadded(pack(at).into()),
-            bounds: words(lanes, NONE),
-            applied: words(cores, pack(at)),
+            bounds: words(cores, NONE),
+            applying_cores: (0..cores).map(|_| CachePadded(Dispatched::default())).collect(),
+            entry_bytes: (0..cores).map(|_| AtomicU64::new(0)).collect(),
+            last_part_ms: AtomicU64::new(0),
             reference: CachePadded(Reference::new(at)),
             epoch: CachePadded(AtomicU64::new(0)),
             awaited: (0..cores).map(|_| CachePadded((i64::MAX.into(), 0.into()))).collect(),
@@ -108,7 +124,7 @@ impl Order {
         self.position().revision
     }
 
-    /// The latest position that any lane has taken. Meaningful only on the leader.
+    /// The latest position that the leader has taken, or that a follower has dispatched.
     pub fn counter(&self) -> Position {
         self.unpack(self.counter.0.load(SeqCst))
     }
@@ -122,54 +138,86 @@ impl Order {
         self.epoch.0.load(SeqCst)
     }
 
-    /// Takes the position of a write for `lane`, which must log it in the same turn (R3).
-    pub fn take_write(&self, lane: LaneId) -> Position {
-        self.take(lane, packed::WRITE).next_write()
+    /// Takes the position of a write for `core`, which must log it in the same turn (R3).
+    pub fn take_write(&self, core: CoreId) -> Position {
+        self.take(core, packed::WRITE).next_write()
     }
 
     /// Like [`Order::take_write`], for a control record.
-    pub fn take_control(&self, lane: LaneId) -> Position {
-        self.take(lane, packed::CONTROL).next_control()
+    pub fn take_control(&self, core: CoreId) -> Position {
+        self.take(core, packed::CONTROL).next_control()
     }
 
-    /// Advances the counter and returns its previous value. The lane gets a bound *before* that, so
+    /// Advances the counter and returns its previous value. The core gets a bound *before* that, so
     /// that the watermark never passes a position that was just taken.
-    fn take(&self, lane: LaneId, step: u64) -> Position {
-        let bound = &self.bounds[usize::from(lane.0)].0;
-        // Only this lane's core writes the bound, so the load and store need not be atomic
-        // together.
+    fn take(&self, core: CoreId, step: u64) -> Position {
+        let bound = &self.bounds[usize::from(core.0)].0;
+        // Only this core writes the bound, so the load and store need not be atomic together.
         if bound.load(Relaxed) == NONE {
             bound.store(pack(self.counter()), SeqCst);
         }
         self.unpack(self.counter.0.fetch_add(step, SeqCst))
     }
 
-    /// Sets the position before the oldest unfinished one of `lane`, if there is any. Must be
+    /// Sets the position before the oldest unfinished one of `core`, if there is any. Must be
     /// called in every turn: the bound from taking a position is too low if another core took one
     /// at the same moment.
-    pub fn hold(&self, lane: LaneId, bound: Option<Position>) {
-        let (published, word) = (&self.bounds[usize::from(lane.0)].0, bound.map_or(NONE, pack));
-        if published.load(Relaxed) != word {
-            published.store(word, SeqCst);
-        }
-    }
-
-    /// Advances the leader's watermark as far as the lanes allow.
     ///
-    /// The counter is loaded before the bounds. A position taken in between is above the loaded
-    /// counter, so a stale bound for its lane does no harm.
-    pub fn publish(&self) {
+    /// If the bound has changed, advances the leader's watermark as far as all bounds allow, and
+    /// returns whether it has moved. The counter is loaded before the bounds. A position taken in
+    /// between is above the loaded counter, so a stale bound for its core does no harm.
+    pub fn hold(&self, core: CoreId, bound: Option<Position>) -> bool {
+        let (published, word) = (&self.bounds[usize::from(core.0)].0, bound.map_or(NONE, pack));
+        if published.load(Relaxed) == word {
+            return false;
+        }
+        published.store(word, SeqCst);
         let counter = self.counter();
         let bounds = self.bounds.iter().map(|bound| bound.0.load(SeqCst));
         let bounds = bounds.filter(|word| *word != NONE).map(|word| self.unpack(word));
-        self.advance(bounds.fold(counter, Position::min));
+        self.advance(bounds.fold(counter, Position::min))
     }
 
-    fn advance(&self, to: Position) {
+    fn advance(&self, to: Position) -> bool {
         let raised = |word| (self.unpack(word) < to).then(|| pack(to));
-        if self.watermark.0.fetch_update(SeqCst, SeqCst, raised).is_ok() {
+        let has_moved = self.watermark.0.fetch_update(SeqCst, SeqCst, raised).is_ok();
+        if has_moved {
             self.reference.0.follow(to);
         }
+        has_moved
+    }
+
+    /// On a follower, records that all records up to `upto` are dispatched, and that `cores` have
+    /// been sent some of those since the last call. Returns whether the watermark has moved.
+    pub fn dispatch(&self, cores: impl Iterator<Item = CoreId>, upto: Position) -> bool {
+        let before = self.counter.0.load(SeqCst);
+        for core in cores {
+            let Dispatched { sent, applied } = &self.applying_cores[usize::from(core.0)].0;
+            // A core that has applied everything does not write to `applied`.
+            if applied.load(SeqCst) == sent.load(SeqCst) {
+                applied.store(before, SeqCst);
+            }
+            sent.store(pack(upto), SeqCst);
+        }
+        self.counter.0.store(pack(upto), SeqCst);
+        self.advance_follower()
+    }
+
+    /// Records that a follower's `core` has applied its records up to `upto`, a position passed to
+    /// [`Order::dispatch`], and queued their events. Returns whether the watermark has moved.
+    pub fn apply(&self, core: CoreId, upto: Position) -> bool {
+        self.applying_cores[usize::from(core.0)].0.applied.store(pack(upto), SeqCst);
+        self.advance_follower()
+    }
+
+    /// Like the leader, loads the counter before the cores' progress.
+    fn advance_follower(&self) -> bool {
+        let counter = self.counter();
+        let bounds = self.applying_cores.iter().filter_map(|core| {
+            let (sent, applied) = (core.0.sent.load(SeqCst), core.0.applied.load(SeqCst));
+            (sent != applied).then(|| self.unpack(applied))
+        });
+        self.advance(bounds.fold(counter, Position::min))
     }
 
     /// Sets the position that `core` is waiting for, if any. Before it sleeps, the core must call
@@ -181,7 +229,9 @@ impl Order {
         if others.load(Relaxed) != at.others {
             others.store(at.others, SeqCst);
         }
-        revision.store(at.revision.0, SeqCst);
+        if revision.load(Relaxed) != at.revision.0 {
+            revision.store(at.revision.0, SeqCst);
+        }
     }
 
     /// Whether the watermark has reached the position that `core` waits for.
@@ -226,15 +276,7 @@ impl Order {
 
     /// Starts following, with everything up to W applied on all cores.
     pub fn follow(&self) {
-        self.applied.iter().for_each(|applied| applied.0.store(pack(self.position()), SeqCst));
-    }
-
-    /// Records that a follower's `core` has applied everything up to `upto` and queued its events.
-    /// Advances the watermark to what all cores have applied.
-    pub fn apply(&self, core: CoreId, upto: Position) {
-        self.applied[usize::from(core.0)].0.store(pack(upto), SeqCst);
-        let all = self.applied.iter().map(|applied| self.unpack(applied.0.load(SeqCst)));
-        self.advance(all.fold(upto, Position::min));
+        self.counter.0.store(pack(self.position()), SeqCst);
     }
 
     /// Starts serving `epoch` at W, with nothing in flight (R6, last step).
@@ -246,7 +288,7 @@ impl Order {
 
     pub fn set_evicted(&self, lane: LaneId, index: u64) {
         let forgotten = &self.forgotten[usize::from(lane.0)].0;
-        // Called for every lane in every turn but rarely changes, so avoid the store.
+        // Called in every turn but rarely changes, so avoid the store.
         if forgotten.load(Relaxed) != index {
             forgotten.store(index, SeqCst);
         }
@@ -256,6 +298,15 @@ impl Order {
     /// member can continue from a checkpoint with these cuts.
     pub fn has_all_after(&self, cuts: impl IntoIterator<Item = u64>) -> bool {
         self.forgotten.iter().zip(cuts).all(|(forgotten, cut)| forgotten.0.load(SeqCst) <= cut)
+    }
+
+    pub fn set_entry_bytes(&self, core: CoreId, bytes: u64) {
+        self.entry_bytes[usize::from(core.0)].store(bytes, Relaxed);
+    }
+
+    /// The approximate size of all lanes' entries in memory.
+    pub fn entry_bytes(&self) -> u64 {
+        self.entry_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
     pub fn request_checkpoint(&self) {
@@ -293,6 +344,16 @@ impl Order {
         self.applying.1.fetch_max(until_ms, SeqCst);
     }
 
+    /// Records that a follower has received or applied a part of a large revision.
+    pub fn note_part(&self, now_ms: u64) {
+        self.last_part_ms.fetch_max(now_ms, Relaxed);
+    }
+
+    /// When a large revision last made progress on a follower, or 0 if never.
+    pub fn last_part_ms(&self) -> u64 {
+        self.last_part_ms.load(Relaxed)
+    }
+
     /// The partly applied large revision, if any.
     pub fn applying(&self, now_ms: u64) -> Option<Revision> {
         let (at, until_ms) = (Revision(self.applying.0.load(SeqCst)), &self.applying.1);
@@ -325,50 +386,61 @@ impl Order {
 mod tests {
     use super::*;
 
-    const A: LaneId = LaneId(0);
-    const B: LaneId = LaneId(1);
-
-    fn published(order: &Order) -> Position {
-        order.publish();
-        order.position()
-    }
+    const A: CoreId = CoreId(0);
+    const B: CoreId = CoreId(1);
 
     #[test]
     fn the_watermark_is_the_gap_free_prefix_of_writes_and_control_records() {
-        let order = Order::new(2, 1, Position::START);
+        let order = Order::new(2, 2, Position::START);
         let (grant, write) = (order.take_control(A), order.take_write(B));
         assert_eq!((grant, write), (Position::START.next_control(), grant.next_write()));
         order.hold(B, None);
-        assert_eq!(published(&order), Position::START, "the grant is not committed yet");
+        assert_eq!(order.position(), Position::START, "the grant is not committed yet");
         order.hold(A, None);
-        assert_eq!(published(&order), write);
+        assert_eq!(order.position(), write);
     }
 
     #[test]
     fn a_second_batch_does_not_hide_the_first() {
-        let order = Order::new(2, 1, Position::START);
+        let order = Order::new(2, 2, Position::START);
         let (_first, _second) = (order.take_write(A), order.take_write(A));
-        assert_eq!(published(&order), Position::START);
+        order.take_write(B);
+        order.hold(B, None);
+        assert_eq!(order.position(), Position::START);
     }
 
     #[test]
     fn a_stale_bound_does_not_lower_the_watermark() {
         let at = Position { revision: Revision(1 << 40), others: 7 };
-        let order = Order::new(2, 1, at);
+        let order = Order::new(2, 2, at);
         order.hold(B, Some(at.before_write().before_control()));
-        assert_eq!(published(&order), at);
+        assert_eq!(order.position(), at);
+    }
+
+    #[test]
+    fn a_followers_core_without_records_does_not_hold_the_watermark_back() {
+        let start = Position { revision: Revision(1 << 40), others: 7 };
+        let order = Order::new(2, 2, start);
+        let (first, second) = (start.next_write(), start.next_write().next_write());
+        assert!(!order.dispatch([B].into_iter(), first));
+        assert!(!order.dispatch([A].into_iter(), second));
+        assert!(order.apply(B, first));
+        assert_eq!(order.position(), first);
+        assert!(order.apply(A, second));
+        assert!(order.dispatch([].into_iter(), second.next_control()));
+        assert_eq!(order.position(), second.next_control());
     }
 
     #[test]
     fn threads_take_each_position_once_across_a_wraparound() {
         let start = Position { revision: Revision((1 << 32) - 100), others: (1 << 31) - 100 };
         let order = Order::new(2, 2, start);
-        let take = |lane| {
+        let take = |core| {
             let taken = (0..2_000).map(|count| {
                 let at =
-                    if count % 2 == 0 { order.take_write(lane) } else { order.take_control(lane) };
-                assert!(published(&order) < at, "it is not finished");
-                order.hold(lane, None);
+                    if count % 2 == 0 { order.take_write(core) } else { order.take_control(core) };
+                assert!(order.position() < at, "it is not finished");
+                order.hold(core, None);
                 at
             });
             taken.collect::<Vec<_>>()
@@ -379,6 +451,6 @@ mod tests {
         });
         all.sort_unstable();
         assert!(all.is_sorted_by(|a, b| *b == a.next_write() || *b == a.next_control()));
-        assert_eq!(all.last(), Some(&published(&order)));
+        assert_eq!(all.last(), Some(&order.position()));
     }
 }

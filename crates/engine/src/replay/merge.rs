@@ -9,10 +9,12 @@
 //! epoch lost a record, nothing but the next epoch's record can have that position (R6). Taking it
 //! skips the rest of the earlier epochs in all lanes, which is all that voiding means.
 //!
-//! Each core has its own [`Merge`], which receives the committed entries of all lanes.
+//! Core 0 runs the [`Merge`], and receives the committed entries of all lanes.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 
+use bytes::Bytes;
 use cored_store::redo::{self, Control, Epoch, Reader, Record, RecordRef};
 use cored_store::types::{LaneId, Position, Revision};
 
@@ -47,6 +49,9 @@ struct Lane {
     last: Cut,
 }
 
+/// The entry that holds a record, and the record's bytes in it.
+pub type Source<'a> = (&'a Bytes, Range<usize>);
+
 /// The place of a record in a lane's `entries`.
 #[derive(Clone, Copy, Debug)]
 struct Offset {
@@ -79,6 +84,11 @@ impl Merge {
     /// Whether every lane's entries up to its index in `indexes` were received.
     pub fn has_received(&self, indexes: &[u64]) -> bool {
         self.lanes.iter().zip(indexes).all(|(lane, index)| lane.last.index >= *index)
+    }
+
+    /// The index of the last entry received from `lane`.
+    pub fn received(&self, lane: LaneId) -> u64 {
+        self.lanes[usize::from(lane.0)].last.index
     }
 
     /// Adds a lane's next committed entries.
@@ -121,7 +131,7 @@ impl Merge {
     /// The merge after taking every record up to the first gap. O(records).
     pub fn drained(&self) -> Merge {
         let mut merge = self.clone();
-        merge.step(Position::MAX, |_| true);
+        merge.step(Position::MAX, |_, _| true);
         merge
     }
 
@@ -131,7 +141,11 @@ impl Merge {
     /// If a completely received large revision follows `upto`, all its parts but the last are
     /// visited too. No epoch can void them, and followers thus apply them at the same time as the
     /// leader (R12).
-    pub fn step(&mut self, upto: Position, mut visit: impl FnMut(RecordRef<'_>) -> bool) -> bool {
+    pub fn step(
+        &mut self,
+        upto: Position,
+        mut visit: impl FnMut(RecordRef<'_>, Source<'_>) -> bool,
+    ) -> bool {
         while self.step_in_epoch(upto, &mut visit) {
             let Some(epoch) = self.epochs.get(1).filter(|it| it.resume == self.at) else {
                 return true;
@@ -145,7 +159,7 @@ impl Merge {
             let (at, control) = (self.at.next_control(), Control::Epoch(epoch.clone()));
             self.at = at;
             self.epochs.pop_front();
-            if !visit(RecordRef::Other(Record::Control { at, control })) {
+            if !visit(RecordRef::Other(Record::Control { at, control }), (&Bytes::new(), 0..0)) {
                 break;
             }
         }
@@ -156,12 +170,12 @@ impl Merge {
     fn step_in_epoch(
         &mut self,
         upto: Position,
-        visit: &mut impl FnMut(RecordRef<'_>) -> bool,
+        visit: &mut impl FnMut(RecordRef<'_>, Source<'_>) -> bool,
     ) -> bool {
         let term = self.epoch().number;
         let end = self.epochs.get(1).map_or(Position::MAX, |next| next.resume);
-        let mut heads: Vec<_> =
-            self.lanes.iter().map(|lane| Head::new(lane, term, self.at)).collect();
+        let in_use = self.lanes.iter().filter(|lane| !lane.entries.is_empty());
+        let mut heads: Vec<_> = in_use.map(|lane| Head::new(lane, term, self.at)).collect();
         let mut is_done = true;
         while is_done && self.at < end {
             let Some(head) = heads.iter_mut().find(|head| head.follows(self.at)) else { break };
@@ -176,12 +190,14 @@ impl Merge {
                 _ if at > upto => break,
                 _ => self.at = at,
             }
-            is_done = visit(record);
+            is_done =
+                visit(record, (&head.entries[after.entry].data, head.offset.byte..after.byte));
             head.offset = after;
             head.read(term, self.at);
         }
         let offsets: Vec<_> = heads.into_iter().map(|head| head.offset).collect();
-        for (lane, offset) in self.lanes.iter_mut().zip(offsets) {
+        let in_use = self.lanes.iter_mut().filter(|lane| !lane.entries.is_empty());
+        for (lane, offset) in in_use.zip(offsets) {
             lane.entries.drain(..offset.entry);
             lane.byte = offset.byte;
         }

@@ -148,10 +148,10 @@ impl Recovery {
 
         let mut held = Merge::new(at, control.epoch.clone(), &cuts);
         push(&mut held, &lanes, true)?;
-        held.step(Position::MAX, |_| true);
+        held.step(Position::MAX, |_, _| true);
         let (proven, mut is_all_proven) = (held.at(), true);
         push(&mut held, &lanes, false)?;
-        held.step(Position::MAX, |record| {
+        held.step(Position::MAX, |record, _| {
             is_all_proven &= !is_visible(&record);
             true
         });

@@ -3,6 +3,8 @@
 //! It is part of the control state, and so the same on all members at a position (R10). A range may
 //! move while a request is on its way, so each shard rechecks that it owns the keys.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use cored_store::types::{KeyRange, LaneId};
 
@@ -37,6 +39,11 @@ impl RangeMap {
     /// The first key of each range and its owner, ascending.
     pub fn starts(&self) -> &[(Bytes, LaneId)] {
         &self.starts
+    }
+
+    /// The lanes that own a range.
+    pub fn lanes(&self) -> BTreeSet<LaneId> {
+        self.starts.iter().map(|(_, lane)| *lane).collect()
     }
 
     /// The lane that owns `key`. O(log ranges).

@@ -136,33 +136,23 @@ impl Shard {
         self.registry.import(moving.watchers);
     }
 
-    /// Initializes an empty shard from a checkpoint, and loads the leases of the keys in `owned`.
-    ///
-    /// # Errors
-    /// [`CorruptBlock`] for the first corrupt block with leased keys, in which case some leased
-    /// keys are unknown.
+    /// Initializes the shard with the ranges `owned` and an optional checkpoint.
     ///
     /// # Panics
     /// If anything was applied before.
-    pub fn set_base(&mut self, base: Arc<Base>, owned: Vec<KeyRange>) -> Result<(), CorruptBlock> {
-        self.store.own(owned);
-        self.store.set_base(base);
-        self.store.leased(&mut |key, lease| self.attached.bind(key, lease))
+    pub fn begin(&mut self, owned: Vec<KeyRange>, base: Option<&Arc<Base>>) {
+        self.own(owned);
+        base.into_iter().for_each(|base| self.store.set_base(Arc::clone(base)));
     }
 
-    /// Initializes the shard with the ranges `owned` and an optional checkpoint. Returns whether
-    /// all leased keys are known, which is false if a block is corrupt.
+    /// Loads the leases of the owned keys from the checkpoint.
     ///
-    /// If it returns false, revoking a lease could leave some of its keys behind. No lease may then
-    /// be revoked until a restart can read all blocks, even if the `CORRUPT` alarm is cleared.
-    pub fn begin(&mut self, owned: Vec<KeyRange>, base: Option<&Arc<Base>>) -> bool {
-        match base {
-            Some(base) => self.set_base(Arc::clone(base), owned).is_ok(),
-            None => {
-                self.own(owned);
-                true
-            }
-        }
+    /// # Errors
+    /// [`CorruptBlock`] for the first corrupt block with leased keys. Revoking a lease could then
+    /// leave some of its keys behind, so none may be revoked until a restart can read all blocks,
+    /// even if the `CORRUPT` alarm is cleared.
+    pub fn load_leases(&mut self) -> Result<(), CorruptBlock> {
+        self.store.leased(&mut |key, lease| self.attached.bind(key, lease))
     }
 
     /// Sets the key ranges that this shard owns under the latest range map.

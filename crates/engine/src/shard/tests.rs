@@ -187,8 +187,10 @@ fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
     let base = checkpoint();
     let mut low = Shard::new(Limits::SMALL);
     let mut high = Shard::new(Limits::SMALL);
-    low.set_base(base.clone(), vec![to_letter("c")]).expect("not corrupt");
-    high.set_base(base, vec![from_letter("c")]).expect("not corrupt");
+    low.begin(vec![to_letter("c")], Some(&base));
+    low.load_leases().expect("not corrupt");
+    high.begin(vec![from_letter("c")], Some(&base));
+    high.load_leases().expect("not corrupt");
     assert_eq!(low.keys_of(LeaseId(9)), ["b"], "each shard has its own");
     assert_eq!(high.keys_of(LeaseId(9)), ["d", "f"]);
 
@@ -211,8 +213,10 @@ fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
 fn a_range_move_transfers_the_leases_of_checkpointed_keys() {
     let base = checkpoint();
     let (mut from, mut to) = (Shard::new(Limits::SMALL), Shard::new(Limits::SMALL));
-    from.set_base(base.clone(), vec![KeyRange::all()]).expect("not corrupt");
-    to.set_base(base, Vec::new()).expect("not corrupt");
+    from.begin(vec![KeyRange::all()], Some(&base));
+    from.load_leases().expect("not corrupt");
+    to.begin(Vec::new(), Some(&base));
+    to.load_leases().expect("not corrupt");
     put(&mut from, 8, "e", 2, 9);
     let (moving, last) = from.export(&from_letter("d"), 1 << 20);
     assert!(last);

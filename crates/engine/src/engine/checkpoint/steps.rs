@@ -25,7 +25,7 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
 }
 
 /// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. For the
-/// sake of other members, a lane may keep up to `copied_bytes_max` of older entries in memory.
+/// sake of other members, the lanes may keep up to `copied_bytes_max` of older entries in memory.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
@@ -36,6 +36,7 @@ pub fn swap(
 ) {
     let mut dropped = Vec::new();
     let is_copied = core.order.is_copied(core.now_ms());
+    let has_too_many = core.order.entry_bytes() > copied_bytes_max;
     for state in &mut core.lanes {
         dropped.push(state.shard.swap(Arc::clone(base)));
         let index = cuts[usize::from(state.lane().0)].index;
@@ -43,7 +44,7 @@ pub fn swap(
         // Advancing this index lets `evict_entries` drop more. Hold it back while a peer is copying
         // a checkpoint, and after early checkpoints: these are so frequent that a briefly paused
         // peer would otherwise have to copy one.
-        if !(is_copied || is_early) || state.group.bytes() as u64 > copied_bytes_max {
+        if !(is_copied || is_early) || has_too_many {
             state.older_checkpoint_index = older;
         }
     }
@@ -55,7 +56,7 @@ pub fn swap(
 /// they are in the second-latest checkpoint (or an older one that is being copied) (R16).
 pub fn evict_entries(core: &mut Core) {
     let (at, is_held) = (core.position(), core.order.holds_cuts());
-    for state in &mut core.lanes {
+    for state in core.lanes.active_mut() {
         if !is_held {
             state.cuts.advance(state.group.lane(), &core.control.epoch, at);
         }

@@ -400,7 +400,7 @@ fn log_revocations(
 /// Logs the deletion of `keys` in a revision of its own, which also revokes the lease `ends`, if
 /// given.
 fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> RecordToApply {
-    let at = core.order.take_write(LaneId(0));
+    let at = core.order.take_write(core.id);
     ends.into_iter().for_each(|lease| core.append_control(at, Control::Revoke(vec![lease])));
     let writes: Vec<_> =
         keys.into_iter().map(|key| Write { key, change: Change::Delete }).collect();

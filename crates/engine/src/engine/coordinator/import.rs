@@ -68,7 +68,7 @@ impl Coordinator {
             core.reply_state(origin, Err(error));
             return OperationProgress::Ended;
         }
-        let take = |writes| (core.order.take_write(LaneId(0)), writes);
+        let take = |writes| (core.order.take_write(core.id), writes);
         let revisions: Vec<_> = revisions.into_iter().map(take).collect();
         let last = revisions.last().map(|(at, _)| *at);
         if last.is_some() {

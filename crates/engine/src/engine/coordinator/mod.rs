@@ -22,6 +22,7 @@ use crate::engine::control::records::{ControlRecords, OnEffect};
 use crate::engine::control::revocation::Revoker;
 use crate::engine::core::{Core, WaitAction};
 use crate::engine::epoch::change::EpochStart;
+use crate::engine::epoch::follower::Follower;
 use crate::engine::epoch::frontier::FrontierSender;
 use crate::engine::epoch::replacement::LeaderReplacement;
 use crate::engine::members::MemberChanges;
@@ -66,6 +67,7 @@ pub(super) struct Coordinator {
     pub(super) corruption: CorruptionHandler,
     pub(super) disk: OwnDisk,
     pub(super) silent_cores: StallDetector,
+    pub(super) follower: Follower,
     pub(super) epoch_start: EpochStart,
     pub(super) replacement: LeaderReplacement,
     pub(super) leader_events: LeaderEvents,
@@ -80,6 +82,7 @@ impl Coordinator {
         compaction: Compaction,
         leases: Leases,
         checkpoint: CheckpointDirector,
+        follower: Follower,
     ) -> Coordinator {
         Coordinator {
             member_id,
@@ -93,6 +96,7 @@ impl Coordinator {
             corruption: CorruptionHandler::default(),
             disk: OwnDisk::default(),
             silent_cores: StallDetector::new(core.core_count),
+            follower,
             epoch_start: EpochStart::default(),
             replacement: LeaderReplacement::new(core),
             leader_events: LeaderEvents::default(),
@@ -361,13 +365,14 @@ impl Coordinator {
         }
     }
 
-    /// Runs the coordinator's periodic work. `lags` is set if this member is far behind the leader.
-    pub(super) fn tick(&mut self, core: &mut Core, lags: bool, fx: &mut Effects) {
+    /// Runs the coordinator's periodic work.
+    pub(super) fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
         if core.is_stopping() {
             return self.checkpoint.stop_tick(core);
         }
         self.silent_cores.tick(core, fx);
         // Let other members win an election first.
+        let lags = self.follower.is_lagging(core);
         let should_follow = lags || self.disk.is_full || self.silent_cores.has_stalled_core();
         core.lanes[0].group.set_campaigns_late(should_follow);
         self.check_corruption(core, fx);

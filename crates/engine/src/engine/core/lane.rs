@@ -38,7 +38,7 @@ pub enum MoveRole {
     Receiving(RangeMove),
 }
 
-pub struct LaneState {
+pub(in crate::engine) struct LaneState {
     pub shard: Shard,
     pub group: Group,
     pub cuts: Cuts,
@@ -60,6 +60,8 @@ pub struct LaneState {
     pub older_checkpoint_index: u64,
     /// After a downgrade, the entries up to this index may be in the newer release's formats.
     pub newer_formats_index: u64,
+    /// The shard's bytes in use, as last counted toward the quota.
+    pub bytes_in_use: i64,
     /// Leader only: the number of Raft ticks since each peer last responded.
     silent_ticks: BTreeMap<u64, u32>,
 }
@@ -80,6 +82,7 @@ impl LaneState {
             checkpoint_index: 0,
             older_checkpoint_index: 0,
             newer_formats_index: 0,
+            bytes_in_use: 0,
             silent_ticks: BTreeMap::new(),
         }
     }
@@ -113,10 +116,9 @@ impl LaneState {
         self.proposals.propose(&mut self.group);
     }
 
-    /// Updates `replicated_index` on each of the leader's Raft ticks. Once the in-memory entries
-    /// exceed `bytes_max`, they are no longer retained for unresponsive members.
-    pub fn update_replicated(&mut self, bytes_max: u64) {
-        let keeps_all = self.group.bytes() as u64 <= bytes_max;
+    /// Updates `replicated_index` on each of the leader's Raft ticks. Unless `keeps_all` is set,
+    /// entries are not retained for unresponsive members.
+    pub fn update_replicated(&mut self, keeps_all: bool) {
         self.replicated_index = u64::MAX;
         for (member, matched) in self.group.followers() {
             let ticks = self.silent_ticks.entry(member).or_default();
@@ -143,12 +145,31 @@ impl LaneState {
         self.proposals.is_quiet()
     }
 
+    /// Whether the lane needs no turn until it gets an input.
+    pub fn is_settled(&self) -> bool {
+        self.is_quiet()
+            && self.cuts.is_latest()
+            && !self.election.is_running()
+            && self.lost().is_none()
+            && !self.is_sending()
+            && !self.group.has_output()
+    }
+
+    /// Whether the lane needs every Raft tick. Lane 0 does, for elections (R5). Other lanes do only
+    /// on the leader, until all members have all their entries.
+    pub fn needs_ticks(&self) -> bool {
+        let last = self.group.last_index();
+        let is_replicated = || self.group.followers().all(|(_, matched)| matched == last);
+        self.lane() == LaneId(0)
+            || self.group.is_leader() && (self.replicated_index < last || !is_replicated())
+    }
+
     /// Whether some of its keys are moving to another lane.
     pub fn is_sending(&self) -> bool {
         matches!(self.moving, Some(MoveRole::Sending(_)))
     }
 
-    /// Whether keys are still moving to this shard. A follower applies nothing until they arrive.
+    /// Whether keys are still moving to this shard.
     pub fn is_waiting_for_keys(&self) -> bool {
         matches!(self.moving, Some(MoveRole::Receiving(_)))
     }

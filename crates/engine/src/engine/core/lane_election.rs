@@ -42,6 +42,10 @@ impl LaneElection {
             Some(ElectionAttempt { term, retry_at_ms: 0, not_ahead, has_campaigned: false });
     }
 
+    pub fn is_running(&self) -> bool {
+        self.taking.is_some()
+    }
+
     /// Advances the election if the lane is not won yet. Returns whether another turn is needed
     /// immediately.
     pub fn proceed(

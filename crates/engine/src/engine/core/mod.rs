@@ -3,6 +3,7 @@
 
 pub mod lane;
 pub mod lane_election;
+mod lanes;
 pub mod membership;
 pub mod pending;
 pub mod proposals;
@@ -24,10 +25,11 @@ use crate::engine::{peer_message::PeerMessage, turn::Effects};
 use crate::order::{Feed, Order, Role, RoleRequests};
 use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
+use lanes::Lanes;
 use replies::Replies;
 use wait_queue::WaitQueue;
 
-pub use lane::LaneState;
+pub(super) use lane::LaneState;
 pub use membership::Membership;
 pub use wait_queue::WaitAction;
 
@@ -80,12 +82,14 @@ pub(super) struct Core {
     /// Coordinator only: the last control record appended to the feed.
     feed_end: Option<Feed>,
     /// This core's lanes and their shards, in ascending order.
-    pub(super) lanes: Vec<LaneState>,
+    pub(super) lanes: Lanes,
     pub(super) replies: Replies,
     pub(super) waiting: WaitQueue,
     mailbox: Mailbox,
     /// This turn's events, for the cores whose clients watch the keys.
     pub(super) outgoing: OutgoingEvents,
+    /// The number of records that this core has merged or applied as a follower.
+    pub(super) decoded: u64,
     next_operation: u64,
     now_ms: u64,
     readiness: Readiness,
@@ -124,11 +128,12 @@ impl Core {
             role: RoleRequests::default(),
             is_changing_role: false,
             control,
-            lanes,
+            lanes: Lanes::new(lanes),
             replies: Replies::new(),
             waiting: WaitQueue::default(),
             mailbox: Mailbox::default(),
             outgoing: OutgoingEvents::default(),
+            decoded: 0,
             next_operation: 1,
             now_ms: 0,
             readiness: Readiness::Starting,
@@ -350,6 +355,15 @@ impl Core {
         self.all_cores().filter(move |core| *core != this)
     }
 
+    /// Wakes the cores that wait for a position that W has reached. Whoever advances W calls this.
+    pub(super) fn wake_waiting(&self, fx: &mut Effects) {
+        for core in self.other_cores() {
+            if self.order.is_awaited(core) && !fx.wake.contains(&core) {
+                fx.wake.push(core);
+            }
+        }
+    }
+
     /// Allocates an operation ID that is unique on this core.
     pub(super) fn new_operation(&mut self) -> u64 {
         self.next_operation += 1;
@@ -480,7 +494,7 @@ impl Core {
 
     /// Takes the next position for a control record, and logs it in one of this core's lanes.
     pub(super) fn log_in(&mut self, lane: LaneId, control: &Control) -> Position {
-        let (at, release) = (self.order.take_control(lane), self.release());
+        let (at, release) = (self.order.take_control(self.id), self.release());
         let LaneState { proposals, group, .. } = self.lane(lane);
         redo::encode_control(proposals.batch(), at, control, release);
         proposals.add(group, at.before_control(), true);

@@ -2,7 +2,7 @@
 
 use cored_store::types::{CoreId, LaneId};
 
-use crate::engine::coordinator::Leadership;
+use crate::engine::coordinator::{Coordinator, Leadership};
 use crate::engine::core::LaneState;
 use crate::engine::message::transfer;
 use crate::engine::{Engine, turn::Effects};
@@ -10,7 +10,7 @@ use crate::engine::{Engine, turn::Effects};
 impl Engine {
     /// Starts serving clients as a follower, as far as this core's position allows.
     pub(crate) fn check_readiness(&mut self, fx: &mut Effects) {
-        if !self.core.is_open() && self.follower.can_serve(&self.core) {
+        if !self.core.is_open() && self.applier.can_serve(&self.core) {
             self.watches.open(&mut self.core, &mut self.reads, fx);
             // This member can now serve some of the waiting requests itself.
             self.start_waiting(fx);
@@ -19,11 +19,26 @@ impl Engine {
         // only once it has elected itself.
         if !self.core.is_restored()
             && !self.core.members.is_alone
-            && self.follower.recovered.proven <= self.core.position()
+            && self.applier.recovered.proven <= self.core.position()
         {
             self.core.note_restored();
             self.start_waiting(fx);
         }
+    }
+
+    /// Applies committed records as a follower, and starts an epoch if this member has won lane 0.
+    pub(crate) fn follow_lanes(&mut self, fx: &mut Effects) {
+        self.drain_lanes(fx);
+        self.run_local(fx);
+        if let Some(Coordinator { follower, moves, epoch_start, .. }) =
+            self.coordinator.as_deref_mut()
+        {
+            follower.dispatch(&mut self.core, moves.has_move(), fx);
+            epoch_start.proceed(&mut self.core, follower.merge(), fx);
+            self.run_local(fx);
+        }
+        self.applier.apply(&mut self.core, fx);
+        self.watches.send_events(&mut self.core, fx);
     }
 
     pub(super) fn begin_to_take(&mut self, term: u64) {
@@ -38,7 +53,7 @@ impl Engine {
     pub(crate) fn take_lanes(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         let (mut has_more, now_ms) = (false, core.now_ms());
-        for LaneState { election, group, .. } in &mut core.lanes {
+        for LaneState { election, group, .. } in core.lanes.active_mut() {
             has_more |= election.proceed(group, &core.members, now_ms, fx);
         }
         core.want_turn_if(has_more);

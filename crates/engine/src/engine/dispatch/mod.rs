@@ -7,13 +7,15 @@ mod epoch_steps;
 mod peers;
 mod role_change;
 mod routing;
+mod timers;
 
 pub use role_change::RoleChange;
+pub use timers::Timers;
 
 use cored_store::types::CoreId;
 
 use crate::engine::checkpoint::steps;
-use crate::engine::core::lane::MoveRole;
+use crate::engine::core::{WaitAction, lane::MoveRole};
 use crate::engine::message::reads::{self, ShardsQuery, ShardsReply};
 use crate::engine::message::{
     Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members, moves,
@@ -45,7 +47,7 @@ impl Engine {
             Message::Forwarding(forwarding::Message::StopNotice { from, requester }) => {
                 self.forwarding.receive_stop_notice(&self.core, from, requester, fx);
             }
-            Message::Epoch(message) => on_epoch(self, message, fx),
+            Message::Epoch(message) => on_epoch(self, from, message, fx),
             Message::Confirmation(confirmation::Message::Confirm { upto }) => {
                 self.coordinate(|it, core| it.leading.rounds.request(core, from, upto));
             }
@@ -136,7 +138,7 @@ fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut
     }
 }
 
-fn on_epoch(engine: &mut Engine, message: epoch::Message, fx: &mut Effects) {
+fn on_epoch(engine: &mut Engine, from: CoreId, message: epoch::Message, fx: &mut Effects) {
     use epoch::Message;
     let core = &mut engine.core;
     match message {
@@ -144,14 +146,23 @@ fn on_epoch(engine: &mut Engine, message: epoch::Message, fx: &mut Effects) {
         Message::Opened { lane, term, index } => {
             engine.coordinate(|it, _| it.epoch_start.opened(lane, term, index));
         }
-        Message::Committed { lane, chunk } => engine.follower.receive(core, lane, &chunk, fx),
-        Message::Frontier { leader, frontier } => {
-            let epoch = frontier.epoch;
-            engine.follower.receive_frontier(core, frontier);
-            if engine.forwarding.follow(core, leader, epoch) {
+        Message::Committed { lane, chunk } => {
+            engine.coordinate(|it, core| it.follower.receive(core, lane, &chunk, fx));
+        }
+        Message::Commit { lane, commit, replicated } => {
+            let state = core.lane(lane);
+            state.group.commit_to(commit);
+            state.replicated_index = replicated;
+        }
+        Message::Apply { records, upto } => engine.applier.receive(records, upto),
+        Message::Wake { at } => core.waiting.push(at, WaitAction::Turn),
+        Message::Open { at } => engine.applier.open_at(core, at),
+        Message::Leader { member, epoch } => {
+            if engine.forwarding.follow(core, member, epoch) {
                 engine.start_waiting(fx);
             }
         }
+        Message::LeaderGone => engine.coordinate(|it, _| it.follower.leader_gone(from)),
     }
 }
 

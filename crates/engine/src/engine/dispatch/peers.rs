@@ -3,7 +3,7 @@
 use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::core::{LaneState, lane_election};
-use crate::engine::message::{Message, epoch};
+use crate::engine::message::Message;
 use crate::engine::{Engine, checkpoint, members, peer_message::PeerMessage, turn::Effects};
 
 impl Engine {
@@ -17,8 +17,10 @@ impl Engine {
             | PeerMessage::NeedsCheckpoint { lane, .. } => core.core_of(*lane),
             PeerMessage::Reply { requester, .. } if requester.core.0 >= core.core_count => return,
             PeerMessage::Reply { requester, .. } => requester.core,
-            PeerMessage::Members(_) | PeerMessage::Disk { .. } => CoreId(0),
-            PeerMessage::Frontier(_) | PeerMessage::Forward { .. } => core.id,
+            PeerMessage::Members(_) | PeerMessage::Disk { .. } | PeerMessage::Frontier(_) => {
+                CoreId(0)
+            }
+            PeerMessage::Forward { .. } => core.id,
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => return,
         };
         if to != core.id {
@@ -41,7 +43,6 @@ impl Engine {
                 if let Err(contradiction) = core.lane(lane).group.step(message) {
                     fx.contradiction = Some(contradiction);
                 }
-                core.want_turn();
             }
             PeerMessage::FetchEntries { lane, term, commit, last } => {
                 let (limits, group) = (core.limits, &core.lane(lane).group);
@@ -57,10 +58,7 @@ impl Engine {
                 checkpoint::steps::on_truncation(core, from, lane, kept, fx);
             }
             PeerMessage::Frontier(frontier) => {
-                core.send_to_all(
-                    || epoch::Message::Frontier { leader: from, frontier: frontier.clone() },
-                    fx,
-                );
+                self.coordinate(|it, core| it.follower.receive_frontier(core, from, frontier, fx));
             }
             PeerMessage::Forward { requester, request } => {
                 let accepted = self.forwarding.receive_request(core, from, requester, &request, fx);

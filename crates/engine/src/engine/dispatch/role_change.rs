@@ -14,6 +14,7 @@
 use cored_store::types::{CoreId, Position};
 
 use crate::engine::core::LaneState;
+use crate::engine::epoch::follower;
 use crate::engine::message::{CoreMessage, Message, epoch, reads, watches};
 use crate::engine::{Engine, turn::Effects};
 use crate::order::{Role, RoleRequests};
@@ -37,7 +38,8 @@ impl Engine {
     /// publishes the current leader.
     pub(crate) fn check_leadership(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        if let Some(term) = core.lanes.iter().find_map(LaneState::lost) {
+        let lost = core.lanes.active().find_map(LaneState::lost);
+        if let Some(term) = lost {
             core.order.end_epoch(term);
             core.order.roles().request_follow(term);
         }
@@ -141,8 +143,9 @@ impl Engine {
 
     fn lead(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        assert_eq!(core.position(), self.follower.merge().at(), "the epoch record is the last one");
         if let Some(coordinator) = &mut self.coordinator {
+            let merged = coordinator.follower.merge().at();
+            assert_eq!(core.position(), merged, "the epoch record is the last one");
             coordinator.begin(core);
         }
         self.watches.open(core, &mut self.reads, fx);
@@ -153,7 +156,10 @@ impl Engine {
 
     fn follow(&mut self, fx: &mut Effects) {
         let cuts = self.core.order.roles().cuts();
-        self.follower.begin(&mut self.core, &cuts, fx);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.follower.begin(&self.core, &cuts);
+        }
+        follower::resend_committed(&mut self.core, &cuts, fx);
         self.start_waiting(fx);
     }
 }

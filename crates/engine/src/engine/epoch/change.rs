@@ -30,9 +30,6 @@ impl EpochStart {
     /// Runs the next step if this member leads lane 0. A single member elects itself first. `merge`
     /// holds the entries that this core has received.
     pub fn proceed(&mut self, core: &mut Core, merge: &Merge, fx: &mut Effects) {
-        if !core.follows() {
-            return;
-        }
         let is_stopping = core.is_stopping();
         let group = &mut core.lanes[0].group;
         if core.members.is_alone && !group.is_leader() && !is_stopping {

@@ -1,78 +1,79 @@
-//! Applies the committed records of all lanes in the order of their positions (R8): on a follower,
-//! after a restart, and on a new leader before it starts its epoch.
+//! The coordinator's side of following (R8): merges the committed records of all lanes, and sends
+//! each to the cores that own its keys. This runs on a follower, after a restart, and on a new
+//! leader before it starts its epoch. W is the watermark.
+//!
+//! ```text
+//! leader        Frontier ─▶ core 0
+//! core 0        Commit ─▶ the cores of the lanes whose commit index has advanced
+//! those cores   Committed ─▶ core 0
+//! core 0        merges; Apply ─▶ the cores that own the keys. Control records go to the feed
+//! those cores   apply the records, queue their events, and advance W
+//! ```
 //!
 //! A gap-free run of committed records can never become void. A follower nevertheless applies it
 //! only as far as a leader's W is known to be, so that a later read on the leader cannot return
 //! older data (R4). It learns that from the leader's *frontier* and from epoch records.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use cored_store::redo::{CHUNK_BYTES, Control, Record, RecordRef, Writes, part_in};
-use cored_store::types::{CoreId, LaneId, Position, Revision};
+use bytes::Bytes;
+use cored_store::redo::{CHUNK_BYTES, Control, Record, RecordRef, part_in};
+use cored_store::types::{CoreId, LaneId, Position};
 
-use crate::engine::core::{Core, LaneState, WaitAction};
-use crate::engine::message::epoch::Message;
+use crate::engine::core::Core;
+use crate::engine::message::epoch::{Message, Records};
 use crate::engine::{peer_message::Frontier, turn::Effects};
 use crate::lane::{CommittedEntry, Contradiction, Cut};
-use crate::replay::{CommittedState, Merge, OutOfOrder};
+use crate::replay::{CommittedState, Merge, OutOfOrder, Source};
 
 /// A member that has been waiting this long for the leader's entries should not be elected.
 const LAG_THRESHOLD_MS: u64 = 1000;
 
-/// A core's follower state.
+/// The coordinator's follower state.
 pub struct Follower {
-    /// Committed records that are not applied yet.
+    /// Committed records that are not dispatched yet.
     merge: Merge,
     /// Records up to this position may be applied.
     upto: Position,
-    /// Records up to this position were applied when this turn started.
-    applied: Position,
     /// The latest range move. Later records need the new range map, so they wait until W has
     /// reached it (R10).
     moved: Position,
+    /// Whether entries have arrived since the last call of [`Follower::dispatch`].
+    pub has_new_entries: bool,
+    /// For each core, the records that this turn sends to it.
+    batches: Vec<Vec<Records>>,
+    /// The last frontier, and its sender.
+    latest: Option<(u64, Frontier)>,
+    /// The cores that the next frontier informs of the leader, even if that has not changed.
+    leaderless: BTreeSet<CoreId>,
     /// A frontier whose entries this core has not received yet, and when it arrived.
     awaited: Option<(Frontier, u64)>,
     /// The entries received so far must contain every position up to this one.
     expected: Position,
-    /// The W at which this member starts serving clients: that of the first frontier that covers
-    /// everything it may have exposed before the restart.
-    opens_at: Option<Position>,
-    /// What this member's logs held at startup.
-    pub recovered: CommittedState,
-    /// When this core last received or applied a part of a large revision.
-    last_part_ms: u64,
+    /// The epoch and position that this member may have exposed before the restart, until a
+    /// frontier has covered them.
+    exposed: Option<(u64, Position)>,
 }
 
 impl Follower {
-    pub fn new(merge: Merge, recovered: CommittedState) -> Follower {
+    pub fn new(merge: Merge, recovered: &CommittedState, core_count: u16) -> Follower {
         let at = merge.at();
         Follower {
             merge,
             upto: recovered.proven,
-            applied: at,
             moved: at,
+            has_new_entries: false,
+            batches: (0..core_count).map(|_| Vec::new()).collect(),
+            latest: None,
+            leaderless: BTreeSet::new(),
             awaited: None,
             expected: at,
-            opens_at: None,
-            recovered,
-            last_part_ms: 0,
+            exposed: Some(recovered.exposed),
         }
     }
 
     pub fn merge(&self) -> &Merge {
         &self.merge
-    }
-
-    /// When a large revision last made progress on this core, or 0 if never. Requests waiting
-    /// behind it do not time out.
-    pub fn last_part_ms(&self) -> u64 {
-        self.last_part_ms
-    }
-
-    /// Records the applied position at the start of a turn. Events up to it are already queued on
-    /// all watching cores, so W may advance to it (R11).
-    pub fn begin_turn(&mut self) {
-        self.applied = self.merge.at();
     }
 
     pub fn receive(
@@ -82,10 +83,11 @@ impl Follower {
         chunk: &[CommittedEntry],
         fx: &mut Effects,
     ) {
-        assert!(core.follows(), "only followers broadcast committed entries");
+        assert!(core.follows(), "only followers merge committed entries");
         if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
-            self.last_part_ms = core.now_ms();
+            core.order.note_part(core.now_ms());
         }
+        self.has_new_entries = true;
         let known = self.merge.last_epoch().number;
         if let Err(OutOfOrder { epoch, last }) = self.merge.push(lane, chunk) {
             fx.contradiction = Some(Contradiction::Epoch { epoch, last });
@@ -95,73 +97,125 @@ impl Follower {
             // Earlier leaders can confirm no more reads, and this epoch's leader starts here.
             self.upto = self.upto.max(epoch.resume.next_control());
         }
-        core.want_turn();
     }
 
-    /// Receives a frontier. It may be delayed, or from an earlier epoch.
-    pub fn receive_frontier(&mut self, core: &mut Core, frontier: Frontier) {
-        for state in &mut core.lanes {
-            let lane = usize::from(state.lane().0);
-            state.group.commit_to(frontier.epoch, frontier.commits[lane]);
-            state.replicated_index = frontier.replicated[lane];
+    /// Receives a frontier, and tells the other cores what is new for them. It may be delayed, or
+    /// from an earlier epoch.
+    pub fn receive_frontier(
+        &mut self,
+        core: &mut Core,
+        member: u64,
+        frontier: Frontier,
+        fx: &mut Effects,
+    ) {
+        let epoch = frontier.epoch;
+        let before = self.latest.take().filter(|(from, it)| (*from, it.epoch) == (member, epoch));
+        if before.is_none() {
+            self.leaderless.extend(core.all_cores());
+        }
+        for to in std::mem::take(&mut self.leaderless) {
+            core.send(to, Message::Leader { member, epoch }, fx);
+        }
+        for (at, lane) in (0..core.lane_count).map(LaneId).enumerate() {
+            let (index, replicated) = (frontier.commits[at], frontier.replicated[at]);
+            let is_known = before.as_ref().is_some_and(|(_, it)| {
+                it.replicated[at] == replicated
+                    && (it.commits[at] == index || self.merge.received(lane) >= index)
+            });
+            if !is_known {
+                let commit = Cut { index, term: epoch };
+                core.send(core.core_of(lane), Message::Commit { lane, commit, replicated }, fx);
+            }
         }
         self.upto = self.upto.max(frontier.at);
-        if (frontier.epoch, frontier.at) >= self.recovered.exposed {
-            self.opens_at.get_or_insert(frontier.at);
+        if self.exposed.take_if(|exposed| (epoch, frontier.at) >= *exposed).is_some() {
+            core.send_to_all(|| Message::Open { at: frontier.at }, fx);
         }
-        self.awaited.get_or_insert((frontier, core.now_ms()));
-        core.want_turn();
+        self.awaited.get_or_insert_with(|| (frontier.clone(), core.now_ms()));
+        self.latest = Some((member, frontier));
     }
 
-    /// Applies the next records, about `Limits::apply_bytes` of them.
-    pub fn apply_committed(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Follower { merge, moved, last_part_ms, .. } = self;
+    pub fn leader_gone(&mut self, core: CoreId) {
+        self.leaderless.insert(core);
+    }
+
+    /// Dispatches the next records, about `Limits::apply_bytes` of them, unless keys are moving to
+    /// another shard.
+    pub fn dispatch(&mut self, core: &mut Core, has_move: bool, fx: &mut Effects) {
+        self.has_new_entries = false;
+        let Follower { merge, moved, batches, .. } = self;
         if let Some((frontier, _)) = self.awaited.take_if(|(it, _)| merge.has_received(&it.commits))
         {
             self.expected = self.expected.max(frontier.at);
         }
-        let is_moving =
-            core.position() < *moved || core.lanes.iter().any(LaneState::is_waiting_for_keys);
-        if !core.follows() || is_moving {
+        if core.position() < *moved || has_move {
             return;
         }
-        let (before, mut bytes) = (merge.at(), 0);
-        let is_done = merge.step(self.upto, |record| {
+        let (before, mut bytes, mut wakes) = (merge.at(), 0, None);
+        let is_done = merge.step(self.upto, |record, source| {
+            core.decoded += 1;
             match record {
                 RecordRef::Write { at, ends, writes } => {
-                    apply_writes(core, at.revision, writes);
                     bytes +=
                         writes.len_bytes().max(if writes.is_last_part() { 0 } else { CHUNK_BYTES });
-                    if writes.part.is_some() {
-                        *last_part_ms = core.now_ms();
+                    if writes.part.is_some_and(|part| part.is_last) {
+                        // Any core may have applied an earlier part.
+                        batches.iter_mut().for_each(|batch| add(batch, &source));
+                    }
+                    for (key, _) in writes {
+                        let to = core.core_of(core.control.map.lane_of(key));
+                        add(&mut batches[usize::from(to.0)], &source);
                     }
                     ends.into_iter()
                         .for_each(|it| core.append_control(at, Control::Revoke(vec![it])));
                 }
                 RecordRef::Other(Record::Control { at, control }) => {
                     bytes += size_of::<Control>();
-                    let is_move = matches!(control, Control::Move { .. });
-                    // Leases matter only to the leader, so they need not wake this core.
-                    if !matches!(
-                        control,
-                        Control::Grant { .. } | Control::Remaining(_) | Control::Revoke(_)
-                    ) {
-                        core.waiting.push(at, WaitAction::Turn);
+                    match control {
+                        // Leases matter only to the leader.
+                        Control::Grant { .. } | Control::Remaining(_) | Control::Revoke(_) => {}
+                        Control::Move { .. } => *moved = at,
+                        _ => wakes = Some(at),
                     }
                     core.append_control(at, control);
-                    if is_move {
-                        *moved = at;
-                        return false;
-                    }
                 }
                 RecordRef::Other(_) => unreachable!("it has no position"),
             }
-            bytes < core.limits.apply_bytes
+            bytes < core.limits.apply_bytes && *moved <= before
         });
         if is_done && merge.at() < self.expected {
             fx.contradiction = Some(Contradiction::Missing { after: merge.at() });
         }
-        core.want_turn_if(!is_done || merge.at() > before);
+        core.want_turn_if(!is_done);
+        if bytes > 0 || merge.at() > before {
+            self.send_batches(core, before, wakes, fx);
+        }
+    }
+
+    /// Sends the records above `before`. All cores apply the control record at `wakes` promptly.
+    fn send_batches(
+        &mut self,
+        core: &mut Core,
+        before: Position,
+        wakes: Option<Position>,
+        fx: &mut Effects,
+    ) {
+        let upto = self.merge.at();
+        let has_records = |to: &CoreId| !self.batches[usize::from(to.0)].is_empty();
+        if core.order.dispatch(core.all_cores().filter(has_records), upto) {
+            core.wake_waiting(fx);
+        }
+        for (to, batch) in core.all_cores().zip(&mut self.batches) {
+            if !batch.is_empty() {
+                core.send(to, Message::Apply { records: std::mem::take(batch), upto }, fx);
+            }
+        }
+        if let Some(at) = wakes {
+            core.send_to_all(|| Message::Wake { at }, fx);
+        }
+        if self.moved > before {
+            core.send(core.id, Message::Wake { at: self.moved }, fx);
+        }
     }
 
     /// Whether this member is missing entries, in any lane, that the leader committed a while ago.
@@ -170,66 +224,45 @@ impl Follower {
         awaited.is_some_and(|(_, since_ms)| core.now_ms() >= since_ms + LAG_THRESHOLD_MS)
     }
 
-    /// Advances W to what all cores have applied.
-    pub fn publish(&self, core: &Core) {
-        core.order.apply(core.id, self.applied);
-    }
-
-    pub fn can_serve(&self, core: &Core) -> bool {
-        self.opens_at.is_some_and(|at| at <= core.position())
-    }
-
     /// Starts following again, once all cores have left the last epoch and removed everything above
     /// W. `cuts` are at or below those of W.
-    pub fn begin(&mut self, core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
+    pub fn begin(&mut self, core: &Core, cuts: &[Cut]) {
         self.merge = Merge::new(core.position(), core.control.epoch.clone(), cuts);
-        self.awaited = None;
-        for place in 0..core.lanes.len() {
-            let state = &core.lanes[place];
-            let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
-            let mut entries = state.group.above(cut.index, usize::MAX).expect("still in memory");
-            entries.retain(|entry| entry.index <= state.proposals.committed());
-            send_chunk(core, lane, &entries.into(), fx);
-        }
+        (self.awaited, self.latest) = (None, None);
     }
 }
 
-/// Applies the writes of revision `at` whose keys this core's shards own.
-fn apply_writes(core: &mut Core, at: Revision, writes: Writes<'_>) {
-    let Core { id, core_count, lanes, control, outgoing, .. } = core;
-    for (sub, (key, change)) in writes.numbered() {
-        let lane = control.map.lane_of(key).0;
-        if lane % *core_count == id.0 {
-            let shard = &mut lanes[usize::from(lane / *core_count)].shard;
-            match writes.part {
-                None => shard.apply_ref((at, sub), key, change, outgoing),
-                Some(_) => shard.apply_large((at, sub), key, change),
-            }
+/// Adds a record to a core's batch, unless it is already the last one there.
+fn add(batch: &mut Vec<Records>, (entry, bytes): &Source<'_>) {
+    match batch.last_mut() {
+        Some(last) if last.entry.as_ptr() == entry.as_ptr() && last.bytes.end >= bytes.start => {
+            last.bytes.end = bytes.end;
         }
-    }
-    if let Some(part) = writes.part {
-        if part.is_last {
-            lanes.iter_mut().for_each(|state| state.shard.finish_large(at, outgoing));
-        }
-        core.order.note_applying(at, core.now_ms() + core.limits.applying_ms);
+        _ => batch.push(Records { entry: Bytes::clone(entry), bytes: bytes.clone() }),
     }
 }
 
-/// Broadcasts a lane's committed entries to all cores of a follower.
+/// Sends the coordinator the committed entries after `cuts`, when a leader has stepped down.
+pub fn resend_committed(core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
+    for place in 0..core.lanes.len() {
+        let state = &core.lanes[place];
+        let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
+        let mut chunk = state.group.above(cut.index, usize::MAX).expect("still in memory");
+        chunk.retain(|entry| entry.index <= state.proposals.committed());
+        core.send(CoreId(0), Message::Committed { lane, chunk }, fx);
+    }
+}
+
+/// Sends a lane's newly committed entries to a follower's coordinator.
 pub fn send_committed(
     core: &mut Core,
     lane_index: usize,
-    entries: Vec<CommittedEntry>,
+    chunk: Vec<CommittedEntry>,
     fx: &mut Effects,
 ) {
     let (lane, term) = (core.lanes[lane_index].lane(), core.lanes[lane_index].group.term());
-    let chunk = entries.into();
-    send_chunk(core, lane, &chunk, fx);
     report_opened(core, lane_index, term, &chunk, fx);
-}
-
-fn send_chunk(core: &mut Core, lane: LaneId, chunk: &Arc<[CommittedEntry]>, fx: &mut Effects) {
-    core.send_to_all(|| Message::Committed { lane, chunk: Arc::clone(chunk) }, fx);
+    core.send(CoreId(0), Message::Committed { lane, chunk }, fx);
 }
 
 /// Notifies the coordinator when a lane led by this member commits the first entry of its term.

@@ -39,12 +39,3 @@ impl FrontierSender {
         fx.peers.extend(core.members.others().map(message));
     }
 }
-
-/// Publishes, for each lane that this core leads, the index that all members have replicated. A
-/// lane retains at most `bytes_max` for unresponsive members.
-pub fn publish_replicated(core: &mut Core, bytes_max: u64) {
-    for state in &mut core.lanes {
-        state.update_replicated(bytes_max);
-        core.order.set_replicated(state.lane(), state.replicated_index);
-    }
-}

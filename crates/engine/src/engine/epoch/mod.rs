@@ -9,7 +9,7 @@
 //! Take       core 0     it leads lane 0 in term T, and an entry of T is committed there
 //! Opened     each core  a lane that it has taken in T has committed an entry of T, the barrier
 //!                       (when all lanes have, core 0 computes P and logs the epoch record)
-//! Frontier   core 0     the epoch record is committed: all cores apply everything up to P
+//! Apply      core 0     the epoch record is committed: the cores apply everything up to P
 //! ```
 //!
 //! Once all cores have done so, they become leaders together. When any of them loses a lane, they
@@ -17,7 +17,8 @@
 //!
 //! ```text
 //! change     on core 0: drives these steps       replacement   campaigns early without a leader
-//! follower   applies committed records (R8)      frontier      how far followers may apply (R8)
+//! follower   on core 0: merges the lanes (R8)    frontier      how far followers may apply (R8)
+//! applier    on each core: applies its records
 //! ```
 //!
 //! Each core's steps are in `dispatch::epoch_steps`, and its elections in `core::lane_election`.
@@ -25,6 +26,7 @@
 //! See also [`confirmation`](super::confirmation), which checks leadership before a reply, and
 //! [`transfer`](super::transfer), which hands it to another member.
 
+pub mod applier;
 pub mod change;
 pub mod follower;
 pub mod frontier;

@@ -23,6 +23,10 @@ impl PeerDigests {
         self.0.insert(id, PendingDigest { member, due_ms });
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Consumes the response to a digest request, and hands back any other response.
     pub fn receive(
         &mut self,

@@ -16,13 +16,13 @@ pub mod stop_notices;
 
 use std::collections::BTreeSet;
 
-use cored_store::types::Position;
+use cored_store::types::{CoreId, Position};
 
 use crate::engine::core::replies::{
     FollowerRequest, Intake, READ_INDEX, RequestStage, is_forwarded,
 };
 use crate::engine::core::{Core, WaitAction};
-use crate::engine::message::forwarding::Message;
+use crate::engine::message::{epoch, forwarding::Message};
 use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
 use crate::engine::turn::Effects;
 use crate::order::Role;
@@ -263,6 +263,7 @@ impl Forwarding {
     pub fn member_gone(&mut self, core: &mut Core, member: u64, fx: &mut Effects) {
         if self.leader() == Some(member) {
             self.set_leader(core, None);
+            core.send(CoreId(0), epoch::Message::LeaderGone, fx);
         }
         core.replies.fail_sent(|to| to == member, fx);
         self.stop_notices.iter_mut().for_each(|notices| notices.member_gone(member));
@@ -338,17 +339,16 @@ impl Forwarding {
         is_new
     }
 
+    /// Whether [`Forwarding::tick`] has nothing to do, other than for waiting requests.
+    pub fn is_idle(&self) -> bool {
+        self.read_index.is_none() && !self.has_rejected && self.digests.is_empty()
+    }
+
     /// Times out requests, and retries a request for a confirmed position that may have been lost.
     /// Returns true if the leader has rejected requests, which the caller must restart. Progress on
-    /// a large revision, last made at `last_part_ms`, restarts the timeouts.
-    pub fn tick(
-        &mut self,
-        core: &mut Core,
-        last_part_ms: u64,
-        raft_tick_ms: u64,
-        fx: &mut Effects,
-    ) -> bool {
-        let now_ms = core.now_ms();
+    /// a large revision restarts the timeouts.
+    pub fn tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) -> bool {
+        let (now_ms, last_part_ms) = (core.now_ms(), core.order.last_part_ms());
         let wait_ms = REQUEST_TIMEOUT_MS + 2 * crate::lane::ELECTION_TICKS as u64 * raft_tick_ms;
         if core.order.is_stalled(now_ms) {
             let is_late = |id: &RequestId| {

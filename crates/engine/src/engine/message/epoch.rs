@@ -1,12 +1,14 @@
 //! Messages between cores for starting an epoch and for applying entries as a follower (see
 //! `engine::epoch`).
 
-use std::sync::Arc;
+use std::fmt;
+use std::ops::Range;
 
-use cored_store::types::LaneId;
+use bytes::Bytes;
+use cored_store::redo;
+use cored_store::types::{LaneId, Position};
 
-use crate::engine::peer_message::Frontier;
-use crate::lane::CommittedEntry;
+use crate::lane::{CommittedEntry, Cut};
 
 #[derive(Debug)]
 pub enum Message {
@@ -15,8 +17,34 @@ pub enum Message {
     Take { term: u64 },
     /// A lane led by this member has committed the first entry of its term.
     Opened { lane: LaneId, term: u64, index: u64 },
-    /// One of the sender's lanes has committed these entries. Sent only on followers.
-    Committed { lane: LaneId, chunk: Arc<[CommittedEntry]> },
-    /// How far the receiver may apply committed records (R8).
-    Frontier { leader: u64, frontier: Frontier },
+    /// To a follower's coordinator: one of the sender's lanes has committed these entries.
+    Committed { lane: LaneId, chunk: Vec<CommittedEntry> },
+    /// A frontier has advanced the commit index of the receiver's lane, or the index that all
+    /// members have replicated. The term of `commit` is the leader's.
+    Commit { lane: LaneId, commit: Cut, replicated: u64 },
+    /// The receiver applies these records, which are all that concern it up to `upto` (R8).
+    Apply { records: Vec<Records>, upto: Position },
+    /// The receiver runs a turn when W reaches the control record at `at`.
+    Wake { at: Position },
+    /// The receiver serves clients once W has reached `at` (R15).
+    Open { at: Position },
+    /// A frontier has arrived from `member`, which leads `epoch`.
+    Leader { member: u64, epoch: u64 },
+    /// To the coordinator: the sender has lost its connection to the leader, and needs another
+    /// [`Message::Leader`].
+    LeaderGone,
+}
+
+/// Consecutive records of one entry.
+pub struct Records {
+    pub entry: Bytes,
+    pub bytes: Range<usize>,
+}
+
+/// Shows the records' positions.
+impl fmt::Debug for Records {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let records = redo::records_in(&self.entry[self.bytes.clone()]);
+        f.debug_list().entries(records.filter_map(|record| record.at())).finish()
+    }
 }

@@ -42,7 +42,7 @@ impl CoreMessage {
         const BASE_BYTES: usize = 256;
         match &self.message {
             Message::Peer { message, .. } => BASE_BYTES + message.entry_bytes(),
-            Message::Epoch(epoch::Message::Frontier { .. }) => BASE_BYTES,
+            Message::Epoch(epoch::Message::Commit { .. }) => BASE_BYTES,
             _ => 0,
         }
     }

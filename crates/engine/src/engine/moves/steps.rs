@@ -23,7 +23,7 @@ impl Core {
     /// Sends the next chunk, of about `chunk_bytes`, of the range that is moving away from this
     /// core, if any.
     pub fn send_chunk(&mut self, chunk_bytes: usize, fx: &mut Effects) {
-        let Some(state) = self.lanes.iter_mut().find(|state| state.is_sending()) else { return };
+        let Some(state) = self.lanes.active_mut().find(|state| state.is_sending()) else { return };
         let Some(MoveRole::Sending(RangeMove { range, to, .. })) = &state.moving else { return };
         let (to, (chunk, last)) = (*to, state.shard.export(range, chunk_bytes));
         state.moving.take_if(|_| last);

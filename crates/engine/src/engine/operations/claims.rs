@@ -33,9 +33,10 @@ pub struct ClaimStep {
 }
 
 impl ClaimStep {
+    /// One step for each shard that owns keys.
     pub fn for_all(core: &Core, claim: &Claim, want: &Want) -> Vec<ClaimStep> {
         let step = |lane| ClaimStep { lane, claim: claim.clone(), want: want.clone() };
-        (0..core.lane_count).map(LaneId).map(step).collect()
+        core.control.map.lanes().into_iter().map(step).collect()
     }
 }
 
@@ -174,13 +175,13 @@ impl Claims {
     }
 
     /// Sends records to the shards whose keys they change. The last part of a large revision goes
-    /// to all shards, for the watchers.
+    /// to all shards with keys, for the watchers.
     fn send(&mut self, core: &mut Core, records: Vec<RecordToApply>, fx: &mut Effects) {
         let mut per_lane: BTreeMap<LaneId, Vec<RecordToApply>> = BTreeMap::new();
         for RecordToApply { at, writes, part } in records {
             let mut parts: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
             if part.is_some_and(|part| part.is_last) {
-                parts.extend((0..core.lane_count).map(|lane| (LaneId(lane), Vec::new())));
+                parts.extend(core.control.map.lanes().into_iter().map(|lane| (lane, Vec::new())));
             }
             for (sub, write) in writes {
                 let lane = core.control.map.lane_of(&write.key);

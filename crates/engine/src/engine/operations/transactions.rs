@@ -196,7 +196,7 @@ impl CrossShardTransactions {
             return core.respond_at(seen, origin, Err(error));
         }
         let mut taken = None;
-        let mut take = || taken.insert(core.order.take_write(lane)).revision;
+        let mut take = || taken.insert(core.order.take_write(core.id)).revision;
         let mut executed = txn::execute(&mut state, &txn, &plan, &mut take);
         let Some(at @ Position { revision, .. }) = taken else {
             txn::fill_headers(&mut executed.response, seen);

@@ -82,12 +82,11 @@ impl Core {
         }
         let position = self.position();
         let state = &mut self.lanes[index];
-        let lane = state.lane();
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
         let context = Core::context(&self.control, position, shard.highest());
         let current = context.current;
-        let order = &self.order;
-        let mut take = || order.take_write(lane);
+        let (order, core) = (&self.order, self.id);
+        let mut take = || order.take_write(core);
         let outgoing = &mut self.outgoing;
         let (alarms, auth) = (&self.control.alarms, &self.control.auth);
         let mut evaluate = || {

@@ -596,7 +596,7 @@ fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
         if let Some((_, Err(Error::Member(error)))) = fx.replies.pop() {
             return (ticks, error);
         }
-        core.lanes[0].update_replicated(0);
+        core.lanes[0].update_replicated(false);
         members.proceed(core, &mut fx);
     }
     panic!("the change was not rejected");

@@ -65,14 +65,14 @@ fn a_large_deletion_completes_if_its_lane_lost_a_race_for_the_counter() {
     let mut node = two();
     (1..KEYS).step_by(2).for_each(|n| _ = node.put(1, &key(n), ""));
     let counter = node.order.counter();
-    node.order.hold(LaneId(1), Some(counter));
+    node.order.hold(CoreId(1), Some(counter));
     let put = node.send(0, Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
     let delete = pb::DeleteRangeRequest { key: "x".into(), ..delete_all() };
     let deletion = node.send(1, Request::DeleteRange(delete));
     while node.order.counter() < counter.next_write().next_write() {
         node.turn(1, Vec::new());
     }
-    node.order.hold(LaneId(1), Some(counter));
+    node.order.hold(CoreId(1), Some(counter));
     node.settle();
     assert!([put, deletion].iter().all(|id| node.replies.get(id).is_some_and(Result::is_ok)));
 }

@@ -73,6 +73,14 @@ impl Hub {
         }
     }
 
+    /// When [`Hub::advance`] must next be called for progress notifications and requests.
+    pub fn next_due_ms(&self) -> u64 {
+        match self.progress_requests.is_empty() {
+            true => self.progress_due.first().map_or(u64::MAX, |(due_ms, _)| *due_ms),
+            false => self.progress_check_due_ms,
+        }
+    }
+
     /// The lowest watermark at which the hub has something to send.
     pub fn awaits(&self) -> Option<Revision> {
         let event = self.pending.first_key_value().map(|(at, _)| at.0);

@@ -1,0 +1,116 @@
+//! A core's periodic work. Unused lanes and idle cores tick only once a second, so that they cost
+//! next to nothing.
+
+use crate::engine::{Engine, core::LaneState, members, transfer, turn::Effects};
+
+/// The interval of [`Input::Tick`](crate::Input::Tick) for a core with pending work.
+const TICK_MS: u64 = 100;
+
+/// The same for an idle core.
+const IDLE_TICK_MS: u64 = 1000;
+
+/// A lane with nothing to replicate sends a heartbeat every this many Raft ticks. It lets a
+/// follower notice that it has lost entries.
+const QUIET_TICKS: u64 = 9;
+
+pub struct Timers {
+    raft_tick_ms: u64,
+    raft_tick_due_ms: u64,
+    quiet_tick_due_ms: u64,
+    /// Whether some lane needs the next Raft tick.
+    has_busy_lane: bool,
+    pub late_heartbeats: u64,
+}
+
+impl Timers {
+    pub fn new(raft_tick_ms: u64) -> Timers {
+        Timers {
+            raft_tick_ms,
+            raft_tick_due_ms: 0,
+            quiet_tick_due_ms: 0,
+            has_busy_lane: true,
+            late_heartbeats: 0,
+        }
+    }
+}
+
+impl Engine {
+    /// How long after the last [`Input::Tick`](crate::Input::Tick) the next one is due. It can
+    /// change in any turn.
+    pub fn tick_interval_ms(&self) -> u64 {
+        let core = &self.core;
+        let is_idle = !core.is_coordinator()
+            && core.is_open()
+            && !core.is_stopping()
+            && !self.timers.has_busy_lane
+            && core.lanes.active().next().is_none()
+            && core.replies.as_follower.is_empty()
+            && self.forwarding.is_idle()
+            && self.log.is_quiet()
+            && self.backpressure.is_empty()
+            && self.watches.next_due_ms() > core.now_ms() + IDLE_TICK_MS;
+        if is_idle { IDLE_TICK_MS } else { TICK_MS }
+    }
+
+    pub(crate) fn tick(&mut self, fx: &mut Effects) {
+        if self.core.now_ms() >= self.timers.raft_tick_due_ms {
+            self.raft_tick(fx);
+        }
+        let (core, raft_tick_ms) = (&mut self.core, self.timers.raft_tick_ms);
+        self.log.tick(core, fx);
+        let is_all_proven = self.applier.recovered.is_all_proven;
+        let serves_alone = self.forwarding.start_serving_alone(core, is_all_proven);
+        if self.log.is_stalled(core.now_ms(), raft_tick_ms) {
+            core.order.note_stall(core.now_ms());
+        }
+        if self.forwarding.tick(core, raft_tick_ms, fx) || serves_alone {
+            self.start_waiting(fx);
+        }
+        self.garbage.tick();
+        if self.reports.load(&mut self.core, fx) {
+            self.growth.report(&mut self.core, false, fx);
+        } else {
+            self.growth.report_if_large(&mut self.core, fx);
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.tick(&mut self.core, fx);
+        }
+    }
+
+    fn raft_tick(&mut self, fx: &mut Effects) {
+        self.core.order.set_entry_bytes(self.core.id, self.entry_bytes());
+        let (core, timers) = (&mut self.core, &mut self.timers);
+        let (now_ms, replicates) = (core.now_ms(), core.is_leading() && !core.members.is_alone);
+        // As in etcd, a heartbeat is late after twice its interval.
+        let is_late = now_ms > timers.raft_tick_due_ms + timers.raft_tick_ms;
+        timers.late_heartbeats += u64::from(is_late && replicates && core.is_coordinator());
+        timers.raft_tick_due_ms = now_ms + timers.raft_tick_ms;
+        let ticks_all = now_ms >= timers.quiet_tick_due_ms;
+        if ticks_all {
+            timers.quiet_tick_due_ms = now_ms + QUIET_TICKS * timers.raft_tick_ms;
+        }
+        let is_copied = core.order.is_copied(now_ms);
+        let most = if is_copied { self.copied_bytes_max } else { self.kept_bytes_max };
+        let (keeps_all, is_leading) = (core.order.entry_bytes() <= most, core.is_leading());
+        let is_due =
+            |state: &&mut LaneState| state.needs_ticks() || ticks_all && state.group.is_leader();
+        for state in core.lanes.iter_mut().filter(is_due) {
+            state.group.tick();
+            if is_leading {
+                state.update_replicated(keeps_all);
+                core.order.set_replicated(state.lane(), state.replicated_index);
+            }
+        }
+        timers.has_busy_lane = core.lanes.iter().any(LaneState::needs_ticks);
+        self.log.raft_tick(core, timers.raft_tick_ms, fx);
+        members::check_if_removed(core, fx);
+        if replicates {
+            transfer::report_lagging(core, fx);
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.replacement.tick(core);
+            coordinator.leading.members.log_directory_ids(core);
+            coordinator.leading.frontier.repeat();
+        }
+    }
+}
