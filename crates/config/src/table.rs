@@ -522,7 +522,7 @@ pub const FLAGS: &[Flag] = &[
         "0",
         Form::Count,
         "Number of Raft groups that the key space is divided among. Fixed after first startup. 0 for the\n\
-         default: one per core (at most 16) for a single member, and 8 for a cluster.",
+         default: 32.",
     ),
     own(
         "checkpoint-wal-bytes",

@@ -57,14 +57,9 @@ const FORMAT_MAX: u32 = Release::OWN.latest(IDENTITIES) as u32;
 /// The oldest format that this release reads.
 const FORMAT_MIN: u32 = 5;
 
-/// A new single member defaults to one lane per core, up to this many.
-const LANES_DEFAULT_MAX: u16 = 16;
-
-/// The default lane count for a cluster. It must be the same on all members, so it cannot depend on
-/// the core count; a member with fewer cores runs several lanes per core. Eight lanes let eight
-/// cores write. They cost little on a small machine, because a core's lanes share one disk write
-/// and one message per peer in each turn.
-const CLUSTER_LANES_DEFAULT: u16 = 8;
+/// The default lane count. It is the same on all members and never changes, so it cannot depend on
+/// the core count. It lets 32 cores write, and lanes without keys cost next to nothing.
+const LANES_DEFAULT: u16 = 32;
 
 pub(super) const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
@@ -122,8 +117,7 @@ pub struct DataDirectory {
 
 impl DataDirectory {
     /// Opens the data directory, creating it (mode 0700) if needed. Call after
-    /// [`convert`](super::convert::convert). A new directory gets `--lanes` lanes; for a single
-    /// member the default is one per core, up to `LANES_DEFAULT_MAX`.
+    /// [`convert`](super::convert::convert). A new directory gets `--lanes` lanes.
     pub fn open<E: From<Error>>(
         config: &Config,
         bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,
@@ -456,10 +450,6 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
     {
         return Err(Error::Lanes { path: config.data_dir.clone(), requested, found });
     }
-    let default = match configuration.members.len() {
-        1 => config.cores.min(LANES_DEFAULT_MAX),
-        _ => CLUSTER_LANES_DEFAULT,
-    };
     if configuration.members.len() == 1 {
         configuration.members.clear();
     }
@@ -467,7 +457,7 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
         cluster: cluster_id,
         member: own_id,
         directory_id: random(),
-        lanes: joined.or(config.lanes).unwrap_or(default),
+        lanes: joined.or(config.lanes).unwrap_or(LANES_DEFAULT),
         logs: 0..0,
         checkpoint: false,
         name: config.name.clone(),

@@ -27,7 +27,7 @@ fn a_new_directory_is_private_and_keeps_its_identity() {
     let mut data_dir = open(&path, &[]).expect("a new directory");
     let mode = fs::metadata(&path).expect("it exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
-    assert_eq!((data_dir.identity().lanes, &data_dir.identity().logs), (2, &(0..0)));
+    assert_eq!((data_dir.identity().lanes, &data_dir.identity().logs), (LANES_DEFAULT, &(0..0)));
     data_dir.identity.logs = 3..5;
     data_dir.write().expect("written");
     let first = data_dir.identity().clone();
@@ -46,7 +46,7 @@ fn the_membership_persists_without_the_flags() {
     let flags = ["--initial-advertise-peer-urls", urls, "--initial-cluster", cluster];
     let data_dir = open(directory.path(), &flags).expect("new");
     assert!(!data_dir.was_created_single());
-    assert_eq!(data_dir.identity().lanes, CLUSTER_LANES_DEFAULT, "regardless of the core count");
+    assert_eq!(data_dir.identity().lanes, LANES_DEFAULT, "regardless of the core count");
     let clients = ["--advertise-client-urls=http://c:1"];
     let before = data_dir
         .members(&config(directory.path(), &clients), &InitialState::default())
@@ -212,7 +212,7 @@ fn a_name_with_special_characters_round_trips() {
     config.initial_cluster[0].0 = name.to_owned();
     drop(DataDirectory::open_founding(&config).expect("new"));
     let data_dir = DataDirectory::open_founding(&config).expect("ours");
-    assert_eq!(data_dir.identity().lanes, 2);
+    assert_eq!(data_dir.identity().lanes, LANES_DEFAULT);
     assert_eq!(data_dir.identity().name, name.escape_default().to_string());
 }
 
