@@ -158,7 +158,8 @@ impl Connector {
                 Err(error) => {
                     self.events.disconnected(self.to);
                     if self.addresses.is_removed.load(SeqCst) {
-                        return;
+                        let removed = |core| self.events.push(core, Event::Removed(self.to));
+                        return (0..self.events.cores()).for_each(removed);
                     }
                     self.log_error(&error);
                     if let Error::Rejected(Rejection::Replaced) = error {

@@ -30,6 +30,8 @@ pub(super) enum Event {
     Replaced(u64),
     /// A connection with the member closed or could not be opened. Messages may be lost.
     Disconnected(u64),
+    /// A removed member is unreachable, and is not dialed again.
+    Removed(u64),
 }
 
 impl Event {
@@ -43,7 +45,8 @@ impl Event {
             | Event::Members(..)
             | Event::DirectoryId(..)
             | Event::Release(..)
-            | Event::Replaced(_) => false,
+            | Event::Replaced(_)
+            | Event::Removed(_) => false,
         }
     }
 }
@@ -87,7 +90,7 @@ impl EventQueues {
                     return;
                 }
             }
-            Event::Joined(_) | Event::Connected(..) | Event::Accepted(..) => {}
+            Event::Joined(_) | Event::Connected(..) | Event::Accepted(..) | Event::Removed(_) => {}
         }
         events.push(event);
         drop(events);

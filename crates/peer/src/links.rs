@@ -241,6 +241,9 @@ impl Links {
                     visit(Input::DirectoryId { member, directory_id })
                 }
                 Event::Release(member, release) => visit(Input::Release { member, release }),
+                // Nothing can be sent to it, so it must reconnect to learn from the handshake that
+                // it was removed.
+                Event::Removed(member) => self.from.retain(|from| from.member != member),
                 Event::Replaced(by) => self.rejected_by = Some(by),
                 Event::Disconnected(member) => {
                     let to = self.to.iter_mut().filter(|to| to.member == member);

@@ -302,6 +302,23 @@ fn an_added_member_is_accepted_and_a_removed_one_is_not_redialed() {
     });
 }
 
+#[test]
+fn a_removed_member_that_cannot_be_dialed_learns_of_its_removal() {
+    run(async {
+        let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
+        let unreachable = "http://127.0.0.1:1".to_owned();
+        let mut known = members(1, &[&url_1, &unreachable]);
+        let mut one = TestMember::start(&known, 1, 11, listener_1);
+        let mut two = TestMember::start(&members(2, &[&url_1, &url_2]), 1, 12, listener_2);
+        until([&mut one, &mut two], |[_, two]| two.is_connected()).await;
+        known.configuration.members.truncate(1);
+        known.configuration.version += 1;
+        one.links[0].configure(&known.configuration);
+        let list = formatted(1, [PeerMessage::Members(Arc::new(known.configuration))]);
+        until([&mut one, &mut two], |[_, two]| two.messages(0).first() == list.first()).await;
+    });
+}
+
 /// Member 1 was offline and cannot reach member 2, which was added or changed its address in the
 /// meantime.
 #[test]

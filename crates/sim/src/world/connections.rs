@@ -63,8 +63,13 @@ impl World {
         if transport.greeter.list().members.iter().all(|member| member.id != peer) {
             link.retry_at_ms = u64::MAX;
         }
+        let is_removed = link.retry_at_ms == u64::MAX;
         self.statistics.count(Category::Dial, &error);
         transport.is_rejected |= matches!(error, DialError::Rejected(Rejection::Replaced));
+        if is_removed && to < self.members.len() {
+            // As in the server, a removed peer's own connections are closed, so that it redials.
+            self.report_gone(from, to);
+        }
         self.log(Actor::Network, format_args!("cannot connect {} → {peer}: {error:?}", from + 1));
         for (core, request) in requests {
             let PeerMessage::Forward { requester, .. } = request else { unreachable!() };
