@@ -249,8 +249,15 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             ..HubConfig::default()
         },
         auto_compaction: shared.config.auto_compaction,
-        limits: cored_store::limits::Limits::SERVER,
+        limits: engine_limits(),
     }
+}
+
+fn engine_limits() -> cored_store::limits::Limits {
+    let mut limits = cored_store::limits::Limits::SERVER;
+    // A debug build fills a core with a fraction of the load.
+    limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
+    limits
 }
 
 fn front_config(

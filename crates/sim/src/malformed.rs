@@ -50,6 +50,7 @@ pub(super) fn corrupt_message(message: &mut PeerMessage, random: &mut Random) {
             (_, Ok(Reply { body, .. })) => *body = ReplyBody::Ttl(7),
             (_, reply) => *reply = Ok(Reply { revision: Revision(3), body: ReplyBody::Done }),
         },
+        PeerMessage::Reads(load) => number(&mut load.operations, random),
         PeerMessage::Disk { is_full } => *is_full = !*is_full,
         PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
     }

@@ -30,8 +30,9 @@ pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 19), (V0_4, 20)];
 /// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[
     (V0_2, 12),
+    (V0_3, 13),
     #[cfg(feature = "next-release")]
-    (V0_4, 13),
+    (V0_4, 14),
 ];
 
 pub const REQUESTS: Formats = &[(V0_2, 24)];

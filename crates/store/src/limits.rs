@@ -48,6 +48,9 @@ pub struct Limits {
     pub raft_committed_bytes: u64,
     /// Versions that a shard adds to a HashKV digest in one step.
     pub digest_versions: usize,
+    /// Operations per second up to which one core holds all keys. The core is then about half busy
+    /// with Kubernetes' transactions, of which it can do 29,000 a second.
+    pub one_core_operations: u32,
     /// Messages that a core may send to itself in one turn. Exceeding it fails an assertion, so
     /// that the simulation reports the seed of a livelock instead of spinning.
     pub turn_messages: u64,
@@ -73,6 +76,7 @@ impl Limits {
         raft_in_flight: 256,
         raft_committed_bytes: 1 << 20,
         digest_versions: 64,
+        one_core_operations: 14_000,
         turn_messages: u64::MAX,
     };
 

@@ -39,7 +39,7 @@ const LAST: &str = "last";
 const SILENCE: Duration = Duration::from_secs(1);
 
 /// The background reader's reads per transaction, and its pause between transactions. It must
-/// exceed 8,000 reads per second, or the leader moves no keys.
+/// exceed 14,000 reads per second (1,400 in a debug build), or the leader moves no keys.
 const READS: usize = 125;
 const READS_EVERY: Duration = Duration::from_millis(2);
 

@@ -27,6 +27,7 @@ use crate::request::validate;
 use crate::request::{
     Error, MemberChange, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId, StatusReply,
 };
+use crate::route::load::Load;
 
 variants! { PeerMessage {
     1 Raft(lane, message as raft),
@@ -41,12 +42,13 @@ variants! { PeerMessage {
     10 Ping(number),
     11 Pong(number),
     12 Disk { is_full },
+    13 Reads(load),
 } }
 
 /// The tag of `PeerMessage::Frontier`, and the tag of a second encoding of it that appends a dummy
 /// field. The latter exists only to test upgrades.
 #[cfg(feature = "next-release")]
-const FRONTIERS: [u8; 2] = [4, 13];
+const FRONTIERS: [u8; 2] = [4, 14];
 
 // `Slice` is never forwarded: each member reads slices for its own clients, at a locally pinned
 // revision. `PeerHash` is sent as `HashKv`.
@@ -126,6 +128,7 @@ fields! {
     Cut { index, term }
     CommittedEntry { index, term, data }
     Frontier { epoch, at, commits, replicated }
+    Load { operations, keys }
     RemoteOrigin { session, core, id }
     RequestId { number, permit }
     Reply { revision, body }

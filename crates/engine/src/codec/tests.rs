@@ -250,7 +250,7 @@ impl Generator {
             core: CoreId(self.0.number() as u16),
             id: RequestId { number: self.number(), permit: Permit::from_number(self.number()) },
         };
-        match self.0.below(12) {
+        match self.0.below(13) {
             0 => PeerMessage::Raft(lane, self.raft()),
             1 => {
                 let (term, commit, last) = (self.number(), self.number(), self.cut());
@@ -286,6 +286,10 @@ impl Generator {
             8 => PeerMessage::Ping(self.number()),
             9 => PeerMessage::Pong(self.number()),
             10 => PeerMessage::Disk { is_full: self.flag() },
+            11 => PeerMessage::Reads(Load {
+                operations: self.number(),
+                keys: self.many(Generator::bytes),
+            }),
             _ => PeerMessage::Reply {
                 requester,
                 reply: self.reply_or_error(),

@@ -488,6 +488,7 @@ impl Engine {
             coordinator.continue_large_revisions(&mut self.core, fx);
             coordinator.revoke_leases(&mut self.core, fx);
             coordinator.leading.members.proceed(&mut self.core, fx);
+            coordinator.balance(&mut self.core, fx);
             coordinator.checkpoint.begin_if_requested(&mut self.core, fx);
         }
         self.queries.process_next(&mut self.core, fx);

@@ -12,6 +12,7 @@ use cored_store::types::{CoreId, LaneId, Position};
 
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::{Error, Reply, Request, RequestId};
+use crate::route::load::Load;
 
 pub use validate::InvalidMessage;
 
@@ -61,6 +62,8 @@ pub enum PeerMessage {
     Disk {
         is_full: bool,
     },
+    /// The reads that a follower has served in the last second, if any, for the leader's balancer.
+    Reads(Load),
     /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
     Token(IssuedToken),
     /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. Both

@@ -6,10 +6,12 @@ use cored_store::types::CoreId;
 use crate::engine::core::Core;
 use crate::engine::message::moves;
 use crate::engine::turn::{Effects, LogEvent};
-use crate::route::balance::LaneLoad;
 
 /// Interval between load reports, and between balancing decisions.
 pub const REPORT_MS: u64 = 1000;
+
+/// Fewer operations or requests than this hardly affect the balancer, so their report may be late.
+const BUSY_OPERATIONS: u64 = 100;
 
 /// The bytes charged to the quota per lease, roughly the memory for its timers. Without this
 /// charge, clients could create unlimited leases.
@@ -26,22 +28,28 @@ pub struct Reports {
 }
 
 impl Reports {
-    /// Reports the lanes' load to the coordinator once a second. Returns whether it did.
-    pub fn load(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+    /// Shows that this core is alive, and reports its load, if any, to the coordinator in the first
+    /// tick of each second. Returns whether this is that tick.
+    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
+        core.order.activity().note_tick(core.id);
         if core.now_ms() < self.load_due_ms {
             return false;
         }
-        self.load_due_ms = core.now_ms() + REPORT_MS;
+        self.load_due_ms = (core.now_ms() + 1).next_multiple_of(REPORT_MS);
+        let ranges = core.control.map.starts().len();
         let lanes = core.lanes.iter_mut();
-        let loads: Vec<LaneLoad> = lanes
-            .map(|state| {
-                let lane = state.lane();
-                state.shard.sampler().load(lane)
-            })
-            .collect();
-        let requested = std::mem::take(&mut self.requests);
-        core.send(CoreId(0), moves::Message::Load { requested, loads }, fx);
+        let loads: Vec<_> = lanes.filter_map(|state| state.shard.sampler().take(ranges)).collect();
+        let requests = std::mem::take(&mut self.requests);
+        if requests > 0 || !loads.is_empty() {
+            core.send(CoreId(0), moves::Message::Load { requests, loads }, fx);
+        }
         true
+    }
+
+    /// Whether this core has so much load that its next report must be on time.
+    pub fn is_busy(&self, core: &Core) -> bool {
+        let operations = core.lanes.iter().map(|state| state.shard.sampled_operations());
+        self.requests >= BUSY_OPERATIONS || operations.sum::<u64>() >= BUSY_OPERATIONS
     }
 
     /// Publishes this core's bytes in use, for the quota.

@@ -1,6 +1,7 @@
 //! What a member's cores share to keep one order across lanes: the counter of positions, the
 //! watermark, the feed of control records, and the role.
 
+pub mod activity;
 pub mod feed;
 pub mod leader;
 mod packed;
@@ -9,6 +10,7 @@ pub mod role;
 pub mod usage;
 pub mod watermark;
 
+pub use activity::Activity;
 pub use feed::Feed;
 pub use leader::Leader;
 pub use pins::{Pin, Pins};

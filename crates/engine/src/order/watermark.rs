@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use cored_store::types::{CoreId, LaneId, Position, Revision};
 
+use super::activity::Activity;
 use super::feed::Feed;
 use super::leader::Leader;
 use super::packed::{self, NONE, Reference, pack};
@@ -78,6 +79,7 @@ pub struct Order {
     /// When a follower last received or applied a part of a large revision.
     last_part_ms: AtomicU64,
     usage: Arc<Usage>,
+    activity: Activity,
     leader: Arc<Leader>,
     pins: Arc<Pins>,
     roles: CachePadded<RoleChanges>,
@@ -108,6 +110,7 @@ impl Order {
             stalled_until_ms: AtomicU64::new(0),
             applying: Default::default(),
             usage: Arc::default(),
+            activity: Activity::new(cores),
             leader: Arc::default(),
             pins: Arc::default(),
             roles: CachePadded(RoleChanges::new(lanes)),
@@ -362,6 +365,10 @@ impl Order {
 
     pub fn usage(&self) -> &Arc<Usage> {
         &self.usage
+    }
+
+    pub fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     pub fn leader(&self) -> &Arc<Leader> {

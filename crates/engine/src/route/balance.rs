@@ -1,89 +1,56 @@
-//! Load balancing: picks the next key range to move, based on sampled keys (R10).
+//! Load balancing: decides how many cores hold keys, and picks the next range to move (R10).
 //!
-//! Each lane reports its operation count and a sample of their keys about once a second. Times in
-//! this module count these reports; there is no clock.
+//! Every lane in use costs log writes, messages and wake-ups, so the keys stay on one core until
+//! the load is high. Core k uses only lane k; its other lanes stay silent. Lanes 0 to n - 1 are
+//! also on different cores of every other member that has n cores.
 //!
-//! Under high load, ranges move until the lanes have equal work. Under low load, if nearly all
-//! requests arrive on one core (the *home* core), the ranges in use move there to save cross-core
-//! messages.
+//! ```text
+//! load high for 2 s             spread: use more cores, and even out their work
+//! load lower for 8 s or more    gather: empty the lanes that are not needed, which merges ranges
+//! no load                       nothing moves, and the time does not count
+//! ```
+//!
+//! The cores in use are read from the range map, so a new leader continues from any map. Time is
+//! counted in calls of [`Balancer::record`]; there is no clock.
 
-use std::collections::VecDeque;
+mod search;
 
-use bytes::Bytes;
-use cored_store::types::{CoreId, KeyRange, LaneId};
+use std::collections::{BTreeSet, VecDeque};
+
+use cored_store::limits::Limits;
+use cored_store::types::{KeyRange, LaneId};
 
 use super::RangeMap;
+use super::load::Distribution;
+use search::MoveSearch;
 
-const SAMPLES_MAX: usize = 128;
+/// Below this fraction of [`Limits::one_core_operations`], no move pays off.
+const IDLE_SHARE: f64 = 1.0 / 140.0;
 
-/// Sampled keys are truncated to this length, which is enough to find their range.
-const SAMPLE_BYTES_MAX: usize = 256;
+/// Limit on the moves in one second, per core. It ends cycles among moves that each improve only
+/// some of the sampled seconds.
+const MOVES_PER_CORE_MAX: usize = 4;
 
-/// Reports kept per lane: enough to average out noise, few enough to track changes.
-const REPORTS: usize = 8;
+/// The recent seconds whose samples decide which range moves.
+const SAMPLED_SECONDS: usize = 3;
 
-/// Total operations per second below which load is not balanced. One core can handle many times
-/// more.
-const TOTAL_MIN: f64 = 8000.0;
+/// A core is given up only if the others would also suffice for this multiple of the load.
+const GATHER_MARGIN: f64 = 1.25;
 
-/// Seconds below [`TOTAL_MIN`] before ranges move to the clients' core.
-const LOW_LOAD_SECONDS: usize = 3;
+/// The seconds of lower load before ranges are gathered. The delay doubles, up to the maximum,
+/// whenever they have to spread again within [`RECURRENCE_SECONDS`].
+const GATHER_DELAY_MIN: usize = 8;
+const GATHER_DELAY_MAX: usize = 256;
+const RECURRENCE_SECONDS: u64 = 120;
 
-/// Minimum operations per second for a move to the home core to pay off.
-const LOW_LOAD_OPERATIONS_MIN: f64 = 100.0;
-
-/// The share of requests that must arrive on one core for ranges to move there.
+/// At low load, the keys move to a core that receives this share of the requests, which saves
+/// cross-core messages. They stay there while it receives the second share.
 const HOME_SHARE: f64 = 0.9;
+const HOME_SHARE_MIN: f64 = 0.5;
 
-/// The share of all operations that a range needs in order to move to the home core.
-const GATHER_SHARE: f64 = 0.02;
-
-/// Reading this many keys of a range costs about as much as one more operation.
-const KEYS_PER_OPERATION: usize = 16;
-
-/// A lane sheds ranges if its load exceeds the average by this factor.
-const IMBALANCE: f64 = 1.2;
-
-/// The minimum load reduction for the busier of the two lanes, as a fraction of the average load.
-const GAIN_MIN: f64 = 0.1;
-
-/// Like `GAIN_MIN`, for a move that adds no range to the map. It is lower because few such moves
-/// are possible.
-const WHOLE_GAIN_MIN: f64 = 0.02;
-
-/// Added to the gain of a move that adds no range to the map, so that such moves are preferred.
-const WHOLE_BONUS: f64 = 0.05;
-
-/// Ranges are no longer split once the map has this many per lane.
-const RANGES_PER_LANE_MAX: usize = 32;
-
-/// Samples the keys of one shard's operations, usually at a cost of a few instructions. The choice
-/// of samples is deterministic.
-#[derive(Debug)]
-pub struct Sampler {
-    operations: u64,
-    /// Operations until the next sample.
-    until_next: u32,
-    /// Average number of operations per sample. It doubles when [`SAMPLES_MAX`] is reached.
-    distance: u32,
-    random: u64,
-    keys: Vec<Bytes>,
-}
-
-impl Default for Sampler {
-    fn default() -> Sampler {
-        Sampler { operations: 0, until_next: 1, distance: 1, random: 1, keys: Vec::new() }
-    }
-}
-
-/// A lane's load since its previous report.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct LaneLoad {
-    pub lane: LaneId,
-    pub operations: u64,
-    /// The keys of all operations, or a sample of them.
-    pub keys: Vec<Bytes>,
-}
+/// Core 0's extra work in a cluster, as a fraction of the work on all keys. It handles frontiers
+/// and leadership confirmations, and on followers it merges all lanes.
+const COORDINATOR_SHARE: f64 = 1.0 / 16.0;
 
 /// A range to move. It has a single current owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,278 +59,160 @@ pub struct Move {
     pub to: LaneId,
 }
 
-impl Sampler {
-    /// Counts an operation on `key`, or on a range that starts there.
-    #[inline]
-    pub fn record(&mut self, key: &[u8]) {
-        self.operations += 1;
-        self.until_next -= 1;
-        if self.until_next == 0 {
-            self.sample(key);
-        }
+/// The load of one second.
+#[derive(Debug)]
+pub struct Second {
+    /// The operations on all members.
+    pub keys: Distribution,
+    /// The client requests that each of this member's cores received.
+    pub requests: Vec<u64>,
+}
+
+impl Second {
+    fn request_share(&self, core: usize) -> f64 {
+        self.requests[core] as f64 / self.requests.iter().sum::<u64>().max(1) as f64
     }
 
-    /// Adds the cost of reading `keys` keys.
-    #[inline]
-    pub fn read(&mut self, keys: usize) {
-        self.operations += (keys / KEYS_PER_OPERATION) as u64;
-    }
-
-    /// Takes the load since the last call.
-    #[must_use]
-    pub fn load(&mut self, lane: LaneId) -> LaneLoad {
-        let load = LaneLoad {
-            lane,
-            operations: std::mem::take(&mut self.operations),
-            keys: std::mem::take(&mut self.keys),
-        };
-        (self.distance, self.until_next) = (1, 1);
-        load
-    }
-
-    #[cold]
-    fn sample(&mut self, key: &[u8]) {
-        if self.keys.len() == SAMPLES_MAX {
-            let mut keep = false;
-            self.keys.retain(|_| {
-                keep = !keep;
-                keep
-            });
-            self.distance *= 2;
-        }
-        self.keys.push(Bytes::copy_from_slice(&key[..key.len().min(SAMPLE_BYTES_MAX)]));
-        // Vary the distance between samples, so that periodic loads are sampled evenly. The linear
-        // congruential generator keeps runs reproducible.
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let spread = u64::from(2 * self.distance - 1);
-        self.until_next = 1 + ((self.random >> 33) % spread) as u32;
+    /// The work of `core` that moves cannot change, as a fraction of the work on all keys.
+    /// Receiving a request costs about as much as an operation. Only requests above the average
+    /// count: a core with few connections may get the next ones.
+    fn fixed_share(&self, core: usize, is_cluster: bool) -> f64 {
+        let total = self.requests.iter().sum::<u64>() as f64;
+        let excess = (self.requests[core] as f64 - total / self.requests.len() as f64).max(0.0);
+        let coordinator = if is_cluster && core == 0 { COORDINATOR_SHARE } else { 0.0 };
+        coordinator + excess / self.keys.operations()
     }
 }
 
-/// The load in each recent second, latest first.
-type Seconds = [f64; REPORTS];
-
-/// Decides which range moves next. Runs on the coordinator.
+/// Decides which range moves next. Runs on the leader's coordinator.
 ///
 /// Each sample counts toward its key's current owner, so samples stay valid after a move and the
 /// next move can follow immediately.
-///
-/// A move's gain is computed for each second separately. Summed over all seconds, ascending inserts
-/// would look worth splitting, although at any moment all their load is on one side.
 #[derive(Debug)]
 pub struct Balancer {
-    /// Each lane's recent reports, latest first.
-    reports: Vec<VecDeque<LaneLoad>>,
-    /// Each core's client requests in recent seconds, latest first.
-    requests: Vec<VecDeque<u64>>,
+    /// The number of cores that have a lane.
+    cores: usize,
+    one_core_operations: f64,
+    /// The decisions left in this second.
+    decisions_left: usize,
+    /// The last seconds, latest first, back to the last idle one.
+    recent: VecDeque<Second>,
+    /// The operations in each of the last seconds that were not idle, latest first.
+    history: VecDeque<f64>,
+    gather_delay: usize,
+    /// The seconds since ranges were gathered, unless they have spread since.
+    since_gathering: Option<u64>,
 }
 
 impl Balancer {
-    /// Lane k is on core k modulo `cores`.
-    pub fn new(lanes: u16, cores: u16) -> Balancer {
+    pub fn new(lanes: u16, cores: u16, limits: &Limits) -> Balancer {
         Balancer {
-            reports: vec![VecDeque::new(); usize::from(lanes)],
-            requests: vec![VecDeque::new(); usize::from(cores)],
+            cores: usize::from(lanes.min(cores)),
+            one_core_operations: limits.one_core_operations.into(),
+            decisions_left: 0,
+            recent: VecDeque::new(),
+            history: VecDeque::new(),
+            gather_delay: GATHER_DELAY_MIN,
+            since_gathering: None,
         }
     }
 
-    /// Records how many client requests a core received in the last second.
-    pub fn record_requests(&mut self, core: CoreId, requests: u64) {
-        let Some(pending) = self.requests.get_mut(usize::from(core.0)) else { return };
-        pending.truncate(LOW_LOAD_SECONDS - 1);
-        pending.push_front(requests);
+    /// Discards the observed load, which will be outdated when this member leads again.
+    pub fn forget(&mut self) {
+        self.recent.clear();
+        self.history.clear();
     }
 
-    pub fn report(&mut self, load: LaneLoad) {
-        let Some(reports) = self.reports.get_mut(usize::from(load.lane.0)) else { return };
-        reports.truncate(REPORTS - 1);
-        reports.push_front(load);
-    }
-
-    /// Returns the next worthwhile move, if any. Call about once a second while no range is moving,
-    /// and immediately after a move completes.
-    pub fn decide(&self, map: &RangeMap) -> Option<Move> {
-        let (loads, mut samples) = self.attribute(map);
-        if is_low_load(&loads)
-            && let Some(home) = self.home()
-        {
-            return self.gather(map, &samples, home);
+    pub fn record(&mut self, second: Second) {
+        self.since_gathering = self.since_gathering.map(|seconds| seconds + 1);
+        self.decisions_left = MOVES_PER_CORE_MAX * self.cores;
+        if second.keys.operations() < IDLE_SHARE * self.one_core_operations {
+            return self.recent.clear();
         }
-        let seconds = self.reports.iter().map(VecDeque::len).max().unwrap_or(0).max(1);
-        let averages: Vec<f64> =
-            loads.iter().map(|load| load.iter().sum::<f64>() / seconds as f64).collect();
-        let total: f64 = averages.iter().sum();
-        if total < TOTAL_MIN {
+        self.history.truncate(GATHER_DELAY_MAX - 1);
+        self.history.push_front(second.keys.operations());
+        self.recent.truncate(SAMPLED_SECONDS - 1);
+        self.recent.push_front(second);
+    }
+
+    /// Returns the next worthwhile move, if any. Call after [`Balancer::record`] and after each
+    /// move.
+    pub fn decide(&mut self, map: &RangeMap, is_cluster: bool) -> Option<Move> {
+        self.decisions_left = self.decisions_left.checked_sub(1)?;
+        let load = |at: usize| self.recent.get(at).map(|second| second.keys.operations());
+        // A single second may be a burst, or the backlog after a stall.
+        let sustained = load(0)?.min(load(1)?);
+        let is_high = sustained > self.one_core_operations;
+        let used = map.lanes();
+        let cores_max = self.cores_max();
+        if !is_high && cores_max.is_none() && used.len() > 1 {
             return None;
         }
-        let average = total / averages.len() as f64;
-        let may_split = map.starts().len() < RANGES_PER_LANE_MAX * averages.len();
-        let mut lanes: Vec<usize> = (0..averages.len()).collect();
-        // The sort is stable, so equally loaded lanes keep their order.
-        lanes.sort_by(|a, b| averages[*b].total_cmp(&averages[*a]));
-        let to = *lanes.last()?;
-        let busy = lanes.into_iter().take_while(|lane| averages[*lane] > IMBALANCE * average);
-        let mut moves = busy.filter(|from| *from != to).filter_map(|from| {
-            let search = MoveSearch {
-                from: LaneId(from as u16),
-                to: LaneId(to as u16),
-                pair: (&loads[from], &loads[to]),
-                seconds,
-                average,
-                may_split,
+        let lanes = self.lanes(&used, self.cores_for(sustained), cores_max.unwrap_or(self.cores));
+        let is_relevant =
+            |second: &&Second| !is_high || second.keys.operations() > self.one_core_operations;
+        let seconds = self.recent.iter().take_while(is_relevant).collect();
+        let search = MoveSearch::new(map, lanes, seconds, is_cluster);
+        if let Some(next) = search.gather() {
+            self.since_gathering = self.since_gathering.or((used.len() > 1).then_some(0));
+            return Some(next);
+        }
+        let next = is_high.then(|| search.even_out().or_else(|| search.merge()))??;
+        if let Some(seconds) = self.since_gathering.take_if(|_| !used.contains(&next.to)) {
+            self.gather_delay = match seconds < RECURRENCE_SECONDS {
+                true => (2 * self.gather_delay).min(GATHER_DELAY_MAX),
+                false => GATHER_DELAY_MIN,
             };
-            let range = search.best_range(map, std::mem::take(&mut samples[from]))?;
-            Some(Move { range, to: search.to })
-        });
-        moves.next()
-    }
-
-    /// The core that receives nearly all requests, if there is one and it has a lane.
-    fn home(&self) -> Option<CoreId> {
-        let requests = |core: &VecDeque<u64>| core.iter().sum::<u64>();
-        let total: u64 = self.requests.iter().map(requests).sum();
-        let core = self
-            .requests
-            .iter()
-            .position(|core| requests(core) as f64 > HOME_SHARE * total as f64)?;
-        (core < self.reports.len()).then_some(CoreId(core as u16))
-    }
-
-    /// Picks the busiest range on other cores to move to `home`, if worthwhile.
-    fn gather(&self, map: &RangeMap, samples: &[Vec<Sample<'_>>], home: CoreId) -> Option<Move> {
-        let recent = |sample: &&Sample<'_>| sample.second < LOW_LOAD_SECONDS;
-        let weight = |sample: &Sample<'_>| sample.weight;
-        let total: f64 = samples.iter().flatten().filter(recent).map(weight).sum();
-        let mut best: Option<(f64, KeyRange)> = None;
-        for (lane, samples) in samples.iter().enumerate() {
-            if lane % self.requests.len() == usize::from(home.0) {
-                continue;
-            }
-            for range in map.of_lane(LaneId(lane as u16)) {
-                let inside = samples.iter().filter(recent).filter(|s| range.contains(s.key));
-                let load: f64 = inside.map(weight).sum();
-                if load >= GATHER_SHARE * total
-                    && best.as_ref().is_none_or(|(most, _)| load > *most)
-                {
-                    best = Some((load, range));
-                }
-            }
         }
-        // The first lane of a core has the same number as the core.
-        best.map(|(_, range)| Move { range, to: LaneId(home.0) })
+        Some(next)
     }
 
-    /// Attributes each sample to its key's owner in `map`. Returns each lane's per-second load and
-    /// its samples.
-    fn attribute(&self, map: &RangeMap) -> (Vec<Seconds>, Vec<Vec<Sample<'_>>>) {
-        let mut loads = vec![[0.0; REPORTS]; self.reports.len()];
-        let mut samples = vec![Vec::new(); self.reports.len()];
-        for reports in &self.reports {
-            for (second, report) in reports.iter().enumerate() {
-                let weight = report.operations as f64 / report.keys.len().max(1) as f64;
-                for key in &report.keys {
-                    let lane = usize::from(map.lane_of(key).0);
-                    if lane < loads.len() {
-                        loads[lane][second] += weight;
-                        samples[lane].push(Sample { key, second, weight });
-                    }
-                }
-            }
+    /// The cores to use for this many operations a second. With the server's limits, these are 2
+    /// from 14,000, 8 from 27,000, and 16 from 35,000.
+    ///
+    /// The number grows much faster than the load. The cost of an operation varies tenfold, and a
+    /// saturated core limits the very rate that is measured. Too many cores cost some CPU time,
+    /// whereas too few cost throughput.
+    fn cores_for(&self, operations: f64) -> usize {
+        let ratio = operations / self.one_core_operations;
+        ((ratio * ratio * ratio).ceil() as usize).clamp(1, self.cores)
+    }
+
+    /// The most cores that the load has justified during the gathering delay, ignoring one past
+    /// second. `None` until the load has been observed for that long.
+    fn cores_max(&self) -> Option<usize> {
+        let mut loads: Vec<f64> = self.history.iter().take(self.gather_delay).copied().collect();
+        let latest = *loads.first().filter(|_| loads.len() == self.gather_delay)?;
+        loads.sort_by(|a, b| b.total_cmp(a));
+        Some(self.cores_for(GATHER_MARGIN * latest.max(loads[1])))
+    }
+
+    /// The `min` to `max` lanes that should hold the keys. Lanes in use come first.
+    fn lanes(&self, used: &BTreeSet<LaneId>, min: usize, max: usize) -> Vec<LaneId> {
+        let all = (0..self.cores as u16).map(LaneId);
+        let (mut lanes, unused): (Vec<_>, Vec<_>) = all.partition(|lane| used.contains(lane));
+        let count = lanes.len().min(max).max(min);
+        lanes.extend(unused);
+        lanes.truncate(count);
+        if let [lane] = &mut lanes[..] {
+            *lane = self.home(*lane);
         }
-        (loads, samples)
+        lanes
     }
-}
 
-/// Whether the load was low, but not zero, in each of the last seconds.
-fn is_low_load(loads: &[Seconds]) -> bool {
-    (0..LOW_LOAD_SECONDS).all(|second| {
-        let total: f64 = loads.iter().map(|load| load[second]).sum();
-        (LOW_LOAD_OPERATIONS_MIN..TOTAL_MIN).contains(&total)
-    })
-}
-
-/// A sampled key, representing `weight` operations in that second.
-#[derive(Clone, Copy)]
-struct Sample<'a> {
-    key: &'a Bytes,
-    second: usize,
-    weight: f64,
-}
-
-struct MoveSearch<'a> {
-    from: LaneId,
-    to: LaneId,
-    /// The loads of `from` and `to`.
-    pair: (&'a Seconds, &'a Seconds),
-    seconds: usize,
-    average: f64,
-    /// Whether the move may add a range to the map.
-    may_split: bool,
-}
-
-impl MoveSearch<'_> {
-    /// The range with the highest gain, if that is worth a move.
-    fn best_range(&self, map: &RangeMap, mut samples: Vec<Sample<'_>>) -> Option<KeyRange> {
-        samples.sort_by(|a, b| a.key.cmp(b.key));
-        let mut best: Option<(f64, KeyRange)> = None;
-        let mut offer = |moving: &Seconds, cuts: bool, range: &dyn Fn() -> KeyRange| {
-            let gain = gain(self.pair, moving, self.seconds) / self.average;
-            let (least, bonus) = if cuts { (GAIN_MIN, 0.0) } else { (WHOLE_GAIN_MIN, WHOLE_BONUS) };
-            if gain >= least
-                && (self.may_split || !cuts)
-                && best.as_ref().is_none_or(|(most, _)| gain + bonus > *most)
-            {
-                best = Some((gain + bonus, range()));
-            }
-        };
-        for slot in map.of_lane(self.from) {
-            let first = samples.partition_point(|sample| sample.key.as_ref() < &slot.start[..]);
-            let len = samples[first..].partition_point(|sample| slot.contains(sample.key));
-            let inside = &samples[first..first + len];
-            let (joins_left, joins_right) = owns_adjacent(map, &slot, self.to);
-            let mut whole = [0.0; REPORTS];
-            inside.iter().for_each(|sample| whole[sample.second] += sample.weight);
-            offer(&whole, false, &|| slot.clone());
-            let mut left = [0.0; REPORTS];
-            for (at, sample) in inside.iter().enumerate() {
-                if at > 0 && inside[at - 1].key != sample.key {
-                    let key = || sample.key.to_vec();
-                    let right = std::array::from_fn(|second| whole[second] - left[second]);
-                    offer(&left, !joins_left, &|| KeyRange {
-                        start: slot.start.clone(),
-                        end: Some(key()),
-                    });
-                    offer(&right, !joins_right, &|| KeyRange {
-                        start: key(),
-                        end: slot.end.clone(),
-                    });
-                }
-                left[sample.second] += sample.weight;
-            }
+    /// The lane for all keys at low load. It is lane 0, whose core gets new connections, unless
+    /// another core receives most requests.
+    fn home(&self, current: LaneId) -> LaneId {
+        if self.recent.len() < SAMPLED_SECONDS {
+            return current;
         }
-        best.map(|(_, range)| range)
+        let shares = |core| self.recent.iter().map(move |second| second.request_share(core));
+        match (0..self.cores).find(|core| shares(*core).all(|share| share >= HOME_SHARE)) {
+            Some(core) => LaneId(core as u16),
+            None if shares(usize::from(current.0)).any(|share| share >= HOME_SHARE_MIN) => current,
+            None => LaneId(0),
+        }
     }
-}
-
-/// The median over all seconds of how much the busier lane's load drops if `moving` shifts from the
-/// first lane to the second.
-fn gain(pair: (&Seconds, &Seconds), moving: &Seconds, seconds: usize) -> f64 {
-    let mut gains: Seconds = std::array::from_fn(|second| {
-        let (from, to, moving) = (pair.0[second], pair.1[second], moving[second]);
-        from.max(to) - (from - moving).max(to + moving)
-    });
-    let gains = &mut gains[..seconds];
-    gains.sort_by(f64::total_cmp);
-    gains[(seconds - 1) / 2]
-}
-
-/// Whether `lane` owns the range before `slot`, and the range after it.
-fn owns_adjacent(map: &RangeMap, slot: &KeyRange, lane: LaneId) -> (bool, bool) {
-    let starts = map.starts();
-    let at = starts.partition_point(|(start, _)| start.as_ref() < &slot.start[..]);
-    let before = at.checked_sub(1).is_some_and(|before| starts[before].1 == lane);
-    let after = starts.get(at + 1).is_some_and(|(_, owner)| *owner == lane);
-    (before, after)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 pub mod balance;
 pub mod latch;
+pub mod load;
 pub mod ranges;
 
 pub use latch::{Claim, ClaimId, Latches};

@@ -55,7 +55,7 @@ impl RangeMap {
         self.starts.partition_point(|(start, _)| start.as_ref() <= key) - 1
     }
 
-    fn slot(&self, at: usize) -> KeyRange {
+    pub(super) fn slot(&self, at: usize) -> KeyRange {
         KeyRange {
             start: self.starts[at].0.to_vec(),
             end: self.starts.get(at + 1).map(|(next, _)| next.to_vec()),

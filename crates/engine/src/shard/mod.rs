@@ -21,7 +21,7 @@ use cored_store::mvcc::{KeyChunk, ReplacedLayers, Store};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use cored_store::watch::{Registry, WatcherRange};
 
-use crate::route::balance::Sampler;
+use crate::route::load::Sampler;
 
 /// Maximum number of leased keys in one chunk of a range move.
 const LEASES_MAX: usize = 1024;
@@ -114,6 +114,11 @@ impl Shard {
 
     pub fn sampler(&mut self) -> &mut Sampler {
         &mut self.sampler
+    }
+
+    /// The operations since the last load report.
+    pub fn sampled_operations(&self) -> u64 {
+        self.sampler.operations()
     }
 
     /// Removes a chunk of `range` and all its watchers, to move them to another shard. Also returns

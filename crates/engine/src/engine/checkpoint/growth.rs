@@ -33,7 +33,10 @@ impl GrowthMeter {
     /// Reports the growth since the last report. `last` is set at shutdown.
     pub fn report(&mut self, core: &mut Core, last: bool, fx: &mut Effects) {
         let growth = self.take(core);
-        core.send(CoreId(0), Message::Grown { growth, last }, fx);
+        // An idle core does not wake the coordinator, whose own reports update the write limit.
+        if last || core.is_coordinator() || growth.log_bytes > 0 || growth.memory_bytes > 0 {
+            core.send(CoreId(0), Message::Grown { growth, last }, fx);
+        }
     }
 
     pub fn report_if_large(&mut self, core: &mut Core, fx: &mut Effects) {

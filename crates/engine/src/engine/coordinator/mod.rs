@@ -91,7 +91,7 @@ impl Coordinator {
             leases,
             operations: ShardsOperations::default(),
             imports: Imports::default(),
-            moves: RangeMoves::new(core.core_count, core.lane_count),
+            moves: RangeMoves::new(core),
             checkpoint,
             corruption: CorruptionHandler::default(),
             disk: OwnDisk::default(),
@@ -344,6 +344,15 @@ impl Coordinator {
         }
     }
 
+    /// Starts the balancer's next move, if one is due.
+    pub(super) fn balance(&mut self, core: &mut Core, fx: &mut Effects) {
+        match self.moves.balance(core, self.checkpoint.has_large_backlog()) {
+            Balance::Nothing => {}
+            Balance::Move => self.begin_waiting_move(core, fx),
+            Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
+        }
+    }
+
     /// Finishes a range move and starts the operations that were waiting for it.
     pub(super) fn move_ended(&mut self, core: &mut Core, fx: &mut Effects) {
         self.moves.arrived(core, fx);
@@ -371,6 +380,7 @@ impl Coordinator {
             return self.checkpoint.stop_tick(core);
         }
         self.silent_cores.tick(core, fx);
+        self.moves.tick(core, fx);
         // Let other members win an election first.
         let lags = self.follower.is_lagging(core);
         let should_follow = lags || self.disk.is_full || self.silent_cores.has_stalled_core();
@@ -386,11 +396,6 @@ impl Coordinator {
         }
         self.leading.version.tick(core, &mut self.leading.records);
         self.compaction.tick(core, &mut self.leading.records, fx);
-        match self.moves.balance(core, self.checkpoint.has_large_backlog()) {
-            Balance::Nothing => {}
-            Balance::Move => self.begin_waiting_move(core, fx),
-            Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
-        }
         self.checkpoint.tick(core, fx);
     }
 

@@ -207,11 +207,8 @@ fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut
             }
         }
         Message::Arrived => engine.coordinate(|it, core| it.move_ended(core, fx)),
-        Message::Load { requested, loads } => {
-            engine.coordinate(|it, _| {
-                it.silent_cores.heard(from);
-                it.moves.load(from, requested, loads);
-            });
+        Message::Load { requests, loads } => {
+            engine.coordinate(|it, _| it.moves.loads.core_reported(from, requests, loads));
         }
     }
 }

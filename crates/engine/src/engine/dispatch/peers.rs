@@ -17,9 +17,10 @@ impl Engine {
             | PeerMessage::NeedsCheckpoint { lane, .. } => core.core_of(*lane),
             PeerMessage::Reply { requester, .. } if requester.core.0 >= core.core_count => return,
             PeerMessage::Reply { requester, .. } => requester.core,
-            PeerMessage::Members(_) | PeerMessage::Disk { .. } | PeerMessage::Frontier(_) => {
-                CoreId(0)
-            }
+            PeerMessage::Members(_)
+            | PeerMessage::Disk { .. }
+            | PeerMessage::Reads(_)
+            | PeerMessage::Frontier(_) => CoreId(0),
             PeerMessage::Forward { .. } => core.id,
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => return,
         };
@@ -32,6 +33,9 @@ impl Engine {
             PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),
             PeerMessage::Disk { is_full } => {
                 self.coordinate(|it, core| it.on_disk_report(core, from, is_full, fx));
+            }
+            PeerMessage::Reads(load) => {
+                self.coordinate(|it, core| it.moves.loads.follower_reported(core, from, load));
             }
             PeerMessage::Raft(..)
                 if self.log.rejects(core, &message)

@@ -48,6 +48,7 @@ impl Engine {
             && self.forwarding.is_idle()
             && self.log.is_quiet()
             && self.backpressure.is_empty()
+            && !self.reports.is_busy(core)
             && self.watches.next_due_ms() > core.now_ms() + IDLE_TICK_MS;
         if is_idle { IDLE_TICK_MS } else { TICK_MS }
     }
@@ -67,7 +68,7 @@ impl Engine {
             self.start_waiting(fx);
         }
         self.garbage.tick();
-        if self.reports.load(&mut self.core, fx) {
+        if self.reports.tick(&mut self.core, fx) {
             self.growth.report(&mut self.core, false, fx);
         } else {
             self.growth.report_if_large(&mut self.core, fx);

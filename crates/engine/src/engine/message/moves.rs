@@ -3,7 +3,7 @@
 
 use cored_store::types::{KeyRange, LaneId};
 
-use crate::route::balance::LaneLoad;
+use crate::route::load::Load;
 use crate::shard::MoveChunk;
 
 #[derive(Debug)]
@@ -14,8 +14,8 @@ pub enum Message {
     Chunk { to: LaneId, chunk: MoveChunk, last: bool },
     /// The new owner has received the whole range.
     Arrived,
-    /// The sender's load since its last report.
-    Load { requested: u64, loads: Vec<LaneLoad> },
+    /// The sender's client requests and its shards' loads since its last report, if there were any.
+    Load { requests: u64, loads: Vec<Load> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -2,16 +2,18 @@
 //! starts the hand-overs.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
 
 use cored_store::redo::Control;
-use cored_store::types::{CoreId, KeyRange, LaneId};
+use cored_store::types::{KeyRange, LaneId};
 
 use crate::engine::core::{Core, WaitAction};
 use crate::engine::message::moves::{Message, RangeMove};
 use crate::engine::message::operations::{self, Want};
-use crate::engine::reports::REPORT_MS;
+use crate::engine::moves::loads::LoadCollector;
+use crate::engine::peer_message::PeerMessage;
 use crate::engine::turn::{Decision, Effects, LogEvent};
-use crate::route::balance::{Balancer, LaneLoad, Move};
+use crate::route::balance::{Balancer, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
@@ -22,8 +24,10 @@ pub struct RangeMoves {
     /// sent.
     hand_overs: VecDeque<RangeMove>,
     is_handing_over: bool,
+    pub loads: LoadCollector,
     balancer: Balancer,
-    due_ms: u64,
+    /// Whether the load or the range map has changed since the last balancing decision.
+    is_due: bool,
     /// Whether `balance` has already requested a checkpoint for the current series of moves.
     has_waited: bool,
 }
@@ -44,13 +48,14 @@ struct PlannedMove {
 }
 
 impl RangeMoves {
-    pub fn new(core_count: u16, lane_count: u16) -> RangeMoves {
+    pub fn new(core: &Core) -> RangeMoves {
         RangeMoves {
             current: None,
             hand_overs: VecDeque::new(),
             is_handing_over: false,
-            balancer: Balancer::new(lane_count, core_count),
-            due_ms: 0,
+            loads: LoadCollector::new(core.core_count),
+            balancer: Balancer::new(core.lane_count, core.core_count, &core.limits),
+            is_due: false,
             has_waited: false,
         }
     }
@@ -59,6 +64,7 @@ impl RangeMoves {
     /// effect or becomes void like any other.
     pub fn leave(&mut self) {
         self.current = None;
+        self.balancer.forget();
     }
 
     /// Whether a move is planned or running.
@@ -80,21 +86,32 @@ impl RangeMoves {
         self.current.as_ref().is_some_and(|current| current.op == Some(op))
     }
 
-    pub fn load(&mut self, from: CoreId, requested: u64, loads: Vec<LaneLoad>) {
-        self.balancer.record_requests(from, requested);
-        loads.into_iter().for_each(|load| self.balancer.report(load));
+    /// Passes each second's load to the balancer, which on a follower is the leader's.
+    pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
+        let Some(second) = self.loads.take(core) else { return };
+        core.order.activity().is_spread.store(core.control.map.starts().len() > 1, Relaxed);
+        if core.is_leading() {
+            self.balancer.record(second);
+            self.is_due = true;
+        } else if let Some(leader) = core.lanes[0].group.leader()
+            && leader != core.members.id
+            && let Some(load) = second.keys.summary()
+        {
+            fx.peers.push((leader, PeerMessage::Reads(load)));
+        }
     }
 
-    /// Plans a move if one is due and the lanes' load is uneven. `sends_much` is set if a lot of
+    /// Plans a move if a decision is due and calls for one. `sends_much` is set if a lot of
     /// data is uncheckpointed. Sending that data would block requests for the range, so a
     /// checkpoint is requested first, but only once: clients may write as fast as checkpoints
     /// complete.
     pub fn balance(&mut self, core: &mut Core, sends_much: bool) -> Balance {
-        if core.now_ms() < self.due_ms || core.lane_count == 1 || self.has_move() {
+        if !self.is_due || self.has_move() || !core.is_leading() || core.is_stopping() {
             return Balance::Nothing;
         }
-        self.due_ms = core.now_ms() + REPORT_MS;
-        let Some(Move { range, to }) = self.balancer.decide(&core.control.map) else {
+        self.is_due = false;
+        let is_cluster = !core.members.is_alone;
+        let Some(Move { range, to }) = self.balancer.decide(&core.control.map, is_cluster) else {
             self.has_waited = false;
             return Balance::Nothing;
         };
@@ -151,8 +168,8 @@ impl RangeMoves {
     /// Finishes the hand-over once the new owner has all keys. The leader releases its latch.
     pub fn arrived(&mut self, core: &mut Core, fx: &mut Effects) {
         let lane = self.hand_overs.pop_front().expect("a running hand-over").from;
-        (self.is_handing_over, self.due_ms) = (false, core.now_ms());
-        // A checkpoint or the next hand-over may be waiting.
+        (self.is_handing_over, self.is_due) = (false, true);
+        // A checkpoint, the next hand-over or the next move may be waiting.
         core.want_turn();
         if let Some(op) = self.current.take().and_then(|current| current.op) {
             core.send(core.core_of(lane), operations::Message::Release { op, lane }, fx);

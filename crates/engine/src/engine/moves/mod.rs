@@ -14,4 +14,5 @@
 //! The hand-over needs no quorum, and outlives a change of role.
 
 pub mod director;
+pub mod loads;
 pub mod steps;

@@ -7,6 +7,7 @@ use cored_store::types::{LaneId, Position};
 
 use super::{Frontier, PeerMessage};
 use crate::lane::{Cut, RaftMessage};
+use crate::route::load::{Load, SAMPLE_BYTES_MAX, SAMPLES_MAX};
 
 /// An upper bound on terms, indexes, versions and revisions, so that arithmetic on them cannot
 /// overflow.
@@ -28,6 +29,8 @@ pub enum InvalidMessage {
     Entry { lane: u16, index: u64, source: DecodeError },
     #[error("entry {index} of lane {lane} has a record that belongs in lane 0")]
     Control { lane: u16, index: u64 },
+    #[error("a load report with too many or too long keys")]
+    Samples,
 }
 
 impl PeerMessage {
@@ -64,6 +67,12 @@ impl PeerMessage {
                 numbers([epoch])?;
                 position(*at)?;
                 numbers(&**commits)
+            }
+            PeerMessage::Reads(Load { operations, keys }) => {
+                if keys.len() > SAMPLES_MAX || keys.iter().any(|key| key.len() > SAMPLE_BYTES_MAX) {
+                    return Err(InvalidMessage::Samples);
+                }
+                numbers([operations])
             }
             PeerMessage::Members(list) => numbers([&list.version]),
             PeerMessage::Reply { reply: Ok(reply), others, .. } => {
@@ -172,6 +181,10 @@ mod tests {
         PeerMessage::Raft(LaneId(lane), message)
     }
 
+    fn reads(operations: u64, count: usize, key_bytes: usize) -> PeerMessage {
+        PeerMessage::Reads(Load { operations, keys: vec![vec![b'k'; key_bytes].into(); count] })
+    }
+
     fn heartbeat(index: u64, commit: u64) -> PeerMessage {
         let (msg_type, log_term) = (MessageType::MsgHeartbeat, index.min(1));
         let message = RaftMessage { msg_type, term: 3, index, log_term, commit, ..<_>::default() };
@@ -207,6 +220,10 @@ mod tests {
             (append(1, 1, &map(1)), Err(InvalidMessage::Control { lane: 1, index: 8 })),
             (append(0, 1, &whole_map), Err(InvalidMessage::Lanes)),
             (append(0, 1, &no_members), unreadable()),
+            (reads(9, SAMPLES_MAX, SAMPLE_BYTES_MAX), Ok(())),
+            (reads(9, SAMPLES_MAX + 1, 1), Err(InvalidMessage::Samples)),
+            (reads(9, 1, SAMPLE_BYTES_MAX + 1), Err(InvalidMessage::Samples)),
+            (reads(u64::MAX, 1, 1), Err(InvalidMessage::Number(u64::MAX))),
             (heartbeat(5, 5), Ok(())),
             (heartbeat(0, 5), Ok(())),
             (heartbeat(5, 6), Err(InvalidMessage::Commit { commit: 6, matched: 5 })),

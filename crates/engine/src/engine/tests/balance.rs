@@ -4,20 +4,20 @@ use cored_store::types::CoreId;
 
 use super::*;
 use crate::engine::moves::director::{Balance, RangeMoves};
-use crate::route::balance::LaneLoad;
+use crate::route::load::Load;
 
 #[test]
 fn a_large_move_waits_for_one_checkpoint() {
     let mut node = Node::start(2, 2, vec![Vec::new(); 2], None);
     let core = &mut node.engines[0].core;
-    let mut moves = RangeMoves::new(2, 2);
+    let mut moves = RangeMoves::new(core);
+    let mut other = RangeMoves::new(core);
     let mut run_one_second = |moves: &mut RangeMoves, sends_much| {
         let keys = (0..100).map(|n| format!("k{n:02}").into()).collect();
-        let busy = LaneLoad { lane: LaneId(0), operations: 50_000, keys };
-        let idle = LaneLoad { lane: LaneId(1), operations: 0, keys: Vec::new() };
-        moves.load(CoreId(0), 25_000, vec![busy]);
-        moves.load(CoreId(1), 25_000, vec![idle]);
+        moves.loads.core_reported(CoreId(0), 25_000, vec![Load { operations: 50_000, keys }]);
+        moves.loads.core_reported(CoreId(1), 25_000, Vec::new());
         core.advance(core.now_ms() + 1000);
+        moves.tick(core, &mut Effects::default());
         moves.balance(core, sends_much)
     };
     let mut outcomes = Vec::new();
@@ -26,6 +26,5 @@ fn a_large_move_waits_for_one_checkpoint() {
     }
     outcomes.retain(|it| *it != Balance::Nothing);
     assert_eq!(outcomes, [Balance::Checkpoint, Balance::Move]);
-    let mut moves = RangeMoves::new(2, 2);
-    while run_one_second(&mut moves, false) != Balance::Move {}
+    while run_one_second(&mut other, false) != Balance::Move {}
 }

@@ -4,13 +4,11 @@
 //! Lane 0's heartbeats continue in that case, so no other member would campaign. But no write can
 //! finish and no epoch can start or end here, so another voter must lead.
 
-use cored_store::types::CoreId;
-
 use super::tie_breaker;
 use crate::engine::{core::Core, turn::Effects};
 
-/// A core counts as stalled after this many ticks (about 5 s) without a load report. Counted in
-/// ticks rather than time, because the whole member may have been paused.
+/// A core counts as stalled after this many of the coordinator's ticks (about 5 s) without a tick
+/// of its own. Counted in ticks rather than time, because the whole member may have been paused.
 const STALL_TICKS: u32 = 50;
 
 /// Minimum ticks between transfers of lane 0, since the peers' cores may be stalled too. Not a
@@ -18,16 +16,12 @@ const STALL_TICKS: u32 = 50;
 /// record of which peers are active.
 const RETRY_TICKS: u32 = 7;
 
-/// For each core, the ticks since its last load report.
+/// For each core, the coordinator's ticks since its own last tick.
 pub struct StallDetector(Vec<u32>);
 
 impl StallDetector {
     pub fn new(core_count: u16) -> StallDetector {
         StallDetector(vec![0; usize::from(core_count)])
-    }
-
-    pub fn heard(&mut self, from: CoreId) {
-        self.0[usize::from(from.0)] = 0;
     }
 
     pub fn has_stalled_core(&self) -> bool {
@@ -36,7 +30,9 @@ impl StallDetector {
 
     /// If a core has stalled, transfers lane 0 to another voter without draining.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.0.iter_mut().for_each(|ticks| *ticks += 1);
+        for (ticks, has_ticked) in self.0.iter_mut().zip(core.order.activity().take_ticks()) {
+            *ticks = if has_ticked { 0 } else { *ticks + 1 };
+        }
         let is_due = |ticks: &u32| *ticks >= STALL_TICKS && ticks.is_multiple_of(RETRY_TICKS);
         let lane = &core.lanes[0];
         if !self.0.iter().any(is_due) || !lane.group.is_leader() {

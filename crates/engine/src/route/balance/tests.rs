@@ -2,80 +2,162 @@
 
 use cored_random::Random;
 
+use super::search::RANGES_PER_LANE_MAX;
 use super::*;
+use crate::route::load::{Load, Sampler};
+
+/// The real operations that a simulated one stands for, which keeps the tests fast.
+const SCALE: u64 = 5;
 
 fn key(n: u64) -> Vec<u8> {
     format!("/registry/pods/{n:08}").into_bytes()
+}
+
+fn uniform(first: u64, count: u64) -> impl FnMut() -> Vec<u8> {
+    let mut random = Random::new(first + count);
+    move || key(first + random.below(count))
 }
 
 struct Node {
     map: RangeMap,
     samplers: Vec<Sampler>,
     balancer: Balancer,
+    is_cluster: bool,
+    /// Each core's client connections, which all send equally many requests.
+    connections: Vec<u64>,
     moves: usize,
     /// Operations of each lane in the last second.
     operations: Vec<u64>,
 }
 
 impl Node {
-    fn new(lanes: u16) -> Node {
+    fn new(cores: u16) -> Node {
         Node {
             map: RangeMap::default(),
-            samplers: (0..lanes).map(|_| Sampler::default()).collect(),
-            balancer: Balancer::new(lanes, lanes),
+            samplers: (0..32).map(|_| Sampler::default()).collect(),
+            balancer: Balancer::new(32, cores, &Limits::SERVER),
+            is_cluster: false,
+            connections: vec![1; usize::from(cores)],
             moves: 0,
             operations: Vec::new(),
         }
     }
 
-    /// Runs one second of `operations` on keys from `next`, then makes up to two moves.
-    fn second(&mut self, operations: u64, next: &mut dyn FnMut() -> Vec<u8>) {
-        for _ in 0..operations {
-            let key = next();
-            self.samplers[usize::from(self.map.lane_of(&key).0)].record(&key);
-        }
-        self.operations.clear();
-        for (lane, sampler) in (0..).map(LaneId).zip(&mut self.samplers) {
-            let load = sampler.load(lane);
-            self.operations.push(load.operations);
-            self.balancer.report(load);
-        }
-        for _ in 0..2 {
-            if let Some(Move { range, to }) = self.balancer.decide(&self.map) {
-                let from = self.map.sole_owner(&range).expect("a moved range has one owner");
-                assert_ne!(from, to);
+    /// Runs `rate` operations a second on keys from `next`. Returns the number of moves.
+    fn run(&mut self, seconds: u64, rate: u64, next: &mut dyn FnMut() -> Vec<u8>) -> usize {
+        let before = self.moves;
+        for _ in 0..seconds {
+            self.operations = vec![0; self.samplers.len()];
+            for _ in 0..rate / SCALE {
+                let key = next();
+                let lane = usize::from(self.map.lane_of(&key).0);
+                self.samplers[lane].record(&key);
+                self.operations[lane] += 1;
+            }
+            let loads = self.samplers.iter_mut().filter_map(|it| it.take(self.map.starts().len()));
+            let loads = loads.map(|load| Load { operations: load.operations * SCALE, ..load });
+            let total: u64 = self.connections.iter().sum();
+            let requests = self.connections.iter().map(|count| rate * count / total).collect();
+            self.balancer.record(Second { keys: Distribution::new(loads), requests });
+            while let Some(Move { range, to }) = self.balancer.decide(&self.map, self.is_cluster) {
+                assert!(self.map.source(&range, to).is_some(), "{range:?} to {to:?}");
                 self.map = self.map.moved(&range, to);
                 self.moves += 1;
             }
         }
+        self.moves - before
     }
 
-    /// The highest and the lowest load of a lane in the last second, relative to the average.
-    fn extremes(&self) -> (f64, f64) {
-        let average = self.operations.iter().sum::<u64>() as f64 / self.operations.len() as f64;
-        let part = |n: Option<&u64>| *n.expect("lanes") as f64 / average;
-        (part(self.operations.iter().max()), part(self.operations.iter().min()))
+    fn lanes(&self) -> Vec<u16> {
+        self.map.lanes().iter().map(|lane| lane.0).collect()
+    }
+
+    /// A lane's operations in the last second, relative to the average of the cores.
+    fn load(&self, lane: usize) -> f64 {
+        let total: u64 = self.operations.iter().sum();
+        (self.operations[lane] * self.connections.len() as u64) as f64 / total as f64
+    }
+
+    fn assert_at_most(&self, most: f64) {
+        assert!((0..32).all(|lane| self.load(lane) < most), "{:?}", self.operations);
     }
 }
 
 #[test]
-fn a_load_under_one_prefix_keeps_all_lanes_busy_within_ten_seconds() {
-    for lanes in [2, 4, 8, 16] {
-        let mut random = Random::new(1);
-        let mut node = Node::new(lanes);
-        for _ in 0..10 {
-            node.second(20_000, &mut || key(random.below(100_000)));
-        }
-        let (most, least) = node.extremes();
-        assert!(most < 1.4 && least > 0.5, "{lanes} lanes: {:?}", node.operations);
-
-        let moves = node.moves;
-        for _ in 0..60 {
-            node.second(20_000, &mut || key(random.below(100_000)));
-        }
-        assert!(node.moves <= moves + 2, "{lanes} lanes: {moves}, then {}", node.moves);
-        assert!(node.map.starts().len() <= 3 * usize::from(lanes));
+fn a_high_load_spreads_over_one_lane_of_each_core_within_seconds() {
+    for cores in [2, 4, 8, 16] {
+        let (mut node, mut keys) = (Node::new(cores), uniform(0, 100_000));
+        node.run(2, 50_000, &mut keys);
+        assert_eq!(node.lanes(), Vec::from_iter(0..cores));
+        node.run(4, 50_000, &mut keys);
+        node.assert_at_most(1.2);
+        let moves = node.run(20, 50_000, &mut keys);
+        assert!(moves <= usize::from(cores) / 2, "{cores} cores: {moves} more moves");
+        assert!(node.map.starts().len() <= 3 * usize::from(cores));
     }
+}
+
+#[test]
+fn the_cores_in_use_follow_the_load() {
+    let (mut node, mut keys) = (Node::new(16), uniform(0, 100_000));
+    assert_eq!(node.run(12, 10_000, &mut keys), 0);
+    assert_eq!(node.run(1, 100_000, &mut keys), 0, "one second is only a burst");
+    assert_eq!(node.run(2, 10_000, &mut keys), 0);
+    node.run(4, 17_000, &mut keys);
+    assert_eq!(node.lanes(), [0, 1]);
+    assert_eq!(node.run(12, 13_000, &mut keys), 0, "just below the threshold");
+    node.run(6, 60_000, &mut keys);
+    assert_eq!(node.lanes().len(), 16);
+
+    assert_eq!(node.run(300, 0, &mut keys) + node.run(300, 50, &mut keys), 0, "idle");
+    assert_eq!(node.run(6, 10_000, &mut keys), 0);
+    node.run(2, 10_000, &mut keys);
+    assert_eq!(node.map.starts(), RangeMap::default().starts());
+    assert_eq!(node.run(20, 10_000, &mut keys), 0);
+}
+
+#[test]
+fn a_lower_but_still_high_load_keeps_some_cores() {
+    let (mut node, mut keys) = (Node::new(16), uniform(0, 100_000));
+    node.run(4, 60_000, &mut keys);
+    node.run(14, 17_000, &mut keys);
+    assert_eq!(node.lanes(), [0, 1, 2, 3]);
+    node.assert_at_most(4.0 * 1.2);
+    assert!(node.map.starts().len() <= 16);
+    assert!(node.run(20, 17_000, &mut keys) <= 1);
+}
+
+#[test]
+fn recurring_bursts_soon_cause_no_more_gathering() {
+    let (mut node, mut keys) = (Node::new(4), uniform(0, 100_000));
+    let mut gathers = || {
+        node.run(3, 40_000, &mut keys);
+        node.run(25, 1000, &mut keys);
+        node.lanes().len() == 1
+    };
+    assert_eq!([(); 5].map(|()| gathers()), [true, true, false, false, false]);
+}
+
+#[test]
+fn a_map_from_a_leader_with_more_cores_converges() {
+    for (rate, lanes) in [(50_000, &[0, 1][..]), (1000, &[0])] {
+        let (mut before, mut keys) = (Node::new(16), uniform(0, 100_000));
+        before.run(3, 50_000, &mut keys);
+        let mut node = Node { map: before.map, ..Node::new(2) };
+        node.run(10, rate, &mut keys);
+        assert_eq!(node.lanes(), lanes);
+        node.assert_at_most(2.4 / lanes.len() as f64);
+        assert_eq!(node.run(10, rate, &mut keys), 0);
+    }
+}
+
+#[test]
+fn cores_with_other_work_get_fewer_keys() {
+    let mut node = Node { is_cluster: true, ..Node::new(16) };
+    node.connections[5] = 4;
+    node.run(8, 60_000, &mut uniform(0, 100_000));
+    assert!(node.load(0) < 0.4 && node.load(5) < 0.2, "{:?}", node.operations);
+    node.assert_at_most(1.35);
 }
 
 #[test]
@@ -83,131 +165,71 @@ fn a_skewed_load_is_spread_as_evenly_as_possible() {
     let mut random = Random::new(2);
     // Zipf-like: the weight of rank r falls with 1/r, ranks scattered over the keys.
     let mut zipf = move || {
-        let unit = random.below(1 << 30) as f64 / (1 << 30) as f64;
+        let unit = random.below(1 << 30) as f64 / f64::from(1 << 30);
         let rank = (100_000_f64.powf(unit) as u64).min(99_999);
         key(rank.wrapping_mul(7_919) % 100_000)
     };
     let mut node = Node::new(4);
-    (0..10).for_each(|_| node.second(20_000, &mut zipf));
-    let (most, least) = node.extremes();
-    assert!(most < 1.4 && least > 0.5, "{:?}", node.operations);
-    let moves = node.moves;
-    (0..60).for_each(|_| node.second(20_000, &mut zipf));
-    assert!(node.moves <= moves + 2, "{moves}, then {}", node.moves);
+    node.run(6, 30_000, &mut zipf);
+    node.assert_at_most(1.2);
+    assert!(node.run(30, 30_000, &mut zipf) <= 2);
 }
 
 #[test]
 fn a_cycle_through_few_keys_is_spread() {
-    let mut at = 0;
-    let mut cycle = move || {
-        at = (at + 1) % 10_000;
-        key(at)
-    };
+    let mut keys = (0..2000).cycle();
     let mut node = Node::new(4);
-    (0..10).for_each(|_| node.second(20_000, &mut cycle));
-    let (most, least) = node.extremes();
-    assert!(most < 1.3 && least > 0.6, "{:?}", node.operations);
+    node.run(6, 30_000, &mut || key(keys.next().expect("endless")));
+    node.assert_at_most(1.2);
 }
 
 #[test]
 fn ascending_inserts_cause_few_moves() {
-    let mut at = 0;
-    let mut node = Node::new(4);
-    for _ in 0..120 {
-        node.second(20_000, &mut || {
-            at += 1;
-            key(at)
-        });
-    }
-    assert!(node.moves <= 8, "{} moves in two minutes", node.moves);
+    let mut keys = 0..;
+    let moves = Node::new(4).run(60, 30_000, &mut || key(keys.next().expect("endless")));
+    assert!(moves <= 4, "{moves} moves in a minute");
 }
 
 #[test]
 fn a_single_hot_key_stays_where_it_is() {
-    let mut node = Node::new(4);
-    (0..60).for_each(|_| node.second(20_000, &mut || key(7)));
-    assert!(node.moves <= 1, "{} moves", node.moves);
+    assert_eq!(Node::new(4).run(20, 30_000, &mut || key(7)), 0);
 
     // All other ranges move away, and then no more moves follow.
     let mut random = Random::new(3);
     let mut node = Node::new(2);
     let mut mixed = || if random.below(10) < 6 { key(5_000) } else { key(random.below(10_000)) };
-    (0..10).for_each(|_| node.second(20_000, &mut mixed));
-    let (most, _) = node.extremes();
-    assert!(most < 1.45, "{:?}", node.operations);
-    let moves = node.moves;
-    (0..60).for_each(|_| node.second(20_000, &mut mixed));
-    assert!(node.moves <= moves + 1, "{moves}, then {}", node.moves);
+    node.run(6, 30_000, &mut mixed);
+    node.assert_at_most(1.3);
+    assert!(node.run(30, 30_000, &mut mixed) <= 1);
 }
 
 #[test]
-fn an_idle_store_never_moves() {
-    let mut random = Random::new(4);
+fn under_low_load_the_keys_move_to_the_clients_core() {
+    let (mut node, mut keys) = (Node::new(3), uniform(0, 1000));
+    for (connections, lane, moves) in [
+        ([1, 2, 0], 0, 0),
+        ([0, 0, 1], 2, 1),
+        ([1, 0, 2], 2, 0),
+        ([1, 20, 0], 1, 1),
+        ([1, 1, 1], 0, 1),
+    ] {
+        node.connections = connections.into();
+        assert_eq!((node.run(12, 1500, &mut keys), node.lanes()), (moves, vec![lane]));
+    }
+}
+
+#[test]
+fn a_shifting_load_is_rebalanced_and_the_map_stays_small() {
     let mut node = Node::new(4);
-    (0..60).for_each(|_| node.second(150, &mut || key(random.below(1000))));
-    (0..60).for_each(|_| node.second(0, &mut || key(0)));
-    assert_eq!(node.moves, 0);
-}
-
-#[test]
-fn under_low_load_ranges_move_to_the_clients_core() {
-    let mut node = Node::new(2);
-    let mut random = Random::new(5);
-    for _ in 0..12 {
-        node.second(60_000, &mut || key(random.below(1000)));
+    for step in 0..12 {
+        node.run(6, 30_000, &mut uniform(step * 7 % 12 * 1000, 1000));
+        node.assert_at_most(1.25);
+        assert!(node.map.starts().len() <= 16, "{:?}", node.map);
     }
-    let share = |node: &Node| {
-        let operations = &node.operations;
-        operations[1] as f64 / operations.iter().sum::<u64>() as f64
-    };
-    assert!((0.3..0.7).contains(&share(&node)), "{:?}", node.operations);
-    // Clients on both cores: nothing moves.
-    let moves = node.moves;
-    for _ in 0..12 {
-        node.balancer.record_requests(CoreId(0), 1000);
-        node.balancer.record_requests(CoreId(1), 500);
-        node.second(1500, &mut || key(random.below(1000)));
-    }
-    assert_eq!(node.moves, moves);
-    // Clients on one core only: the ranges move there, then stay.
-    for home in [1, 0] {
-        for _ in 0..12 {
-            node.balancer.record_requests(CoreId(home), 1500);
-            node.balancer.record_requests(CoreId(1 - home), 0);
-            node.second(1500, &mut || key(random.below(1000)));
-        }
-        let at_one = if home == 1 { share(&node) } else { 1.0 - share(&node) };
-        assert!(at_one > 0.98, "on core {home}: {:?}", node.operations);
-        let moves = node.moves;
-        for _ in 0..20 {
-            node.balancer.record_requests(CoreId(home), 1500);
-            node.balancer.record_requests(CoreId(1 - home), 3);
-            node.second(1500, &mut || key(random.below(1000)));
-        }
-        assert_eq!(node.moves, moves, "no further moves");
-    }
-    // Under high load the ranges spread again, whichever core has the clients.
-    for _ in 0..12 {
-        node.balancer.record_requests(CoreId(0), 60_000);
-        node.balancer.record_requests(CoreId(1), 0);
-        node.second(60_000, &mut || key(random.below(1000)));
-    }
-    assert!((0.3..0.7).contains(&share(&node)), "{:?}", node.operations);
-}
-
-#[test]
-fn a_shifting_load_is_rebalanced() {
-    let mut random = Random::new(5);
-    let mut node = Node::new(4);
-    (0..15).for_each(|_| node.second(20_000, &mut || key(random.below(1000))));
-    (0..25).for_each(|_| node.second(20_000, &mut || key(50_000 + random.below(1000))));
-    let (most, least) = node.extremes();
-    assert!(most < 1.4 && least > 0.5, "{:?}", node.operations);
 }
 
 #[test]
 fn a_map_of_many_ranges_is_not_split_further() {
-    let mut random = Random::new(6);
     let mut node = Node::new(2);
     for n in 0..2 * RANGES_PER_LANE_MAX as u64 {
         let range = KeyRange { start: key(2 * n + 1), end: Some(key(2 * n + 2)) };
@@ -215,28 +237,8 @@ fn a_map_of_many_ranges_is_not_split_further() {
     }
     let before = node.map.starts().len();
     // All load on ranges of lane 0.
-    (0..30).for_each(|_| node.second(20_000, &mut || key(2 * random.below(50))));
-    let (most, _) = node.extremes();
-    assert!(most < 1.3 && node.map.starts().len() <= before, "{:?}", node.operations);
-}
-
-#[test]
-fn sampling_is_even_bounded_and_deterministic() {
-    let run = || {
-        let mut sampler = Sampler::default();
-        // 64 keys round-robin: sampling every 64th operation would see only one of them.
-        (0..1_000_000_u64).for_each(|n| sampler.record(&key(n % 64)));
-        sampler.load(LaneId(0))
-    };
-    let load = run();
-    assert_eq!(load, run());
-    assert_eq!(load.operations, 1_000_000);
-    assert!((SAMPLES_MAX / 2..=SAMPLES_MAX).contains(&load.keys.len()));
-    let distinct: std::collections::BTreeSet<_> = load.keys.iter().collect();
-    assert!(distinct.len() > 32, "{} of 64 keys", distinct.len());
-
-    let mut sampler = Sampler::default();
-    sampler.record(&[b'k'; 100_000]);
-    assert_eq!(sampler.load(LaneId(0)).keys[0].len(), SAMPLE_BYTES_MAX);
-    assert_eq!(sampler.load(LaneId(0)), LaneLoad::default(), "a report resets the sampler");
+    let mut random = Random::new(6);
+    node.run(15, 30_000, &mut || key(2 * random.below(50)));
+    node.assert_at_most(1.2);
+    assert!(node.map.starts().len() < before);
 }

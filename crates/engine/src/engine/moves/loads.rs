@@ -1,0 +1,61 @@
+//! Collects the load reports of a member's cores, and on the leader those of the followers, into
+//! one [`Second`] at a time.
+
+use std::collections::BTreeMap;
+
+use cored_store::types::CoreId;
+
+use crate::engine::core::Core;
+use crate::engine::reports::REPORT_MS;
+use crate::route::balance::Second;
+use crate::route::load::{Distribution, Load};
+
+/// Busy cores report in their first tick of each second. The reports are combined this much later.
+const COLLECT_MS: u64 = 250;
+
+/// A follower's report counts until the next one arrives, but at most this long. Its clock has
+/// another phase, so some of the leader's seconds have two of its reports, and others have none.
+const FOLLOWER_REPORT_MS: u64 = 1250;
+
+pub struct LoadCollector {
+    loads: Vec<Load>,
+    requests: Vec<u64>,
+    /// Each follower's latest report, and when it expires.
+    followers: BTreeMap<u64, (Load, u64)>,
+    /// The number of the last second that was taken.
+    taken: u64,
+}
+
+impl LoadCollector {
+    pub fn new(core_count: u16) -> LoadCollector {
+        let requests = vec![0; usize::from(core_count)];
+        LoadCollector { loads: Vec::new(), requests, followers: BTreeMap::new(), taken: 0 }
+    }
+
+    pub fn core_reported(&mut self, from: CoreId, requests: u64, loads: Vec<Load>) {
+        self.requests[usize::from(from.0)] += requests;
+        self.loads.extend(loads);
+    }
+
+    pub fn follower_reported(&mut self, core: &Core, member: u64, load: Load) {
+        if core.is_leading() && core.members.others().any(|other| other == member) {
+            self.followers.insert(member, (load, core.now_ms() + FOLLOWER_REPORT_MS));
+        }
+    }
+
+    /// Returns the load of the last second, once per second.
+    pub fn take(&mut self, core: &Core) -> Option<Second> {
+        let second = core.now_ms().saturating_sub(COLLECT_MS) / REPORT_MS;
+        // More than one second has passed if this core was delayed.
+        let seconds = second - std::mem::replace(&mut self.taken, second);
+        if seconds == 0 {
+            return None;
+        }
+        self.followers.retain(|_, (_, until_ms)| core.is_leading() && core.now_ms() < *until_ms);
+        let average = |load: Load| Load { operations: load.operations / seconds, ..load };
+        let followers = self.followers.values().map(|(load, _)| load.clone());
+        let keys = Distribution::new(self.loads.drain(..).map(average).chain(followers));
+        let requests = self.requests.iter_mut().map(|it| std::mem::take(it) / seconds).collect();
+        Some(Second { keys, requests })
+    }
+}

@@ -1,0 +1,31 @@
+//! What cores publish about themselves without waking another thread. No other data depends on it,
+//! so all accesses are relaxed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use cored_store::types::CoreId;
+
+#[derive(Debug)]
+pub struct Activity {
+    /// For each core, whether it has ticked since the coordinator last checked.
+    has_ticked: Box<[AtomicBool]>,
+    /// Whether several lanes hold keys, which means that the load is or recently was high.
+    pub is_spread: Arc<AtomicBool>,
+}
+
+impl Activity {
+    pub fn new(cores: u16) -> Activity {
+        let has_ticked = (0..cores).map(|_| AtomicBool::new(false)).collect();
+        Activity { has_ticked, is_spread: Arc::default() }
+    }
+
+    pub fn note_tick(&self, core: CoreId) {
+        self.has_ticked[usize::from(core.0)].store(true, Relaxed);
+    }
+
+    /// Returns for each core whether it has ticked since the last call.
+    pub fn take_ticks(&self) -> impl Iterator<Item = bool> {
+        self.has_ticked.iter().map(|has_ticked| has_ticked.swap(false, Relaxed))
+    }
+}
