@@ -246,7 +246,9 @@ fn start_acceptor(
     tls: Option<Server>,
 ) -> Result<(Acceptor, Vec<Incoming>), Failure> {
     let cores = usize::from(shared.config.cores);
-    Acceptor::start(listeners, tls, cores, &shared.limits, shared.has_initial_corrupt_check)
+    let is_busy = Arc::clone(&shared.order.activity().is_spread);
+    let is_deferred = shared.has_initial_corrupt_check;
+    Acceptor::start(listeners, tls, cores, is_busy, &shared.limits, is_deferred)
         .map_err(system("start a thread that accepts connections"))
 }
 

@@ -1,11 +1,12 @@
-//! Accepts connections and assigns each to the core with the fewest, preferring the lowest core on
-//! a tie.
+//! Accepts connections and assigns each to a core, where it stays.
+//!
+//! At low load, core 0 has all keys, so it also gets the first few connections: their requests then
+//! wake no other core. Any other connection goes to the core with the fewest, preferring the lowest
+//! core on a tie, because clients often open all their connections before their load starts.
 //!
 //! Each listening socket has a thread that calls `accept`. The alternative, SO_REUSEPORT, picks a
-//! core by hash, which with few connections often gives one core several and another none. Here the
-//! distribution is always even, and clients that connect one at a time all get core 0, which has
-//! lane 0 and warm caches. TLS handshakes run on separate threads before a core gets the
-//! connection.
+//! core by hash, which with few connections often gives one core several and another none. TLS
+//! handshakes run on separate threads before a core gets the connection.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -29,6 +30,10 @@ use super::listener::{Listener, Protocols, Security};
 /// soon as a connection closes.
 const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// At low load, core 0 gets connections until it has this many. If 32 connections later saturate 16
+/// cores, it has twice its share, and the balancer compensates by giving it no keys.
+const FIRST_CORE_CONNECTIONS: usize = 4;
+
 /// Owns the accepting threads, and stops them on drop.
 #[derive(Debug)]
 pub struct Acceptor {
@@ -45,6 +50,7 @@ struct Shared {
     opened: Condvar,
     stopping: AtomicBool,
     cores: Vec<Arc<Handoff>>,
+    is_busy: Arc<AtomicBool>,
     open: Arc<ConnectionTracker>,
     /// Connection rates by address, used to prioritize TLS handshakes.
     visits: Mutex<ConnectionRate>,
@@ -72,13 +78,15 @@ pub struct Connection {
 
 impl Acceptor {
     /// Starts accepting from `listeners`, and returns an [`Incoming`] per core. With `is_deferred`,
-    /// connections stay in the listen backlog until [`Acceptor::begin`].
+    /// connections stay in the listen backlog until [`Acceptor::begin`]. The caller sets `is_busy`
+    /// while the load needs several cores.
     ///
     /// If a listener uses TLS but `tls` is `None`, its thread panics on the first connection.
     pub fn start(
         listeners: Vec<Listener>,
         tls: Option<tls::Server>,
         cores: usize,
+        is_busy: Arc<AtomicBool>,
         limits: &Limits,
         is_deferred: bool,
     ) -> io::Result<(Acceptor, Vec<Incoming>)> {
@@ -87,6 +95,7 @@ impl Acceptor {
             opened: Condvar::new(),
             stopping: AtomicBool::new(false),
             cores: (0..cores).map(|_| Arc::default()).collect(),
+            is_busy,
             open: ConnectionTracker::new(limits.connections_max),
             visits: Mutex::default(),
         });
@@ -166,10 +175,17 @@ impl Shared {
         }
     }
 
-    /// Assigns a connection to the least loaded core.
+    /// The core for the next connection.
+    fn next_core(&self) -> &Arc<Handoff> {
+        let open = |core: &Handoff| core.open.load(Ordering::Relaxed);
+        if open(&self.cores[0]) < FIRST_CORE_CONNECTIONS && !self.is_busy.load(Ordering::Relaxed) {
+            return &self.cores[0];
+        }
+        self.cores.iter().min_by_key(|core| open(core)).expect("there is a core")
+    }
+
     fn admit(&self, stream: TcpStream, listener: &Listener, handshakes: Option<&Handshakes>) {
-        let fewest = self.cores.iter().min_by_key(|core| core.open.load(Ordering::Relaxed));
-        let core = Arc::clone(fewest.expect("there is a core"));
+        let core = Arc::clone(self.next_core());
         let source = Source::from(stream.peer_addr().ok());
         let Some(admission) = self.open.admit(source, &core.open) else { return };
         let offer = listener.offer;

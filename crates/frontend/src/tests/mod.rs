@@ -471,12 +471,19 @@ fn the_core_does_not_linger_with_other_connections_or_calls() {
 }
 
 #[test]
-fn connections_go_to_the_core_with_the_fewest() {
-    let limits = Limits { connections_max: 5, ..Limits::default() };
-    let (address, mut acceptor, incoming) = test_server::accept(None, 3, &limits);
-    let clients: Vec<_> =
-        (0..7).map(|_| std::net::TcpStream::connect(address).expect("listening")).collect();
-    wait(|| acceptor.open() == 5);
+fn the_first_connections_share_a_core_unless_the_server_is_busy() {
+    assert_eq!(connections_per_core(3, false), [3, 0, 0]);
+    assert_eq!(connections_per_core(7, false), [4, 2, 1]);
+    assert_eq!(connections_per_core(15, false), [5, 5, 5]);
+    assert_eq!(connections_per_core(5, true), [2, 2, 1]);
+}
+
+fn connections_per_core(connections_max: usize, is_busy: bool) -> Vec<usize> {
+    let limits = Limits { connections_max, ..Limits::default() };
+    let (address, mut acceptor, incoming) = test_server::accept(None, 3, is_busy, &limits);
+    let connect = |_| std::net::TcpStream::connect(address).expect("listening");
+    let clients: Vec<_> = (0..connections_max + 2).map(connect).collect();
+    wait(|| acceptor.open() == connections_max);
     acceptor.stop();
     let counts = incoming.iter().map(|core| {
         let mut held = Vec::new();
@@ -485,14 +492,15 @@ fn connections_go_to_the_core_with_the_fewest() {
         }
         held.len()
     });
-    assert_eq!(counts.collect::<Vec<_>>(), [2, 2, 1]);
+    let counts = counts.collect();
     assert_eq!(acceptor.open(), 0);
     drop(clients);
+    counts
 }
 
 #[test]
 fn sequential_clients_get_the_same_core() {
-    let (address, acceptor, incoming) = test_server::accept(None, 2, &Limits::default());
+    let (address, acceptor, incoming) = test_server::accept(None, 2, true, &Limits::default());
     let [first, second] = [0, 1].map(|core: usize| &incoming[core]);
     let connect = || std::net::TcpStream::connect(address).expect("listening");
     let next =

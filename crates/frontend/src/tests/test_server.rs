@@ -132,6 +132,7 @@ impl Service for Echo {
 pub(super) fn accept(
     tls: Option<tls::Server>,
     cores: usize,
+    is_busy: bool,
     limits: &Limits,
 ) -> (SocketAddr, Acceptor, Vec<Incoming>) {
     let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -139,7 +140,8 @@ pub(super) fn accept(
     let security = if tls.is_some() { Security::Tls } else { Security::Plain };
     let listener = Listener::tcp(socket, Protocols::All, security).expect("it listens");
     let (acceptor, incoming) =
-        Acceptor::start(vec![listener], tls, cores, limits, false).expect("threads");
+        Acceptor::start(vec![listener], tls, cores, Arc::new(is_busy.into()), limits, false)
+            .expect("threads");
     (address, acceptor, incoming)
 }
 
@@ -179,7 +181,7 @@ impl TestServer {
     }
 
     fn build(limits: Limits, wait: Option<Wait>, tls: Option<tls::Server>) -> TestServer {
-        let (address, acceptor, mut incoming) = accept(tls, 1, &limits);
+        let (address, acceptor, mut incoming) = accept(tls, 1, false, &limits);
         let (heard, events) = (EventLog::default(), Arc::new(Mutex::new(Vec::new())));
         let (finished, done) = mpsc::channel();
         let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
