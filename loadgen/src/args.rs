@@ -10,6 +10,7 @@ use cored_net::client::Credentials;
 
 use crate::endpoint::Certificates;
 use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
+use crate::kubernetes::{ClusterPlan, RATE_PER_OBJECT};
 use crate::loads::Load;
 use crate::run::Job;
 use crate::schedule::Arrivals;
@@ -85,7 +86,7 @@ pub struct Args {
     #[arg(long, value_parser = parse_duration, default_value = "10s")]
     pub patience: Duration,
 
-    /// Percentages for the mix load, such as put=60,range=40
+    /// Percentages for the mix load, such as put=60,range=40; txn-cas=100 also works for watch
     #[arg(long)]
     pub mix: Option<Mix>,
 
@@ -143,13 +144,21 @@ pub struct Args {
     pub lease_ttl: i64,
 
     /// Number of watchers; they have their own connections (as many as --conns) and threads (as
-    /// many as --threads)
+    /// many as --threads). For k8s-cluster, the number of API servers
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub watchers: u32,
 
     /// Streams that the watchers share
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub streams: u32,
+
+    /// Watchers also receive the previous version of each key
+    #[arg(long)]
+    pub prev_kv: bool,
+
+    /// How often k8s-cluster compacts
+    #[arg(long, value_parser = parse_duration, default_value = "5m")]
+    pub compact_interval: Duration,
 
     /// Seed for keys, values and random arrivals
     #[arg(long, default_value_t = 1)]
@@ -233,15 +242,24 @@ impl Args {
         let ends_by_count = is_fill || self.requests.is_some();
         let default_duration = (!ends_by_count).then_some(Duration::from_secs(10));
         let default_warmup = Duration::from_secs(if ends_by_count { 0 } else { 2 });
-        let clients = self.clients.unwrap_or_else(|| clients_for(self.rate));
-        let conns = self.conns.unwrap_or(10).min(clients);
+        let cluster = (self.load == Load::K8sCluster).then_some(ClusterPlan {
+            api_servers: self.watchers,
+            compact_interval: self.compact_interval,
+        });
+        let rate = self.rate.or(cluster.map(|_| self.keys() as f64 * RATE_PER_OBJECT));
+        let clients = self.clients.unwrap_or_else(|| clients_for(rate));
+        let conns = match cluster {
+            // One for each of three resources.
+            Some(cluster) => 3 * cluster.api_servers,
+            None => self.conns.unwrap_or(10).min(clients),
+        };
         let plan = Plan {
             endpoints: self.certificates.endpoints(&self.endpoints)?,
             credentials: self.credentials()?,
             conns,
             clients,
             threads: self.threads.min(conns),
-            pacing: match self.rate {
+            pacing: match rate {
                 Some(rate_per_s) => Pacing::Open { rate_per_s, arrivals: self.arrivals },
                 None => Pacing::Closed,
             },
@@ -255,7 +273,7 @@ impl Args {
             settings,
         };
         let watch = (self.load == Load::Watch).then(|| Arc::new(self.watch_plan(&plan)));
-        Ok(Job { plan: Arc::new(plan), watch, server_pids: self.server_pid.clone() })
+        Ok(Job { plan: Arc::new(plan), watch, cluster, server_pids: self.server_pid.clone() })
     }
 
     fn keys(&self) -> u64 {
@@ -270,7 +288,8 @@ impl Args {
             (Load::Mix, Some(mix)) => {
                 mix.kinds().any(|kind| !matches!(kind, Kind::Range | Kind::LeaseKeepalive))
             }
-            (_, Some(_)) => return Err("--mix applies only to the mix load".to_owned()),
+            (Load::Watch, Some(mix)) if *mix == Mix::only(Kind::TxnCas) => true,
+            (_, Some(_)) => return Err("--mix does not apply to this load".to_owned()),
             (load, None) => !matches!(load, Load::Range | Load::LeaseKeepalive),
         };
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate <= 1e9)) {
@@ -295,14 +314,31 @@ impl Args {
                  --val-size must be at least {TAG_BYTES}"
             ));
         }
-        Ok(())
+        if self.load == Load::K8sCluster { self.check_cluster() } else { Ok(()) }
+    }
+
+    fn check_cluster(&self) -> Result<(), String> {
+        let wrong = if self.verify || self.requests.is_some() || self.conns.is_some() {
+            "has no --verify, --requests or --conns"
+        } else if self.threads > 1 {
+            "has one thread"
+        } else if !(100..=100_000_000).contains(&self.keys()) {
+            "needs between 100 and 100000000 --keys"
+        } else if self.val_size < 4 * TAG_BYTES {
+            "needs a --val-size of at least 64"
+        } else if self.compact_interval.is_zero() {
+            "needs a --compact-interval above 0"
+        } else {
+            return Ok(());
+        };
+        Err(format!("k8s-cluster {wrong}"))
     }
 
     fn settings(&self) -> Result<Settings, String> {
         let mix = match self.load {
-            Load::Put | Load::Watch => Mix::only(Kind::Put),
+            Load::Put | Load::Watch => self.mix.clone().unwrap_or_else(|| Mix::only(Kind::Put)),
             Load::Range => Mix::only(Kind::Range),
-            Load::TxnCas => Mix::only(Kind::TxnCas),
+            Load::TxnCas | Load::K8sCluster => Mix::only(Kind::TxnCas),
             Load::Delete => Mix::only(Kind::Delete),
             Load::LeaseKeepalive => Mix::only(Kind::LeaseKeepalive),
             Load::Fill => Mix::only(Kind::Fill),
@@ -353,6 +389,9 @@ impl Args {
             threads: self.threads.min(conns),
             key: settings.names.name(0).into(),
             range_end: if keys == 1 { Bytes::new() } else { settings.names.name(keys).into() },
+            prev_kv: self.prev_kv,
+            // The writes come first.
+            kind: 1,
             timeout: self.patience,
         }
     }
@@ -491,6 +530,9 @@ mod tests {
             "fill --rate 10",
             "watch --val-size 8",
             "watch --verify",
+            "watch --mix range=100",
+            "k8s-cluster --keys 10",
+            "k8s-cluster --verify",
             "put --sweep --requests 5",
             "get",
         ] {
@@ -513,6 +555,16 @@ mod tests {
         assert_eq!(changed.plan.clients, 9);
         let expected = Pacing::Open { rate_per_s: 5.0, arrivals: Arrivals::Even };
         assert_eq!(changed.plan.pacing, expected);
+    }
+
+    #[test]
+    fn the_rate_of_a_kubernetes_cluster_scales_with_its_objects() {
+        let rate = |line| match job(line).unwrap().plan.pacing {
+            Pacing::Open { rate_per_s, .. } => rate_per_s.round() as u64,
+            Pacing::Closed => 0,
+        };
+        assert_eq!(rate("k8s-cluster"), 11_000);
+        assert_eq!(rate("k8s-cluster --keys 10000"), 110);
     }
 
     #[test]

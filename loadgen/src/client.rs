@@ -14,8 +14,8 @@ use cored_http2::client::{self, Call, Client, Error};
 use cored_http2::{Head, Reason};
 use cored_net::client::{Call as _, Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest,
+    AuthenticateRequest, AuthenticateResponse, CompactionRequest, DeleteRangeRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest,
 };
 use prost::Message as _;
 
@@ -35,10 +35,11 @@ pub enum Rpc {
     Watch,
     LeaseGrant,
     LeaseKeepAlive,
+    Compact,
 }
 
 /// The path of each [`Rpc`], in the order of the variants.
-const PATHS: [&str; 7] = [
+const PATHS: [&str; 8] = [
     RangeRequest::PATH,
     PutRequest::PATH,
     DeleteRangeRequest::PATH,
@@ -46,6 +47,7 @@ const PATHS: [&str; 7] = [
     WatchRequest::PATH,
     LeaseGrantRequest::PATH,
     LeaseKeepAliveRequest::PATH,
+    CompactionRequest::PATH,
 ];
 
 /// Why a call failed. After any error except [`CallError::Status`], a write may or may not have

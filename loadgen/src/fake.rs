@@ -13,10 +13,10 @@ use bytes::{Bytes, BytesMut};
 use cored_http2::client::Messages;
 use cored_net::client::frame;
 use cored_proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
-    TxnResponse, WatchRequest, WatchResponse, compare, request_op, response_op,
-    watch_request::RequestUnion,
+    CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse,
+    LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
+    ResponseOp, TxnRequest, TxnResponse, WatchRequest, WatchResponse, compare, request_op,
+    response_op, watch_request::RequestUnion,
 };
 use cored_proto::mvccpb::{Event, KeyValue};
 use h2::server::SendResponse;
@@ -138,6 +138,10 @@ impl Store {
             ..KeyValue::default()
         };
         self.keys.insert(request.key, kv.clone());
+        self.notify(&kv);
+    }
+
+    fn notify(&self, kv: &KeyValue) {
         let drops = is_nth(self.faults.drop_events, self.puts);
         let repeats = is_nth(self.faults.duplicate_events, self.puts);
         let mut is_first = true;
@@ -170,8 +174,11 @@ impl Store {
     fn range(&self, request: &RangeRequest) -> RangeResponse {
         let found =
             self.keys.iter().filter(|(name, _)| covers(&request.key, &request.range_end, name));
-        let kvs: Vec<KeyValue> = found.map(|(_, kv)| kv.clone()).collect();
-        RangeResponse { header: self.header(), count: kvs.len() as i64, kvs, more: false }
+        let mut kvs: Vec<KeyValue> = found.map(|(_, kv)| kv.clone()).collect();
+        let count = kvs.len() as i64;
+        let more = (1..count).contains(&request.limit);
+        kvs.truncate(if more { request.limit } else { count } as usize);
+        RangeResponse { header: self.header(), count, kvs, more }
     }
 
     fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
@@ -198,6 +205,17 @@ impl Store {
                 }
                 Some(request_op::Request::RequestRange(range)) => {
                     response_op::Response::ResponseRange(self.range(&range))
+                }
+                Some(request_op::Request::RequestDeleteRange(DeleteRangeRequest {
+                    key, ..
+                })) => {
+                    self.keys.remove(&key);
+                    self.notify(&KeyValue {
+                        key,
+                        mod_revision: self.revision,
+                        ..Default::default()
+                    });
+                    response_op::Response::ResponseDeleteRange(DeleteRangeResponse::default())
                 }
                 other => panic!("{other:?}"),
             };
@@ -226,6 +244,7 @@ impl Store {
                 frame(&self.delete(&DeleteRangeRequest::decode(message).unwrap()))
             }
             Some("Txn") => frame(&self.txn(TxnRequest::decode(message).unwrap())),
+            Some("Compact") => frame(&CompactionResponse { header: self.header() }),
             Some("LeaseGrant") => {
                 self.leases += 1;
                 frame(&LeaseGrantResponse { id: self.leases, ttl: 60, ..Default::default() })

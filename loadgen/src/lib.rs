@@ -22,6 +22,7 @@ pub mod loads;
 pub mod run;
 pub mod sweep;
 
+pub mod kubernetes;
 pub mod watch;
 pub mod worker;
 

@@ -23,6 +23,9 @@ pub enum Load {
     Watch,
     /// Preset: 5,000 Kubernetes nodes each renew their lease every ten seconds
     K8sNodes,
+    /// Preset: the store of 100,000 Kubernetes nodes, with ten objects (--keys) per node. It
+    /// overwrites keys under /registry/ and compacts
+    K8sCluster,
     /// Preset: 1,000 watchers of a configuration that changes 20 times per second
     ConfigWatch,
     /// Preset: 100 clients take and release 1,000 locks and renew their leases
@@ -54,6 +57,12 @@ impl Load {
                 "--mix txn-cas=95,range=5 --rate 500 --clients 5000 --keys 5000 --key-space own \
                  --key-prefix /registry/leases/kube-node-lease/ --key-size 40 --val-size 500 \
                  --warmup 10s --duration 30s"
+                    .to_owned(),
+            ),
+            // The warm-up puts the second compaction into the window.
+            Load::K8sCluster => (
+                Load::K8sCluster,
+                "--keys 1000000 --val-size 2048 --watchers 3 --warmup 30s --duration 10m"
                     .to_owned(),
             ),
             Load::ConfigWatch => (

@@ -95,7 +95,8 @@ impl Pacer {
             || self.left.as_ref().is_some_and(|left| left.load(Ordering::Relaxed) <= 0)
     }
 
-    async fn next(&self) -> Option<Instant> {
+    /// Waits until a request is due. Returns its due time, or `None` once the load is over.
+    pub async fn next(&self) -> Option<Instant> {
         loop {
             if self.is_over() {
                 return None;

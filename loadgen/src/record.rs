@@ -34,7 +34,7 @@ pub struct KindRecord {
     pub failed: u64,
     /// Keys returned in responses.
     pub keys: u64,
-    /// Operations that had no effect: a failed compare or an expired lease.
+    /// Operations that had no effect: a failed compare, an expired lease, or a compacted list.
     pub rejected: u64,
 }
 
@@ -48,6 +48,14 @@ impl KindRecord {
             keys: 0,
             rejected: 0,
         }
+    }
+
+    pub fn sum(kinds: &[KindRecord]) -> KindRecord {
+        let mut total = KindRecord::new();
+        for kind in kinds {
+            total.add(kind);
+        }
+        total
     }
 
     pub fn add(&mut self, other: &KindRecord) {
@@ -129,11 +137,7 @@ impl Record {
     }
 
     pub fn total(&self) -> KindRecord {
-        let mut total = KindRecord::new();
-        for kind in &self.kinds {
-            total.add(kind);
-        }
-        total
+        KindRecord::sum(&self.kinds)
     }
 
     /// Resets all counts but keeps the allocations.

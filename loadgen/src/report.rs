@@ -58,8 +58,8 @@ impl Report<'_> {
     /// Whether an open loop fell behind its rate, leaving more than 1 % of the due requests unsent.
     /// The tolerance covers requests that become due just before the end.
     fn is_behind(&self) -> bool {
-        let sent: u64 = self.measured.record.kinds.iter().map(|kind| kind.ok + kind.failed).sum();
-        let unsent = self.measured.outcome.unsent;
+        let requests = self.job.requests(&self.measured.record);
+        let (sent, unsent) = (requests.ok + requests.failed, self.measured.outcome.unsent);
         unsent > 0 && unsent * 100 > sent + unsent
     }
 
@@ -125,13 +125,13 @@ impl Report<'_> {
         out
     }
 
-    /// One row per kind, and their sum if there are several.
+    /// One row per kind, and the sum of the requests if there are several kinds.
     fn rows(&self) -> Vec<(&'static str, KindRecord)> {
         let names = self.job.names();
         let mut rows: Vec<_> =
             names.iter().copied().zip(self.measured.record.kinds.iter().cloned()).collect();
         if rows.len() > 1 && self.job.watch.is_none() {
-            rows.push(("all", self.measured.record.total()));
+            rows.push(("all", self.job.requests(&self.measured.record)));
         }
         rows
     }
@@ -285,12 +285,8 @@ impl Report<'_> {
     /// CPU time per operation, or per event for `watch`, which has few puts.
     fn cost(&self) -> Option<Cost> {
         let spent = self.measured.spent?;
-        let kinds = &self.measured.record.kinds;
-        let operations = if self.job.watch.is_some() {
-            kinds[crate::watch::EVENTS].ok
-        } else {
-            kinds.iter().map(|kind| kind.ok + kind.failed).sum()
-        };
+        let headline = self.job.headline(&self.measured.record);
+        let operations = headline.ok + if self.job.watch.is_some() { 0 } else { headline.failed };
         let each = |time: Duration| time.as_secs_f64() * 1e6 / operations.max(1) as f64;
         Some(Cost {
             own_us: each(spent.own),

@@ -13,10 +13,11 @@ use tokio::task::LocalSet;
 
 use crate::client::CallError;
 use crate::history::History;
+use crate::kubernetes::{self, ClusterPlan, ClusterThread};
 use crate::pace::Timeline;
 use crate::record::{KindRecord, Record};
 use crate::usage::{Usage, UsageDelta, resident_kib};
-use crate::watch::{EVENTS, Goal, WatchCounts, WatchPlan, WatcherThread};
+use crate::watch::{Goal, WatchCounts, WatchPlan, WatcherThread};
 use crate::worker::{ClientThread, Outcome, Plan, ThreadStats};
 
 /// The delay between the start signal and the first request, so that every thread receives the
@@ -32,6 +33,8 @@ pub struct Job {
     pub plan: Arc<Plan>,
     /// Watchers on the keys that the clients write.
     pub watch: Option<Arc<WatchPlan>>,
+    /// Set for the `k8s-cluster` load, which has its own clients and watchers.
+    pub cluster: Option<ClusterPlan>,
     /// Local servers whose CPU time and memory are reported.
     pub server_pids: Vec<u32>,
 }
@@ -39,18 +42,27 @@ pub struct Job {
 impl Job {
     /// The names of the recorded kinds, in the order of [`Record::kinds`].
     pub fn names(&self) -> Vec<&'static str> {
+        if self.cluster.is_some() {
+            return kubernetes::KINDS.to_vec();
+        }
         let kinds = self.plan.settings.mix.kinds().map(|kind| kind.name());
         kinds.chain(self.watch.iter().map(|_| "event")).collect()
     }
 
-    /// The figures that summarize a record: those of the watch events if there are watchers,
-    /// otherwise the sum of all operation kinds. The failure count always covers all kinds.
+    /// The figures that summarize a record: those of the events for the `watch` load, otherwise
+    /// the sum of all requests. The failure count always covers all kinds.
     pub fn headline(&self, record: &Record) -> KindRecord {
-        let total = record.total();
-        if self.watch.is_none() {
-            return total;
-        }
-        KindRecord { failed: total.failed, ..record.kinds[EVENTS].clone() }
+        let summary = match &self.watch {
+            Some(watch) => record.kinds[watch.kind].clone(),
+            None => self.requests(record),
+        };
+        KindRecord { failed: record.kinds.iter().map(|kind| kind.failed).sum(), ..summary }
+    }
+
+    /// The sum of all kinds except events, which come last.
+    pub fn requests(&self, record: &Record) -> KindRecord {
+        let has_events = self.watch.is_some() || self.cluster.is_some();
+        KindRecord::sum(&record.kinds[..record.kinds.len() - usize::from(has_events)])
     }
 }
 
@@ -102,6 +114,7 @@ pub struct Measurements {
 enum Role {
     Clients(Arc<Plan>, u32),
     Watchers(Arc<WatchPlan>, u32),
+    Cluster(Arc<Plan>, ClusterPlan),
 }
 
 struct StartSignal {
@@ -116,6 +129,7 @@ enum Message {
     NotConnected(CallError),
     ClientsDone(Box<Outcome>),
     WatchersDone(WatchCounts),
+    ClusterDone(Box<Outcome>, WatchCounts),
     Failed(io::Error),
     Panicked,
 }
@@ -132,7 +146,10 @@ pub fn run(
         .watch
         .iter()
         .flat_map(|plan| (0..plan.threads).map(|i| Role::Watchers(Arc::clone(plan), i)));
-    let roles: Vec<Role> = clients.chain(watchers).collect();
+    let roles: Vec<Role> = match job.cluster {
+        Some(cluster) => vec![Role::Cluster(Arc::clone(&job.plan), cluster)],
+        None => clients.chain(watchers).collect(),
+    };
 
     let (sender, messages) = channel();
     let (mut all_stats, mut starts) = (Vec::new(), Vec::new());
@@ -240,6 +257,9 @@ impl<'a> Coordinator<'a> {
                     tally.get_or_insert_with(WatchCounts::default).add(one);
                     done += 1;
                 }
+                Ok(Message::ClusterDone(requests, events)) => {
+                    (outcome, tally, done) = (*requests, Some(events), done + 1);
+                }
                 Ok(Message::Failed(source)) => {
                     return Err(RunError::Machine { what: "run the load", source });
                 }
@@ -302,7 +322,7 @@ impl<'a> Coordinator<'a> {
             self.close();
         }
         let revision = self.stats.iter().map(|stats| stats.written_at()).max().unwrap_or(0);
-        let writes = self.stats.iter().map(|stats| stats.completed()).sum();
+        let writes = self.stats.iter().map(|stats| stats.writes()).sum();
         self.goal.send_replace(Some(Goal { revision, writes }));
     }
 
@@ -383,6 +403,17 @@ fn run_thread(
                         Ok(outcome) => sender.send(Message::ClientsDone(Box::new(outcome))),
                         Err(error) => sender.send(Message::Failed(error)),
                     }
+                }
+                Err(error) => sender.send(Message::NotConnected(error)),
+            },
+            Role::Cluster(plan, it) => match ClusterThread::connect(plan, it, stats).await {
+                Ok(cluster) => {
+                    sender.send(Message::Ready);
+                    let Ok(start) = started.await else { return };
+                    sender.send(match cluster.run(start.timeline).await {
+                        Ok((outcome, tally)) => Message::ClusterDone(Box::new(outcome), tally),
+                        Err(error) => Message::Failed(error),
+                    });
                 }
                 Err(error) => sender.send(Message::NotConnected(error)),
             },

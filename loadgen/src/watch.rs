@@ -19,9 +19,6 @@ use crate::pace::Timeline;
 use crate::verify::read_tag;
 use crate::worker::ThreadStats;
 
-/// Index of events in the record. Puts are at index 0.
-pub const EVENTS: usize = 1;
-
 /// The watcher configuration, shared by all threads.
 #[derive(Clone, Debug)]
 pub struct WatchPlan {
@@ -37,6 +34,10 @@ pub struct WatchPlan {
     pub key: Bytes,
     /// End of the watched range; empty to watch only `key`.
     pub range_end: Bytes,
+    /// Whether events contain the previous version.
+    pub prev_kv: bool,
+    /// The index of events in the record.
+    pub kind: usize,
     /// How long to wait for events after the last write.
     pub timeout: Duration,
 }
@@ -92,17 +93,27 @@ impl WatcherThread {
         let share = (index..plan.conns).step_by(plan.threads as usize);
         let connections =
             Connection::establish(share, &plan.endpoints, plan.credentials.as_ref()).await?;
+        let callers = connections.into_iter().cycle().map(Caller::new);
+        WatcherThread::open(&plan, index, callers, &stats).await
+    }
+
+    /// Like [`WatcherThread::connect`], with a caller for each stream.
+    pub async fn open(
+        plan: &WatchPlan,
+        index: u32,
+        callers: impl Iterator<Item = Caller>,
+        stats: &Arc<ThreadStats>,
+    ) -> Result<WatcherThread, CallError> {
         let mut streams = Vec::new();
-        for id in (index..plan.streams).step_by(plan.threads as usize) {
-            let connection = connections[streams.len() % connections.len()].clone();
+        for (id, mut caller) in (index..plan.streams).step_by(plan.threads as usize).zip(callers) {
             let watchers = (id..plan.watchers).step_by(plan.streams as usize).len();
-            let stream = Caller::new(connection).open(Rpc::Watch).await?;
             let mut stream = WatchStream {
-                stream,
+                stream: caller.open(Rpc::Watch).await?,
                 seen: vec![WatcherProgress::default(); watchers],
-                stats: stats.clone(),
+                stats: Arc::clone(stats),
+                kind: plan.kind,
             };
-            stream.create(&plan).await?;
+            stream.create(plan).await?;
             streams.push(stream);
         }
         Ok(WatcherThread(streams))
@@ -145,6 +156,7 @@ struct WatchStream {
     stream: Call,
     seen: Vec<WatcherProgress>,
     stats: Arc<ThreadStats>,
+    kind: usize,
 }
 
 impl WatchStream {
@@ -154,6 +166,7 @@ impl WatchStream {
                 key: plan.key.clone(),
                 range_end: plan.range_end.clone(),
                 watch_id,
+                prev_kv: plan.prev_kv,
                 ..WatchCreateRequest::default()
             };
             let union = Some(RequestUnion::CreateRequest(create));
@@ -208,7 +221,7 @@ impl WatchStream {
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = received {
-                self.stats.record().failed(EVENTS, &error.to_string());
+                self.stats.record().failed(self.kind, &error.to_string());
                 break;
             }
         }
@@ -236,7 +249,7 @@ impl WatchStream {
                 let tag = event.kv.as_ref().and_then(|kv| read_tag(&kv.value));
                 let Some(tag) = tag.filter(|&tag| tag >= window_ns) else { continue };
                 if tag != due_ns && times > 0 {
-                    record.seen(EVENTS, now_ns.saturating_sub(due_ns), times);
+                    record.seen(self.kind, now_ns.saturating_sub(due_ns), times);
                     times = 0;
                 }
                 due_ns = tag;
@@ -245,7 +258,7 @@ impl WatchStream {
             message = self.stream.arrived()?;
         }
         if times > 0 {
-            record.seen(EVENTS, now_ns.saturating_sub(due_ns), times);
+            record.seen(self.kind, now_ns.saturating_sub(due_ns), times);
         }
         Ok(())
     }

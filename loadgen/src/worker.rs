@@ -19,7 +19,7 @@ use crate::pace::{Pace, Pacer, Timeline};
 use crate::record::Record;
 use crate::schedule::{Arrivals, Schedule};
 use crate::verify::WriteLedger;
-use crate::workload::{Kind, Operation, Settings, Workload, Write};
+use crate::workload::{Kind, Operation, ResponseSummary, Settings, Workload, Write};
 
 /// How the requests of a run are timed.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -63,6 +63,7 @@ pub struct Plan {
 pub struct ThreadStats {
     record: Mutex<Record>,
     completed: AtomicU64,
+    writes: AtomicU64,
     written_at: AtomicI64,
 }
 
@@ -71,6 +72,7 @@ impl ThreadStats {
         ThreadStats {
             record: Mutex::new(Record::new(kinds)),
             completed: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
             written_at: AtomicI64::new(0),
         }
     }
@@ -84,6 +86,34 @@ impl ThreadStats {
     /// Successful requests so far, warm-up included.
     pub fn completed(&self) -> u64 {
         self.completed.load(Ordering::Relaxed)
+    }
+
+    /// The successful requests that have written, warm-up included.
+    pub fn writes(&self) -> u64 {
+        self.writes.load(Ordering::Relaxed)
+    }
+
+    /// Counts a response. `latencies` are those since the request was due and since it was sent, or
+    /// `None` during the warm-up.
+    pub fn add(
+        &self,
+        kind: usize,
+        reply: Result<ResponseSummary, CallError>,
+        latencies: Option<(Duration, Duration)>,
+    ) {
+        if let Ok(reply) = &reply {
+            self.completed.fetch_add(1, Ordering::Relaxed);
+            if let Some(revision) = reply.written_at {
+                self.writes.fetch_add(1, Ordering::Relaxed);
+                self.written_at.fetch_max(revision, Ordering::Relaxed);
+            }
+        }
+        let Some((response, service)) = latencies else { return };
+        let (response_ns, service_ns) = (response.as_nanos() as u64, service.as_nanos() as u64);
+        match reply {
+            Ok(reply) => self.record().succeeded(kind, response_ns, service_ns, &reply),
+            Err(error) => self.record().failed(kind, &error.to_string()),
+        }
     }
 
     /// The highest revision of a write so far, or 0.
@@ -203,7 +233,11 @@ impl ClientThread {
 }
 
 /// Waits for the tasks until `timeout` after the end of the window, then aborts the rest.
-async fn wait_for_all(tasks: Vec<JoinHandle<()>>, window_end: Instant, timeout: Duration) {
+pub(crate) async fn wait_for_all(
+    tasks: Vec<JoinHandle<()>>,
+    window_end: Instant,
+    timeout: Duration,
+) {
     let deadline = tokio::time::Instant::from_std(window_end + timeout);
     for task in tasks {
         let abort = task.abort_handle();
@@ -294,24 +328,6 @@ impl Client {
                 Err(_) => tracker.acknowledged.pending(operation.key, operation.write),
             }
         }
-        if let Ok(reply) = &reply {
-            self.stats.completed.fetch_add(1, Ordering::Relaxed);
-            if let Some(revision) = reply.written_at {
-                self.stats.written_at.fetch_max(revision, Ordering::Relaxed);
-            }
-        }
-        if !is_measured {
-            return;
-        }
-        let mut record = self.stats.record();
-        match reply {
-            Ok(reply) => record.succeeded(
-                operation.kind,
-                response.as_nanos() as u64,
-                service.as_nanos() as u64,
-                &reply,
-            ),
-            Err(error) => record.failed(operation.kind, &error.to_string()),
-        }
+        self.stats.add(operation.kind, reply, is_measured.then_some((response, service)));
     }
 }

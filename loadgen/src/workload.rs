@@ -304,7 +304,7 @@ impl Workload {
                 let renewed = LeaseKeepAliveResponse::decode(reply)?.ttl > 0;
                 result.compare_failed = !renewed;
             }
-            Rpc::Watch | Rpc::LeaseGrant => {}
+            Rpc::Watch | Rpc::LeaseGrant | Rpc::Compact => {}
         }
         Ok(result)
     }
@@ -368,19 +368,7 @@ impl Workload {
         let name = put.key.clone();
         // A key that was never seen is assumed not to exist; its revision is then 0.
         let expected = self.seen.get(&key).copied().unwrap_or(0);
-        let read = RangeRequest { key: name.clone(), keys_only: true, ..RangeRequest::default() };
-        let txn = TxnRequest {
-            compare: vec![Compare {
-                result: compare::CompareResult::Equal as i32,
-                target: compare::CompareTarget::Mod as i32,
-                key: name,
-                target_union: Some(compare::TargetUnion::ModRevision(expected)),
-                ..Compare::default()
-            }],
-            success: vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }],
-            failure: vec![RequestOp { request: Some(request_op::Request::RequestRange(read)) }],
-        };
-        (txn, write)
+        (if_unchanged(name, expected, request_op::Request::RequestPut(put)), write)
     }
 
     fn fill(&mut self, position: usize) -> Option<Operation> {
@@ -405,8 +393,25 @@ impl Workload {
     }
 }
 
+/// A transaction that makes a change if `key` still has the revision `expected`, and otherwise reads
+/// the key.
+pub(crate) fn if_unchanged(key: Bytes, expected: i64, change: request_op::Request) -> TxnRequest {
+    let read = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
+    TxnRequest {
+        compare: vec![Compare {
+            result: compare::CompareResult::Equal as i32,
+            target: compare::CompareTarget::Mod as i32,
+            key,
+            target_union: Some(compare::TargetUnion::ModRevision(expected)),
+            ..Compare::default()
+        }],
+        success: vec![RequestOp { request: Some(change) }],
+        failure: vec![RequestOp { request: Some(request_op::Request::RequestRange(read)) }],
+    }
+}
+
 /// The revision of the key that was read after a failed compare, or 0 if it does not exist.
-fn found_revision(response: &TxnResponse) -> i64 {
+pub(crate) fn found_revision(response: &TxnResponse) -> i64 {
     response
         .responses
         .iter()

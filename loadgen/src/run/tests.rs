@@ -240,3 +240,38 @@ fn a_sweep_finds_the_limit_of_a_server() {
     let expected = LIMIT_PER_S / 4..LIMIT_PER_S * 14 / 10;
     assert!(expected.contains(&found), "{}", sweep.conclusion());
 }
+
+#[test]
+fn watchers_expect_no_event_for_a_failed_compare() {
+    let line = "watch --mix txn-cas=100 --prev-kv --requests 200 --clients 5 --keys 2 --watchers 3";
+    let run = drive(Faults::default(), line);
+    let writes = &run.measured.record.kinds[0];
+    assert!(writes.rejected > 0);
+    assert_eq!(run.measured.tally.unwrap().events, 3 * (writes.ok - writes.rejected));
+    assert_eq!(run.report().exit_code(), 0, "{}", run.report().table());
+}
+
+/// A cluster of 600 nodes, so that each list has several pages.
+const CLUSTER: &str = "k8s-cluster --keys 6000 --val-size 64 --watchers 2 --rate 550 \
+                       --warmup 0s --duration 1s --compact-interval 400ms";
+
+#[test]
+fn a_kubernetes_cluster_sends_every_kind_of_request() {
+    let run = drive(Faults::default(), CLUSTER);
+    let (record, table) = (&run.measured.record, run.report().table());
+    let [leases, pods, pages, compactions, _] = &record.kinds[..] else { panic!("{table}") };
+    // On a busy machine, some requests are due but not sent.
+    assert!(leases.ok > 0 && pods.ok > 0 && compactions.ok > 0, "{table}");
+    assert!((559..=562).contains(&(leases.ok + pods.ok + pages.ok + run.measured.outcome.unsent)));
+    assert!(pages.ok > 0 && pages.keys >= 300 * pages.ok && pages.keys <= 500 * pages.ok);
+    assert_eq!((record.total().failed, record.total().rejected), (0, 0), "{table}");
+    let tally = run.measured.tally.unwrap();
+    assert_eq!((tally.watchers, tally.events), (6, 2 * (leases.ok + pods.ok)));
+    assert!(tally.is_good());
+}
+
+#[test]
+fn a_kubernetes_cluster_detects_a_missed_event() {
+    let faults = Faults { drop_events: 3, ..Faults::default() };
+    assert_eq!(drive(faults, &format!("{CLUSTER} --patience 500ms")).report().exit_code(), 4);
+}
