@@ -111,14 +111,14 @@ def call(port, path, body, timeout=1):
 
 
 class Cluster:
-    """Three running members, with data and logs in the current directory. `flags` are as in `member_flags`."""
+    """Running members, with data and logs in the current directory. `flags` are as in `member_flags`."""
 
-    def __init__(self, name, binary, **flags):
+    def __init__(self, name, binary, members=MEMBERS, **flags):
         self.name, self.binary = name, binary
         self.flags = {"quota_backend_bytes": 8 << 30, "log_level": "warn"} | flags
-        self.clients, self.peers = free_ports(MEMBERS), free_ports(MEMBERS)
+        self.clients, self.peers = free_ports(members), free_ports(members)
         self.initial_cluster = ",".join(f"m{index}={url(port)}" for index, port in enumerate(self.peers))
-        self.processes = [self.start(index) for index in range(MEMBERS)]
+        self.processes = [self.start(index) for index in range(members)]
         self.leader()
 
     def command(self, index):
