@@ -40,12 +40,8 @@ fn write(log: &mut Log<DirectDisk>, writers: u64, records: u64) -> Duration {
             latest = log.append(0, 1, &[&[7; 300]]).0;
         }
         log.submit().expect("the disk works");
-        if writers == 1 {
-            log.wait(Duration::from_secs(1)).expect("the disk works");
-        } else {
-            let wake = log.wake_fd().expect("real files have one");
-            assert_eq!(rustix::io::read(wake, &mut [0; 8]), Ok(8), "an eventfd gives eight bytes");
-        }
+        let wake = log.wake_fd().expect("real files have one");
+        assert_eq!(rustix::io::read(wake, &mut [0; 8]), Ok(8), "an eventfd gives eight bytes");
         log.complete().expect("the disk works");
         // As after a checkpoint: old segments are not needed, so their files are reused.
         log.recycle_below(log.position().segment).expect("the disk works");

@@ -30,12 +30,10 @@ use super::barrier::{Barrier, Closed};
 use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::executor::Event;
-use super::linger::Linger;
 use super::load::Load;
 use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
 use super::shutdown::Shutdown;
-use super::watchdog::{BEAT_MS, Heartbeat};
 use crate::storage::background::Background;
 
 /// A turn stops taking requests after this long, so that with the remaining work it lasts about a
@@ -45,21 +43,12 @@ const TURN_BUDGET: Duration = Duration::from_micros(500);
 /// The turn's elapsed time is checked once per this many client inputs.
 const INPUTS_PER_TIME_CHECK: usize = 8;
 
-/// After this much work, or this many turns, the loop calls [`runtime::pause`].
-///
-/// An executor may poll its sockets, timers and completions only when no task is runnable, and busy
-/// connections could prevent that indefinitely. Connection tasks all wait for this loop, so pausing
-/// it lets the executor poll. A pause costs a system call, so only time spent in turns counts;
-/// otherwise a single client would trigger a pause on every request.
+/// After this much work without waiting, the loop calls [`runtime::pause`], so that the connections'
+/// tasks can run and the executor can poll for I/O.
 const PAUSE_AFTER: Duration = Duration::from_micros(300);
-const PAUSE_AFTER_TURNS: u32 = 32;
 
-/// With only one request in flight, the core blocks for up to this long until its write is durable.
-///
-/// Parking and waking the executor costs about ten system calls and two interrupts, which is more
-/// than the write takes on a fast disk. A request that arrives in the meantime is delayed by at
-/// most this long. On a slower disk the executor parks once the wait times out.
-const LONE_WAIT: Duration = Duration::from_micros(250);
+/// The interval of a busy core's ticks.
+const TICK_MS: u64 = 100;
 
 const SLOW_TURN: Duration = Duration::from_millis(1);
 
@@ -71,7 +60,6 @@ pub(super) struct Parts<D> {
     /// Receives the tokens that other members issue.
     pub issuer: Arc<Issuer>,
     pub queue: Rc<RequestQueue>,
-    pub linger: Rc<Linger<CoreMessage>>,
     /// Only on core 0, which schedules checkpoints.
     pub background: Option<Background>,
     pub reserve: LogReserve,
@@ -81,8 +69,6 @@ pub(super) struct Parts<D> {
     pub shutdown: Arc<Shutdown>,
     /// Where all cores wait for each other to change their role.
     pub barrier: Arc<Barrier>,
-    /// The heartbeats of all cores, for the watchdog.
-    pub pulses: Arc<[Heartbeat]>,
     pub core: usize,
     pub metrics: Arc<cored_metrics::Core>,
     /// Whether this core accepts client connections before the engine serves.
@@ -98,9 +84,7 @@ pub(super) struct Parts<D> {
 /// acknowledged writes are durable either way.
 pub(super) async fn drive<D: Disk>(parts: Parts<D>) -> Result<(), cored_wal::Error> {
     let mut drive = DriveLoop::new(parts);
-    drive.start_watchdog().await;
     let result = drive.run().await;
-    drive.pulse().watch(None, 0);
     drive.parts.barrier.close();
     result?;
     // Blocking is fine here: the core has no other work left.
@@ -119,16 +103,11 @@ struct DriveLoop<D> {
     finished: Option<EventFd>,
     timer: Timer,
     timer_due_ms: u64,
-    beat_due_ms: u64,
+    tick_due_ms: u64,
     /// The log's byte counter at the last tick.
     logged_bytes: u64,
-    /// Time spent in turns, and number of turns, since the last pause.
+    /// Time spent in turns since the loop last yielded to the executor.
     worked: Duration,
-    turns: u32,
-    /// Whether the last turn delivered responses. Their connection tasks must run to send them.
-    delivered: bool,
-    /// Whether the loop has blocked for a write since it last waited in [`DriveLoop::arrived`].
-    waited: bool,
     stopping: bool,
 }
 
@@ -150,12 +129,9 @@ impl<D: Disk> DriveLoop<D> {
             finished,
             timer: Timer::new(),
             timer_due_ms: 0,
-            beat_due_ms: 0,
+            tick_due_ms: 0,
             logged_bytes: 0,
             worked: Duration::ZERO,
-            turns: 0,
-            delivered: false,
-            waited: false,
             stopping: false,
             parts,
         }
@@ -163,7 +139,6 @@ impl<D: Disk> DriveLoop<D> {
 
     async fn run(&mut self) -> Result<(), cored_wal::Error> {
         while !self.is_over() {
-            self.parts.linger.set_idle(false);
             let began = Instant::now();
             self.turn(began)?;
             self.measure(began);
@@ -171,36 +146,24 @@ impl<D: Disk> DriveLoop<D> {
                 // Another core has exited, because the member is stopping or has failed.
                 break;
             }
-            if self.worked >= PAUSE_AFTER || self.turns >= PAUSE_AFTER_TURNS {
+            if self.worked >= PAUSE_AFTER {
                 self.pause().await;
             }
-            if self.wants_turn() {
-                continue;
+            if !self.wants_turn() {
+                poll_fn(|cx| self.arrived(cx)).await;
             }
-            if self.is_lone() {
-                self.parts.log.wait(LONE_WAIT)?;
-                self.waited = true;
-                continue;
-            }
-            self.waited = false;
-            let Parts { log, engine, links, linger, .. } = &self.parts;
-            linger.set_idle(log.in_flight() == 0 && engine.waiting() == 0 && links.is_alone());
-            poll_fn(|cx| self.arrived(cx)).await;
         }
         Ok(())
     }
 
     /// Changes the role together with all other cores (R7). The next turn executes the effects.
     async fn change_role(&mut self) -> Result<(), Closed> {
-        // A core that waits for another one is not late.
-        self.pulse().watch(None, 0);
         self.wait_for_cores().await?;
         let mut messages = Vec::new();
         self.parts.mesh.take(|from, message| messages.push((from, message)));
         let change = self.parts.engine.leave_role(messages, &mut self.effects);
         self.wait_for_cores().await?;
         self.parts.engine.enter_role(change, self.parts.clock.now_ms(), &mut self.effects);
-        self.start_watchdog().await;
         Ok(())
     }
 
@@ -215,18 +178,8 @@ impl<D: Disk> DriveLoop<D> {
         .await
     }
 
-    async fn start_watchdog(&self) {
-        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        self.pulse().watch(Some(waker), self.parts.clock.now_ms());
-    }
-
-    fn pulse(&self) -> &Heartbeat {
-        &self.parts.pulses[self.parts.core]
-    }
-
     fn turn(&mut self, began: Instant) -> Result<(), cored_wal::Error> {
         let now_ms = self.parts.clock.now_ms();
-        self.pulse().beat(now_ms);
         self.parts.engine.begin();
         self.take_durable(now_ms)?;
         let Parts { engine, mesh, links, issuer, .. } = &mut self.parts;
@@ -247,8 +200,8 @@ impl<D: Disk> DriveLoop<D> {
         {
             engine.step(Input::Full(is_full), now_ms, fx);
         }
-        if now_ms >= self.beat_due_ms {
-            self.beat_due_ms = now_ms + BEAT_MS;
+        if now_ms >= self.tick_due_ms {
+            self.tick_due_ms = now_ms + TICK_MS;
             let logged = log.stats().bytes;
             let logged_bytes = logged - std::mem::replace(&mut self.logged_bytes, logged);
             engine.step(Input::Tick { logged_bytes }, now_ms, fx);
@@ -358,9 +311,7 @@ impl<D: Disk> DriveLoop<D> {
     fn maintain_log(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
         let Parts { log, metrics, reserve, .. } = &mut self.parts;
         reserve.turn(log, now_ms)?;
-        if log.next_tick_ms().is_some_and(|due_ms| due_ms <= now_ms) {
-            log.tick(now_ms)?;
-        }
+        log.tick(now_ms)?;
         // Must run after `submit` and `tick`, which can both start a write. A write whose start is
         // missed here would be recorded with zero latency.
         self.writes.note(&log.stats(), metrics);
@@ -376,7 +327,6 @@ impl<D: Disk> DriveLoop<D> {
         let Parts { engine, queue, metrics, .. } = &mut self.parts;
         let fx = &mut self.effects;
         queue.set_term(engine.term());
-        self.delivered = !fx.replies.is_empty() || !fx.watch.is_empty();
         for (id, reply) in fx.replies.drain(..) {
             match &reply {
                 Ok(reply) => count_done(metrics, &reply.body),
@@ -404,17 +354,7 @@ impl<D: Disk> DriveLoop<D> {
         polls || wants_turn || !self.backlog.is_empty() || self.is_over()
     }
 
-    /// Returns whether the core's only work is a single request that is waiting for its write.
-    fn is_lone(&self) -> bool {
-        let Parts { engine, log, links, queue, .. } = &self.parts;
-        let lone = log.in_flight() == 1 && engine.waiting() == 1 && queue.in_flight() <= 1;
-        // Blocking would delay peer messages.
-        let lone = lone && links.is_alone();
-        lone && !self.waited && !self.delivered && self.finished.is_some()
-    }
-
     async fn pause(&mut self) {
-        self.parts.linger.note_ring_poll();
         runtime::pause().await;
         // Client connections were read during the pause. Now read the peer connections.
         poll_fn(|cx| {
@@ -422,19 +362,15 @@ impl<D: Disk> DriveLoop<D> {
             Poll::Ready(())
         })
         .await;
-        (self.worked, self.turns) = (Duration::ZERO, 0);
+        self.worked = Duration::ZERO;
     }
 
     /// Polls for new work. Every source that wakes this loop is registered here.
     fn arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.arm_timer(cx);
         let mut arrived = self.parts.queue.poll_arrived(cx.waker()).is_ready();
-        if let Some(finished) = self.finished.as_mut().filter(|_| self.parts.log.is_busy())
-            && finished.poll_event(cx).is_ready()
-        {
-            arrived = true;
-            // The executor delivered this event, so it has just polled for I/O.
-            self.parts.linger.note_ring_poll();
+        if let Some(finished) = self.finished.as_mut().filter(|_| self.parts.log.is_busy()) {
+            arrived |= finished.poll_event(cx).is_ready();
         }
         if self.parts.clock.now_ms() >= self.timer_due_ms {
             self.timer_due_ms = u64::MAX;
@@ -444,15 +380,19 @@ impl<D: Disk> DriveLoop<D> {
         // Must follow the mesh poll: the mesh wakes this core when backpressure on peer reads is
         // lifted.
         arrived |= self.parts.links.poll_arrived(cx, self.parts.mesh.may_read_peers()).is_ready();
-        if arrived { Poll::Ready(()) } else { Poll::Pending }
+        if arrived {
+            return Poll::Ready(());
+        }
+        self.worked = Duration::ZERO;
+        Poll::Pending
     }
 
     /// Arms the timer for the engine's or the log's next tick, whichever is first.
     fn arm_timer(&mut self, cx: &mut Context<'_>) {
         let seal_ms = self.parts.log.next_tick_ms().unwrap_or(u64::MAX);
-        let due_ms = self.beat_due_ms.min(seal_ms);
-        // Keep an earlier timer that is already armed: it only costs an extra turn.
-        if due_ms < self.timer_due_ms {
+        let due_ms = self.tick_due_ms.min(seal_ms);
+        // During a write, keep an earlier timer: the log needs one again when the write completes.
+        if due_ms < self.timer_due_ms || due_ms > self.timer_due_ms && !self.parts.log.pending() {
             self.timer_due_ms = due_ms;
             let wait_ms = due_ms.saturating_sub(self.parts.clock.now_ms());
             // The timer may fire up to a millisecond early.
@@ -493,7 +433,6 @@ impl<D: Disk> DriveLoop<D> {
     fn measure(&mut self, began: Instant) {
         let took = began.elapsed();
         self.worked += took;
-        self.turns += 1;
         let Parts { engine, log, queue, metrics, .. } = &self.parts;
         let ended = began + took;
         queue.set_turn_ended(ended);

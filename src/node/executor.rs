@@ -41,11 +41,9 @@ use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::failure::Failure;
 use super::io_methods::IoMethods;
-use super::linger::Linger;
 use super::mesh::Mesh;
 use super::profile;
 use super::shutdown::Shutdown;
-use super::watchdog::Heartbeat;
 use crate::follow;
 use crate::storage::background::Background;
 use crate::storage::backups::Backups;
@@ -102,7 +100,6 @@ pub(super) struct Shared {
     pub latest: LatestCheckpoint,
     pub shutdown: Arc<Shutdown>,
     pub barrier: Arc<Barrier>,
-    pub pulses: Arc<[Heartbeat]>,
     pub metrics: Arc<[Arc<cored_metrics::Core>]>,
     pub identity: Identity,
     pub members: Arc<Members>,
@@ -168,10 +165,9 @@ async fn live(
         RequestQueue::new(request_queue::Identity { cluster_id: cluster, member_id: member });
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
     let engine = Engine::new(setup.engine);
-    let linger = Rc::new(Linger::new(mesh.socket_waiter(), Rc::clone(&queue)));
     let backups = Rc::new(Backups::new(shared.checkpoint_dir.clone(), shared.latest.clone()));
     let api = Api::new(settings(shared), Rc::clone(&queue), Some(backups), Arc::clone(&metrics));
-    let front_config = front_config(shared, &queue, &metrics, &linger);
+    let front_config = front_config(shared, &queue, &metrics);
     let shutdown = Arc::clone(&shared.shutdown);
     let yield_descriptors = incoming.yield_descriptors();
     let open = move || {
@@ -206,7 +202,6 @@ async fn live(
         links,
         issuer: Arc::clone(&shared.issuer),
         queue,
-        linger,
         background,
         reserve: LogReserve::new(reserve, yield_descriptors),
         disk_watch: (core == CoreId(0))
@@ -214,7 +209,6 @@ async fn live(
         clock: shared.clock,
         shutdown: Arc::clone(&shared.shutdown),
         barrier: Arc::clone(&shared.barrier),
-        pulses: Arc::clone(&shared.pulses),
         core: usize::from(core.0),
         metrics,
         accepts_early: !is_alone,
@@ -264,9 +258,7 @@ fn front_config(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
     metrics: &Arc<cored_metrics::Core>,
-    linger: &Rc<Linger<CoreMessage>>,
 ) -> cored_frontend::Config {
-    let linger = Rc::clone(linger);
     cored_frontend::Config {
         limits: shared.limits.clone(),
         access: cored_frontend::Access {
@@ -278,7 +270,6 @@ fn front_config(
         vars: vars(shared),
         on_event: count_events(Arc::clone(metrics)),
         measures_durations: shared.config.metrics_extensive,
-        linger: Box::new(move |fd| linger.wait_for(fd)),
     }
 }
 
@@ -352,9 +343,6 @@ fn settings(shared: &Shared) -> Settings {
 fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> String> {
     let (shared, queue) = (Arc::clone(shared), Rc::clone(queue));
     Box::new(move || {
-        for (core, pulse) in shared.metrics.iter().zip(shared.pulses.iter()) {
-            core.kicks.set(pulse.kicks());
-        }
         let leader = shared.order.leader();
         let facts = Facts {
             member_id: shared.identity.member,

@@ -14,17 +14,13 @@
 //! across different receivers. So a receiver that reads the watermark and then takes *all* messages
 //! has every message sent before that watermark was published (R11).
 
-use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Poll, Waker};
-use std::time::Duration;
 
 use atomic_waker::AtomicWaker;
 use concurrent_queue::ConcurrentQueue;
 use cored_store::types::CoreId;
-
-use super::wakeup::{WaitOutcome, Wakeup};
 
 /// Limit on queued peer messages across all cores. At the limit, reading from peers pauses.
 const FORWARDED_BYTES_MAX: usize = 64 << 20;
@@ -45,9 +41,6 @@ struct Inbox<M> {
     /// that the core waits for.
     poked: AtomicBool,
     waker: AtomicWaker,
-    /// The core is blocked in [`SocketWaiter::wait_for`], where its waker has no effect.
-    listens: AtomicBool,
-    wakeup: Wakeup,
 }
 
 /// One core's end of the mesh.
@@ -65,12 +58,6 @@ pub(super) struct Mesh<M> {
 /// Wakes cores from other threads.
 pub(super) struct CoreWaker<M>(Arc<[Inbox<M>]>);
 
-/// Lets a core block until a socket is readable or a message arrives.
-pub(super) struct SocketWaiter<M> {
-    core: CoreId,
-    posts: Arc<[Inbox<M>]>,
-}
-
 impl<M> Mesh<M> {
     /// Connects `cores` cores and returns one end for each. `weigh` returns a peer message's size,
     /// and 0 for other messages.
@@ -79,8 +66,6 @@ impl<M> Mesh<M> {
             queue: ConcurrentQueue::unbounded(),
             poked: AtomicBool::new(false),
             waker: AtomicWaker::new(),
-            listens: AtomicBool::new(false),
-            wakeup: Wakeup::new(),
         };
         let posts: Arc<[Inbox<M>]> = (0..cores).map(post).collect();
         let forwarded_bytes = Arc::new(AtomicUsize::new(0));
@@ -119,7 +104,7 @@ impl<M> Mesh<M> {
         }
         drop(messages);
         while let Some(core) = self.reached.pop() {
-            self.post(core).wake();
+            self.post(core).waker.wake();
         }
     }
 
@@ -127,11 +112,7 @@ impl<M> Mesh<M> {
     pub(super) fn poke(&self, core: CoreId) {
         let post = self.post(core);
         post.poked.store(true, Ordering::SeqCst);
-        post.wake();
-    }
-
-    pub(super) fn socket_waiter(&self) -> SocketWaiter<M> {
-        SocketWaiter { core: self.core, posts: Arc::clone(&self.posts) }
+        post.waker.wake();
     }
 
     /// Takes all messages that were sent to this core before the call.
@@ -179,31 +160,6 @@ impl<M> Inbox<M> {
     fn has_work(&self) -> bool {
         !self.queue.is_empty() || self.poked.load(Ordering::SeqCst)
     }
-
-    fn wake(&self) {
-        self.waker.wake();
-        // Pairs with the fence in `SocketWaiter::wait_for`: either the receiver sees the message,
-        // or the sender sees `listens`.
-        fence(Ordering::SeqCst);
-        if self.listens.load(Ordering::SeqCst) {
-            self.wakeup.wake();
-        }
-    }
-}
-
-impl<M> SocketWaiter<M> {
-    /// Blocks until `fd` is readable, a message arrives, or `at_most` elapses.
-    pub(super) fn wait_for(&self, fd: BorrowedFd, at_most: Duration) -> WaitOutcome {
-        let post = &self.posts[usize::from(self.core.0)];
-        post.listens.store(true, Ordering::SeqCst);
-        fence(Ordering::SeqCst);
-        let ended = match post.has_work() {
-            true => WaitOutcome::Woken,
-            false => post.wakeup.wait_for(fd, at_most),
-        };
-        post.listens.store(false, Ordering::SeqCst);
-        ended
-    }
 }
 
 impl<M> CoreWaker<M> {
@@ -211,23 +167,15 @@ impl<M> CoreWaker<M> {
     pub(super) fn ring(&self) {
         for post in self.0.iter() {
             post.poked.store(true, Ordering::SeqCst);
-            post.wake();
+            post.waker.wake();
         }
-    }
-
-    /// Returns whether `core` has pending messages or was poked.
-    pub(super) fn is_waiting(&self, core: usize) -> bool {
-        self.0[core].has_work()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsFd;
-    use std::os::unix::net::UnixStream;
     use std::sync::atomic::AtomicU64;
     use std::task::Wake;
-    use std::time::Instant;
 
     use super::*;
 
@@ -289,43 +237,6 @@ mod tests {
         meshes[1].take(|_, _| {});
         assert!(meshes[0].may_read_peers());
         assert!(meshes[0].poll_arrived(&waker).is_ready(), "it reads again");
-    }
-
-    #[test]
-    fn a_blocked_core_is_woken_by_messages_pokes_and_other_threads() {
-        const LONG: Duration = Duration::from_secs(60);
-        let (client, socket) = UnixStream::pair().expect("a socket");
-        let fd = socket.as_fd();
-        let mut meshes: Vec<Mesh<u64>> = Mesh::new(2, |_| 0);
-        let (mut other, mine) = (meshes.pop().expect("two"), meshes.pop().expect("two"));
-        let (ear, bell) = (mine.socket_waiter(), mine.bell());
-        let listens = |posts: &[Inbox<u64>]| posts[0].listens.load(Ordering::SeqCst);
-        let began = Instant::now();
-        for call in 0..300 {
-            std::thread::scope(|scope| {
-                let (other, bell) = (&mut other, &bell);
-                scope.spawn(move || {
-                    // Wake the core after it has blocked on even calls; race with it on odd ones.
-                    while call % 2 == 0 && !listens(&other.posts) {
-                        std::thread::yield_now();
-                    }
-                    match call % 3 {
-                        0 => other.send(&mut vec![(CoreId(0), call)]),
-                        1 => other.poke(CoreId(0)),
-                        _ => bell.ring(),
-                    }
-                });
-                while !mine.posts[0].has_work() {
-                    assert_eq!(ear.wait_for(fd, LONG), WaitOutcome::Woken);
-                }
-            });
-            taken(&mine);
-        }
-        assert!(began.elapsed() < LONG, "a wake-up was lost");
-        drop(client);
-        while ear.wait_for(fd, LONG) != WaitOutcome::Readable {
-            assert!(began.elapsed() < LONG, "a closed socket is readable");
-        }
     }
 
     #[test]

@@ -6,9 +6,7 @@
 //! run               the main thread: starts everything, then waits for signals and core exits
 //! executor          a core's thread                   core       a core's drive loop
 //! mesh              messages between cores            shutdown   the stages of a graceful shutdown
-//! linger            blocks on a lone client's socket  wakeup     interrupts linger's wait
 //! barrier           where the cores wait for each other to change their role
-//! watchdog          wakes executors that sleep while tasks are runnable
 //! stored_state      loads the checkpoint and logs     join       copies the leader's checkpoint
 //! bootstrap         the initial membership            discovery  finds it via DNS or etcd
 //! listen            listening sockets, certificates   limits     resource limits
@@ -40,7 +38,6 @@ mod failure;
 pub(crate) mod io_methods;
 mod join;
 pub mod limits;
-mod linger;
 mod listen;
 mod load;
 pub mod logging;
@@ -53,8 +50,6 @@ mod signals;
 mod standby;
 mod stored_state;
 mod systemd;
-mod wakeup;
-mod watchdog;
 
 use std::io;
 use std::sync::Arc;
@@ -73,7 +68,7 @@ use cored_disk::logs::{self, Logs};
 use cored_engine::order::Order;
 use cored_engine::{CoreMessage, STOP_MS};
 use cored_frontend::{Acceptor, Incoming, Limits};
-use cored_net::runtime::{self, Driver};
+use cored_net::runtime;
 use cored_net::tls::Server;
 use cored_os::Clock;
 use cored_peer::LinksSetup;
@@ -88,7 +83,6 @@ use io_methods::IoMethods;
 use mesh::{CoreWaker, Mesh};
 use shutdown::Shutdown;
 use stored_state::StoredState;
-use watchdog::{Heartbeat, Watchdog};
 
 pub use failure::{Failure, exit_on_panic};
 
@@ -163,7 +157,6 @@ pub fn run(config: Config) -> Result<(), Failure> {
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
-        pulses: (0..config.cores).map(|_| Heartbeat::default()).collect(),
         metrics: (0..config.cores).map(|_| Arc::new(cored_metrics::Core::default())).collect(),
         identity: data_dir.identity().clone(),
         limits: front_limits(&config, &machine, &peer_listeners, &members),
@@ -177,7 +170,6 @@ pub fn run(config: Config) -> Result<(), Failure> {
 
     let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
     let (acceptor, incoming) = start_acceptor(&shared, listeners, tls)?;
-    let _watchdog = start_watchdog(&shared, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
     start_cores(&shared, logs, connections, (background, requests, reserve), &events)?;
@@ -250,19 +242,6 @@ fn start_acceptor(
     let is_deferred = shared.has_initial_corrupt_check;
     Acceptor::start(listeners, tls, cores, is_busy, &shared.limits, is_deferred)
         .map_err(system("start a thread that accepts connections"))
-}
-
-/// Starts the watchdog if needed. Only io_uring executors can sleep while tasks are runnable.
-fn start_watchdog(
-    shared: &Shared,
-    bell: CoreWaker<CoreMessage>,
-) -> Result<Option<Watchdog>, Failure> {
-    if shared.io.sockets != Driver::Uring {
-        return Ok(None);
-    }
-    let pulses = Arc::clone(&shared.pulses);
-    let watchdog = Watchdog::start(pulses, shared.clock, move |core| bell.is_waiting(core));
-    watchdog.map(Some).map_err(system("start the watchdog"))
 }
 
 /// Starts one thread per core and hands each its share of the recovered state.

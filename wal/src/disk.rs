@@ -5,7 +5,6 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -129,10 +128,6 @@ pub trait Disk {
     /// Returns the next completion. If none is ready, returns immediately without a system call, or
     /// with `wait` blocks as long as an operation is in flight.
     fn reap(&mut self, wait: bool) -> io::Result<Option<Completion>>;
-
-    /// Waits up to `at_most` for an operation to complete; may return early. Returns immediately on
-    /// a simulated disk, whose operations do not complete on their own.
-    fn wait(&mut self, at_most: Duration) -> io::Result<()>;
 
     /// Whether an operation is running or has a completion that `reap` has not returned.
     fn is_busy(&self) -> bool;

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::BorrowedFd;
-use std::time::Duration;
 
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::{Completion, Disk, is_temporary};
@@ -237,16 +236,6 @@ impl<D: Disk> Log<D> {
     pub fn complete(&mut self) -> Result<Option<Sequence>, Error> {
         self.check()?;
         let result = self.reap(false);
-        self.fail_on_error(result)
-    }
-
-    /// Blocks up to `at_most` for a write to complete; may return early. For an otherwise idle
-    /// caller, this is much cheaper than being woken through [`Log::wake_fd`].
-    pub fn wait(&mut self, at_most: Duration) -> Result<(), Error> {
-        self.check()?;
-        let result = self.disk.wait(at_most);
-        let segment = self.current.header.segment;
-        let result = self.io("wait for a write to", segment, 0, result);
         self.fail_on_error(result)
     }
 

@@ -410,13 +410,6 @@ impl RequestQueue {
         }
     }
 
-    /// Whether there are no requests and no watch streams.
-    pub fn is_idle(&self) -> bool {
-        self.slots.borrow().is_empty()
-            && self.streams.borrow().is_empty()
-            && self.inbox.borrow().is_empty()
-    }
-
     pub fn in_flight(&self) -> usize {
         self.slots.borrow().len()
     }

@@ -84,7 +84,7 @@ pub(super) async fn serve<C: Service>(front: Rc<Front<C>>, connection: Connectio
             )
         });
         let mut connection = http1_settings(&front).serve_connection(socket.clone(), service);
-        let driven = drive(&front, Pin::new(&mut connection), &socket, &mut ticket);
+        let driven = drive(Pin::new(&mut connection), &socket, &mut ticket);
         let served = or(driven, stalls).await;
         match origin.upgrade.take() {
             Some(upgrade) if served.is_ok() => {
@@ -155,7 +155,6 @@ async fn speaks_http2<O: Owner>(
 
 /// Polls hyper until the connection closes, flushing its output after each poll.
 async fn drive<S, C>(
-    front: &Front<C>,
     mut connection: Pin<&mut http1::Connection<Socket<Front<C>>, S>>,
     socket: &Socket<Front<C>>,
     ticket: &mut Ticket,
@@ -176,20 +175,10 @@ where
             Stage::Closing => return Poll::Ready(Err(CloseReason::Shutdown)),
         }
         socket.reset_read_budget();
-        loop {
-            let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
-            let has_output = socket.output_bytes() > 0;
-            let sent = match socket.poll_send(cx) {
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(CloseReason::Socket(error))),
-                sent => sent.is_ready(),
-            };
-            // A lone client often sends its next request within microseconds, so a short blocking
-            // wait is cheaper than parking the executor.
-            let should_linger =
-                polled.is_pending() && has_output && sent && front.incoming.is_single();
-            if !should_linger || !socket.linger(&front.config.linger) {
-                return polled;
-            }
+        let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
+        match socket.poll_send(cx) {
+            Poll::Ready(Err(error)) => Poll::Ready(Err(CloseReason::Socket(error))),
+            _ => polled,
         }
     })
     .await

@@ -54,7 +54,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
-use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -177,10 +176,6 @@ pub struct Config {
     pub vars: Box<dyn Fn() -> String>,
     pub on_event: Rc<dyn Fn(FrontEvent)>,
     pub measures_durations: bool,
-    /// Blocks the core briefly, waiting for the socket to become readable, and returns whether it
-    /// did. Called after sending a response if the core has only one connection, whose next request
-    /// may follow within microseconds. May return `false` immediately.
-    pub linger: Box<dyn Fn(BorrowedFd) -> bool>,
 }
 
 /// The service behind the frontend: a core's [`Api`], or a stub in tests.

@@ -254,6 +254,7 @@ pub struct Incoming {
 
 impl Incoming {
     /// Whether this core has exactly one connection.
+    #[cfg(test)]
     pub(super) fn is_single(&self) -> bool {
         self.core.open.load(Ordering::Relaxed) == 1
     }

@@ -5,7 +5,7 @@
 use std::cell::RefCell;
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -14,8 +14,6 @@ use bytes::{Buf, BytesMut};
 use cored_net::runtime::Stream;
 use cored_net::tls::Session;
 use hyper::rt::{ReadBufCursor, Write as _};
-use rustix::io::Errno;
-use rustix::net::{RecvFlags, recv};
 
 /// Once this much is buffered, hyper's next write waits for a flush.
 const BUFFERED_MAX: usize = 128 << 10;
@@ -86,10 +84,6 @@ struct State {
     sent: usize,
     /// Bytes received in the current poll.
     read: usize,
-    /// The last read would have blocked.
-    would_block: bool,
-    /// [`Socket::linger`] found the socket readable, but the executor has not seen that event yet.
-    readable: bool,
     closed: bool,
 }
 
@@ -120,8 +114,6 @@ impl<O: Owner> Socket<O> {
             out: Vec::new(),
             sent: 0,
             read: 0,
-            would_block: false,
-            readable: false,
             closed: false,
         };
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
@@ -230,14 +222,6 @@ impl<O: Owner> Socket<O> {
     pub(super) fn output_bytes(&self) -> usize {
         self.state.borrow().buffered_bytes()
     }
-
-    /// If all input has been read, calls `wait` to block until the socket is readable, and returns
-    /// whether it is. If so, the next read calls `recv` directly, bypassing the executor.
-    pub(super) fn linger(&self, wait: impl FnOnce(BorrowedFd) -> bool) -> bool {
-        let mut state = self.state.borrow_mut();
-        state.readable = state.would_block && wait(state.stream.as_fd());
-        state.readable
-    }
 }
 
 impl State {
@@ -298,33 +282,14 @@ impl State {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         if self.read >= READ_MAX {
-            self.would_block = false;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         let limit = buffer.len().min(READ_MAX - self.read);
-        let read = match self.read_directly(&mut buffer[..limit]) {
-            Some(read) => Poll::Ready(read),
-            None => self.stream.poll_read(cx, &mut buffer[..limit]),
-        };
-        self.would_block = read.is_pending();
-        let count = ready!(read)?;
+        let count = ready!(self.stream.poll_read(cx, &mut buffer[..limit]))?;
         owner.received(count);
         self.read += count;
         Poll::Ready(Ok(count))
-    }
-
-    /// Calls `recv` directly if [`Socket::linger`] found data, which the executor would not read
-    /// until it sees the readiness event. Returns `None` if there is nothing to read.
-    fn read_directly(&mut self, buffer: &mut [u8]) -> Option<io::Result<usize>> {
-        if !std::mem::take(&mut self.readable) {
-            return None;
-        }
-        match recv(&self.stream, buffer, RecvFlags::DONTWAIT) {
-            Ok((count, _)) => Some(Ok(count)),
-            Err(Errno::WOULDBLOCK) => None,
-            Err(error) => Some(Err(error.into())),
-        }
     }
 
     fn output_buffer(&mut self, buffers: &Buffers) -> &mut Vec<u8> {

@@ -228,8 +228,6 @@ pub struct Core {
     pub slow_turns: Number,
     /// The longest turn, in nanoseconds.
     pub turn_longest: Number,
-    /// How often the watchdog had to wake this core.
-    pub kicks: Number,
     pub hot: Mutex<HotKeys>,
     pub slow: Mutex<SlowLog>,
     pub progress: Mutex<Progress>,

@@ -51,7 +51,6 @@ impl Page<'_> {
         self.text.family(name, Type::Gauge, "The release of cored, as a label.");
         self.text.sample(name, &[("version", cored_config::VERSION)], 1.0);
         let longest = self.cores.iter().map(|core| core.turn_longest.get()).max().unwrap_or(0);
-        self.total("cored_core_kicks_total", "Times a core had to be woken.", |c| &c.kicks);
         self.total("cored_core_slow_turns_total", "Turns longer than 1 ms.", |c| &c.slow_turns);
         self.gauge(
             "cored_core_turn_longest_seconds",

@@ -129,7 +129,6 @@ fn run_member<F: Future<Output = ()> + 'static>(
     let shutdown = Shutdown::new(cores, move || bell.ring());
     let barrier = Arc::new(Barrier::new(cores));
     let order = Arc::new(Order::new(lanes, cores, Position::START));
-    let pulses: Arc<[Heartbeat]> = (0..cores).map(|_| Heartbeat::default()).collect();
     let clock = Clock::start();
 
     let settings = EngineSettings {
@@ -155,14 +154,13 @@ fn run_member<F: Future<Output = ()> + 'static>(
         .zip(meshes)
         .zip(links_setups)
         .map(|(((core, (setup, log)), mesh), links_setup)| {
-            let (shutdown, pulses) = (Arc::clone(&shutdown), Arc::clone(&pulses));
+            let shutdown = Arc::clone(&shutdown);
             let (client, barrier) = (client.take(), Arc::clone(&barrier));
             let reserve = reserve.clone();
             let live = move || async move {
                 let queue = RequestQueue::new(Default::default());
                 let stops = Arc::clone(&shutdown);
                 let serves = serves(usize::from(core), client, &queue, Arc::clone(&shutdown));
-                let linger = Rc::new(Linger::new(mesh.socket_waiter(), Rc::clone(&queue)));
                 let driven = drive(Parts {
                     background: None,
                     reserve: LogReserve::new(reserve, Box::new(|| ())),
@@ -173,11 +171,9 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     links: links_setup.map_or_else(Links::default, Links::new),
                     issuer: Arc::new(Issuer::None),
                     queue,
-                    linger,
                     clock,
                     shutdown,
                     barrier,
-                    pulses,
                     core: usize::from(core),
                     metrics: Arc::default(),
                     accepts_early: false,

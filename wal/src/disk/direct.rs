@@ -17,7 +17,6 @@ use std::mem::{self, ManuallyDrop};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use crate::area::{Area, ReceivedPart};
 use crate::buffer::{BLOCK_BYTES, Buffer};
@@ -559,10 +558,6 @@ impl Disk for DirectDisk {
 
     fn reap(&mut self, wait: bool) -> io::Result<Option<Completion>> {
         self.reap_one(wait)
-    }
-
-    fn wait(&mut self, at_most: Duration) -> io::Result<()> {
-        self.backend.wait(at_most)
     }
 
     fn is_busy(&self) -> bool {

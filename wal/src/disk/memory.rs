@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use cored_random::Random;
 
@@ -508,10 +507,6 @@ impl Disk for MemoryDisk {
             }
         }
         Ok(state.done.pop_front())
-    }
-
-    fn wait(&mut self, _at_most: Duration) -> io::Result<()> {
-        Ok(())
     }
 
     fn is_busy(&self) -> bool {

@@ -9,7 +9,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
 use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Medium};
 use cored_wal::{Error, Log, Options, RecoverySummary};
@@ -42,7 +41,7 @@ macro_rules! with_both_backends {
 
 with_both_backends! {
     records_survive_many_segments_and_reopening
-    wait_returns_on_completion_or_immediately_when_idle
+    the_eventfd_signals_a_completion
     a_directory_belongs_to_one_process
     files_are_readable_only_by_their_owner
     logs_share_a_directory_and_are_found_again
@@ -101,10 +100,15 @@ fn names(directory: &Directory) -> Vec<String> {
     names
 }
 
+/// Blocks until an operation has completed since the last call.
+fn wait(log: &Log<DirectDisk>) {
+    assert_eq!(rustix::io::read(log.wake_fd().unwrap(), &mut [0; 8]), Ok(8));
+}
+
 /// Waits for all background operations to complete, calling `after_step` after each step.
 fn wait_until_idle(log: &mut Log<DirectDisk>, mut after_step: impl FnMut()) {
     while log.is_busy() {
-        log.wait(Duration::from_secs(60)).unwrap();
+        wait(log);
         log.complete().unwrap();
         after_step();
     }
@@ -132,19 +136,18 @@ fn records_survive_many_segments_and_reopening(way: IoBackend) {
     assert!(names(&directory).len() > 20, "too few segments");
 }
 
-fn wait_returns_on_completion_or_immediately_when_idle(way: IoBackend) {
+fn the_eventfd_signals_a_completion(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
     // Let the segment preparation started by `open` finish, so that the waits below see only the
     // write.
     wait_until_idle(&mut log, || {});
-    log.wait(Duration::from_secs(3600)).unwrap();
     let last = log.append(0, 1, &[b"alone"]);
     log.submit().unwrap();
     assert!(log.is_busy());
     while log.durable() < last {
-        log.wait(Duration::from_secs(60)).unwrap();
+        wait(&log);
         log.complete().unwrap();
     }
     assert_eq!(log.in_flight(), 0);
@@ -329,7 +332,7 @@ fn a_new_segment_does_not_wait_for_removed_files(way: IoBackend) {
     log.flush().unwrap();
     assert_eq!(log.position().segment, 18);
     while !names(&directory).iter().any(|name| name.ends_with("000019.wal")) {
-        log.wait(Duration::from_secs(60)).unwrap();
+        wait(&log);
         log.complete().unwrap();
     }
     assert!(!removed_files(&directory).is_empty(), "too early: {:?}", names(&directory));

@@ -148,40 +148,29 @@ impl<C: Service> Driver<'_, C> {
             Stage::Closing => return Poll::Ready(Err(CloseReason::Shutdown)),
         }
         self.socket.reset_read_budget();
-        let (mut has_responded, mut has_received) = (false, false);
+        let mut has_received = false;
         loop {
-            has_responded |= self.has_output();
             let is_sent = self.send(cx)?;
-            let (is_idle, waiting_bytes, has_left) = {
+            let (waiting_bytes, has_left) = {
                 let mut connection = self.wire.connection.borrow_mut();
                 let waiting_bytes = connection.output().len() + self.socket.output_bytes();
                 let before = std::mem::replace(&mut self.streams, connection.open_streams());
                 let streams_max = self.front.streams.change(before, self.streams);
                 self.spare_streams = streams_max - self.streams;
-                (self.streams == 0, waiting_bytes, connection.is_shut_down())
+                (waiting_bytes, connection.is_shut_down())
             };
             if has_left && is_sent {
                 return Poll::Ready(Ok(()));
             }
             self.track_backlog(waiting_bytes);
-            if waiting_bytes < WAITING_BYTES_MAX {
-                match self.receive(cx)? {
-                    ReadOutcome::Nothing => {}
-                    ReadOutcome::Something => {
-                        has_received = true;
-                        continue;
-                    }
-                    ReadOutcome::End => return Poll::Ready(Ok(())),
-                }
-            }
-            // A lone client often sends its next request within microseconds, so a short blocking
-            // wait is cheaper than parking the executor.
-            let is_alone = is_idle && self.front.incoming.is_single();
-            let should_linger = has_responded && is_sent && is_alone;
-            if !should_linger || !self.socket.linger(&self.front.config.linger) {
+            if waiting_bytes >= WAITING_BYTES_MAX {
                 break;
             }
-            has_responded = false;
+            match self.receive(cx)? {
+                ReadOutcome::Nothing => break,
+                ReadOutcome::Something => has_received = true,
+                ReadOutcome::End => return Poll::Ready(Ok(())),
+            }
         }
         if let Some(quiet) = &mut self.quiet {
             quiet.poll(self.front, self.wire, has_received, cx)?;
@@ -199,10 +188,6 @@ impl<C: Service> Driver<'_, C> {
         } else if self.unread.as_ref().is_none_or(|(before, _)| waiting_bytes < *before) {
             self.unread = Some((waiting_bytes, self.origin.memory.start_sending_events()));
         }
-    }
-
-    fn has_output(&self) -> bool {
-        !self.wire.connection.borrow_mut().output().is_empty()
     }
 
     /// Flushes the output. Returns whether all of it was sent.

@@ -393,47 +393,11 @@ fn shutdown_closes_streams_drains_calls_and_aborts_stuck_ones() {
 }
 
 #[test]
-fn the_core_lingers_for_a_lone_client() {
-    let server = TestServer::lingering(Duration::from_secs(60));
-    let lingers = || server.count_events("lingers");
-    test_server::client(&server, async |client| {
-        for calls in 1..=10 {
-            let response = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
-            assert_eq!(response.body, ECHOED);
-            wait(|| lingers() >= calls);
-        }
-    });
-    // Closing the socket interrupts the wait, which would otherwise take a minute.
-    wait(|| server.open_connections() == 0);
-    let mut stream = server.connect();
-    for _ in 0..10 {
-        let before = lingers();
-        stream.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
-        wait(|| lingers() > before);
-    }
-    drop(stream);
-    wait(|| server.open_connections() == 0);
-}
-
-#[test]
-fn a_linger_timeout_or_spurious_wakeup_is_harmless() {
-    for server in [TestServer::lingering(Duration::ZERO), TestServer::always_readable()] {
-        test_server::client(&server, async |client| {
-            for _ in 0..10 {
-                let response = call(&client, request(PUT), &[ECHOED]).await.expect("a response");
-                assert_eq!(response.body, ECHOED);
-            }
-        });
-        wait(|| server.count_events("lingers") >= 10);
-    }
-}
-
-#[test]
-fn the_core_does_not_linger_with_requests_pending() {
+fn pipelined_requests_are_all_served() {
     const REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
     // More than hyper handles in one poll.
     const REQUESTS: usize = 100;
-    let server = TestServer::lingering(Duration::from_secs(60));
+    let server = TestServer::open();
     let mut stream = server.connect();
     stream.write_all(&REQUEST.repeat(REQUESTS)).expect("sent");
     let mut responses = Vec::new();
@@ -442,32 +406,6 @@ fn the_core_does_not_linger_with_requests_pending() {
         let count = stream.read(&mut buffer).expect("no wait in between");
         responses.extend_from_slice(&buffer[..count]);
     }
-}
-
-#[test]
-fn the_core_does_not_linger_with_other_connections_or_calls() {
-    let server = TestServer::lingering(Duration::from_secs(60));
-    let lingers = || server.count_events("lingers");
-    let idle = server.connect();
-    wait(|| server.open_connections() == 1);
-    test_server::client(&server, async |client| {
-        call(&client, request(PUT), &[ECHOED]).await.expect("a response");
-    });
-    assert_eq!(lingers(), 0, "another connection is open");
-    drop(idle);
-    wait(|| server.open_connections() == 0);
-    test_server::client(&server, async |mut client| {
-        let slow = request("/etcdserverpb.Maintenance/Status").body(()).expect("a request");
-        let (slow, mut body) = client.send_request(slow, false).expect("sent");
-        body.send_data(ECHOED.into(), true).expect("sent");
-        call(&client, request(PUT), &[ECHOED]).await.expect("a response");
-        server.heard.lock().expect("not poisoned").push("go on".into());
-        assert_eq!(test_server::respond(slow).await.expect("a response").body, ECHOED);
-    });
-    let heard = server.heard.lock().expect("not poisoned").clone();
-    let at = |what| heard.iter().position(|heard| heard.starts_with(what)).expect("heard");
-    let meanwhile = &heard[at("Status")..at("go on")];
-    assert!(!meanwhile.contains(&"lingers".into()), "a call is in flight: {meanwhile:?}");
 }
 
 #[test]

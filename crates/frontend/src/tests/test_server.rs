@@ -5,7 +5,6 @@ use std::cell::RefCell;
 use std::future::{pending, ready};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
@@ -21,7 +20,6 @@ use cored_net::tls;
 use cored_proto::Method;
 use futures_lite::stream;
 use http::{HeaderMap, Request};
-use rustix::event::{PollFd, PollFlags, poll};
 
 use super::raw;
 use crate::{
@@ -145,9 +143,6 @@ pub(super) fn accept(
     (address, acceptor, incoming)
 }
 
-/// Waits until a socket is readable; see [`Config::linger`].
-type Wait = Box<dyn Fn(BorrowedFd) -> bool + Send>;
-
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
     pub(super) heard: EventLog,
@@ -162,30 +157,18 @@ impl TestServer {
     }
 
     pub(super) fn with(limits: Limits) -> TestServer {
-        TestServer::build(limits, None, None)
+        TestServer::build(limits, None)
     }
 
     pub(super) fn secure(limits: Limits, tls: tls::Server) -> TestServer {
-        TestServer::build(limits, None, Some(tls))
+        TestServer::build(limits, Some(tls))
     }
 
-    /// A server that *lingers*: after a response, it blocks for up to `timeout` waiting for its
-    /// only client's next request (`Config::linger`). Each wait is recorded as a "lingers" event.
-    pub(super) fn lingering(timeout: Duration) -> TestServer {
-        TestServer::build(Limits::default(), Some(Box::new(move |fd| readable(fd, timeout))), None)
-    }
-
-    /// A server whose [`Config::linger`] always reports the socket as readable.
-    pub(super) fn always_readable() -> TestServer {
-        TestServer::build(Limits::default(), Some(Box::new(|_| true)), None)
-    }
-
-    fn build(limits: Limits, wait: Option<Wait>, tls: Option<tls::Server>) -> TestServer {
+    fn build(limits: Limits, tls: Option<tls::Server>) -> TestServer {
         let (address, acceptor, mut incoming) = accept(tls, 1, false, &limits);
         let (heard, events) = (EventLog::default(), Arc::new(Mutex::new(Vec::new())));
         let (finished, done) = mpsc::channel();
         let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
-        let of_linger = Arc::clone(&heard);
         let incoming = incoming.remove(0);
         std::thread::spawn(move || {
             let served =
@@ -199,12 +182,6 @@ impl TestServer {
                             of_config.lock().expect("not poisoned").push(event)
                         }),
                         measures_durations: false,
-                        linger: Box::new(move |fd| {
-                            wait.as_ref().is_some_and(|wait| {
-                                of_linger.lock().expect("not poisoned").push("lingers".into());
-                                wait(fd)
-                            })
-                        }),
                     };
                     serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
                 });
@@ -274,12 +251,6 @@ impl TestServer {
         let heard = self.heard.lock().expect("not poisoned");
         heard.iter().filter(|heard| heard.starts_with(what)).count()
     }
-}
-
-/// Blocks for up to `timeout` until `fd` is readable.
-fn readable(fd: BorrowedFd, timeout: Duration) -> bool {
-    let timeout = timeout.try_into().expect("not that long");
-    poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout)) == Ok(1)
 }
 
 /// Waits until another thread makes the condition true.

@@ -8,6 +8,7 @@
 
 mod epoll;
 mod glommio;
+mod ring;
 
 #[cfg(test)]
 mod tests;
@@ -68,8 +69,8 @@ pub fn spawn(task: impl Future<Output = ()> + 'static) {
     }
 }
 
-/// Yields so that the executor can check for socket, timer and file events. A task that is always
-/// busy must call this regularly, because an executor may check only when no task is runnable.
+/// Yields until the executor has checked for socket, timer and file events. A task that is always
+/// busy must call this regularly.
 pub async fn pause() {
     match current() {
         Driver::Uring => glommio::pause().await,
@@ -115,7 +116,7 @@ impl Timer {
 pub struct Stream(StreamOf);
 
 enum StreamOf {
-    Uring(glommio::Stream),
+    Uring(ring::Stream),
     Epoll(epoll::Stream),
 }
 
@@ -123,7 +124,7 @@ impl Stream {
     /// Registers a connected socket with the executor.
     pub fn new(stream: TcpStream) -> io::Result<Stream> {
         Ok(Stream(match current() {
-            Driver::Uring => StreamOf::Uring(glommio::Stream::new(stream)),
+            Driver::Uring => StreamOf::Uring(ring::Stream::new(glommio::ring(), stream)),
             Driver::Epoll => StreamOf::Epoll(epoll::Stream::new(stream)?),
         }))
     }
@@ -151,7 +152,7 @@ impl Stream {
     /// Shuts down the sending side.
     pub fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.0 {
-            StreamOf::Uring(stream) => stream.poll_close(cx),
+            StreamOf::Uring(stream) => Poll::Ready(stream.close()),
             StreamOf::Epoll(stream) => stream.poll_close(cx),
         }
     }
@@ -170,7 +171,7 @@ impl AsFd for Stream {
 pub struct EventFd(EventFdOf);
 
 enum EventFdOf {
-    Uring(glommio::EventFd),
+    Uring(ring::EventFd),
     Epoll(epoll::EventFd),
 }
 
@@ -180,7 +181,7 @@ impl EventFd {
     pub fn new(fd: BorrowedFd) -> EventFd {
         let own = fd.try_clone_to_owned().expect("duplicate an eventfd");
         EventFd(match current() {
-            Driver::Uring => EventFdOf::Uring(glommio::EventFd::new(own)),
+            Driver::Uring => EventFdOf::Uring(ring::EventFd::new(&glommio::ring(), own)),
             Driver::Epoll => EventFdOf::Epoll(epoll::EventFd::new(own)),
         })
     }
@@ -199,14 +200,14 @@ impl EventFd {
 pub struct File(FileOf);
 
 enum FileOf {
-    Uring(glommio::File),
+    Uring(ring::File),
     Epoll(epoll::File),
 }
 
 impl File {
     pub async fn open(path: &Path) -> io::Result<File> {
         Ok(File(match current() {
-            Driver::Uring => FileOf::Uring(glommio::File::open(path).await?),
+            Driver::Uring => FileOf::Uring(ring::File::open(glommio::ring(), path)?),
             Driver::Epoll => FileOf::Epoll(epoll::File::open(path)?),
         }))
     }

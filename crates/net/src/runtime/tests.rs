@@ -183,6 +183,39 @@ fn a_waker_wakes_a_sleeping_executor() {
 }
 
 #[test]
+fn a_task_that_is_always_runnable_starves_neither_timers_nor_the_exit() {
+    on_each(|| async {
+        spawn(async {
+            loop {
+                futures_lite::future::yield_now().await;
+            }
+        });
+        sleep(Duration::from_millis(1)).await;
+    });
+}
+
+#[test]
+fn more_sockets_than_the_ring_holds_can_wait_and_close() {
+    on_each(|| async {
+        let (mut clients, mut streams): (Vec<_>, Vec<_>) = (0..300).map(|_| sockets()).unzip();
+        for stream in &mut streams {
+            let read = poll_fn(|cx| Poll::Ready(stream.poll_read(cx, &mut [0; 8]))).await;
+            assert!(read.is_pending());
+        }
+        clients.iter_mut().for_each(|client| client.write_all(b"ping").expect("sent"));
+        for stream in &mut streams {
+            assert_eq!(poll_fn(|cx| stream.poll_read(cx, &mut [0; 8])).await.expect("read"), 4);
+        }
+        pause().await;
+        // The executor does not poll again, so dropping alone must close the sockets.
+        drop(streams);
+        for mut client in clients {
+            assert_eq!(client.read(&mut [0; 8]).expect("closed"), 0);
+        }
+    });
+}
+
+#[test]
 fn a_file_is_read_in_parts_and_not_beyond_its_end() {
     on_each(|| async {
         let file = tempfile::NamedTempFile::new().expect("a file");

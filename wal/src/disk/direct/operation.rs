@@ -3,7 +3,6 @@
 use std::ffi::c_char;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
-use std::time::Duration;
 
 use rustix::event::EventfdFlags;
 
@@ -73,8 +72,6 @@ pub(super) trait Backend: Send {
     /// Returns the ID and result of a completed operation. If there is none, returns immediately
     /// without a system call, or with `wait` blocks while any is in flight.
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>>;
-
-    fn wait(&mut self, at_most: Duration) -> io::Result<()>;
 
     /// The number of operations whose result has not been returned yet.
     fn in_flight(&self) -> usize;

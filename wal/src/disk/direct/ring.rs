@@ -81,8 +81,7 @@ impl Ring {
             return Ok(());
         };
         match error.raw_os_error() {
-            // The wait timed out or was interrupted.
-            Some(libc::ETIME | libc::EINTR) => Ok(()),
+            Some(libc::EINTR) => Ok(()),
             // The kernel is temporarily out of memory.
             Some(libc::EAGAIN | libc::EBUSY) => {
                 let since = self.rejected_since.get_or_insert_with(Instant::now);
@@ -99,7 +98,9 @@ impl Backend for Ring {
         // SAFETY: guaranteed by the caller.
         unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
         self.in_flight += 1;
-        self.submit(0)
+        self.submit(0)?;
+        // Retry once, because the caller may sleep for a whole tick before it calls `next`.
+        if self.rejected_since.is_some() { self.submit(0) } else { Ok(()) }
     }
 
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>> {
@@ -117,16 +118,6 @@ impl Backend for Ring {
                 thread::sleep(RETRY_INTERVAL);
             }
         }
-    }
-
-    fn wait(&mut self, at_most: Duration) -> io::Result<()> {
-        if self.in_flight == 0 || !self.ring.completion().is_empty() {
-            return Ok(());
-        }
-        let at_most = types::Timespec::from(at_most);
-        let args = types::SubmitArgs::new().timespec(&at_most);
-        let entered = self.ring.submitter().submit_with_args(1, &args);
-        self.check(entered)
     }
 
     fn in_flight(&self) -> usize {

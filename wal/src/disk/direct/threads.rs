@@ -10,7 +10,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
-use std::time::Duration;
 
 use super::operation::{Backend, CREATE_FLAGS, FILE_MODE, Operation, is_unsupported};
 
@@ -20,8 +19,6 @@ const THREADS: usize = 3;
 pub(super) struct Threads {
     workers: Vec<Worker>,
     completed: Receiver<WorkerResult>,
-    /// Received by [`Backend::wait`], returned by the next [`Backend::next`].
-    waited_for: Option<WorkerResult>,
     wake: Arc<OwnedFd>,
 }
 
@@ -49,7 +46,7 @@ impl Threads {
             thread::Builder::new().name(format!("log-{log}-{worker}")).spawn(work)?;
             workers.push(Worker { operations, in_flight: 0 });
         }
-        Ok(Threads { workers, completed, waited_for: None, wake })
+        Ok(Threads { workers, completed, wake })
     }
 }
 
@@ -64,22 +61,14 @@ impl Backend for Threads {
     }
 
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>> {
-        let completed = match self.waited_for.take() {
-            Some(completed) => Some(completed),
-            None if wait && self.in_flight() > 0 => self.completed.recv().ok(),
-            None => self.completed.try_recv().ok(),
+        let completed = match wait && self.in_flight() > 0 {
+            true => self.completed.recv().ok(),
+            false => self.completed.try_recv().ok(),
         };
         Ok(completed.map(|WorkerResult { worker, id, result }| {
             self.workers[worker].in_flight -= 1;
             (id, result)
         }))
-    }
-
-    fn wait(&mut self, at_most: Duration) -> io::Result<()> {
-        if self.in_flight() > 0 && self.waited_for.is_none() {
-            self.waited_for = self.completed.recv_timeout(at_most).ok();
-        }
-        Ok(())
     }
 
     fn in_flight(&self) -> usize {
