@@ -47,9 +47,6 @@ const INPUTS_PER_TIME_CHECK: usize = 8;
 /// tasks can run and the executor can poll for I/O.
 const PAUSE_AFTER: Duration = Duration::from_micros(300);
 
-/// The interval of a busy core's ticks.
-const TICK_MS: u64 = 100;
-
 const SLOW_TURN: Duration = Duration::from_millis(1);
 
 pub(super) struct Parts<D> {
@@ -103,7 +100,8 @@ struct DriveLoop<D> {
     finished: Option<EventFd>,
     timer: Timer,
     timer_due_ms: u64,
-    tick_due_ms: u64,
+    /// When the engine last ticked.
+    ticked_ms: Option<u64>,
     /// The log's byte counter at the last tick.
     logged_bytes: u64,
     /// Time spent in turns since the loop last yielded to the executor.
@@ -129,7 +127,7 @@ impl<D: Disk> DriveLoop<D> {
             finished,
             timer: Timer::new(),
             timer_due_ms: 0,
-            tick_due_ms: 0,
+            ticked_ms: None,
             logged_bytes: 0,
             worked: Duration::ZERO,
             stopping: false,
@@ -192,6 +190,7 @@ impl<D: Disk> DriveLoop<D> {
         if let Some(built) = self.parts.background.as_ref().and_then(Background::take) {
             self.parts.engine.step(Input::Built(built), now_ms, &mut self.effects);
         }
+        let is_tick_due = now_ms >= self.tick_due_ms();
         let Parts { engine, log, metrics, queue, reserve, disk_watch, background, links, .. } =
             &mut self.parts;
         let fx = &mut self.effects;
@@ -200,8 +199,8 @@ impl<D: Disk> DriveLoop<D> {
         {
             engine.step(Input::Full(is_full), now_ms, fx);
         }
-        if now_ms >= self.tick_due_ms {
-            self.tick_due_ms = now_ms + TICK_MS;
+        if is_tick_due {
+            self.ticked_ms = Some(now_ms);
             let logged = log.stats().bytes;
             let logged_bytes = logged - std::mem::replace(&mut self.logged_bytes, logged);
             engine.step(Input::Tick { logged_bytes }, now_ms, fx);
@@ -347,6 +346,10 @@ impl<D: Disk> DriveLoop<D> {
         self.writes.note(&self.parts.log.stats(), &self.parts.metrics);
     }
 
+    fn tick_due_ms(&self) -> u64 {
+        self.ticked_ms.map_or(0, |ticked_ms| ticked_ms + self.parts.engine.tick_interval_ms())
+    }
+
     fn wants_turn(&self) -> bool {
         let polls = self.finished.is_none() && self.parts.log.pending();
         let Parts { engine, links, .. } = &self.parts;
@@ -390,7 +393,7 @@ impl<D: Disk> DriveLoop<D> {
     /// Arms the timer for the engine's or the log's next tick, whichever is first.
     fn arm_timer(&mut self, cx: &mut Context<'_>) {
         let seal_ms = self.parts.log.next_tick_ms().unwrap_or(u64::MAX);
-        let due_ms = self.tick_due_ms.min(seal_ms);
+        let due_ms = self.tick_due_ms().min(seal_ms);
         // During a write, keep an earlier timer: the log needs one again when the write completes.
         if due_ms < self.timer_due_ms || due_ms > self.timer_due_ms && !self.parts.log.pending() {
             self.timer_due_ms = due_ms;

@@ -48,7 +48,7 @@ impl MetricsSampler {
         }
     }
 
-    /// Copies the counters and sizes of the engine. Called several times a second.
+    /// Copies the counters and sizes of the engine. Called at every tick.
     pub(super) fn tick(&mut self, engine: &Engine, metrics: &cored_metrics::Core, now_ms: u64) {
         let stats = engine.stats();
         note_stats(metrics, &stats);
