@@ -305,11 +305,6 @@ impl Engine {
         self.core.wants_turn()
     }
 
-    /// The number of replies on this core that are waiting for the watermark.
-    pub fn waiting(&self) -> usize {
-        self.core.waiting.replies()
-    }
-
     /// Whether this member is the leader and this core is serving clients.
     pub fn is_serving(&self) -> bool {
         self.core.is_leading() && !self.core.is_changing_role()
