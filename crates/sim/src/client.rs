@@ -78,6 +78,10 @@ fn range_request(random: &mut Random, latest: i64) -> pb::RangeRequest {
     let mut request = pb::RangeRequest { key, range_end, revision, ..Default::default() };
     if random.one_in(3) {
         request.limit = 1 + random.below(4) as i64;
+        if random.one_in(3) {
+            // Like the pages of a list, these share a revision, so that counts are reused.
+            request.revision = latest - latest % 16;
+        }
     }
     request.count_only = random.one_in(6);
     request.keys_only = random.one_in(8);

@@ -22,6 +22,7 @@ mod large_ranges;
 mod large_revisions;
 mod leases;
 mod members;
+mod pages;
 mod roles;
 
 use cored_store::mvcc::base::{Base, BlockRef, MappedBlocks};

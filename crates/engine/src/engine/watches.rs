@@ -1,10 +1,12 @@
 //! Connects this core's watch hub to the shards. The hub owns the watch streams of the core's
 //! clients and requests their events from the shards.
 
+use std::collections::BTreeMap;
+
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
 use cored_store::types::{CoreId, KeyRange, Revision};
-use cored_store::watch::{Action, Counts, Hub, MatchedEvent, Now, StreamId, WatchInput};
+use cored_store::watch::{Action, Counts, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId};
 use pb::watch_request::RequestUnion;
 
 use crate::engine::message::watches::Message;
@@ -22,6 +24,9 @@ pub(super) struct Watches {
     hub: Hub,
     /// Stream inputs that arrived before this core could serve clients.
     early: Vec<(StreamId, WatchInput)>,
+    /// For each watcher, the version of the range map when it was registered, and the cores that
+    /// owned its keys.
+    registered: BTreeMap<WatcherId, (u64, Vec<CoreId>)>,
 }
 
 fn hub_now(core: &Core, watermark: Revision) -> Now {
@@ -30,7 +35,7 @@ fn hub_now(core: &Core, watermark: Revision) -> Now {
 
 impl Watches {
     pub(super) fn new(hub: Hub) -> Watches {
-        Watches { hub, early: Vec::new() }
+        Watches { hub, early: Vec::new(), registered: BTreeMap::new() }
     }
 
     pub(super) fn matched(&mut self, core: &Core, events: Vec<MatchedEvent>) {
@@ -166,13 +171,17 @@ impl Watches {
         for action in actions {
             match action {
                 Action::Register { watcher, range, from, prev_kv, pin } => {
+                    let map = &core.control.map;
+                    let lanes = map.split(&range).into_iter();
+                    let mut owners: Vec<_> = lanes.map(|(_, lane)| core.core_of(lane)).collect();
+                    owners.sort_unstable();
+                    owners.dedup();
+                    self.registered.insert(watcher, (map.version(), owners));
                     let result =
                         reads.begin_register(core, watcher, &range, (from, prev_kv, pin), fx);
                     self.read_done(core, reads, result, fx);
                 }
-                Action::Unregister { watcher } => {
-                    core.send_to_all(|| Message::Unregister { watcher }, fx);
-                }
+                Action::Unregister { watcher } => self.unregister(core, watcher, fx),
                 Action::History { watcher, range, from, prev_kv, max_bytes, pin } => {
                     let what = (from, prev_kv, max_bytes, pin);
                     let result = reads.begin_history(core, watcher, &range, what, fx);
@@ -180,6 +189,18 @@ impl Watches {
                 }
                 Action::Send { stream, bytes } => fx.watch.push((stream, bytes)),
             }
+        }
+    }
+
+    /// Removes a watcher from the shards that it was registered with. If a range has moved since,
+    /// any shard may have it.
+    fn unregister(&mut self, core: &mut Core, watcher: WatcherId, fx: &mut Effects) {
+        let owners = match self.registered.remove(&watcher) {
+            Some((version, owners)) if version == core.control.map.version() => owners,
+            _ => core.all_cores().collect(),
+        };
+        for owner in owners {
+            core.send(owner, Message::Unregister { watcher }, fx);
         }
     }
 

@@ -10,7 +10,7 @@ mod reads;
 
 pub use apply::OutgoingEvents;
 pub use evaluate::{Context, Outcome};
-pub use reads::{Coverage, HistoryReply, RangeTooLarge, Rows, SLICE_BYTES, encode_kvs};
+pub use reads::{Coverage, HistoryReply, RangeTooLarge, Rows, SLICE_BYTES, encode_kvs, page_rows};
 
 use std::sync::Arc;
 

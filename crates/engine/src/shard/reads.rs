@@ -25,6 +25,10 @@ const LARGE_ROW_BYTES: usize = 4 << 20;
 /// A history read skips at most this many versions of keys outside its range.
 const SKIPPED_MAX: usize = 1 << 16;
 
+/// Limit for the steps of a count, which then takes 1 to 2 ms. That is enough to undo about 60,000
+/// creations and deletions in memory, or 15,000 writes to the range in the checkpoint.
+const COUNT_STEPS_MAX: usize = 16 << 10;
+
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
 
@@ -37,6 +41,8 @@ pub struct Rows {
     /// The number of keys in the range, ignoring limit and filters.
     pub count: i64,
     pub more: bool,
+    /// The cost of counting, in keys read.
+    pub count_steps: usize,
 }
 
 /// The range is too large to read in one step.
@@ -51,8 +57,9 @@ pub struct RangeTooLarge {
 pub enum Coverage {
     /// It does, because it owns the whole range.
     Whole,
-    /// It does not, because results from several shards are merged first.
-    Part,
+    /// It does not, because results from several shards are merged first. In key order without
+    /// filters, only the first `rows_max` rows are needed. With 0, only the count is.
+    Part { rows_max: usize },
 }
 
 /// The history of a range in one shard.
@@ -74,29 +81,48 @@ impl Shard {
         coverage: Coverage,
         limits: ReadLimits,
     ) -> Result<Rows, RangeTooLarge> {
-        self.sampler.record(&keys.start);
-        let Some(found) = self.store.count_within(keys, at, limits.keys) else {
+        let rows_max = match coverage {
+            Coverage::Part { rows_max } => rows_max,
+            Coverage::Whole => page_rows(request),
+        };
+        // Counting for another shard's page is not load that a range move could spread.
+        if rows_max > 0 || coverage == Coverage::Whole {
+            self.sampler.record(&keys.start);
+        }
+        let mut steps = COUNT_STEPS_MAX;
+        let Some(found) = self.store.count_within(keys, at, &mut steps) else {
+            // The slices that now count the keys extend this empty range, for the following pages.
+            let start = KeyRange { start: keys.start.clone(), end: Some(keys.start.clone()) };
+            self.store.remember_count(start, at, 0);
             return Err(RangeTooLarge { count: None });
         };
         let count = found as i64;
-        let mut rows = Rows { count, ..Rows::default() };
-        if request.count_only {
-            return Ok(rows);
-        }
-        let is_arranged = txn::is_sorted_or_filtered(request);
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        rows.more = !is_arranged && limit > 0 && found > limit;
-        let wanted = if rows.more { limit } else { found.min(txn::read_max(request)) };
-        let fits = wanted <= limits.keys
-            && match is_arranged {
-                true => self.arranged(request, keys, at, coverage, limits, &mut rows),
-                false => self.first(request, keys, at, wanted, limits, &mut rows),
-            };
+        let mut rows = Rows { count, count_steps: COUNT_STEPS_MAX - steps, ..Rows::default() };
+        let (wanted, mut next) = (found.min(rows_max), None);
+        rows.more = wanted < found && !request.count_only;
+        let fits = if rows_max > 0 && txn::is_sorted_or_filtered(request) {
+            found.min(txn::read_max(request)) <= limits.keys
+                && self.arranged(request, keys, at, coverage, limits, &mut rows)
+        } else if (1..=limits.keys).contains(&wanted) {
+            let fits;
+            (fits, next) = self.first(request, keys, at, wanted, limits, &mut rows);
+            fits
+        } else {
+            wanted == 0
+        };
         self.sampler.read(rows.rows);
+        if wanted < found && keys.as_single().is_none() {
+            let (start, count) = match next {
+                Some(next) if fits => (next, found - wanted),
+                _ => (keys.start.clone(), found),
+            };
+            self.store.remember_count(KeyRange { start, end: keys.end.clone() }, at, count);
+        }
         if fits { Ok(rows) } else { Err(RangeTooLarge { count: Some(count) }) }
     }
 
-    /// Adds the first `wanted` rows. Returns whether they are within `limits`.
+    /// Adds the first `wanted` rows, at least one. Returns whether they are within `limits`, and
+    /// the key at which the scan would resume.
     fn first(
         &self,
         request: &pb::RangeRequest,
@@ -105,7 +131,7 @@ impl Shard {
         wanted: usize,
         limits: ReadLimits,
         rows: &mut Rows,
-    ) -> bool {
+    ) -> (bool, Option<Vec<u8>>) {
         let mut fits = true;
         let mut add = |version: VersionRef<'_>| {
             let version = txn::visible_row(request, version);
@@ -124,13 +150,10 @@ impl Shard {
             }
             rows.rows < wanted
         };
-        // Scan up to twice the limit, to allow for deleted keys that are not yet collected.
-        let next = match wanted {
-            0 => None,
-            _ => self.store.scan_some(keys, at, 2 * limits.keys, &mut add),
-        };
+        // Scan beyond the limit, to allow for keys that are deleted or were created later.
+        let next = self.store.scan_some(keys, at, 2 * ReadLimits::RANGE.keys, &mut add);
         // A corrupt block yields fewer rows than `wanted`. The caller checks for that.
-        fits && (rows.rows == wanted || next.is_none())
+        (fits && (rows.rows == wanted || next.is_none()), next)
     }
 
     /// Adds the rows of a request that sorts or filters. Returns whether they are within `limits`.
@@ -174,6 +197,10 @@ impl Shard {
             SliceOutput::Sorted(between) => self.slice_sorted(slice, between),
         };
         sliced.next = sliced.next.or_else(|| slice.keys.end.clone());
+        if matches!(slice.output, SliceOutput::Length) {
+            let counted = KeyRange { start: slice.keys.start.clone(), end: sliced.next.clone() };
+            self.store.extend_count(counted, slice.at, sliced.keys);
+        }
         self.sampler.read(sliced.keys);
         sliced
     }
@@ -274,6 +301,15 @@ impl Shard {
         let leases = footprint.leases.iter();
         state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));
         reads.visit_shard(&self.store, owned);
+    }
+}
+
+/// How many rows, in key order, can contribute to the response.
+pub fn page_rows(request: &pb::RangeRequest) -> usize {
+    match usize::try_from(request.limit) {
+        _ if request.count_only => 0,
+        Ok(limit @ 1..) if !txn::is_sorted_or_filtered(request) => limit,
+        _ => usize::MAX,
     }
 }
 

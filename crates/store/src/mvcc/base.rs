@@ -27,6 +27,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use super::count::spend;
 use super::index::{common_prefix_len, hint};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -61,6 +62,10 @@ impl Image for Vec<u8> {
 const UNTOUCHED: u8 = 0;
 const GOOD: u8 = 1;
 const BAD: u8 = 2;
+
+/// What opening a block, and verifying one, costs in the steps of a count.
+const BLOCK_STEPS: usize = 4;
+const VERIFY_STEPS: usize = 512;
 
 /// An immutable image of all keys with their versions up to one revision.
 ///
@@ -311,6 +316,40 @@ impl Base {
         }
         let view = self.view(number)?;
         Ok(before + view.live_before(view.lower_bound(key)))
+    }
+
+    /// The net change in live keys in `range` caused by the versions above `at`, or `None` if
+    /// `steps` run out. Skips corrupt blocks.
+    pub(super) fn change_since(
+        &self,
+        range: &KeyRange,
+        at: Revision,
+        steps: &mut usize,
+    ) -> Option<i64> {
+        let is_live = |version: Option<VersionRef<'_>>| version.is_some_and(|v| !v.is_tombstone());
+        let (mut change, blocks) = (0, self.blocks_of(range));
+        for number in blocks.clone() {
+            // A key is counted once, at its latest version.
+            if self.blocks[number].latest <= at || self.blocks[number].keys == 0 {
+                continue;
+            }
+            let is_verified = self.states[number].load(Ordering::Relaxed) != UNTOUCHED;
+            spend(steps, if is_verified { BLOCK_STEPS } else { VERIFY_STEPS })?;
+            let Ok(view) = self.view(number) else { continue };
+            let is_first = number == blocks.start || self.continues(number);
+            let first = if is_first { view.lower_bound(&range.start) } else { 0 };
+            let end = range.end.as_deref().filter(|_| number + 1 == blocks.end);
+            let keys = first..end.map_or(view.keys(), |end| view.lower_bound(end));
+            for k in view.keys_changed_since(keys, at) {
+                spend(steps, 1)?;
+                let before = match self.continues(number) {
+                    true => self.get_at(view.key(k), at).unwrap_or_default(),
+                    false => view.at(k, at),
+                };
+                change += i64::from(view.is_live(k)) - i64::from(is_live(before));
+            }
+        }
+        Some(change)
     }
 
     /// A cursor over the keys in `range`, each with all its versions.

@@ -82,6 +82,7 @@ impl Store {
         assert!(through >= self.floor(), "{through:?} is below the frozen layer or the checkpoint");
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);
+        self.counts.drop_above(through);
     }
 
     /// Removes up to `most` garbage versions of one key. Returns the number removed, and whether

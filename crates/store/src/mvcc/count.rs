@@ -2,6 +2,8 @@
 //!
 //! The total is a sum over the layers. Each layer adds its own live keys, and subtracts those of
 //! its keys that are live in the layers below, because those layers count them already.
+//! At an older revision, the creations and deletions since then are undone. Updates do not change
+//! a count.
 
 use super::Store;
 use super::layer::Layer;
@@ -9,23 +11,45 @@ use super::merge::LayerMerge;
 use super::version::Version;
 use crate::types::{KeyRange, Revision};
 
+/// Comparing this many keys with a range costs about one step.
+const COMPARISONS_PER_STEP: usize = 4;
+
+/// Deducts `cost` from the steps that a count has left. Returns `None` if they do not suffice.
+pub(super) fn spend(steps: &mut usize, cost: usize) -> Option<()> {
+    let left = steps.checked_sub(cost);
+    *steps = left.unwrap_or(0);
+    left.map(drop)
+}
+
 impl Store {
     /// The number of keys in `range` that are live at `at` (`None` means latest).
     ///
     /// O(log n + versions above `at`) or O(keys in the range), whichever is less.
     pub fn count(&self, range: &KeyRange, at: Option<Revision>) -> usize {
         let at = at.unwrap_or(Revision::MAX);
-        self.count_within(range, at, usize::MAX).expect("there is no limit")
+        let mut steps = usize::MAX;
+        self.count_within(range, at, &mut steps).expect("there is no limit")
     }
 
-    /// Like [`Store::count`], but returns `None` rather than read more than about `steps_max` keys
-    /// or versions.
-    pub fn count_within(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<usize> {
+    /// Like [`Store::count`], but deducts its cost from `steps`, and returns `None` if they run
+    /// out. A step reads one key, which takes about 100 ns.
+    pub fn count_within(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<usize> {
         if let Some(key) = range.as_single() {
             return Some(usize::from(self.get_at(key, at).is_some()));
         }
+        let known = self.counts.nearest(range, at);
+        let live = match known.filter(|known| !known.range.is_empty() && !range.is_empty()) {
+            None => self.live_at(range, at, steps)?,
+            Some(known) => {
+                let (from, to) = (&known.range.start, &range.start);
+                let between =
+                    KeyRange { start: from.min(to).clone(), end: Some(from.max(to).clone()) };
+                let between = if from == to { 0 } else { self.live_at(&between, at, steps)? };
+                known.count as i64 + if from < to { -between } else { between }
+            }
+        };
         // The sum is negative only if a block is corrupt, since its keys are not counted.
-        Some(usize::try_from(self.live_at(range, at, steps_max)?).unwrap_or(0))
+        Some(usize::try_from(live).unwrap_or(0))
     }
 
     /// Estimates how many keys [`Store::scan`] examines in `range`. At an old revision this
@@ -42,17 +66,17 @@ impl Store {
         self.count(&KeyRange::all(), None)
     }
 
-    fn live_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
+    fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         if at >= self.floor() {
-            let raised = self.active.live_delta_at(range, at, steps_max)?;
+            let raised = self.active.live_delta_at(range, at, steps)?;
             return Some(raised + self.live_in_lower_layers(range));
         }
         if at < self.base.at() {
-            return self.base.live_at(range, at, steps_max);
+            return self.base.live_at(range, at, steps);
         }
         let parts = self.frozen_parts(range);
         parts.iter().try_fold(self.base.live(range), |live, part| {
-            Some(live + part.layer.live_delta_at(&part.clip(range), at, steps_max / parts.len())?)
+            Some(live + part.layer.live_delta_at(&part.clip(range), at, steps)?)
         })
     }
 
@@ -73,20 +97,22 @@ impl Layer {
     }
 
     /// Like [`Layer::live_delta`], at revision `at`, which must not be below this layer's
-    /// revisions. Returns `None` if that takes more than `steps_max` steps.
-    fn live_delta_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
+    /// revisions.
+    fn live_delta_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let latest = self.live_delta(range);
         if self.revisions.last().is_none_or(|(id, _)| id.0 <= at) {
             return Some(latest);
         }
         let Some((first, last)) = self.ranks(range) else { return Some(0) };
+        // Undo the later versions, unless reading the keys turns out to be cheaper.
         let keys = (last.keys - first.keys) as usize;
-        if let Some(change) = self.change_since(range, at, keys.min(steps_max)) {
-            return Some(latest - change);
+        let allowed = keys.min(*steps);
+        let mut left = allowed;
+        let change = self.change_since(range, at, &mut left);
+        if let Some(change) = change {
+            return spend(steps, allowed - left).map(|()| latest - change);
         }
-        if keys > steps_max {
-            return None;
-        }
+        spend(steps, keys)?;
         let mut live = 0;
         self.visit(range, false, &mut |_, entry| {
             live += i64::from(self.is_live_at(entry.versions.at(at), entry.key()));
@@ -95,26 +121,18 @@ impl Layer {
         Some(live - i64::from(last.below - first.below))
     }
 
-    /// The net change in live keys in `range` caused by the versions above `at`, or `None` if there
-    /// are more than `steps_max` of them.
-    fn change_since(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
+    /// The net change in live keys in `range` caused by the versions above `at`.
+    fn change_since(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let mut change = 0;
-        let all = *range == KeyRange::all();
-        for (step, (id, slot)) in self.revisions.between(at, Revision::MAX).enumerate() {
-            if step > steps_max {
-                return None;
+        for chunk in self.revisions.live_deltas_above(at) {
+            let mut comparisons = 0;
+            for (slot, delta) in chunk {
+                comparisons += 1;
+                if range.contains(self.slots.key(slot)) {
+                    change += i64::from(delta);
+                }
             }
-            let entry = self.slots.get(slot);
-            if !all && !range.contains(entry.key()) {
-                continue;
-            }
-            // Count a key only once, at its first version above `at`.
-            let above = entry.versions.before((at.next(), 0));
-            if entry.versions.get(above).map(Version::id) == Some(id) {
-                let before = above.checked_sub(1).and_then(|at| entry.versions.get(at));
-                let before = self.is_live_at(before, entry.key());
-                change += i64::from(entry.is_live()) - i64::from(before);
-            }
+            spend(steps, 1 + comparisons / COMPARISONS_PER_STEP)?;
         }
         Some(change)
     }

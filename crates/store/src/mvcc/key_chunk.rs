@@ -99,7 +99,7 @@ impl Store {
             let mut slot = self.active.locate(entry.key());
             while let Some(version) = entry.versions.pop_oldest() {
                 let at = version.id();
-                slot = Ok(self.active.push(at, entry.key(), slot, version, lower));
+                slot = Ok(self.active.push(at, entry.key(), slot, version, lower).0);
                 self.highest = self.highest.max(at.0);
             }
             self.prune(slot.expect("a part has a version"), usize::MAX);

@@ -135,7 +135,7 @@ impl Layer {
     }
 
     /// Adds a version of `key`. `found` is the result of [`Layer::locate`]. `lower` is used only if
-    /// the key is new to this layer.
+    /// the key is new to this layer. Also returns whether the version creates or deletes the key.
     pub(super) fn push(
         &mut self,
         at: VersionId,
@@ -143,26 +143,11 @@ impl Layer {
         found: Result<SlotId, InsertPath>,
         version: Version,
         lower: LowerVersion,
-    ) -> SlotId {
-        let stats = version.stats();
-        let slot = self.push_unordered(at, key, found, (version, stats), lower);
-        self.revisions.insert(at, slot);
-        slot
-    }
-
-    /// Like [`Layer::push`], but the caller must add the version to `revisions`.
-    pub(super) fn push_unordered(
-        &mut self,
-        at: VersionId,
-        key: &[u8],
-        found: Result<SlotId, InsertPath>,
-        (version, stats): (Version, VersionStats),
-        lower: LowerVersion,
-    ) -> SlotId {
-        let VersionStats { live, value_bytes, block_bytes } = stats;
+    ) -> (SlotId, bool) {
+        let VersionStats { live, value_bytes, block_bytes } = version.stats();
         self.heap_bytes += block_bytes as usize;
         self.logical_bytes += key.len() + value_bytes as usize;
-        match found {
+        let (slot, was_live) = match found {
             Ok(slot) => {
                 let entry = self.slots.get_mut(slot);
                 let latest = entry.versions.latest().map(Version::id);
@@ -177,7 +162,7 @@ impl Layer {
                 if was_live != live {
                     self.index.set_live(key, live, &self.slots);
                 }
-                slot
+                (slot, was_live)
             }
             Err(path) => {
                 let mut entry = KeyEntry::new(key);
@@ -189,9 +174,11 @@ impl Layer {
                 if lower.live {
                     self.hidden.insert(slot, lower.bytes);
                 }
-                slot
+                (slot, lower.live)
             }
-        }
+        };
+        self.revisions.insert(at, slot, i8::from(live) - i8::from(was_live));
+        (slot, live != was_live)
     }
 
     /// Removes the layer's latest version if it is above `through`. Also removes the key if that

@@ -33,6 +33,7 @@ mod hidden_bytes;
 mod history;
 mod index;
 mod key_chunk;
+mod known_counts;
 mod merge;
 mod owned_base;
 mod revisions;
@@ -46,6 +47,7 @@ mod version;
 pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
 pub use key_chunk::KeyChunk;
+pub use known_counts::KeySetRevision;
 pub use layer::Layer;
 pub use version::{VersionId, VersionRef};
 
@@ -56,6 +58,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 use compact::GcProgress;
 use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
+use known_counts::KnownCounts;
 use layer::LowerVersion;
 use merge::LayerMerge;
 use owned_base::OwnedBase;
@@ -88,6 +91,8 @@ pub struct Store {
     highest: Revision,
     compacted: Revision,
     collected: GcProgress,
+    counts: KnownCounts,
+    key_set: KeySetRevision,
     put_bytes: u64,
     grown_bytes: u64,
 }
@@ -118,6 +123,8 @@ impl Store {
             highest: Revision::ZERO,
             compacted: Revision::ZERO,
             collected: GcProgress::default(),
+            counts: KnownCounts::default(),
+            key_set: KeySetRevision::default(),
             put_bytes: 0,
             grown_bytes: 0,
         }
@@ -371,7 +378,10 @@ impl Store {
         assert!(at.0 > self.floor(), "{at:?} is not above the frozen layer");
         self.grown_bytes +=
             (VERSION_BYTES + key.len()) as u64 + u64::from(version.stats().value_bytes);
-        self.active.push(at, key, found, version, lower);
+        let (_, changes_key_set) = self.active.push(at, key, found, version, lower);
+        if changes_key_set {
+            self.key_set.raise(at.0);
+        }
         self.highest = self.highest.max(at.0);
     }
 

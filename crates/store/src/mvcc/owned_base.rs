@@ -4,17 +4,12 @@
 //! it responds to a request.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::base::{self, Base, BlockRef, CorruptBlock, History, HistoryMerge, KeyRef};
 use super::layer::LowerVersion;
 use super::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
-
-/// `live_at` undoes the changes after its revision, or scans the keys if there are more changes
-/// than keys. It undoes at least this many changes before it switches to scanning.
-const CHANGES_MIN: usize = 1024;
 
 pub(super) struct OwnedBase {
     base: Option<Arc<Base>>,
@@ -116,38 +111,12 @@ impl OwnedBase {
         self.parts(range).into_iter().filter_map(live).sum()
     }
 
-    /// The number of keys in `range` that are live at `at`, or `None` if counting takes more than
-    /// about `steps_max` steps. O(log n + versions above `at`) or O(keys in the range), whichever
-    /// is less.
-    pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps_max: usize) -> Option<i64> {
+    /// The number of keys in `range` that are live at `at`, or `None` if `steps` run out.
+    /// O(blocks in the range + their versions above `at`).
+    pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let Some(base) = &self.base else { return Some(0) };
-        let latest = self.live(range);
-        let is_live = |version: Option<VersionRef<'_>>| version.is_some_and(|v| !v.is_tombstone());
-        let changes_max = CHANGES_MIN.max(latest as usize).min(steps_max);
-        let mut changed = BTreeSet::new();
-        let above = base.history(&self.parts(range), at.next(), Revision::MAX);
-        for (step, version) in above.flatten().enumerate() {
-            if step > changes_max {
-                let (mut live, mut steps) = (0, 0);
-                let mut keys = self.keys(range);
-                while let Some(key) = keys.peek() {
-                    if steps == steps_max {
-                        return None;
-                    }
-                    steps += 1;
-                    live += i64::from(is_live(key.at(at)));
-                    keys.advance();
-                }
-                return Some(live);
-            }
-            changed.insert(version.key);
-        }
-        let change = |key: &&[u8]| {
-            let (now, before) = (base.latest(key), base.get_at(key, at));
-            i64::from(is_live(now.unwrap_or_default()))
-                - i64::from(is_live(before.unwrap_or_default()))
-        };
-        Some(latest - changed.iter().map(change).sum::<i64>())
+        let undo = |live, part: &KeyRange| Some(live - base.change_since(part, at, steps)?);
+        self.parts(range).iter().try_fold(self.live(range), undo)
     }
 
     /// Visits versions in version ID order until `each` returns false. Returns whether to continue

@@ -7,7 +7,7 @@ use super::slots::SlotId;
 use super::version::VersionId;
 use crate::types::Revision;
 
-/// Maximum entries per chunk. Entries are 16 bytes, so a removal moves at most 2 KiB.
+/// Maximum entries per chunk. Entries are 17 bytes, so a removal moves about 2 KiB at most.
 const CHUNK_MAX: usize = 128;
 /// A chunk with fewer entries than this is merged with a neighbor, if the result has at most
 /// [`CHUNK_JOINED_MAX`].
@@ -17,7 +17,7 @@ const CHUNK_JOINED_MAX: usize = 96;
 
 /// A sorted list of version IDs, stored in chunks.
 ///
-/// Nearly all inserts are at or near the end, so chunks are full and an entry takes 17 bytes, half
+/// Nearly all inserts are at or near the end, so chunks are full and an entry takes 18 bytes, half
 /// as much as in a `BTreeMap`. Insert, remove and seek are O(log n).
 pub(super) struct Revisions {
     /// Each chunk is keyed by a lower bound: at most its first ID, and above every ID
@@ -27,13 +27,16 @@ pub(super) struct Revisions {
 }
 
 #[derive(Clone, Copy)]
+#[repr(C, packed)]
 struct RevisionEntry {
     revision: Revision,
     sub: u32,
     slot: SlotId,
+    /// 1 if the version creates its key, -1 if it deletes it, and otherwise 0.
+    live_delta: i8,
 }
 
-const _: () = assert!(size_of::<RevisionEntry>() == 16);
+const _: () = assert!(size_of::<RevisionEntry>() == 17);
 
 impl RevisionEntry {
     fn id(&self) -> VersionId {
@@ -51,9 +54,9 @@ impl Revisions {
     }
 
     /// Adds a version. Each version ID can be added only once.
-    pub(super) fn insert(&mut self, id: VersionId, slot: SlotId) {
+    pub(super) fn insert(&mut self, id: VersionId, slot: SlotId, live_delta: i8) {
         self.len += 1;
-        let entry = RevisionEntry { revision: id.0, sub: id.1, slot };
+        let entry = RevisionEntry { revision: id.0, sub: id.1, slot, live_delta };
         // Fast path: the version ID is almost always the highest. This skips the map search, which
         // dominates the cost.
         if let Some(mut last) = self.chunks.last_entry()
@@ -129,24 +132,27 @@ impl Revisions {
 
     /// The versions at or after `from`, ascending.
     pub(super) fn from(&self, from: VersionId) -> impl Iterator<Item = (VersionId, SlotId)> {
+        self.chunks_from(from).flatten().map(|e| (e.id(), e.slot))
+    }
+
+    /// The versions above `at` that create (1) or delete (-1) a key, chunk by chunk.
+    pub(super) fn live_deltas_above(
+        &self,
+        at: Revision,
+    ) -> impl Iterator<Item = impl Iterator<Item = (SlotId, i8)>> {
+        self.chunks_from((at.next(), 0))
+            .map(|chunk| chunk.iter().filter(|e| e.live_delta != 0).map(|e| (e.slot, e.live_delta)))
+    }
+
+    fn chunks_from(&self, from: VersionId) -> impl Iterator<Item = &[RevisionEntry]> {
         let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
         let mut skip = true;
-        self.chunks.range(bound..).flat_map(move |(_, chunk)| {
+        self.chunks.range(bound..).map(move |(_, chunk)| {
             let first = if skip { chunk.partition_point(|e| e.id() < from) } else { 0 };
             // Only the first chunk can have version IDs below `from`.
             skip = false;
-            chunk[first..].iter().map(|e| (e.id(), e.slot))
+            &chunk[first..]
         })
-    }
-
-    /// The versions with revisions in `(above, through]`, ascending.
-    pub(super) fn between(
-        &self,
-        above: Revision,
-        through: Revision,
-    ) -> impl Iterator<Item = (VersionId, SlotId)> {
-        self.from((Revision(above.0.saturating_add(1)), 0))
-            .take_while(move |(id, _)| id.0 > above && id.0 <= through)
     }
 
     fn insert_first(&mut self, entry: RevisionEntry) {

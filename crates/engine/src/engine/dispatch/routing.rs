@@ -102,7 +102,7 @@ impl Engine {
             },
             RequestRoute::ShardedRead => {
                 let Request::Range(range) = request else { unreachable!("it reads a range") };
-                self.reads.begin_range(&mut self.core, id, range, fx);
+                self.reads.ranges.begin(&mut self.core, id, range, fx);
             }
             RequestRoute::CrossShard(lane) => {
                 let to = self.core.core_of(lane);

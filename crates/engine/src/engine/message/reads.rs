@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::ForbiddenKeys;
-use cored_store::mvcc::VersionId;
+use cored_store::mvcc::{KeySetRevision, VersionId};
 use cored_store::types::{KeyRange, LaneId, LeaseId, Revision};
 use cored_store::watch::WatcherId;
 
@@ -54,6 +54,8 @@ pub enum ShardRead {
         /// The client's request, shared by all parts.
         request: Arc<pb::RangeRequest>,
         at: Revision,
+        /// See [`Coverage::Part`](crate::shard::Coverage::Part).
+        rows_max: usize,
         /// Limits for this part of the response.
         limits: ReadLimits,
     },
@@ -81,7 +83,8 @@ pub enum ShardRead {
 /// The reply to a [`ShardRead`].
 #[derive(Debug)]
 pub enum ShardReadReply {
-    Rows(Result<Rows, RangeTooLarge>),
+    /// For [`ShardRead::Range`]. The second field tells for how long the count stays valid.
+    Rows(Result<Rows, RangeTooLarge>, KeySetRevision),
     /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
     /// For [`ShardRead::Register`]: the existing events do not fit in one reply, so the watcher was

@@ -40,7 +40,7 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
             ShardReadReply::TooFar => too_far = true,
             ShardReadReply::Compacted(at) => return WatcherRead::Compacted(at),
             ShardReadReply::Corrupt => return WatcherRead::Corrupt,
-            ShardReadReply::Rows(_) | ShardReadReply::WrongOwner => {
+            ShardReadReply::Rows(..) | ShardReadReply::WrongOwner => {
                 unreachable!("not a history reply")
             }
         }
@@ -52,9 +52,8 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
     WatcherRead::History(events, next)
 }
 
-/// Joins the shards' rows, which must be in key order, into one reply.
-pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>) -> RangeReply {
-    let count = parts.iter().map(|rows| rows.count).sum();
+/// Joins the shards' rows, which must be in key order, into one reply. `count` is the total.
+pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>, count: i64) -> RangeReply {
     if request.count_only {
         return RangeReply { count, ..RangeReply::default() };
     }

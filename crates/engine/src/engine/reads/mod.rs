@@ -9,11 +9,14 @@
 //! ```
 //!
 //! ```text
-//! sharded      ranges, histories, and the status       merging   merges their parts
+//! ranges       ranges, page by page                    counts    reuses other shards' counts
+//! sharded      histories, and the status               merging   merges the parts of both
 //! all_shards   on core 0: queries to all shards        queries   on every core: serves them
 //! ```
 
 pub mod all_shards;
+mod counts;
 pub mod merging;
 pub mod queries;
+pub mod ranges;
 pub mod sharded;

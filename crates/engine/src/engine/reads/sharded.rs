@@ -2,24 +2,22 @@
 //! parts. If keys have moved, their part is requested again using the newer range map.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::VersionId;
-use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, Revision};
 use cored_store::watch::WatcherId;
 
-use super::merging::{WatcherRead, merge_history, merge_rows};
+use super::merging::{WatcherRead, merge_history};
+use super::ranges::RangeReads;
 use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply, ShardsQuery};
-use crate::engine::requests::shard::{pin_large_range, read_revision};
 use crate::engine::{core::Core, message::Origin, stats::CoreStats, turn::Effects};
 use crate::order::Pin;
-use crate::request::{Error, ReadLimits, Reply, ReplyBody, RequestId, StatusReply};
+use crate::request::{Reply, ReplyBody, RequestId, StatusReply};
 
 /// The reads in progress, by operation ID.
 #[derive(Default)]
 pub struct ShardedReads {
+    pub ranges: RangeReads,
     reads: BTreeMap<u64, ShardedRead>,
     statuses: BTreeMap<u64, StatusRequest>,
 }
@@ -39,7 +37,6 @@ struct StatusRequest {
 }
 
 enum ReadPurpose {
-    Range { id: RequestId, request: Arc<pb::RangeRequest>, watermark: Revision, at: Revision },
     History { watcher: WatcherId },
     Register { watcher: WatcherId },
 }
@@ -48,30 +45,6 @@ enum ReadPurpose {
 pub type WatcherResult = Option<(WatcherId, WatcherRead)>;
 
 impl ShardedReads {
-    pub fn begin_range(
-        &mut self,
-        core: &mut Core,
-        id: RequestId,
-        request: pb::RangeRequest,
-        fx: &mut Effects,
-    ) {
-        let watermark = core.revision();
-        let at = match read_revision(&request, watermark, core.control.compacted) {
-            Ok(at) => at,
-            Err(error) => return core.reply(id, Err(error), fx),
-        };
-        let keys = KeyRange::from_request(&request.key, &request.range_end);
-        let request = Arc::new(request);
-        // The parts form one response, so they share its limits.
-        let parts = core.control.map.split(&keys).len().max(1);
-        let ReadLimits { keys: keys_max, bytes } = ReadLimits::RANGE;
-        let limits = ReadLimits { keys: keys_max / parts, bytes: bytes / parts };
-        let read = ShardRead::Range { request: Arc::clone(&request), at, limits };
-        let purpose = ReadPurpose::Range { id, request, watermark, at };
-        let none = self.begin(core, purpose, &keys, read, fx);
-        debug_assert!(none.is_none(), "a range read has no watcher");
-    }
-
     pub fn begin_history(
         &mut self,
         core: &mut Core,
@@ -118,7 +91,7 @@ impl ShardedReads {
         let read = ShardedRead { purpose, read, parts: Vec::new(), missing: 0 };
         self.reads.insert(op, read);
         self.add_parts(core, op, keys, fx);
-        self.end_if_complete(core, op, fx)
+        self.end_if_complete(op)
     }
 
     /// Requests a part from each shard that owns some of `keys`.
@@ -136,7 +109,7 @@ impl ShardedReads {
 
     /// Drops client range reads, whose requests fail or are restarted. Watcher reads continue.
     pub fn leave(&mut self) {
-        self.reads.retain(|_, running| !matches!(running.purpose, ReadPurpose::Range { .. }));
+        self.ranges.leave();
     }
 
     /// Removes events above revision `at` from the parts received so far, because they may become
@@ -159,7 +132,10 @@ impl ShardedReads {
         found: ShardReadReply,
         fx: &mut Effects,
     ) -> WatcherResult {
-        let running = self.reads.get_mut(&op)?;
+        let Some(running) = self.reads.get_mut(&op) else {
+            self.ranges.receive(core, op, part, found, fx);
+            return None;
+        };
         running.missing -= 1;
         if let ShardReadReply::WrongOwner = found {
             let range = running.parts[part].0.clone();
@@ -167,10 +143,10 @@ impl ShardedReads {
         } else {
             running.parts[part].1 = Some(found);
         }
-        self.end_if_complete(core, op, fx)
+        self.end_if_complete(op)
     }
 
-    fn end_if_complete(&mut self, core: &mut Core, op: u64, fx: &mut Effects) -> WatcherResult {
+    fn end_if_complete(&mut self, op: u64) -> WatcherResult {
         if self.reads.get(&op).is_none_or(|running| running.missing > 0) {
             return None;
         }
@@ -181,10 +157,6 @@ impl ShardedReads {
         parts.sort_by(|a, b| a.0.cmp(&b.0));
         let parts = parts.into_iter().map(|(_, part)| part);
         match done.purpose {
-            ReadPurpose::Range { id, request, watermark, at } => {
-                self.end_range(core, id, request, (watermark, at), parts, fx);
-                None
-            }
             ReadPurpose::History { watcher } => Some((watcher, merge_history(parts))),
             ReadPurpose::Register { watcher } => {
                 let read = match merge_history(parts) {
@@ -194,49 +166,6 @@ impl ShardedReads {
                 Some((watcher, read))
             }
         }
-    }
-
-    fn end_range(
-        &mut self,
-        core: &mut Core,
-        id: RequestId,
-        request: Arc<pb::RangeRequest>,
-        (watermark, at): (Revision, Revision),
-        parts: impl Iterator<Item = ShardReadReply>,
-        fx: &mut Effects,
-    ) {
-        let mut rows = Vec::new();
-        // `count` is `None` if a part is too large to count its keys. `too_large` is set if any
-        // part is too large to read in one step.
-        let (mut count, mut too_large) = (Some(0), false);
-        for part in parts {
-            match part {
-                ShardReadReply::Rows(part) => {
-                    let more =
-                        part.as_ref().map_or_else(|long| long.count, |rows| Some(rows.count));
-                    count = count.zip(more).map(|(count, more)| count + more);
-                    too_large |= part.is_err();
-                    rows.extend(part);
-                }
-                ShardReadReply::Compacted(_) if request.revision <= 0 => {
-                    // A compaction has overtaken the revision being read. The client asked for the
-                    // current revision, so retry at the new watermark.
-                    return self.begin_range(core, id, request.as_ref().clone(), fx);
-                }
-                ShardReadReply::Corrupt => return core.reply(id, Err(Error::Corrupt), fx),
-                _ => return core.reply(id, Err(TxnError::Compacted.into()), fx),
-            }
-        }
-        if let Err(rejection) = core.control.auth.admit(id.permit) {
-            return core.reply(id, Err(rejection.into()), fx);
-        }
-        let reply = if too_large {
-            pin_large_range(core, request, watermark, at, count)
-        } else {
-            let body = ReplyBody::Range(merge_rows(&request, rows));
-            Ok(Reply { revision: watermark, body })
-        };
-        core.reply(id, reply, fx);
     }
 
     /// Adds one core's statistics, and responds to the client after the last core.

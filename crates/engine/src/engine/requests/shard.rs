@@ -220,10 +220,10 @@ impl ShardRequests {
         let shard = &mut core.lanes[index].shard;
         match read {
             ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
-            ShardRead::Range { request, at, limits } => {
-                let rows = shard.range(&request, range, at, Coverage::Part, limits);
+            ShardRead::Range { request, at, rows_max, limits } => {
+                let rows = shard.range(&request, range, at, Coverage::Part { rows_max }, limits);
                 self.spend_range(&rows);
-                ShardReadReply::Rows(rows)
+                ShardReadReply::Rows(rows, shard.store().key_set_revision().clone())
             }
             ShardRead::History { from, pin, .. } if is_gone(from.0, &pin) => {
                 ShardReadReply::Compacted(compacted)
@@ -257,9 +257,11 @@ impl ShardRequests {
 
     /// Charges the cost of a range read, using an estimate if the range was too large.
     fn spend_range(&mut self, rows: &Result<Rows, RangeTooLarge>) {
-        let tried = ReadLimits::RANGE.keys / 4;
-        let (keys, bytes) = rows.as_ref().map_or((tried, 0), |rows| (rows.rows, rows.kvs.len()));
-        self.spend(keys, bytes);
+        match rows {
+            Ok(rows) => self.spend(rows.rows + rows.count_steps, rows.kvs.len()),
+            Err(RangeTooLarge { count: Some(_) }) => self.spend(ReadLimits::RANGE.keys / 4, 0),
+            Err(RangeTooLarge { count: None }) => self.spend(ReadLimits::RANGE.keys, 0),
+        }
     }
 }
 

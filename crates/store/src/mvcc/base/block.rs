@@ -335,6 +335,25 @@ impl<'a> BlockView<'a> {
         self.block.order.partition_point(|v| older(v.to_native() as usize))
     }
 
+    /// The keys among `keys` that have a version above `at`, each once. Reads only index columns.
+    pub(super) fn keys_changed_since(
+        self,
+        keys: Range<usize>,
+        at: Revision,
+    ) -> impl Iterator<Item = usize> {
+        let versions = self.first(keys.start)..self.first(keys.end);
+        let latest_first = self.block.order.iter().rev().map(|v| v.to_native() as usize);
+        latest_first
+            .take_while(move |v| self.id(*v).is_some_and(|id| id.0 > at))
+            .filter(move |v| versions.contains(v))
+            .filter_map(move |v| Some(self.key_of(v)).filter(|k| self.first(k + 1) == v + 1))
+    }
+
+    /// Whether the latest version of key `k` is not a tombstone.
+    pub(super) fn is_live(&self, k: usize) -> bool {
+        self.block.live.get(k / 64).is_some_and(|word| word.to_native() >> (k % 64) & 1 == 1)
+    }
+
     /// The number of live keys among the first `k`.
     pub(super) fn live_before(&self, k: usize) -> u64 {
         let words = self.block.live.as_slice();
@@ -405,8 +424,7 @@ impl<'a> BlockView<'a> {
             }
             before = Some(key);
             let whole = self.check_versions(k)?;
-            let live = block.live.get(k / 64)?.to_native() >> (k % 64) & 1 == 1;
-            if live != (whole.live == 1) {
+            if self.is_live(k) != (whole.live == 1) {
                 return None;
             }
             tally.merge(&if block.has_next_part { whole.part() } else { whole });

@@ -97,6 +97,8 @@ struct World {
     floor: Revision,
     checkpoints: usize,
     images: Images,
+    /// The range and the revision of a list that is being read in pages.
+    list: (KeyRange, Revision),
 }
 
 impl World {
@@ -111,6 +113,7 @@ impl World {
             floor: Revision::ZERO,
             checkpoints: 0,
             images: Images::of(BlockSizes { block: 2 << 10, part: 1 << 10 }),
+            list: (KeyRange::all(), Revision::FIRST),
         }
     }
 
@@ -150,6 +153,7 @@ impl World {
                 continue;
             }
             let before = self.model.at(&key, revision).cloned();
+            let was_live = before.is_some();
             if self.random.percent(30) {
                 if before.is_some() {
                     self.store.delete(at, &key);
@@ -161,6 +165,8 @@ impl World {
             } else {
                 self.put(at, &key, before);
             }
+            let is_changed = was_live != self.model.at(&key, revision).is_some();
+            assert!(!is_changed || self.store.key_set_revision().get() >= revision);
             done.push(key);
         }
         self.revision = revision;
@@ -300,7 +306,7 @@ impl World {
         });
         assert_eq!(rows[..], expected[..limit.min(expected.len())], "{range:?} at {at:?}");
         assert_eq!(self.store.count(&range, Some(at)), expected.len(), "{range:?} at {at:?}");
-        let within = self.store.count_within(&range, at, self.random.index(100));
+        let within = self.store.count_within(&range, at, &mut self.random.index(100));
         assert!(within.is_none_or(|count| count == expected.len()), "{range:?} at {at:?}");
 
         // Repeat the scan in several steps.
@@ -362,6 +368,27 @@ impl World {
         assert_eq!(self.store.get_at(&key, at).map(row), self.model.at(&key, at).cloned());
     }
 
+    /// Counts the next page of a list, which may start anywhere, and remembers the count.
+    fn check_page(&mut self) {
+        if self.list.1 < self.model.compacted
+            || self.list.1 > self.revision
+            || self.random.percent(3)
+        {
+            self.list = (self.range(), self.readable());
+        }
+        let (range, at) = (KeyRange { start: self.key(), ..self.list.0.clone() }, self.list.1);
+        let count = self.model.scan(&range, at).len();
+        assert_eq!(self.store.count(&range, Some(at)), count, "{range:?} at {at:?}");
+        let middle = self.key();
+        if self.random.percent(70) || !range.contains(&middle) {
+            return self.store.remember_count(range, at, count);
+        }
+        let lower = KeyRange { end: Some(middle.clone()), ..range.clone() };
+        let below = self.model.scan(&lower, at).len();
+        self.store.remember_count(lower, at, below);
+        self.store.extend_count(KeyRange { start: middle, ..range }, at, count - below);
+    }
+
     fn check_hash(&mut self) {
         let at = self.readable();
         let mut records = Vec::new();
@@ -408,6 +435,7 @@ fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize
         }
         if step % check_every == 0 {
             world.check();
+            world.check_page();
         }
         if step % (check_every * 20) == 0 {
             world.check_hash();

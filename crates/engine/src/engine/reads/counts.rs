@@ -1,0 +1,57 @@
+//! The counts that shards have reported to this core. A page needs the count of its whole range,
+//! and waking every core for that would cost more than reading the rows.
+//!
+//! A count at a committed revision never changes, which serves the later pages of a list. It also
+//! holds at later revisions as long as the same shard owns the range and neither creates nor
+//! deletes a key, which serves first pages.
+
+use std::collections::BTreeMap;
+
+use cored_store::mvcc::KeySetRevision;
+use cored_store::types::{KeyRange, Revision};
+
+/// All counts are discarded when they use about this much memory, which is room for 4,000.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The approximate memory of a count, excluding the bounds of its range.
+const COUNT_BYTES: usize = 200;
+
+#[derive(Default)]
+pub(super) struct ReportedCounts {
+    /// The counts of each range, by ascending revision.
+    ranges: BTreeMap<KeyRange, Vec<ReportedCount>>,
+    bytes: usize,
+}
+
+pub(super) struct ReportedCount {
+    pub(super) at: Revision,
+    pub(super) count: i64,
+    /// The version of the range map at revision `at`, if it is known.
+    pub(super) map_version: Option<u64>,
+    /// The reporting shard's latest creation or deletion.
+    pub(super) key_set: KeySetRevision,
+}
+
+impl ReportedCounts {
+    /// The count of `range` at `at`, if it is known. This core must have reached `at`, so that the
+    /// owner has published all changes up to it. `map_version` is that of the core's range map.
+    pub(super) fn get(&self, range: &KeyRange, at: Revision, map_version: u64) -> Option<i64> {
+        let counts = self.ranges.get(range)?;
+        let known = counts[..counts.partition_point(|known| known.at <= at)].last()?;
+        let is_unchanged =
+            || known.map_version == Some(map_version) && known.key_set.get() <= known.at;
+        (known.at == at || is_unchanged()).then_some(known.count)
+    }
+
+    pub(super) fn insert(&mut self, range: &KeyRange, reported: ReportedCount) {
+        if self.bytes > BYTES_MAX {
+            *self = ReportedCounts::default();
+        }
+        self.bytes += COUNT_BYTES + range.start.len() + range.end.as_ref().map_or(0, Vec::len);
+        let counts = self.ranges.entry(range.clone()).or_default();
+        match counts.binary_search_by_key(&reported.at, |known| known.at) {
+            Ok(index) => counts[index] = reported,
+            Err(index) => counts.insert(index, reported),
+        }
+    }
+}

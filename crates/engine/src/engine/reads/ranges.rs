@@ -1,0 +1,251 @@
+//! Reads a range that spans shards, at one revision, in *rounds* of concurrent requests.
+//!
+//! A *page* is a request with a limit, in key order and without filters. It takes rows only from
+//! the parts that it returns, and from the others only the counts that this core does not know:
+//!
+//! ```text
+//! limit 500   part A            part B            part C       part D
+//! round 1     500 rows? 300     count? 9,000      count? 40    count is known
+//! round 2                       200 rows? 200
+//! ```
+//!
+//! Any other request reads all parts in the first round. If keys have moved, their part is split by
+//! the newer range map and requested in the next round.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::txn::TxnError;
+use cored_store::types::{KeyRange, LaneId, Revision};
+
+use super::counts::{ReportedCount, ReportedCounts};
+use super::merging::merge_rows;
+use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply};
+use crate::engine::requests::shard::{pin_large_range, read_revision};
+use crate::engine::{core::Core, turn::Effects};
+use crate::request::{Error, ReadLimits, Reply, ReplyBody, RequestId};
+use crate::shard::{RangeTooLarge, Rows, page_rows};
+
+/// The range reads in progress, by operation ID.
+#[derive(Default)]
+pub struct RangeReads {
+    reads: BTreeMap<u64, RangeRead>,
+    counts: ReportedCounts,
+}
+
+struct RangeRead {
+    id: RequestId,
+    request: Arc<pb::RangeRequest>,
+    /// This core's revision and range map version when the read started.
+    watermark: Revision,
+    map_version: u64,
+    at: Revision,
+    /// In key order.
+    parts: Vec<Part>,
+    /// The number of replies that this round still needs.
+    missing: usize,
+    /// Whether a part was too large to read in one step. Only counts are needed from then on.
+    is_too_large: bool,
+}
+
+struct Part {
+    range: KeyRange,
+    lane: LaneId,
+    state: PartState,
+}
+
+enum PartState {
+    Unknown,
+    /// This round has requested rows. A part is never read twice, so the rounds terminate.
+    Reading,
+    /// The lane no longer owns the range.
+    Moved,
+    Counted(i64),
+    /// Too large to count in one step.
+    Uncountable,
+    Read(Rows),
+}
+
+impl RangeReads {
+    pub fn begin(
+        &mut self,
+        core: &mut Core,
+        id: RequestId,
+        request: pb::RangeRequest,
+        fx: &mut Effects,
+    ) {
+        let (watermark, map_version) = (core.revision(), core.control.map.version());
+        let at = match read_revision(&request, watermark, core.control.compacted) {
+            Ok(at) => at,
+            Err(error) => return core.reply(id, Err(error), fx),
+        };
+        let keys = KeyRange::from_request(&request.key, &request.range_end);
+        let (request, parts) = (Arc::new(request), self.split(core, &keys, at).collect());
+        let (missing, is_too_large) = (0, false);
+        let read =
+            RangeRead { id, request, watermark, map_version, at, parts, missing, is_too_large };
+        self.next_round(core, read, fx);
+    }
+
+    /// Drops all reads, whose requests fail or are restarted.
+    pub fn leave(&mut self) {
+        self.reads.clear();
+    }
+
+    pub fn receive(
+        &mut self,
+        core: &mut Core,
+        op: u64,
+        index: usize,
+        found: ShardReadReply,
+        fx: &mut Effects,
+    ) {
+        let Some(mut read) = self.reads.remove(&op) else { return };
+        let part = &mut read.parts[index];
+        match found {
+            ShardReadReply::WrongOwner => part.state = PartState::Moved,
+            ShardReadReply::Rows(rows, key_set) => {
+                read.is_too_large |= rows.is_err();
+                // The rest of a list starts at another key for each page, so its first part is
+                // not worth keeping.
+                let is_reusable = index > 0 || read.request.count_only;
+                part.state = match rows {
+                    Ok(rows) if matches!(part.state, PartState::Reading) => PartState::Read(rows),
+                    Ok(Rows { count, .. }) | Err(RangeTooLarge { count: Some(count) }) => {
+                        PartState::Counted(count)
+                    }
+                    Err(RangeTooLarge { count: None }) => PartState::Uncountable,
+                };
+                if let Some(count) = part.count().filter(|_| is_reusable) {
+                    let (at, is_current) = (read.at, read.at == read.watermark);
+                    let map_version = is_current.then_some(read.map_version);
+                    let reported = ReportedCount { at, count, map_version, key_set };
+                    self.counts.insert(&part.range, reported);
+                }
+            }
+            ShardReadReply::Compacted(_) if read.request.revision <= 0 => {
+                // A compaction has overtaken the revision being read. The client asked for the
+                // current revision, so retry at the new watermark.
+                return self.begin(core, read.id, Arc::unwrap_or_clone(read.request), fx);
+            }
+            ShardReadReply::Compacted(_) => {
+                return core.reply(read.id, Err(TxnError::Compacted.into()), fx);
+            }
+            ShardReadReply::Corrupt => return core.reply(read.id, Err(Error::Corrupt), fx),
+            ShardReadReply::History(_) | ShardReadReply::TooFar => unreachable!("not for a range"),
+        }
+        read.missing -= 1;
+        if read.missing > 0 {
+            self.reads.insert(op, read);
+            return;
+        }
+        for part in std::mem::take(&mut read.parts) {
+            match part.state {
+                PartState::Moved => read.parts.extend(self.split(core, &part.range, read.at)),
+                _ => read.parts.push(part),
+            }
+        }
+        self.next_round(core, read, fx);
+    }
+
+    fn split(&self, core: &Core, keys: &KeyRange, at: Revision) -> impl Iterator<Item = Part> {
+        let map = &core.control.map;
+        map.split(keys).into_iter().map(move |(range, lane)| {
+            let count = self.counts.get(&range, at, map.version());
+            Part { range, lane, state: count.map_or(PartState::Unknown, PartState::Counted) }
+        })
+    }
+
+    /// Requests what is still missing, or responds if nothing is.
+    fn next_round(&mut self, core: &mut Core, mut read: RangeRead, fx: &mut Effects) {
+        let mut needs = read.needs();
+        if needs.is_empty() {
+            let id = read.id;
+            let reply = read.finish(core);
+            return core.reply(id, reply, fx);
+        }
+        // Consecutive messages to one core travel together.
+        needs.sort_by_key(|(part, _)| core.core_of(read.parts[*part].lane));
+        let op = core.new_operation();
+        read.missing = needs.len();
+        // The parts form one response, so they share its limits. No part can have more rows than
+        // that limit, which also keeps the arithmetic from overflowing.
+        let weight = |rows_max: usize| rows_max.min(ReadLimits::RANGE.keys);
+        let total = needs.iter().map(|(_, rows_max)| weight(*rows_max)).sum::<usize>().max(1);
+        let left = read.limits_left();
+        for (part, rows_max) in needs {
+            let share = |limit: usize| limit * weight(rows_max) / total;
+            let limits = ReadLimits { keys: share(left.keys), bytes: share(left.bytes) };
+            if rows_max > 0 {
+                read.parts[part].state = PartState::Reading;
+            }
+            let (request, at) = (Arc::clone(&read.request), read.at);
+            let (range, lane) = (read.parts[part].range.clone(), read.parts[part].lane);
+            let read = ShardRead::Range { request, at, rows_max, limits };
+            let part = PartRead { op, part, lane, range, read };
+            core.send(core.core_of(lane), Message::Read(part), fx);
+        }
+        self.reads.insert(op, read);
+    }
+}
+
+impl RangeRead {
+    /// The parts to request next, each with the number of rows needed from it.
+    fn needs(&self) -> Vec<(usize, usize)> {
+        let mut left = if self.is_too_large { 0 } else { page_rows(&self.request) };
+        let is_page = left < usize::MAX;
+        let mut needs = Vec::new();
+        for (index, part) in self.parts.iter().enumerate() {
+            // Without this part's count, it is unknown whether later parts contribute rows.
+            let rows = part.count().map_or(left, |count| left.min(count as usize));
+            match part.state {
+                PartState::Counted(_) if rows == 0 => {}
+                PartState::Unknown | PartState::Counted(_) => {
+                    needs.push((index, if is_page { rows } else { left }));
+                }
+                PartState::Read(_) | PartState::Uncountable => {}
+                PartState::Reading | PartState::Moved => unreachable!("the round has finished"),
+            }
+            if is_page {
+                left -= rows;
+            }
+        }
+        needs
+    }
+
+    /// What the rows received so far leave of the limits for one response.
+    fn limits_left(&self) -> ReadLimits {
+        let mut left = ReadLimits::RANGE;
+        for part in &self.parts {
+            if let PartState::Read(rows) = &part.state {
+                left.keys = left.keys.saturating_sub(rows.rows);
+                left.bytes = left.bytes.saturating_sub(rows.kvs.len());
+            }
+        }
+        left
+    }
+
+    fn finish(self, core: &Core) -> Result<Reply, Error> {
+        core.control.auth.admit(self.id.permit)?;
+        let count: Option<i64> = self.parts.iter().map(Part::count).sum();
+        let Some(count) = count.filter(|_| !self.is_too_large) else {
+            return pin_large_range(core, self.request, self.watermark, self.at, count);
+        };
+        let rows = self.parts.into_iter().filter_map(|part| match part.state {
+            PartState::Read(rows) => Some(rows),
+            _ => None,
+        });
+        let body = ReplyBody::Range(merge_rows(&self.request, rows.collect(), count));
+        Ok(Reply { revision: self.watermark, body })
+    }
+}
+
+impl Part {
+    fn count(&self) -> Option<i64> {
+        match self.state {
+            PartState::Counted(count) | PartState::Read(Rows { count, .. }) => Some(count),
+            _ => None,
+        }
+    }
+}

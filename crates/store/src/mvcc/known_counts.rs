@@ -1,0 +1,119 @@
+//! Reuses the counts of ranges, so that each page of a list does not count the rest of it again.
+//!
+//! The count of a range at a committed revision never changes. The pages of a list have the same
+//! revision and the same end, so only the keys between two starts need counting, however many
+//! writes have followed that revision:
+//!
+//! ```text
+//! page 1   [a, z) at 7 has 9,000 keys   returns a … f   remembers that (f, z) at 7 has 8,500
+//! page 2   (f, z) at 7 has 8,500 keys   returns g … k   remembers that (k, z) at 7 has 8,000
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use super::Store;
+use crate::types::{KeyRange, Revision};
+
+/// The number of lists that a store tracks. The one that has been idle longest is forgotten.
+const COUNTS_MAX: usize = 64;
+
+/// A count is not remembered if the bounds of its range are larger than this.
+const RANGE_BYTES_MAX: usize = 4096;
+
+/// The highest revision at which a store has created or deleted a key. Other threads read it to
+/// learn that a count from this store is still valid.
+///
+/// It is raised when the version is applied, and so before the watermark reaches it. A rollback
+/// does not lower it. Versions that arrive in a range move do not raise it.
+#[derive(Clone, Debug, Default)]
+pub struct KeySetRevision(Arc<AtomicI64>);
+
+impl KeySetRevision {
+    pub fn get(&self) -> Revision {
+        Revision(self.0.load(Ordering::Acquire))
+    }
+
+    /// Only one thread writes, so the load and the store need not be atomic together.
+    pub(super) fn raise(&self, at: Revision) {
+        if at > self.get() {
+            self.0.store(at.0, Ordering::Release);
+        }
+    }
+}
+
+/// Counts of ranges that the store owns, oldest first.
+#[derive(Default)]
+pub(super) struct KnownCounts(Vec<KnownCount>);
+
+pub(super) struct KnownCount {
+    pub(super) range: KeyRange,
+    at: Revision,
+    pub(super) count: usize,
+}
+
+impl KnownCounts {
+    /// The count at `at` with the same end as `range` and the nearest start, preferably not after
+    /// the start of `range`.
+    pub(super) fn nearest(&self, range: &KeyRange, at: Revision) -> Option<&KnownCount> {
+        let following = || self.with_end(range, at).min_by_key(|(_, known)| &known.range.start);
+        self.preceding(range, at).or_else(following).map(|(_, known)| known)
+    }
+
+    fn preceding(&self, range: &KeyRange, at: Revision) -> Option<(usize, &KnownCount)> {
+        let before = self.with_end(range, at).filter(|(_, known)| known.range.start <= range.start);
+        before.max_by_key(|(_, known)| &known.range.start)
+    }
+
+    fn with_end<'a>(
+        &'a self,
+        range: &KeyRange,
+        at: Revision,
+    ) -> impl Iterator<Item = (usize, &'a KnownCount)> {
+        let all = self.0.iter().enumerate();
+        all.filter(move |(_, known)| known.at == at && known.range.end == range.end)
+    }
+
+    pub(super) fn drop_above(&mut self, through: Revision) {
+        self.0.retain(|known| known.at <= through);
+    }
+
+    pub(super) fn keep_within(&mut self, owned: &[KeyRange]) {
+        self.0.retain(|known| owned.iter().any(|range| range.covers(&known.range)));
+    }
+}
+
+impl Store {
+    pub fn key_set_revision(&self) -> &KeySetRevision {
+        &self.key_set
+    }
+
+    /// Remembers that `range` has `count` keys at `at`, in place of the previous page's count.
+    /// The store must own the range, and must have applied all its versions up to `at`.
+    pub fn remember_count(&mut self, range: KeyRange, at: Revision, count: usize) {
+        let bytes = range.start.len() + range.end.as_ref().map_or(0, Vec::len);
+        if bytes > RANGE_BYTES_MAX || self.bad_reads() > 0 {
+            return;
+        }
+        let previous = self.counts.preceding(&range, at).map(|(index, _)| index);
+        let counts = &mut self.counts.0;
+        if let Some(index) = previous.or((counts.len() == COUNTS_MAX).then_some(0)) {
+            counts.remove(index);
+        }
+        counts.push(KnownCount { range, at, count });
+    }
+
+    /// Like [`Store::remember_count`], but appends `range` to a remembered range that ends where it
+    /// starts. Does nothing if there is none.
+    pub fn extend_count(&mut self, range: KeyRange, at: Revision, count: usize) {
+        let is_adjacent =
+            |known: &KnownCount| known.at == at && known.range.end.as_ref() == Some(&range.start);
+        if let Some(index) = self.counts.0.iter().rposition(is_adjacent)
+            && !range.is_empty()
+        {
+            let known = self.counts.0.remove(index);
+            let joined = KeyRange { start: known.range.start, end: range.end };
+            self.remember_count(joined, at, known.count + count);
+        }
+    }
+}
