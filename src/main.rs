@@ -1,12 +1,13 @@
 //! The `cored` binary: parses flags, sets up logging, and runs a member. Its subcommands check a
 //! data directory (`verify`), print one (`dump`), and run a development cluster (`dev`).
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::{OsStr, OsString, c_int, c_long};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use cored::node::huge_pages::HugePages;
 use cored::node::logging::{self, print_stderr};
 use cored::node::{self, dev};
 use cored_config::{EarlyExit, Level, LogConfig, Notice};
@@ -20,7 +21,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 unsafe extern "C" {
     /// From mimalloc. Returns memory that has been free for at least a second to the OS.
     fn mi_collect(force: bool);
+    fn mi_option_set_default(option: c_int, value: c_long);
+    safe fn mi_version() -> c_int;
 }
+
+/// `mi_option_page_reclaim_on_free`, and the version of mimalloc in which it has this number.
+const RECLAIM_ON_FREE: (c_int, c_int) = (35, 30302);
 
 /// The exit code for a usage error, as in Go.
 const USAGE: u8 = 2;
@@ -48,6 +54,7 @@ fn run() -> ExitCode {
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
     match cored_config::read(arguments, environment, node::limits::usable_cpus()) {
         Ok((config, notices)) => {
+            share_full_pages();
             node::prepare();
             start_housekeeping();
             if let Err(error) = logging::start(&config.log) {
@@ -92,13 +99,27 @@ fn run() -> ExitCode {
     }
 }
 
+/// Keeps a thread from taking back a full page of the allocator when it frees a block in it.
+///
+/// After a compaction, a core would otherwise own nearly all pages with its versions. The next
+/// checkpoint frees the remaining versions on another thread, and an idle owner never notices that
+/// these pages are empty. With 100,000 keys, the server then kept 162 MiB instead of 35 MiB.
+fn share_full_pages() {
+    let (option, version) = RECLAIM_ON_FREE;
+    debug_assert_eq!(mi_version(), version, "check the option's number in mimalloc.h");
+    // SAFETY: no other thread has been started that could read the option.
+    unsafe { mi_option_set_default(option, -1) };
+}
+
 /// Starts a thread that returns freed memory to the OS once a second. The allocator would otherwise
 /// only do so while busy, delaying requests. The thread also counts file descriptors for
 /// `/metrics`, to keep that off the cores too.
 fn start_housekeeping() {
     let collect = || {
+        let mut huge_pages = HugePages::default();
         loop {
             std::thread::sleep(Duration::from_secs(1));
+            huge_pages.update();
             // SAFETY: any thread may call it at any time.
             unsafe { mi_collect(false) };
             cored_metrics::count_descriptors();

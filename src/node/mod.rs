@@ -35,6 +35,7 @@ mod disk_watch;
 mod event_log;
 mod executor;
 mod failure;
+pub mod huge_pages;
 pub(crate) mod io_methods;
 mod join;
 pub mod limits;

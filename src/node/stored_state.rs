@@ -84,7 +84,9 @@ impl StoredState {
         };
         let logs = logs.map_err(corrupt)?;
         checkpoints.set_identity(data_dir.identity());
-        cored_os::allow_huge_pages(huge_pages);
+        if huge_pages {
+            super::huge_pages::manage();
+        }
         let members = Arc::new(data_dir.members(config, &logs.recovery.start)?);
         Ok(StoredState { data_dir, checkpoints, logs, members, took: began.elapsed() })
     }

@@ -226,6 +226,7 @@ pub(crate) fn restart() -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     logging::finish();
+    crate::node::huge_pages::restore();
     Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
 }
 
