@@ -203,7 +203,8 @@ impl Changes {
         &mut self,
     ) -> Result<Option<(pb::ResponseHeader, Vec<Event>)>, Status> {
         loop {
-            let response = self.stream.next().await.ok_or(Status::STOPPED)?;
+            // The stream has one watcher, so a run has one response.
+            let (response, _) = self.stream.next().await.ok_or(Status::STOPPED)?.split_first();
             self.stream.received(response.len());
             let response = pb::WatchResponse::decode(response).expect("a valid message");
             if response.compact_revision != 0 {

@@ -1,5 +1,7 @@
 //! The Lease service. It generates an ID if the client supplies none; the engine does the rest.
 
+use std::iter;
+
 use bytes::Bytes;
 use cored_engine::request::{Reply, ReplyBody, Request};
 use cored_proto::Method;
@@ -93,13 +95,10 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         loop {
-            let messages = requests.next_batch(KEEP_ALIVE_BATCH_MAX).await?;
-            if messages.is_empty() {
-                return Ok(());
-            }
-            let mut ids = Vec::with_capacity(messages.len());
-            let mut end = Ok(());
-            for message in messages {
+            let Some(first) = requests.next().await else { return Ok(()) };
+            let messages = iter::once(first?).chain(iter::from_fn(|| requests.pop()));
+            let (mut ids, mut end) = (Vec::new(), Ok(()));
+            for message in messages.take(KEEP_ALIVE_BATCH_MAX) {
                 match decode_streamed::<pb::LeaseKeepAliveRequest>(message) {
                     Ok(keep) => ids.push(LeaseId(keep.id)),
                     Err(status) => {

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use bytes::Bytes;
 use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Principal, Store};
 use cored_store::format_version::ClusterVersion;
 use cored_store::types::Revision;
-use cored_store::watch::{StreamId, WatchInput};
+use cored_store::watch::{MessageRun, StreamId, WatchInput};
 
 use super::memory::Reservation;
+use super::stream::register;
 
 /// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
 pub const IN_FLIGHT_MAX: usize = 50_000;
@@ -78,7 +78,7 @@ enum State {
 
 #[derive(Debug, Default)]
 struct ResponseQueue {
-    responses: VecDeque<Bytes>,
+    responses: VecDeque<MessageRun>,
     waker: Option<Waker>,
 }
 
@@ -127,7 +127,7 @@ pub struct RequestQueue {
     inbox: RefCell<Inbox>,
     drive: RefCell<Option<Waker>>,
     slots: RefCell<foldhash::HashMap<RequestId, Slot>>,
-    streams: RefCell<HashMap<StreamId, ResponseQueue>>,
+    streams: RefCell<foldhash::HashMap<StreamId, ResponseQueue>>,
     /// Whether this core can serve clients. Until then, watch streams do not read requests.
     is_open: Cell<bool>,
     /// Set on shutdown. All later requests fail with this error.
@@ -313,10 +313,10 @@ impl RequestQueue {
         waiting.into_iter().for_each(|id| self.deliver(id, Err(error)));
     }
 
-    /// For the drive loop: queues an encoded `WatchResponse` for a stream.
-    pub fn deliver_watch(&self, id: StreamId, response: Bytes) {
+    /// For the drive loop: queues encoded `WatchResponse`s for a stream.
+    pub fn deliver_watch(&self, id: StreamId, responses: MessageRun) {
         if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
-            queue.responses.push_back(response);
+            queue.responses.push_back(responses);
             if let Some(waker) = queue.waker.take() {
                 waker.wake();
             }
@@ -476,19 +476,19 @@ impl WatchStream {
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Returns the next encoded `WatchResponse`, or `None` on shutdown.
-    pub async fn next(&self) -> Option<Bytes> {
+    /// Returns the next encoded `WatchResponse`s, or `None` on shutdown.
+    pub async fn next(&self) -> Option<MessageRun> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<MessageRun>> {
         let mut streams = self.queue.streams.borrow_mut();
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");
         match queue.responses.pop_front() {
             Some(response) => Poll::Ready(Some(response)),
             None if self.queue.closed.get().is_some() => Poll::Ready(None),
             None => {
-                queue.waker = Some(cx.waker().clone());
+                register(&mut queue.waker, cx);
                 Poll::Pending
             }
         }

@@ -1,6 +1,8 @@
 //! The queues between the frontend and a streaming call's handler: one for client messages and one
-//! for responses. Each carries encoded protobuf messages between two tasks on one core. Framing is
-//! left to the frontend.
+//! for responses. Each carries encoded protobuf messages. Framing is left to the frontend.
+//!
+//! One task runs both ends of a queue, and polls the reader after the writer. A new message
+//! therefore wakes nobody: that would only poll the task a second time.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -9,6 +11,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+pub use cored_store::watch::MessageRun;
 
 use super::status::Status;
 
@@ -16,17 +19,17 @@ use super::status::Status;
 pub const WAITING_BYTES_MAX: usize = 256 << 10;
 
 /// Capacity that an empty queue retains.
-const KEPT_MESSAGES: usize = 64;
+const KEPT_RUNS: usize = 32;
 
-/// A message's size including its queue slot. The slot counts twice because a `VecDeque` grows by
+/// A run's size including its queue slot. The slot counts twice because a `VecDeque` grows by
 /// doubling.
-fn cost_bytes(message: &Bytes) -> usize {
-    2 * size_of::<Bytes>() + message.len()
+fn cost_bytes(run: &MessageRun) -> usize {
+    2 * size_of::<MessageRun>() + run.len_bytes()
 }
 
 #[derive(Debug, Default)]
 struct Shared {
-    queue: VecDeque<Bytes>,
+    queue: VecDeque<MessageRun>,
     bytes: usize,
     /// The final status, set when the producer finishes the stream.
     end: Option<Result<(), Status>>,
@@ -34,24 +37,21 @@ struct Shared {
     closed: bool,
     /// The producer is waiting in [`Responses::drained`].
     waits_for_last: bool,
-    consumer: Option<Waker>,
+    /// Woken when the queue has room.
     producer: Option<Waker>,
+    /// Woken when the consumer is dropped.
+    on_close: Option<Waker>,
 }
 
 impl Shared {
-    fn on_dequeue(&mut self, message: &Bytes) {
-        self.bytes -= cost_bytes(message);
+    /// Accounts for a dequeued cost of `bytes`.
+    fn on_dequeue(&mut self, bytes: usize) {
+        self.bytes -= bytes;
         if self.queue.is_empty() {
-            self.queue.shrink_to(KEPT_MESSAGES);
+            self.queue.shrink_to(KEPT_RUNS);
         }
         if self.bytes <= WAITING_BYTES_MAX {
             self.wake_producer();
-        }
-    }
-
-    fn wake_consumer(&mut self) {
-        if let Some(waker) = self.consumer.take() {
-            waker.wake();
         }
     }
 
@@ -59,6 +59,14 @@ impl Shared {
         if let Some(waker) = self.producer.take() {
             waker.wake();
         }
+    }
+}
+
+/// Stores the task's waker in `slot`, without a clone if it is already there.
+pub(super) fn register(slot: &mut Option<Waker>, cx: &Context<'_>) {
+    match slot {
+        Some(waker) => waker.clone_from(cx.waker()),
+        None => *slot = Some(cx.waker().clone()),
     }
 }
 
@@ -76,22 +84,25 @@ pub struct Requests(Rc<RefCell<Shared>>);
 impl Requests {
     /// Returns the next message, or `None` once the stream has finished successfully.
     pub async fn next(&mut self) -> Option<Result<Bytes, Status>> {
-        poll_fn(|cx| self.poll_next(cx)).await
+        poll_fn(|_| self.poll_next()).await
     }
 
-    /// Waits for a message, then returns up to `most` of those available. Empty if the stream has
-    /// finished successfully.
-    pub async fn next_batch(&mut self, most: usize) -> Result<Vec<Bytes>, Status> {
-        let Some(first) = self.next().await else { return Ok(Vec::new()) };
-        let mut messages = vec![first?];
+    /// Returns the next message, if one is queued.
+    pub fn pop(&mut self) -> Option<Bytes> {
         let mut shared = self.0.borrow_mut();
-        while messages.len() < most
-            && let Some(message) = shared.queue.pop_front()
-        {
-            shared.on_dequeue(&message);
-            messages.push(message);
-        }
-        Ok(messages)
+        let (message, others) = shared.queue.pop_front()?.split_first();
+        let slot_bytes = if others.is_none() { 2 * size_of::<MessageRun>() } else { 0 };
+        others.into_iter().for_each(|others| shared.queue.push_front(others));
+        shared.on_dequeue(slot_bytes + message.len());
+        Some(message)
+    }
+
+    /// Like [`Requests::pop`], but returns a whole run, and copies nothing.
+    pub fn pop_run(&mut self) -> Option<MessageRun> {
+        let mut shared = self.0.borrow_mut();
+        let run = shared.queue.pop_front()?;
+        shared.on_dequeue(cost_bytes(&run));
+        Some(run)
     }
 
     /// Whether the producer is waiting in `Responses::drained`, i.e. it has pushed its last message
@@ -100,22 +111,19 @@ impl Requests {
         self.0.borrow().waits_for_last
     }
 
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    pub fn poll_next(&mut self) -> Poll<Option<Result<Bytes, Status>>> {
+        self.peek().map_ok(|()| self.pop().expect("a message is queued"))
+    }
+
+    /// Like [`Requests::poll_next`], but leaves a message in the queue.
+    pub fn peek(&mut self) -> Poll<Option<Result<(), Status>>> {
         let mut shared = self.0.borrow_mut();
-        if let Some(message) = shared.queue.pop_front() {
-            shared.on_dequeue(&message);
-            return Poll::Ready(Some(Ok(message)));
+        if !shared.queue.is_empty() {
+            return Poll::Ready(Some(Ok(())));
         }
-        match shared.end.clone() {
-            Some(Ok(())) => Poll::Ready(None),
-            Some(Err(status)) => {
-                shared.end = Some(Ok(()));
-                Poll::Ready(Some(Err(status)))
-            }
-            None => {
-                shared.consumer = Some(cx.waker().clone());
-                Poll::Pending
-            }
+        match &mut shared.end {
+            Some(end) => Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err)),
+            None => Poll::Pending,
         }
     }
 }
@@ -126,6 +134,7 @@ impl Drop for Requests {
         shared.closed = true;
         shared.queue.clear();
         shared.wake_producer();
+        shared.on_close.take().into_iter().for_each(Waker::wake);
     }
 }
 
@@ -136,11 +145,14 @@ pub struct Responses(Rc<RefCell<Shared>>);
 impl Responses {
     /// Queues a message without blocking. For backpressure, await [`Responses::ready`].
     pub fn push(&self, message: Bytes) {
+        self.push_run(message.into());
+    }
+
+    pub fn push_run(&self, run: MessageRun) {
         let mut shared = self.0.borrow_mut();
         if !shared.closed {
-            shared.bytes += cost_bytes(&message);
-            shared.queue.push_back(message);
-            shared.wake_consumer();
+            shared.bytes += cost_bytes(&run);
+            shared.queue.push_back(run);
         }
     }
 
@@ -163,24 +175,23 @@ impl Responses {
         self.0.borrow().queue.is_empty()
     }
 
-    /// Waits until the reader is dropped. The queue stores only one writer-side waker, so another
-    /// task must not await [`Responses::ready`] concurrently.
+    /// Waits until the reader is dropped.
     pub async fn closed(&self) {
-        self.until(|shared| shared.closed).await;
+        poll_fn(|cx| {
+            let mut shared = self.0.borrow_mut();
+            register(&mut shared.on_close, cx);
+            if shared.closed { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 
     /// Waits until the reader has taken all messages or is dropped. Call this only after the last
-    /// message: the frontend does not resume this task until that message has been sent. As with
-    /// [`Responses::closed`], no other task may wait on this writer concurrently.
+    /// message: the frontend does not resume this task until that message has been sent.
     pub async fn drained(&self) {
-        self.0.borrow_mut().waits_for_last = true;
-        self.until(|shared| shared.closed || shared.queue.is_empty()).await;
-    }
-
-    async fn until(&self, condition: impl Fn(&Shared) -> bool) {
         poll_fn(|cx| {
             let mut shared = self.0.borrow_mut();
-            if condition(&shared) {
+            shared.waits_for_last = true;
+            if shared.closed || shared.queue.is_empty() {
                 return Poll::Ready(());
             }
             shared.producer = Some(cx.waker().clone());
@@ -192,9 +203,7 @@ impl Responses {
     /// Finishes the stream with the given status. The first call wins. Dropping the writer finishes
     /// it with success.
     pub fn end(&self, end: Result<(), Status>) {
-        let mut shared = self.0.borrow_mut();
-        shared.end.get_or_insert(end);
-        shared.wake_consumer();
+        self.0.borrow_mut().end.get_or_insert(end);
     }
 }
 
@@ -212,12 +221,12 @@ mod tests {
     fn the_limit_includes_the_memory_of_empty_messages() {
         let (writer, mut reader) = pair();
         let mut cx = Context::from_waker(Waker::noop());
-        let used_bytes = || writer.0.borrow().queue.capacity() * size_of::<Bytes>();
+        let used_bytes = || writer.0.borrow().queue.capacity() * size_of::<MessageRun>();
         while writer.poll_ready(&mut cx).is_ready() {
             writer.push(Bytes::new());
         }
         assert!(used_bytes() <= WAITING_BYTES_MAX, "{}", used_bytes());
-        while reader.poll_next(&mut cx).is_ready() {}
+        while reader.pop().is_some() {}
         assert!(used_bytes() <= WAITING_BYTES_MAX / 100, "{}", used_bytes());
     }
 }

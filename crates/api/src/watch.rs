@@ -88,7 +88,7 @@ impl Relay<'_> {
             if !self.accepts_requests || !self.stream.is_open() {
                 return Poll::Pending;
             }
-            match ready!(self.requests.poll_next(cx)) {
+            match ready!(self.requests.poll_next()) {
                 Some(request) => self.forward(decode_streamed(request?)?),
                 None => self.accepts_requests = false,
             }
@@ -118,12 +118,12 @@ impl Relay<'_> {
         let mut end = Poll::Pending;
         while self.responses.poll_ready(cx) == Poll::Ready(true) {
             match self.stream.poll_next(cx) {
-                Poll::Ready(Some(response)) => {
+                Poll::Ready(Some(run)) => {
                     if self.unread_bytes == 0 {
                         self.unread = self.caller.memory.start_sending_events();
                     }
-                    self.unread_bytes += response.len();
-                    self.responses.push(response);
+                    self.unread_bytes += run.len_bytes();
+                    self.responses.push_run(run);
                 }
                 // The member is shutting down. The client can reconnect to another one.
                 Poll::Ready(None) => {

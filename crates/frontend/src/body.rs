@@ -13,6 +13,7 @@ use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
 use super::chunked::{AbortError, ChunkedBody};
+use super::frames::FramedRuns;
 use super::json;
 use super::relay::Relay;
 
@@ -26,6 +27,8 @@ pub struct Chunk {
     /// How many bytes of the header have been consumed.
     at: u8,
     rest: Bytes,
+    /// If set, these frames are the chunk's content, and `head` and `rest` are empty.
+    runs: Option<Box<FramedRuns>>,
     /// Response memory that stays reserved until the chunk has been sent.
     held: Reservation,
     /// Dropped with the chunk once it has been sent, which notifies the body.
@@ -79,12 +82,16 @@ impl Chunk {
     /// The frame header for a message of `len_bytes`, followed by the message's first part.
     pub(super) fn first_part(len_bytes: u32, part: Bytes) -> Chunk {
         let head = frame_head(len_bytes);
-        Chunk { head, at: 0, rest: part, held: Reservation::default(), _unsent: None }
+        Chunk { head, at: 0, rest: part, runs: None, held: Reservation::default(), _unsent: None }
     }
 
     pub(super) fn plain(bytes: Bytes) -> Chunk {
         let (head, at) = ([0; FRAME_HEAD_BYTES], FRAME_HEAD_BYTES as u8);
-        Chunk { head, at, rest: bytes, held: Reservation::default(), _unsent: None }
+        Chunk { head, at, rest: bytes, runs: None, held: Reservation::default(), _unsent: None }
+    }
+
+    pub(super) fn runs(runs: FramedRuns) -> Chunk {
+        Chunk { runs: Some(Box::new(runs)), ..Chunk::plain(Bytes::new()) }
     }
 }
 
@@ -95,18 +102,30 @@ pub(super) fn frame_head(len_bytes: u32) -> [u8; FRAME_HEAD_BYTES] {
 }
 
 impl Buf for Chunk {
+    #[inline]
     fn remaining(&self) -> usize {
+        if let Some(runs) = &self.runs {
+            return runs.remaining();
+        }
         FRAME_HEAD_BYTES - usize::from(self.at) + self.rest.len()
     }
 
+    #[inline]
     fn chunk(&self) -> &[u8] {
+        if let Some(runs) = &self.runs {
+            return runs.chunk();
+        }
         match usize::from(self.at) {
             FRAME_HEAD_BYTES => &self.rest,
             at => &self.head[at..],
         }
     }
 
+    #[inline]
     fn advance(&mut self, count: usize) {
+        if let Some(runs) = &mut self.runs {
+            return runs.advance(count);
+        }
         let of_head = count.min(FRAME_HEAD_BYTES - usize::from(self.at));
         self.at += of_head as u8;
         self.rest.advance(count - of_head);

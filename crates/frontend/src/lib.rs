@@ -21,7 +21,7 @@
 //! json              the JSON gateway                 endpoints   /health /version /metrics …
 //! body              response bodies                  relay       the body of a streaming call
 //! chunked           the body of a large response     budget      bounds partially received requests
-//! shutdown          closes connections on shutdown
+//! shutdown          closes connections on shutdown   frames      batches of gRPC frames
 //! ```
 
 mod access;
@@ -34,6 +34,7 @@ mod connection_limit;
 mod cross_site;
 mod deadline;
 mod endpoints;
+mod frames;
 pub mod grpc;
 mod gzip;
 mod http2;

@@ -3,18 +3,20 @@
 //! therefore stop together when the client resets the stream or the call times out.
 //! [`StreamEncoder`] encodes the messages as gRPC frames or JSON lines.
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 use cored_api::status::{Code, Status};
 use cored_api::stream::Requests;
 use cored_proto::{Kind, METHODS};
 use http::HeaderMap;
 use http_body::Frame;
 
-use super::body::{Chunk, UnsentChunks, frame_head};
+use super::body::{Chunk, UnsentChunks};
 use super::clock::Sleep;
+use super::frames::{FramedRuns, framed_len};
 use super::shutdown::{Shutdown, Stage, Ticket};
 use super::{Call, deadline, grpc};
 
@@ -24,33 +26,35 @@ const BATCH_BYTES: usize = 16 << 10;
 
 /// Encodes a stream's messages and final status.
 pub(super) trait StreamEncoder {
-    fn message(&self, message: Bytes, out: &mut BytesMut);
+    /// Takes one or more messages from `output`, which is not empty. Also returns their number.
+    fn chunk(&self, output: &mut Requests) -> (Chunk, usize);
 
-    /// Appends the end of the stream and returns the trailers. No status means success.
+    /// Either appends the end of the stream, or returns trailers. No status means success.
     fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap>;
-
-    /// True for gRPC frames, which are batched into one chunk, or sent without a copy if there is
-    /// only one. False for JSON, where each message gets its own HTTP chunk, as in etcd: clients
-    /// such as etcd3gw parse every chunk as one JSON document.
-    fn framed(&self) -> bool;
 }
 
 pub(super) struct Frames;
 
 impl StreamEncoder for Frames {
-    fn message(&self, message: Bytes, out: &mut BytesMut) {
-        out.put_slice(&frame_head(message.len() as u32));
-        out.put(message);
+    fn chunk(&self, output: &mut Requests) -> (Chunk, usize) {
+        let first = output.pop_run().expect("a message is queued");
+        let (mut later, mut bytes, mut count) =
+            (VecDeque::new(), framed_len(&first), first.count());
+        while bytes < BATCH_BYTES
+            && let Some(run) = output.pop_run()
+        {
+            bytes += framed_len(&run);
+            count += run.count();
+            later.push_back(run);
+        }
+        let only = if later.is_empty() { first.into_plain() } else { Err(first) };
+        (only.map_or_else(|first| Chunk::runs(FramedRuns::new(first, later)), Chunk::framed), count)
     }
 
     fn end(&self, status: Option<&Status>, _out: &mut BytesMut) -> Option<HeaderMap> {
         let mut trailers = HeaderMap::with_capacity(2);
         grpc::status_headers(status, &mut trailers);
         Some(trailers)
-    }
-
-    fn framed(&self) -> bool {
-        true
     }
 }
 
@@ -62,14 +66,11 @@ pub(super) struct Relay {
     handler: Option<SubTask>,
     /// Moves the client's messages into the handler's queue.
     pump: Option<SubTask>,
-    /// The message taken by [`Relay::poll_first`].
-    first: Option<Bytes>,
     output: Requests,
     unsent: UnsentChunks,
     /// Whether `unsent` may include a large chunk.
     is_long_unsent: bool,
     writing: Box<dyn StreamEncoder>,
-    trailers: Option<HeaderMap>,
     ended: bool,
     /// Signals shutdown. Set only for bidirectional streams, which would not finish on their own.
     stop: Option<Ticket>,
@@ -95,12 +96,10 @@ impl Relay {
         Relay {
             handler,
             pump,
-            first: None,
             output,
             unsent: UnsentChunks::default(),
             is_long_unsent: false,
             writing,
-            trailers: None,
             ended: false,
             stop,
             timer,
@@ -113,10 +112,7 @@ impl Relay {
     pub(super) fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<FirstEvent> {
         match self.poll_output(cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(message))) => {
-                self.first = Some(message);
-                Poll::Ready(FirstEvent::Message)
-            }
+            Poll::Ready(Some(Ok(()))) => Poll::Ready(FirstEvent::Message),
             Poll::Ready(Some(Err(status))) => {
                 self.call.finish(status.code);
                 Poll::Ready(FirstEvent::Failed(status))
@@ -141,30 +137,29 @@ impl Relay {
     }
 
     fn next_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Chunk>>> {
-        if let Some(trailers) = self.trailers.take() {
-            return Poll::Ready(Some(Frame::trailers(trailers)));
-        }
         if self.ended {
             return Poll::Ready(None);
         }
-        if let Some(message) = self.first.take() {
-            return Poll::Ready(Some(self.gather(message, cx)));
-        }
         match self.poll_output(cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(message))) => Poll::Ready(Some(self.gather(message, cx))),
+            Poll::Ready(Some(Ok(()))) => {
+                let (chunk, count) = self.writing.chunk(&mut self.output);
+                (0..count).for_each(|_| self.call.message_sent());
+                Poll::Ready(Some(Frame::data(chunk)))
+            }
             Poll::Ready(Some(Err(status))) => Poll::Ready(self.finish(Some(&status))),
             Poll::Ready(None) => Poll::Ready(self.finish(None)),
         }
     }
 
-    fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    /// Ready when `output` has a message, or the stream has finished.
+    fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
         if let Some(timer) = &mut self.timer
             && Pin::new(timer).poll(cx).is_ready()
         {
             return Poll::Ready(Some(Err(deadline::EXCEEDED)));
         }
-        let ready = self.output.poll_next(cx);
+        let ready = self.output.peek();
         if ready.is_ready() {
             return ready;
         }
@@ -172,6 +167,7 @@ impl Relay {
             ready!(self.unsent.poll_none(cx));
             self.is_long_unsent = false;
         }
+        // Each side reads what the previous one has just written; the queues wake no reader.
         for side in [&mut self.pump, &mut self.handler] {
             if let Some(future) = side
                 && future.as_mut().poll(cx).is_ready()
@@ -179,7 +175,7 @@ impl Relay {
                 *side = None;
             }
         }
-        let polled = self.output.poll_next(cx);
+        let polled = self.output.peek();
         if polled.is_pending()
             && let Some(stop) = &mut self.stop
             && stop.stage(cx) != Stage::Serving
@@ -190,60 +186,17 @@ impl Relay {
         polled
     }
 
-    /// Builds one chunk from `first` and, for gRPC, the messages queued behind it.
-    fn gather(&mut self, first: Bytes, cx: &mut Context<'_>) -> Frame<Chunk> {
-        self.call.message_sent();
-        if !self.writing.framed() {
-            let mut line = BytesMut::with_capacity(2 * first.len() + 256);
-            self.writing.message(first, &mut line);
-            return Frame::data(Chunk::plain(line.freeze()));
-        }
-        if first.len() >= BATCH_BYTES {
-            return Frame::data(Chunk::framed(first));
-        }
-        let mut second = match self.output.poll_next(cx) {
-            Poll::Ready(Some(Ok(message))) => Some(message),
-            Poll::Ready(end) => return self.last(first, end.and_then(Result::err)),
-            Poll::Pending => return Frame::data(Chunk::framed(first)),
-        };
-        let mut out = BytesMut::with_capacity(BATCH_BYTES.min(4 * first.len() + 256));
-        self.writing.message(first, &mut out);
-        while let Some(message) = second.take() {
-            self.call.message_sent();
-            self.writing.message(message, &mut out);
-            if out.len() < BATCH_BYTES {
-                match self.output.poll_next(cx) {
-                    Poll::Ready(Some(Ok(message))) => second = Some(message),
-                    Poll::Ready(end) => self.end(end.and_then(Result::err).as_ref(), &mut out),
-                    Poll::Pending => {}
-                }
-            }
-        }
-        Frame::data(Chunk::plain(out.freeze()))
-    }
-
-    fn last(&mut self, message: Bytes, status: Option<Status>) -> Frame<Chunk> {
-        let mut out = BytesMut::with_capacity(message.len() + 256);
-        self.writing.message(message, &mut out);
-        self.end(status.as_ref(), &mut out);
-        Frame::data(Chunk::plain(out.freeze()))
-    }
-
     fn finish(&mut self, status: Option<&Status>) -> Option<Frame<Chunk>> {
         let mut out = BytesMut::new();
-        self.end(status, &mut out);
-        if !out.is_empty() {
-            return Some(Frame::data(Chunk::plain(out.freeze())));
-        }
-        self.trailers.take().map(Frame::trailers)
-    }
-
-    fn end(&mut self, status: Option<&Status>, out: &mut BytesMut) {
         self.call.finish(status.map_or(Code::Ok, |status| status.code));
-        self.trailers = self.writing.end(status, out);
+        let trailers = self.writing.end(status, &mut out);
         self.ended = true;
         self.handler = None;
         self.pump = None;
+        if !out.is_empty() {
+            return Some(Frame::data(Chunk::plain(out.freeze())));
+        }
+        trailers.map(Frame::trailers)
     }
 }
 

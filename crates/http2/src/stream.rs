@@ -117,6 +117,14 @@ impl<D> Stream<D> {
         }
     }
 
+    pub(crate) fn set_reader(&mut self, waker: &Waker) {
+        match &mut self.reader {
+            // Does nothing if it is the same waker.
+            Some(reader) => reader.clone_from(waker),
+            None => self.reader = Some(waker.clone()),
+        }
+    }
+
     pub(crate) fn wake_reader(&mut self) {
         if let Some(waker) = self.reader.take() {
             waker.wake();

@@ -389,6 +389,8 @@ impl World {
                 self.deliver(id, Err(error))?;
             }
         }
+        let watch =
+            watch.into_iter().flat_map(|(id, run)| run.into_messages().map(move |it| (id, it)));
         for (stream, bytes) in watch {
             let bytes_sent = bytes.len();
             let response = pb::WatchResponse::decode(bytes).expect("well encoded");

@@ -196,19 +196,25 @@ impl World {
 
     pub fn send_bytes(&mut self, stream: &Stream, message: Bytes) {
         stream.requests.as_ref().expect("open").push(message);
-        self.run();
+        self.resume(stream);
     }
 
     /// Half-closes the stream from the client side.
     pub fn close_send(&mut self, stream: &mut Stream) {
         stream.requests = None;
+        self.resume(stream);
+    }
+
+    /// Polls the stream's handler after its requests have changed, as the frontend does.
+    fn resume(&mut self, stream: &Stream) {
+        self.tasks[stream.task].iter().for_each(|task| task.woken.wake_by_ref());
         self.run();
     }
 
     /// Returns the next message, or `None` if there is none yet or the stream is closed.
     pub fn receive<R: Message + Default>(&mut self, stream: &mut Stream) -> Option<R> {
         let responses = stream.responses.as_mut().expect("open");
-        let next = responses.poll_next(&mut Context::from_waker(Waker::noop()));
+        let next = responses.poll_next();
         self.run();
         match next {
             Poll::Ready(Some(Ok(message))) => Some(R::decode(message).expect("a valid response")),
@@ -279,7 +285,7 @@ impl World {
                 self.model.watch(id, input);
             }
             for (id, response) in self.model.responses.drain(..) {
-                self.queue.deliver_watch(id, response.encode_to_vec().into());
+                self.queue.deliver_watch(id, Bytes::from(response.encode_to_vec()).into());
             }
             if !progressed {
                 return;

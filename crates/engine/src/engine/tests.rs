@@ -214,9 +214,9 @@ impl Node {
             let before = self.replies.insert((core as u16, id.number), reply);
             assert!(before.is_none(), "replied twice");
         }
-        for (stream, bytes) in fx.watch {
-            let response = pb::WatchResponse::decode(bytes).expect("well encoded");
-            self.watch.push((stream, response));
+        for (stream, responses) in fx.watch {
+            let decode = |bytes| (stream, pb::WatchResponse::decode(bytes).expect("well encoded"));
+            self.watch.extend(responses.into_messages().map(decode));
         }
     }
 

@@ -187,7 +187,7 @@ impl Watches {
                     let result = reads.begin_history(core, watcher, &range, what, fx);
                     self.read_done(core, reads, result, fx);
                 }
-                Action::Send { stream, bytes } => fx.watch.push((stream, bytes)),
+                Action::Send { stream, responses } => fx.watch.push((stream, responses)),
             }
         }
     }

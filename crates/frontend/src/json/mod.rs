@@ -28,7 +28,7 @@ use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
 use http_body::Body as HttpBody;
 
-use super::body::Body;
+use super::body::{Body, Chunk};
 use super::budget::RequestShare;
 use super::chunked::ChunkedBody;
 use super::clock::Sleep;
@@ -322,18 +322,23 @@ where
     }
 }
 
-/// Writes each message of a stream as one line of JSON.
+/// Writes each message of a stream as one line of JSON. Each line gets its own HTTP chunk, as in
+/// etcd: clients such as etcd3gw parse every chunk as one JSON document.
 struct Lines(JsonSchema);
 
 impl StreamEncoder for Lines {
-    fn message(&self, message: Bytes, out: &mut BytesMut) {
-        let start = out.len();
+    fn chunk(&self, output: &mut stream::Requests) -> (Chunk, usize) {
+        let message = output.pop().expect("a message is queued");
+        let mut out = BytesMut::with_capacity(2 * message.len() + 256);
         out.extend_from_slice(b"{\"result\":");
-        if let Err(failure) = write::message(&message, self.0.output, self.0.encoding, out) {
-            out.truncate(start);
-            return error_line(&encoding_status(failure), out);
+        match write::message(&message, self.0.output, self.0.encoding, &mut out) {
+            Ok(()) => out.extend_from_slice(b"}\n"),
+            Err(failure) => {
+                out.clear();
+                error_line(&encoding_status(failure), &mut out);
+            }
         }
-        out.extend_from_slice(b"}\n");
+        (Chunk::plain(out.freeze()), 1)
     }
 
     fn end(&self, status: Option<&Status>, out: &mut BytesMut) -> Option<HeaderMap> {
@@ -341,10 +346,6 @@ impl StreamEncoder for Lines {
             error_line(status, out);
         }
         None
-    }
-
-    fn framed(&self) -> bool {
-        false
     }
 }
 

@@ -312,7 +312,7 @@ impl<D: Buf> Connection<D> {
                 (Some(reason), _) => Poll::Ready(Err(StreamReset(reason))),
                 (None, true) => Poll::Ready(Ok(None)),
                 (None, false) => {
-                    stream.reader = Some(cx.waker().clone());
+                    stream.set_reader(cx.waker());
                     Poll::Pending
                 }
             };
@@ -339,7 +339,7 @@ impl<D: Buf> Connection<D> {
         match self.streams.get_mut(&id) {
             None => Poll::Ready(StreamReset(Reason::CANCEL)),
             Some(stream) => {
-                stream.reader = Some(cx.waker().clone());
+                stream.set_reader(cx.waker());
                 Poll::Pending
             }
         }

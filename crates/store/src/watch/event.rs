@@ -1,4 +1,4 @@
-//! A watch event. It is encoded once, and the bytes are copied into each watcher's response.
+//! A watch event. It is encoded once, and the bytes are copied into each distinct response.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};

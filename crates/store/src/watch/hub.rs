@@ -17,7 +17,6 @@ mod release;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
@@ -26,7 +25,7 @@ use super::response::{EncodedHeader, ResponseMemory};
 use super::shares::Shares;
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
-use super::{MatchedEvent, StreamId, WatchInput, WatcherId};
+use super::{MatchedEvent, MessageRun, StreamId, WatchInput, WatcherId};
 use crate::auth::Principal;
 use crate::mvcc::VersionId;
 use crate::types::{CoreId, KeyRange, Revision};
@@ -118,9 +117,9 @@ pub enum Action {
         /// As for [`Action::Register`].
         pin: Option<Pin>,
     },
-    /// Send an encoded `WatchResponse`. [`WatchInput::Sent`] must report its length once it is
+    /// Send encoded `WatchResponse`s. [`WatchInput::Sent`] must report their length once they are
     /// sent.
-    Send { stream: StreamId, bytes: Bytes },
+    Send { stream: StreamId, responses: MessageRun },
 }
 
 /// Hub statistics, for metrics and tests.
@@ -456,7 +455,7 @@ impl Hub {
         out: &mut Vec<Action>,
     ) {
         let bytes = self.head(revision).control(response);
-        send(&mut self.streams, stream, bytes, out);
+        send(&mut self.streams, stream, bytes.into(), out);
     }
 
     fn head(&self, revision: Revision) -> EncodedHeader {
@@ -489,12 +488,12 @@ fn pick_id(stream: &mut Stream) -> i64 {
 fn send(
     streams: &mut BTreeMap<StreamId, Stream>,
     id: StreamId,
-    bytes: Bytes,
+    responses: MessageRun,
     out: &mut Vec<Action>,
 ) {
     let stream = streams.get_mut(&id).expect("a watcher's stream is open");
-    stream.add(bytes.len());
-    out.push(Action::Send { stream: id, bytes });
+    stream.add(responses.len_bytes());
+    out.push(Action::Send { stream: id, responses });
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ mod event;
 mod hub;
 mod registry;
 mod response;
+mod run;
 mod shares;
 mod slots;
 mod watcher;
@@ -18,6 +19,7 @@ mod watcher;
 pub use event::Event;
 pub use hub::{Action, Counts, Hub, HubConfig, Now};
 pub use registry::{Registry, WatcherRange};
+pub use run::MessageRun;
 
 use cored_proto::etcdserverpb as pb;
 

@@ -6,18 +6,17 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_proto::etcdserverpb as pb;
 use prost::Message as _;
-use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::Event;
+use super::run::{id_len, put_id};
 use crate::sizes::MESSAGE_BYTES_MAX;
 use crate::types::Revision;
 
 /// A [`LargeResponse`]'s buffer grows by reallocation only up to about this size.
 const COPIED_BYTES_MAX: usize = 8 << 20;
 
-/// Tags of `WatchResponse`: header (1) length-delimited, watch_id (2) and fragment (7) varints.
+/// Tags of `WatchResponse`: header (1) is length-delimited, and fragment (7) is a varint.
 const HEADER_TAG: u8 = 1 << 3 | 2;
-const WATCH_ID_TAG: u8 = 2 << 3;
 const FRAGMENT: [u8; 2] = [7 << 3, 1];
 
 /// Tracks the memory of all event responses, each until its last clone is dropped.
@@ -88,23 +87,19 @@ impl EncodedHeader {
 
     /// The length of a response with `events_len` bytes of events.
     fn len(&self, id: i64, is_fragment: bool, events_len: usize) -> usize {
-        let id_len = if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) };
-        self.bytes.len() + id_len + if is_fragment { 2 } else { 0 } + events_len
+        self.bytes.len() + id_len(id) + if is_fragment { 2 } else { 0 } + events_len
     }
 
     fn begin(&self, id: i64, out: &mut BytesMut) {
         out.put_slice(&self.bytes);
-        if id != 0 {
-            out.put_u8(WATCH_ID_TAG);
-            encode_varint(id as u64, out);
-        }
+        put_id(id, out);
     }
 
-    /// Encodes a response with events.
-    fn events(&self, id: i64, events: &[&Event], previous: bool, more: bool) -> Bytes {
+    /// Encodes a response with events, but without a watch ID.
+    fn events(&self, events: &[&Event], previous: bool, more: bool) -> Bytes {
         let events_len = events.iter().map(|event| event.field_len(previous)).sum();
-        let mut bytes = BytesMut::with_capacity(self.len(id, more, events_len));
-        self.begin(id, &mut bytes);
+        let mut bytes = BytesMut::with_capacity(self.len(0, more, events_len));
+        bytes.put_slice(&self.bytes);
         if more {
             bytes.put_slice(&FRAGMENT);
         }
@@ -116,7 +111,7 @@ impl EncodedHeader {
 
     /// Encodes `events` as responses of about `bytes_wanted` bytes that each hold whole revisions.
     /// A response of `fragment_bytes` or more is split into smaller fragments of at least one event
-    /// each.
+    /// each. The responses lack their watch ID, but `id` counts toward a fragment's size.
     pub(super) fn responses(
         &self,
         id: i64,
@@ -149,18 +144,18 @@ impl EncodedHeader {
         let total: usize = events.iter().map(|event| event.field_len(previous)).sum();
         let limit = fragment_bytes.unwrap_or(usize::MAX);
         if self.len(id, false, total) < limit || events.len() < 2 {
-            return send(self.events(id, events, previous, false));
+            return send(self.events(events, previous, false));
         }
         let (mut first, mut len) = (0, 0);
         for (at, event) in events.iter().enumerate() {
             let more = event.field_len(previous);
             if at > first && self.len(id, true, len + more) >= limit {
-                send(self.events(id, &events[first..at], previous, true));
+                send(self.events(&events[first..at], previous, true));
                 (first, len) = (at, 0);
             }
             len += more;
         }
-        send(self.events(id, &events[first..], previous, false));
+        send(self.events(&events[first..], previous, false));
     }
 }
 

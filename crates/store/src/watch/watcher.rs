@@ -108,6 +108,8 @@ pub(super) struct Stream {
     /// Requests and authentication results deferred by backpressure.
     pub(super) deferred: VecDeque<WatchInput>,
     pub(super) progress_due_ms: u64,
+    /// Scratch space for `release`: the index of the action that sends the latest events.
+    pub(super) last_send: usize,
 }
 
 impl Stream {

@@ -6,14 +6,13 @@ mod log_event;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
 use cored_store::mvcc::ReplacedLayers;
 use cored_store::mvcc::base::Base;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, KeyRange, LaneId, Retention};
-use cored_store::watch::{HubConfig, StreamId, WatchInput};
+use cored_store::watch::{HubConfig, MessageRun, StreamId, WatchInput};
 
 use crate::engine::message::CoreMessage;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
@@ -147,7 +146,7 @@ pub struct Effects {
     /// error.
     pub failed: Option<(RequestId, Error)>,
     /// Encoded `WatchResponse`s for this core's streams, in order.
-    pub watch: Vec<(StreamId, Bytes)>,
+    pub watch: Vec<(StreamId, MessageRun)>,
     /// Set once, when this core can serve clients.
     pub serves: bool,
     pub log_events: Vec<LogEvent>,

@@ -69,7 +69,7 @@ impl Hub {
         entry.quiet &= response.events == 0;
         self.sent_events += response.events;
         for bytes in response.finish() {
-            send(&mut self.streams, entry.stream, bytes, out);
+            send(&mut self.streams, entry.stream, bytes.into(), out);
         }
         Ok(())
     }

@@ -297,6 +297,6 @@ impl Hub {
         let &mut Watcher { stream, id: watch_id, .. } = self.watchers.at(index);
         let canceled = pb::WatchResponse { watch_id, canceled: true, ..why };
         let bytes = self.head(Revision::ZERO).control(&canceled);
-        send(&mut self.streams, stream, bytes, out);
+        send(&mut self.streams, stream, bytes.into(), out);
     }
 }

@@ -1,13 +1,12 @@
 //! Sends live watchers their events once the watermark reaches them, and sends progress
 //! notifications.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 
 use super::super::response::EncodedHeader;
-use super::super::watcher::{Phase, WatchOptions};
-use super::super::{Event, MatchedEvent, StreamId};
+use super::super::run::id_len;
+use super::super::watcher::{Phase, Stream, WatchOptions, Watcher};
+use super::super::{Event, MatchedEvent, MessageRun, StreamId};
 use super::{Action, Hub, NO_WATCH_ID, Now, pb, send};
 use crate::sizes;
 use crate::types::Revision;
@@ -20,15 +19,19 @@ const RESPONSE_BYTES: usize = 1 << 20;
 /// number of watchers, and all are checked repeatedly until every one is synced.
 const CHECKS_PER_MS: usize = 2048;
 
-/// The previous watcher's responses, kept for reuse. Many clients watch the same keys with the same
-/// watch ID on separate streams, so the next watcher often gets identical bytes.
-struct LastSent<'a> {
-    id: i64,
-    wants: WatchOptions,
+/// The previous watcher's events and responses. Many watchers watch the same keys, so the next one
+/// often gets the same responses except for the watch ID.
+#[derive(Default)]
+struct SharedBatch<'a> {
+    wants: Option<WatchOptions>,
     batch: Vec<u32>,
     events: Vec<&'a Event>,
-    /// Indexes of its responses in the action list.
-    responses: Range<usize>,
+    bytes: usize,
+    needs_history: bool,
+    /// The responses without a watch ID; empty until they are needed.
+    bodies: Vec<Bytes>,
+    /// The length of the watch ID for which `bodies` were split into fragments.
+    id_len: usize,
 }
 
 impl Hub {
@@ -137,7 +140,7 @@ impl Hub {
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
         let head = self.head(self.w);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
-        let mut before: Option<LastSent<'_>> = None;
+        let mut shared = SharedBatch::default();
         for &index in touched {
             let watcher = self.watchers.at(index);
             let stream = self.streams.get_mut(&watcher.stream).expect("its stream is open");
@@ -146,39 +149,13 @@ impl Hub {
                 self.stall(index, events[first as usize].revision, out);
                 continue;
             }
-            let bytes = watcher.batch.iter().map(|at| events[*at as usize].bytes()).sum();
-            let is_incomplete = |at: &u32| watcher.wants.needs_history(&events[*at as usize]);
-            if !self.shares.has_room(&stream.unread, bytes)
-                || watcher.batch.iter().any(is_incomplete)
-            {
+            shared.select(watcher, events);
+            if !self.shares.has_room(&stream.unread, shared.bytes) || shared.needs_history {
                 let first = std::mem::take(&mut watcher.batch)[0];
                 self.read_again(index, events[first as usize].revision, out);
                 continue;
             }
-            let (id, wants, begin) = (watcher.id, watcher.wants, out.len());
-            let last = before.get_or_insert_with(|| LastSent::nothing(wants));
-            let same_events = last.batch == watcher.batch;
-            if !same_events {
-                last.batch.clone_from(&watcher.batch);
-                last.events.clear();
-                last.events.extend(watcher.batch.iter().map(|at| &events[*at as usize]));
-            }
-            if same_events && last.id == id && last.wants == wants {
-                for at in last.responses.clone() {
-                    let Action::Send { bytes, .. } = &out[at] else { unreachable!("sent above") };
-                    out.push(Action::Send { stream: watcher.stream, bytes: bytes.clone() });
-                }
-            } else {
-                encode(&head, id, wants, &last.events, fragment_bytes, &mut |bytes| {
-                    out.push(Action::Send { stream: watcher.stream, bytes });
-                });
-                (last.id, last.wants) = (id, wants);
-            }
-            last.responses = begin..out.len();
-            for action in &out[begin..] {
-                let Action::Send { bytes, .. } = action else { unreachable!("sent above") };
-                stream.add(bytes.len());
-            }
+            send_shared(shared.bodies(watcher, &head, fragment_bytes), watcher, stream, out);
             self.sent_events += watcher.batch.len() as u64;
             watcher.batch.clear();
             watcher.quiet = false;
@@ -205,9 +182,8 @@ impl Hub {
         self.sent_events += chosen.len() as u64;
         watcher.quiet = false;
         watcher.next = last.revision.next();
-        let (stream, streams) = (watcher.stream, &mut self.streams);
-        encode(&head, watcher.id, watcher.wants, &chosen, fragment_bytes, &mut |bytes| {
-            send(streams, stream, bytes, out);
+        encode(&head, watcher, &chosen, fragment_bytes, &mut |body| {
+            send(&mut self.streams, watcher.stream, MessageRun::new(body, watcher.id), out);
         });
     }
 
@@ -272,17 +248,58 @@ impl Hub {
     }
 }
 
-impl LastSent<'_> {
-    /// The initial state, before the first watcher.
-    fn nothing(wants: WatchOptions) -> Self {
-        LastSent { id: NO_WATCH_ID, wants, batch: Vec::new(), events: Vec::new(), responses: 0..0 }
+impl<'a> SharedBatch<'a> {
+    /// Switches to the watcher's batch of `events`, unless it is the current one.
+    fn select(&mut self, watcher: &Watcher, events: &'a [Event]) {
+        if self.wants == Some(watcher.wants) && self.batch == watcher.batch {
+            return;
+        }
+        self.wants = Some(watcher.wants);
+        self.batch.clone_from(&watcher.batch);
+        self.events.clear();
+        self.events.extend(watcher.batch.iter().map(|at| &events[*at as usize]));
+        self.bytes = self.events.iter().map(|event| event.bytes()).sum();
+        self.needs_history = self.events.iter().any(|event| watcher.wants.needs_history(event));
+        self.bodies.clear();
+    }
+
+    /// The responses for the watcher that was selected last.
+    fn bodies(
+        &mut self,
+        watcher: &Watcher,
+        head: &EncodedHeader,
+        fragment_bytes: usize,
+    ) -> &[Bytes] {
+        if self.bodies.is_empty() || watcher.wants.fragments && self.id_len != id_len(watcher.id) {
+            self.bodies.clear();
+            self.id_len = id_len(watcher.id);
+            encode(head, watcher, &self.events, fragment_bytes, &mut |body| self.bodies.push(body));
+        }
+        &self.bodies
+    }
+}
+
+/// Sends `bodies` to the watcher, if possible as part of the stream's latest run. A watcher's
+/// fragments stay adjacent, because only a lone response joins a run.
+fn send_shared(bodies: &[Bytes], watcher: &Watcher, stream: &mut Stream, out: &mut Vec<Action>) {
+    stream.add(bodies.iter().map(|body| body.len() + id_len(watcher.id)).sum());
+    if let [body] = bodies
+        && let Some(Action::Send { stream: to, responses }) = out.get_mut(stream.last_send)
+        && *to == watcher.stream
+        && responses.try_add(body, watcher.id)
+    {
+        return;
+    }
+    for body in bodies {
+        stream.last_send = out.len();
+        let responses = MessageRun::new(body.clone(), watcher.id);
+        out.push(Action::Send { stream: watcher.stream, responses });
     }
 }
 
 fn encode(
     head: &EncodedHeader,
-    id: i64,
-    wants: WatchOptions,
+    &Watcher { id, wants, .. }: &Watcher,
     events: &[&Event],
     fragment_bytes: usize,
     send: &mut dyn FnMut(Bytes),

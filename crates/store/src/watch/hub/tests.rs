@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use prost::Message as _;
 
 use super::super::Event;
@@ -10,6 +11,7 @@ use crate::mvcc::VersionRef;
 use crate::types::LeaseId;
 
 mod model;
+mod runs;
 mod shares;
 
 const S: StreamId = StreamId(7);
@@ -103,8 +105,12 @@ impl Harness {
 
     fn response(&mut self) -> pb::WatchResponse {
         match self.action() {
-            Action::Send { stream, bytes } => {
+            Action::Send { stream, responses } => {
                 assert_eq!(stream, S);
+                let (bytes, others) = responses.split_first();
+                if let Some(responses) = others {
+                    self.actions.push_front(Action::Send { stream, responses });
+                }
                 pb::WatchResponse::decode(bytes).expect("well-formed")
             }
             other => panic!("not a response: {other:?}"),
@@ -461,7 +467,8 @@ fn a_large_response_is_fragmented_only_on_request() {
     harness.advance(6);
     assert_eq!(harness.response().events.len(), 5);
     let mut counts = Vec::new();
-    while let Some(Action::Send { bytes, .. }) = harness.actions.pop_front() {
+    while let Some(Action::Send { responses, .. }) = harness.actions.pop_front() {
+        let (bytes, _) = responses.split_first();
         assert!(bytes.len() < limit, "{}", bytes.len());
         let response = pb::WatchResponse::decode(bytes).expect("well-formed");
         counts.push((response.events.len(), response.fragment));
@@ -523,13 +530,13 @@ fn events_wait_while_their_client_is_over_its_memory_share() {
     let watcher = harness.live(on("a"));
     harness.matched(&put("a", 6, &"x".repeat(2000)), &[watcher]);
     harness.advance(6);
-    let Action::Send { bytes: first, .. } = harness.action() else { panic!("not a response") };
+    let Action::Send { responses: first, .. } = harness.action() else { panic!("not a response") };
     harness.matched(&put("a", 7, "y"), &[watcher]);
     harness.advance(7);
     assert_eq!(harness.action(), Action::Unregister { watcher });
     harness.assert_idle();
 
-    let bytes = first.len();
+    let bytes = first.len_bytes();
     drop(first);
     harness.input(WatchInput::Sent { bytes });
     assert_eq!(harness.expect_history().1, Revision(7));

@@ -384,7 +384,9 @@ impl World {
     fn execute(&mut self, out: &mut Vec<Action>, w: i64) {
         for action in std::mem::take(out) {
             match action {
-                Action::Send { stream, bytes } => self.send(stream, bytes),
+                Action::Send { stream, responses } => {
+                    responses.into_messages().for_each(|bytes| self.send(stream, bytes))
+                }
                 Action::Unregister { watcher } => {
                     self.stalls += 1;
                     for shard in &mut self.shards {

@@ -54,9 +54,9 @@ impl Clients {
                 Action::Register { watcher, .. } => {
                     self.hub.registered(watcher, Vec::new(), &mut out);
                 }
-                Action::Send { stream, bytes } => {
-                    *self.sent_bytes.entry(stream).or_default() += bytes.len();
-                    self.responses.push(bytes);
+                Action::Send { stream, responses } => {
+                    *self.sent_bytes.entry(stream).or_default() += responses.len_bytes();
+                    self.responses.extend(responses.into_messages());
                 }
                 Action::Unregister { .. } => {}
             }

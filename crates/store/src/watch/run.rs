@@ -1,0 +1,134 @@
+//! Encoded responses that differ only in their watch ID. They share one buffer, and the ID is
+//! inserted while they are written to the connection, so that events are not copied per watcher.
+
+use std::collections::VecDeque;
+
+use bytes::{BufMut, Bytes};
+use prost::encoding::{encode_varint, encoded_len_varint};
+
+/// `WatchResponse.watch_id`: field 2, varint.
+const WATCH_ID_TAG: u8 = 2 << 3;
+
+/// A run stops growing at about this size, because a client's progress is measured in whole runs.
+const RUN_BYTES: usize = 256 << 10;
+
+/// One or more consecutive messages of a stream. Any single encoded message is a run too.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MessageRun {
+    /// A `WatchResponse` that starts with its header and has no watch ID, or any message if no ID
+    /// is inserted.
+    body: Bytes,
+    /// The watch ID to insert into the first message. As in protobuf, 0 is omitted.
+    id: i64,
+    /// The watch IDs of the other messages.
+    more_ids: VecDeque<i64>,
+}
+
+impl From<Bytes> for MessageRun {
+    #[inline]
+    fn from(message: Bytes) -> MessageRun {
+        MessageRun::new(message, 0)
+    }
+}
+
+impl MessageRun {
+    /// The most that [`MessageRun::put_start`] writes: a header with four varint fields, and an ID.
+    pub const START_BYTES_MAX: usize = 2 + 4 * 11 + 11;
+
+    #[inline]
+    pub(super) fn new(body: Bytes, id: i64) -> MessageRun {
+        MessageRun { body, id, more_ids: VecDeque::new() }
+    }
+
+    /// Adds the response to watcher `id` if `body` is this run's buffer and the run is not full.
+    /// Returns whether it did.
+    pub(super) fn try_add(&mut self, body: &Bytes, id: i64) -> bool {
+        let fits = self.body.as_ptr() == body.as_ptr() && self.count() * body.len() < RUN_BYTES;
+        if fits {
+            self.more_ids.push_back(id);
+        }
+        fits
+    }
+
+    /// The number of messages.
+    #[inline]
+    pub fn count(&self) -> usize {
+        1 + self.more_ids.len()
+    }
+
+    /// The total length of the messages. O(messages).
+    #[inline]
+    pub fn len_bytes(&self) -> usize {
+        let ids_len = id_len(self.id) + self.more_ids.iter().copied().map(id_len).sum::<usize>();
+        self.count() * self.body.len() + ids_len
+    }
+
+    /// Writes the first message up to the end of its watch ID, or nothing if it has none.
+    /// [`MessageRun::rest`] follows.
+    #[inline]
+    pub fn put_start(&self, out: &mut impl BufMut) {
+        out.put_slice(&self.body[..self.id_offset()]);
+        put_id(self.id, out);
+    }
+
+    /// The part of the first message that [`MessageRun::put_start`] does not write.
+    #[inline]
+    pub fn rest(&self) -> &[u8] {
+        &self.body[self.id_offset()..]
+    }
+
+    /// Removes the first message unless it is the only one. Returns whether it did.
+    #[inline]
+    pub fn advance(&mut self) -> bool {
+        self.more_ids.pop_front().map(|id| self.id = id).is_some()
+    }
+
+    /// Returns the first message and the others. Copies the message if it needs an ID.
+    #[inline]
+    pub fn split_first(self) -> (Bytes, Option<MessageRun>) {
+        let mut run = match self.into_plain() {
+            Ok(only) => return (only, None),
+            Err(run) => run,
+        };
+        let mut first = Vec::with_capacity(run.body.len() + id_len(run.id));
+        run.put_start(&mut first);
+        first.put_slice(run.rest());
+        (first.into(), run.advance().then_some(run))
+    }
+
+    /// Returns the run's only message if that takes no copy.
+    #[inline]
+    pub fn into_plain(self) -> Result<Bytes, MessageRun> {
+        if self.id == 0 && self.more_ids.is_empty() { Ok(self.body) } else { Err(self) }
+    }
+
+    /// All messages, as by [`MessageRun::split_first`].
+    pub fn into_messages(self) -> impl Iterator<Item = Bytes> {
+        let mut others = Some(self);
+        std::iter::from_fn(move || {
+            let first;
+            (first, others) = others.take()?.split_first();
+            Some(first)
+        })
+    }
+
+    /// The ID follows the header, whose tag and length take one byte each.
+    #[inline]
+    fn id_offset(&self) -> usize {
+        if self.id == 0 { 0 } else { 2 + usize::from(self.body[1]) }
+    }
+}
+
+/// The encoded length of a watch ID field.
+#[inline]
+pub(super) fn id_len(id: i64) -> usize {
+    if id == 0 { 0 } else { 1 + encoded_len_varint(id as u64) }
+}
+
+#[inline]
+pub(super) fn put_id(id: i64, out: &mut impl BufMut) {
+    if id != 0 {
+        out.put_u8(WATCH_ID_TAG);
+        encode_varint(id as u64, out);
+    }
+}
