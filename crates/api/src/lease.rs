@@ -8,14 +8,13 @@ use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Store};
 use cored_store::txn::cost;
-use cored_store::types::LeaseId;
+use cored_store::types::{LeaseId, Revision};
 
+use super::guard::Credential;
+use super::request_queue::KEEP_ALIVE_BATCH_MAX;
 use super::status::Status;
 use super::stream::{Requests, Responses};
 use super::{Api, Caller, decode, decode_streamed, encode, precheck};
-
-/// Maximum leases renewed per engine request. A full batch takes about half a millisecond.
-const KEEP_ALIVE_BATCH_MAX: usize = 500;
 
 impl Api {
     pub(super) async fn lease(
@@ -128,19 +127,16 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let who = self.identify(caller);
-        self.permit(&who, Store::check_authenticated)?;
-        let (permit, _) = self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
-        let request = Request::LeaseKeepAlive { ids: ids.to_vec() };
-        let Reply { revision, body: ReplyBody::Ttls(ttls_s) } =
-            self.queue.call(permit, request).await?
-        else {
-            unreachable!("expected Reply::Ttls")
-        };
-        for (id, ttl) in ids.iter().zip(ttls_s) {
+        let mut permit = self.permit(&who, Store::check_authenticated)?;
+        // An anonymous caller gets this far only if authentication is disabled.
+        if !matches!(who, Credential::Anonymous) {
+            (permit, _) = self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
+        }
+        let respond = |revision: Revision, id: LeaseId, ttl| {
             let header = Some(self.queue.header(revision.0));
             responses.push(encode(&pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
-        }
-        Ok(())
+        };
+        Ok(self.queue.keep_alive(permit, ids, respond).await?)
     }
 
     /// Grants a lease, raising its TTL to the minimum and generating an ID if the caller gave none.

@@ -2,11 +2,13 @@
 //! and waits. Once per turn, the core's main loop (the *drive loop*) takes all queued requests and
 //! delivers replies, waking the tasks. Each core has its own queue, which no other thread touches.
 
+mod renewals;
+
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
@@ -20,6 +22,9 @@ use cored_store::watch::{MessageRun, StreamId, WatchInput};
 
 use super::memory::Reservation;
 use super::stream::register;
+use renewals::{Batch, OpenBatch};
+
+pub(crate) use renewals::KEEP_ALIVE_BATCH_MAX;
 
 /// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
 pub const IN_FLIGHT_MAX: usize = 50_000;
@@ -71,6 +76,8 @@ struct Slot {
 #[derive(Debug)]
 enum State {
     Waiting(Option<Waker>),
+    /// Several calls are waiting.
+    Batched(Weak<Batch>),
     Replied(Result<Reply, Error>),
     /// The caller dropped its future.
     Abandoned,
@@ -127,6 +134,9 @@ pub struct RequestQueue {
     inbox: RefCell<Inbox>,
     drive: RefCell<Option<Waker>>,
     slots: RefCell<foldhash::HashMap<RequestId, Slot>>,
+    open_batch: RefCell<OpenBatch>,
+    /// Calls in flight that share another call's slot.
+    joined: Cell<usize>,
     streams: RefCell<foldhash::HashMap<StreamId, ResponseQueue>>,
     /// Whether this core can serve clients. Until then, watch streams do not read requests.
     is_open: Cell<bool>,
@@ -151,6 +161,8 @@ impl RequestQueue {
             inbox: RefCell::default(),
             drive: RefCell::default(),
             slots: RefCell::default(),
+            open_batch: RefCell::default(),
+            joined: Cell::new(0),
             streams: RefCell::default(),
             is_open: Cell::new(false),
             closed: Cell::new(None),
@@ -222,12 +234,7 @@ impl RequestQueue {
         request: Request,
         held: Reservation,
     ) -> Result<(Reply, Reservation), Error> {
-        if let Some(error) = self.closed.get() {
-            return Err(error);
-        }
-        if self.slots.borrow().len() >= IN_FLIGHT_MAX {
-            return Err(Error::TooManyRequests);
-        }
+        self.check_capacity()?;
         let id = RequestId { number: self.number(), permit };
         // Don't trace slices: one slice's timing says nothing about the whole large range.
         let is_slice = matches!(request, Request::Slice(_));
@@ -254,6 +261,14 @@ impl RequestQueue {
             Poll::Ready(reply.map(|reply| (reply, held)))
         })
         .await
+    }
+
+    fn check_capacity(&self) -> Result<(), Error> {
+        match self.closed.get() {
+            Some(error) => Err(error),
+            None if self.in_flight() >= IN_FLIGHT_MAX => Err(Error::TooManyRequests),
+            None => Ok(()),
+        }
     }
 
     /// Sends a request without waiting for the reply. Used to clean up after a disconnected caller.
@@ -283,6 +298,7 @@ impl RequestQueue {
 
     /// For the drive loop: drains the queue.
     pub fn take(&self) -> Inbox {
+        self.open_batch.take();
         self.inbox.take()
     }
 
@@ -299,6 +315,10 @@ impl RequestQueue {
                 let waker = waker.take();
                 slot.state = State::Replied(reply);
                 waker.into_iter().for_each(Waker::wake);
+            }
+            State::Batched(batch) => {
+                batch.upgrade().expect("the last call abandons its batch").complete(reply);
+                slots.remove(&id);
             }
             // The first reply wins.
             State::Replied(_) => {}
@@ -411,7 +431,7 @@ impl RequestQueue {
     }
 
     pub fn in_flight(&self) -> usize {
-        self.slots.borrow().len()
+        self.slots.borrow().len() + self.joined.get()
     }
 
     fn number(&self) -> u64 {
@@ -436,7 +456,7 @@ impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
         let mut slots = self.queue.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&self.id) else { return };
-        if let State::Waiting(_) = slot.state {
+        if let State::Waiting(_) | State::Batched(_) = slot.state {
             slot.state = State::Abandoned;
             self.queue.push(|inbox| inbox.abandoned.push(self.id));
         } else {

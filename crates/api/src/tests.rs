@@ -1,4 +1,5 @@
 pub(super) mod double;
+mod keepalives;
 
 use std::collections::HashMap;
 use std::sync::Arc;

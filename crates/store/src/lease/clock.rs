@@ -60,7 +60,6 @@ pub struct Clock {
 impl Clock {
     /// Adds a lease with `left_s` seconds left; 0 means the full TTL.
     pub fn grant(&mut self, id: LeaseId, ttl_s: i64, left_s: i64, now_ms: u64) {
-        self.revoke(id);
         let logged_s = if left_s > 0 { left_s } else { ttl_s };
         let deadline_ms = now_ms.saturating_add(millis(logged_s));
         let lease = Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_expiring: false };
@@ -70,13 +69,15 @@ impl Clock {
     /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even
     /// if its keys still exist.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<Renewal> {
-        let mut lease = *self.leases.get(&id)?;
+        let lease = self.leases.get_mut(&id)?;
         if lease.is_expiring || lease.deadline_ms <= now_ms {
             return None;
         }
-        self.remove(id);
+        let before = *lease;
         lease.deadline_ms = now_ms.saturating_add(millis(lease.ttl_s));
-        self.insert(id, lease);
+        let lease = *lease;
+        self.unindex(id, &before);
+        self.index(id, &lease);
         let known_s = lease.logging_s.map_or(lease.logged_s, |s| s.min(lease.logged_s));
         Some(Renewal { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
     }
@@ -160,23 +161,32 @@ impl Clock {
         }
     }
 
+    /// Adds or replaces a lease.
     fn insert(&mut self, id: LeaseId, lease: Lease) {
+        if let Some(before) = self.leases.insert(id, lease) {
+            self.unindex(id, &before);
+        }
+        self.index(id, &lease);
+    }
+
+    fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        self.leases.remove(&id).inspect(|lease| self.unindex(id, lease))
+    }
+
+    fn index(&mut self, id: LeaseId, lease: &Lease) {
         if !lease.is_expiring {
             self.deadlines.insert((lease.deadline_ms, id));
         }
         if let Some(due_ms) = lease.log_due_ms() {
             self.log_due.insert((due_ms, id));
         }
-        self.leases.insert(id, lease);
     }
 
-    fn remove(&mut self, id: LeaseId) -> Option<Lease> {
-        let lease = self.leases.remove(&id)?;
+    fn unindex(&mut self, id: LeaseId, lease: &Lease) {
         self.deadlines.remove(&(lease.deadline_ms, id));
         if let Some(due_ms) = lease.log_due_ms() {
             self.log_due.remove(&(due_ms, id));
         }
-        Some(lease)
     }
 }
 
