@@ -1,4 +1,4 @@
-//! The KV service. Put and Range are the hot path, so they do the minimum: decode, validate, call
+//! The KV service. Put, Range and Txn are the hot path, so they do the minimum: decode, validate, call
 //! the engine, and encode the response into an exactly sized buffer. The engine returns a range's
 //! rows already encoded.
 
@@ -89,6 +89,41 @@ impl Api {
         }
     }
 
+    pub(super) async fn serve_txn(
+        &self,
+        who: Credential,
+        memory: &Account,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        let len_bytes = request.len();
+        precheck::encoded_txn(&request, self.settings.max_txn_ops)?;
+        let txn: pb::TxnRequest = decode(request.clone())?;
+        if !self.has_space(cost::txn(&txn)) {
+            return Err(Box::pin(self.out_of_space(&who, Request::Txn(txn), len_bytes)).await);
+        }
+        validate::txn(&txn, self.settings.max_txn_ops)?;
+        // An invalid token takes precedence over an oversized request.
+        who.principal()?;
+        if !cost::is_read_only(&txn) {
+            precheck::size(len_bytes, self.settings.max_request_bytes)?;
+        }
+        let bytes = cost::txn_response(&txn);
+        if is_pinned_read(&txn) {
+            let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+            let permit = self.permit_latest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
+            return Box::pin(self.read_txn(permit, &txn, held)).await;
+        }
+        let bytes = bytes + cost::write_reservation(len_bytes);
+        match self.txn(&who, txn, memory.reserve(bytes, len_bytes).await?).await {
+            Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
+            Err(status) if status == Status::RESPONSE_TOO_LARGE => {
+                let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
+                Box::pin(self.txn_deferred(&who, decode(request)?, held)).await
+            }
+            Err(status) => Err(status),
+        }
+    }
+
     /// Serves the less frequent KV methods.
     pub(super) async fn kv(
         &self,
@@ -114,37 +149,6 @@ impl Api {
                         let held =
                             memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
                         Box::pin(self.delete_range_deferred(&who, decode(request)?, held)).await
-                    }
-                    Err(status) => Err(status),
-                }
-            }
-            "Txn" => {
-                precheck::encoded_txn(&request, self.settings.max_txn_ops)?;
-                let txn: pb::TxnRequest = decode(request.clone())?;
-                if !self.has_space(cost::txn(&txn)) {
-                    return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
-                }
-                validate::txn(&txn, self.settings.max_txn_ops)?;
-                // An invalid token takes precedence over an oversized request.
-                who.principal()?;
-                if !cost::is_read_only(&txn) {
-                    precheck::size(len_bytes, self.settings.max_request_bytes)?;
-                }
-                let bytes = cost::txn_response(&txn);
-                if is_pinned_read(&txn) {
-                    let held =
-                        memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
-                    let permit =
-                        self.permit_latest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
-                    return Box::pin(self.read_txn(permit, &txn, held)).await;
-                }
-                let bytes = bytes + cost::write_reservation(len_bytes);
-                match self.txn(&who, txn, memory.reserve(bytes, len_bytes).await?).await {
-                    Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
-                    Err(status) if status == Status::RESPONSE_TOO_LARGE => {
-                        let held =
-                            memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
-                        Box::pin(self.txn_deferred(&who, decode(request)?, held)).await
                     }
                     Err(status) => Err(status),
                 }

@@ -69,7 +69,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use cored_engine::order::{Leader, Pins, Usage};
 use cored_engine::request::{ReadLimits, Reply, ReplyBody, Request};
 use cored_metrics::slow_requests::SlowRequest;
@@ -216,7 +216,10 @@ impl Api {
                 drop(caller);
                 timed.run(pin!(self.range(who, &memory, request))).await
             }
-            // Boxed, so that the futures of puts and ranges stay small.
+            // The others are boxed, so that the futures of puts and ranges stay small.
+            ("etcdserverpb.KV", "Txn") => {
+                timed.run(Box::pin(self.serve_txn(who, &caller.memory, request)).as_mut()).await
+            }
             _ => timed.run(Box::pin(self.other_unary(method, caller, request)).as_mut()).await,
         }
     }
@@ -375,9 +378,7 @@ fn malformed(what: &str, error: &prost::DecodeError) -> Status {
 
 /// Encodes a message into an exactly sized buffer.
 fn encode(message: &impl Message) -> Bytes {
-    let mut buffer = BytesMut::with_capacity(message.encoded_len());
-    message.encode(&mut buffer).expect("a BytesMut grows");
-    buffer.freeze()
+    message.encode_to_vec().into()
 }
 
 #[cfg(test)]

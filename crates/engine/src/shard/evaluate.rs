@@ -94,8 +94,8 @@ impl Shard {
         outgoing: &mut OutgoingEvents,
     ) -> Result<Outcome, TxnError> {
         let repeated_keys =
-            Footprint::of(request).repeated_keys(&self.store, &[KeyRange::all()], &self.limits);
-        if repeated_keys > self.limits.txn_repeated_keys {
+            || Footprint::of(request).repeated_keys(&self.store, &[KeyRange::all()], &self.limits);
+        if txn::sole_key(request).is_none() && repeated_keys() > self.limits.txn_repeated_keys {
             return Err(TxnError::TooManyRepeatedReads);
         }
         let mut view = ShardState::new(self, context);
@@ -205,12 +205,11 @@ impl State for ShardState<'_, '_> {
         self.context.current
     }
 
-    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) {
+    fn put(&mut self, at: Revision, key: &Bytes, value: &Bytes, lease: LeaseId) {
         let sub = self.changed.len() as u32;
         let (create, version) = self.shard.store.put((at, sub), key, value, lease);
-        let value = Bytes::copy_from_slice(value);
-        let put = Some(NewVersion { value, create, version, lease });
-        self.changed.push(ChangedKey { key: Bytes::copy_from_slice(key), put });
+        let put = Some(NewVersion { value: value.clone(), create, version, lease });
+        self.changed.push(ChangedKey { key: key.clone(), put });
     }
 
     fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {

@@ -12,7 +12,10 @@ use crate::types::set::KeySet;
 /// deleted range. As in etcd, a range whose `range_end` is "\0" counts as empty here, and both
 /// branches of a nested transaction may write the same key.
 pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
-    writes_of(&txn.success).is_none() || writes_of(&txn.failure).is_none()
+    [&txn.success, &txn.failure].into_iter().any(|ops| match &ops[..] {
+        [only] if !matches!(only.request, Some(Request::RequestTxn(_))) => false,
+        ops => writes_of(ops).is_none(),
+    })
 }
 
 /// The keys that a branch writes. They are kept in sets because a request with nested transactions

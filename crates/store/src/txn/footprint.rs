@@ -26,6 +26,25 @@ pub struct Footprint {
     pub leases: Vec<LeaseId>,
 }
 
+/// The key, if the transaction is not nested and concerns nothing but one key, as those of
+/// Kubernetes do. Unlike a [`Footprint`], this allocates nothing.
+pub fn sole_key(txn: &pb::TxnRequest) -> Option<&[u8]> {
+    let compared = txn.compare.iter().map(|compare| single(&compare.key, &compare.range_end));
+    let used = txn.success.iter().chain(&txn.failure).map(|op| match op.request.as_ref()? {
+        Request::RequestRange(range) => single(&range.key, &range.range_end),
+        Request::RequestPut(put) => Some(&put.key[..]),
+        Request::RequestDeleteRange(delete) => single(&delete.key, &delete.range_end),
+        Request::RequestTxn(_) => None,
+    });
+    let mut keys = compared.chain(used);
+    let first = keys.next()??;
+    keys.all(|key| key == Some(first)).then_some(first)
+}
+
+fn single<'a>(key: &'a [u8], range_end: &[u8]) -> Option<&'a [u8]> {
+    range_end.is_empty().then_some(key)
+}
+
 impl Footprint {
     pub fn of(txn: &pb::TxnRequest) -> Footprint {
         let mut footprint = Footprint::default();

@@ -146,7 +146,7 @@ impl State for GatheredState {
         self.current
     }
 
-    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) {
+    fn put(&mut self, at: Revision, key: &Bytes, value: &Bytes, lease: LeaseId) {
         let key = Bytes::copy_from_slice(key);
         let value = Bytes::copy_from_slice(value);
         let before = self.latest.get(&key);

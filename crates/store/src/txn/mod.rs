@@ -15,7 +15,7 @@ mod select;
 
 pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
-pub use footprint::Footprint;
+pub use footprint::{Footprint, sole_key};
 pub use select::{RowOrder, Selection, row_bytes, version_of, visible_row};
 
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ pub trait State {
     /// The latest revision that a client can have seen.
     fn current(&self) -> Revision;
     /// Writes a version as the next sub-revision of `at`.
-    fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId);
+    fn put(&mut self, at: Revision, key: &Bytes, value: &Bytes, lease: LeaseId);
     /// Writes a tombstone for each live key in `range`, in key order, and returns how many. Calls
     /// `at` to get the revision only if there is a key to delete.
     fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize;
@@ -197,9 +197,13 @@ fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
 }
 
 fn holds(state: &impl State, compare: &pb::Compare) -> bool {
-    let range = KeyRange::from_request(&compare.key, &compare.range_end);
     let mut verdict = Verdict::default();
-    state.scan(&range, None, &mut |row| verdict.add(compare, &row));
+    if !compare.range_end.is_empty() {
+        let range = KeyRange::from_request(&compare.key, &compare.range_end);
+        state.scan(&range, None, &mut |row| verdict.add(compare, &row));
+    } else if let Some(row) = state.get(&compare.key) {
+        verdict.add(compare, &row);
+    }
     verdict.holds(compare)
 }
 
@@ -282,6 +286,11 @@ pub fn check_revision(state: &impl State, revision: i64) -> Result<(), TxnError>
 
 /// Checks the response size before the response is built.
 fn check_response(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), TxnError> {
+    let has_no_rows =
+        |op: &pb::RequestOp| matches!(&op.request, Some(Request::RequestPut(put)) if !put.prev_kv);
+    if branch(txn, path[0]).iter().all(has_no_rows) {
+        return Ok(());
+    }
     let (mut bytes, mut written) = (0, KeySet::default());
     let mut puts = Puts::default();
     for_each_operation(txn, &mut path.iter(), &mut |request| {

@@ -389,3 +389,20 @@ fn reading_back_own_writes_is_limited() {
         assert_eq!(plan(&state, &txn).map(drop), expected);
     }
 }
+
+#[test]
+fn a_sole_key_is_the_whole_footprint() {
+    let update = |compared, success, failure| pb::TxnRequest {
+        compare: vec![version_is(compared, 1)],
+        success: vec![success],
+        failure: vec![failure],
+    };
+    assert_eq!(sole_key(&update("a", put("a", "v"), range("a", ""))), Some(&b"a"[..]));
+    let nested = op(Request::RequestTxn(update("b", put("b", "v"), range("b", ""))));
+    for other in [put("b", "v"), range("b", ""), range("a", "b"), delete("a", "b"), nested] {
+        assert_eq!(sole_key(&update("a", put("a", "v"), other.clone())), None);
+        assert_eq!(sole_key(&update("a", other, range("a", ""))), None);
+    }
+    assert_eq!(sole_key(&update("b", put("a", "v"), range("a", ""))), None);
+    assert_eq!(sole_key(&pb::TxnRequest::default()), None);
+}

@@ -1,6 +1,6 @@
 //! Admits client requests, and routes them to the shard, core or member that serves them.
 
-use cored_store::txn::Footprint;
+use cored_store::txn::{self, Footprint};
 use cored_store::types::{CoreId, KeyRange, LaneId};
 
 use crate::control_state::cost_bytes;
@@ -142,6 +142,9 @@ impl Engine {
                 self.route_to_owners(std::iter::once(&keys))
             }
             Request::Txn(txn) => {
+                if let Some(key) = txn::sole_key(txn) {
+                    return RequestRoute::Lane(map.lane_of(key));
+                }
                 let footprint = Footprint::of(txn);
                 let past = footprint.past.iter().map(|(range, _)| range);
                 self.route_to_owners(footprint.ranges.iter().chain(past))

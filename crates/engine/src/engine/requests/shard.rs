@@ -126,7 +126,7 @@ impl ShardRequests {
         fx: &mut Effects,
     ) {
         let index = core.lane_index(lane);
-        if core.is_plain_put(index, &request) {
+        if core.is_plain_write(index, &request) {
             return core.evaluate(index, origin, request, fx);
         }
         let ranges = ranges_of(&request);

@@ -2,7 +2,7 @@
 //! allows sending them (R1). Requests for keys that have moved are deferred or sent back.
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::txn::Footprint;
+use cored_store::txn::{self, Footprint};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
@@ -23,18 +23,20 @@ pub enum KeyLocation {
 }
 
 impl Core {
-    /// Whether the request is a put of an owned key while no latches are held. This common case
-    /// needs no list of ranges.
-    pub fn is_plain_put(&self, index: usize, request: &Request) -> bool {
+    /// Whether the request is a put or transaction of one owned key while no latches are held. This
+    /// common case needs no list of ranges.
+    pub fn is_plain_write(&self, index: usize, request: &Request) -> bool {
         let state = &self.lanes[index];
-        match request {
-            Request::Put(put) => {
-                state.latches.is_idle()
-                    && state.moving.is_none()
-                    && self.control.map.lane_of(&put.key) == state.lane()
-            }
-            _ => false,
-        }
+        let key = match request {
+            Request::Put(put) => Some(&put.key[..]),
+            Request::Txn(txn) => txn::sole_key(txn),
+            _ => None,
+        };
+        key.is_some_and(|key| {
+            state.latches.is_idle()
+                && state.moving.is_none()
+                && self.control.map.lane_of(key) == state.lane()
+        })
     }
 
     pub fn locate(&self, index: usize, ranges: &[KeyRange]) -> KeyLocation {
@@ -151,6 +153,9 @@ pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
             vec![KeyRange::from_request(&delete.key, &delete.range_end)]
         }
         Request::Txn(txn) => {
+            if let Some(key) = txn::sole_key(txn) {
+                return vec![KeyRange::single(key)];
+            }
             let footprint = Footprint::of(txn);
             let past = footprint.past.into_iter().map(|(range, _)| range);
             footprint.ranges.into_iter().chain(past).collect()
