@@ -29,6 +29,10 @@ pub(crate) use renewals::KEEP_ALIVE_BATCH_MAX;
 /// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
 pub const IN_FLIGHT_MAX: usize = 50_000;
 
+/// Watch responses that clients have received may go unreported until the next turn up to this
+/// total, which is negligible for the hub's limits. An event then needs no second turn.
+const UNREPORTED_BYTES_MAX: usize = 64 << 10;
+
 /// The IDs that go into response headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
@@ -138,6 +142,9 @@ pub struct RequestQueue {
     /// Calls in flight that share another call's slot.
     joined: Cell<usize>,
     streams: RefCell<foldhash::HashMap<StreamId, ResponseQueue>>,
+    /// See [`UNREPORTED_BYTES_MAX`].
+    unreported: RefCell<Vec<(StreamId, WatchInput)>>,
+    unreported_bytes: Cell<usize>,
     /// Whether this core can serve clients. Until then, watch streams do not read requests.
     is_open: Cell<bool>,
     /// Set on shutdown. All later requests fail with this error.
@@ -164,6 +171,8 @@ impl RequestQueue {
             open_batch: RefCell::default(),
             joined: Cell::new(0),
             streams: RefCell::default(),
+            unreported: RefCell::default(),
+            unreported_bytes: Cell::new(0),
             is_open: Cell::new(false),
             closed: Cell::new(None),
         })
@@ -299,7 +308,10 @@ impl RequestQueue {
     /// For the drive loop: drains the queue.
     pub fn take(&self) -> Inbox {
         self.open_batch.take();
-        self.inbox.take()
+        let mut inbox = self.inbox.take();
+        inbox.watch.append(&mut self.unreported.borrow_mut());
+        self.unreported_bytes.set(0);
+        inbox
     }
 
     pub fn announce(&self, credentials: IssuedToken) {
@@ -517,6 +529,10 @@ impl WatchStream {
     /// Reports to the engine that the client has received `bytes` of responses.
     pub fn received(&self, bytes: usize) {
         let input = (self.id, WatchInput::Sent { bytes });
+        self.queue.unreported_bytes.update(|unreported| unreported + bytes);
+        if self.queue.unreported_bytes.get() <= UNREPORTED_BYTES_MAX {
+            return self.queue.unreported.borrow_mut().push(input);
+        }
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 }

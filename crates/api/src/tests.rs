@@ -538,3 +538,18 @@ fn a_detached_request_leaves_no_state_in_the_queue() {
     world.queue.send_detached(Request::ReadIndex);
     assert!(world.queue.take().is_empty());
 }
+
+#[test]
+fn received_watch_responses_request_a_turn_only_once_they_add_up() {
+    let world = World::new();
+    let stream = world.queue.watch(0);
+    world.queue.take();
+    let wants_turn = || world.queue.poll_arrived(std::task::Waker::noop()).is_ready();
+    for _ in 0..2 {
+        stream.received(40 << 10);
+        assert!(!wants_turn());
+        stream.received(40 << 10);
+        assert!(wants_turn());
+        assert_eq!(world.queue.take().watch.len(), 2);
+    }
+}
