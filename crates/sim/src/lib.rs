@@ -18,6 +18,7 @@ mod attribution;
 mod checker;
 mod client;
 mod clock;
+mod counts;
 mod data_directory;
 mod file_system;
 mod history;
@@ -42,11 +43,12 @@ mod world;
 
 pub use checker::Violation;
 use cored_random::Random;
+pub use counts::{Cost, Counter, Counts};
 pub use plan::Plan;
 pub use seeds::{Batch, FailedSeed, Report};
 pub use settings::Draws;
 pub use statistics::{Category, Statistics};
-pub use world::World;
+pub use world::{World, count_work};
 
 /// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

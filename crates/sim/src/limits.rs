@@ -35,7 +35,8 @@ const HUB: HubConfig = HubConfig {
 /// A member's configuration.
 #[derive(Clone, Copy)]
 pub(super) struct Sizes {
-    /// Each start has between one and this many cores.
+    /// The bounds on the number of cores that each start draws.
+    cores_min: u16,
     pub(super) cores_max: u16,
     pub(super) limits: Limits,
     pub(super) hub: HubConfig,
@@ -72,6 +73,7 @@ impl Sizes {
         let log_bytes = limit(draws, "checkpoint_log_bytes", [16_000, 256_000, 64 << 20]) as u64;
         let segment_bytes = draws.one_of("segment_bytes", &[16 << 10, 16 << 10, 64 << 10]) as usize;
         Sizes {
+            cores_min: 1,
             cores_max,
             limits: draw_limits(draws),
             hub,
@@ -104,6 +106,7 @@ impl Sizes {
         let (log_bytes, memory_bytes) =
             if has_large_values { (8 << 20, 256 << 20) } else { (256 << 20, 4 << 20) };
         Sizes {
+            cores_min: 1,
             cores_max: 3,
             limits: Limits::SMALL,
             hub: HUB,
@@ -114,6 +117,26 @@ impl Sizes {
             segment_bytes: 1 << 20,
             group_bytes: 64 << 10,
         }
+    }
+
+    /// The server's sizes, except for smaller segments, with a fixed number of cores.
+    pub(super) fn like_server(cores: u16, limits: Limits) -> Sizes {
+        Sizes {
+            cores_min: cores,
+            cores_max: cores,
+            limits,
+            hub: HubConfig::default(),
+            chunk_bytes: 256 << 10,
+            auto_compaction: None,
+            log_bytes: 1 << 30,
+            memory_bytes: 1 << 30,
+            segment_bytes: 128 << 10,
+            group_bytes: 32 << 10,
+        }
+    }
+
+    pub(super) fn draw_cores(self, random: &mut Random) -> u16 {
+        self.cores_min + random.below(u64::from(self.cores_max - self.cores_min) + 1) as u16
     }
 
     /// Whether the clients can fill a lane, which then rejects their writes.

@@ -5,14 +5,15 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use cored_sim::{Batch, Draws, Plan};
+use cored_sim::{Batch, Cost, Draws, Plan, count_work};
 
 /// Same allocator as the server. Runs take 20% longer with glibc's.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str = "\
-usage: sim [flags]
+usage: sim --counts [CORES…]   print the work per core under fixed loads (1, 2, 16 and 64 cores)
+       sim [flags]
   --members N    simulate a cluster that starts with N members (default: a single member)
   --nonsense     three members, one of which sends malformed messages; checks only assertions
   --follow       the cluster starts as a standby and takes over from its source
@@ -29,10 +30,12 @@ usage: sim [flags]
 ";
 
 fn main() -> ExitCode {
-    let Some((batch, plan)) = read(std::env::args().skip(1)) else {
-        eprint!("{USAGE}");
-        return 2.into();
-    };
+    let mut arguments = std::env::args().skip(1).peekable();
+    if arguments.next_if_eq("--counts").is_some() {
+        let cores = arguments.map(|it| it.parse().ok().filter(|cores| (1..=256).contains(cores)));
+        return cores.collect::<Option<Vec<_>>>().map_or_else(usage, |it| print_counts(&it));
+    }
+    let Some((batch, plan)) = read(arguments) else { return usage() };
     let draws = Draws::of(batch.seeds.start, plan);
     if let Some((name, _)) = plan.overrides.iter().find(|(name, _)| !draws.contains(name)) {
         eprint!("no value is named {name}; seed {} draws:\n{draws}", batch.seeds.start);
@@ -44,6 +47,21 @@ fn main() -> ExitCode {
     let report = batch.run(plan);
     print(report.to_string().trim_end());
     u8::from(report.failed() > 0).into()
+}
+
+fn usage() -> ExitCode {
+    eprint!("{USAGE}");
+    2.into()
+}
+
+fn print_counts(cores: &[u16]) -> ExitCode {
+    let cores = if cores.is_empty() { &[1, 2, 16, 64] } else { cores };
+    let runs: Vec<_> = cores.iter().map(|cores| count_work(*cores)).collect();
+    print(&Cost::heading());
+    for row in 0..runs[0].len() {
+        runs.iter().for_each(|costs| print(&costs[row].to_string()));
+    }
+    ExitCode::SUCCESS
 }
 
 /// Parses the command line. Returns `None` if it is invalid.

@@ -50,6 +50,9 @@ pub(super) struct Core {
     /// The entries that the last step logged, for `World::check_step`.
     pub(super) entries: Vec<LoggedEntry>,
     logged_bytes: u64,
+    pub(super) turns: u64,
+    /// The number of messages received from other cores.
+    pub(super) messages: u64,
 }
 
 impl Core {
@@ -78,11 +81,13 @@ impl Core {
             Phase::Resting => {
                 if self.wants_turn() {
                     self.woken = false;
+                    self.turns += 1;
                     self.engine.begin();
                     self.phase = Phase::Begun;
                 }
             }
             Phase::Begun => {
+                self.messages += self.inbox.len() as u64;
                 for (from, message) in self.inbox.drain(..) {
                     self.engine.step(Input::Mesh(from, message), now_ms, &mut self.fx);
                 }
@@ -276,6 +281,8 @@ impl Member {
                 mesh: VecDeque::new(),
                 entries: Vec::new(),
                 logged_bytes: 0,
+                turns: 0,
+                messages: 0,
             })
             .collect();
         self.cores[0].inputs.push_back(Input::DirectoryId { member, directory_id });
@@ -290,7 +297,7 @@ impl Member {
             // Another core count rewrites the logs, so keep it often enough for them to grow old.
             let cores = match self.directory.identity().logs.len() as u16 {
                 same @ 1.. if random.coin() => same,
-                _ => 1 + random.below(u64::from(sizes.cores_max)) as u16,
+                _ => sizes.draw_cores(random),
             };
             self.checkpoints = self.directory.checkpoints().expect("the checkpoint is valid");
             let checkpoint = &self.checkpoints.state().expect("the checkpoint is valid");

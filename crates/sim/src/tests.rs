@@ -3,6 +3,7 @@ use std::cell::RefCell;
 use super::*;
 
 mod coverage;
+mod scaling;
 
 /// A cluster without a leader does little that could go wrong.
 const LEADER_PERCENT_MIN: u64 = 50;

@@ -40,6 +40,7 @@ mod messages;
 mod minority;
 mod releases;
 mod roles;
+mod scaling;
 mod scenarios;
 mod scheduler;
 mod standby;
@@ -50,6 +51,7 @@ use faults::Faults;
 use finish::EarlyStop;
 use invariants::Invariants;
 use releases::Operator;
+pub use scaling::count_work;
 use scheduler::Scheduler;
 use standby::Standby;
 
@@ -398,7 +400,7 @@ impl World {
             trace.line(Actor::Watch(stream.0), format_args!("gets {}", Brief(&response)));
             let shown = response.header.as_ref().map_or(0, |header| header.revision);
             self.restarts.saw(member, Revision(shown));
-            if !self.plan.malformed {
+            if !self.plan.malformed && !self.plan.load {
                 self.check_published(place, Revision(shown))?;
                 self.checker.watched(stream.0, response)?;
             }
