@@ -56,10 +56,10 @@ impl Draws {
         self.by(name, |it| if it.percent(percent_off) { 0 } else { log_uniform(it, least, most) })
     }
 
-    /// A number of cores or lanes, from 1 to 16.
-    fn count(&mut self, name: &'static str) -> u16 {
+    /// A number of cores or lanes, from 1 to `most`.
+    fn count(&mut self, name: &'static str, most: u64) -> u16 {
         self.by(name, |random| match COUNTS[random.index(COUNTS.len())] {
-            0 => log_uniform(random, 4, 20).min(16),
+            0 => log_uniform(random, 4, most + most / 4).min(most),
             count => count,
         }) as u16
     }
@@ -134,7 +134,7 @@ impl Settings {
             let sizes = Sizes::large(draws.by("large_values", |_| (seed + 1) % 2) != 0);
             (draws.one_of("lanes", &[1, 2, 3, 4]) as u16, sizes)
         } else {
-            let (lanes, cores_max) = (draws.count("lanes"), draws.count("cores_max"));
+            let (lanes, cores_max) = (draws.count("lanes", 32), draws.count("cores_max", 16));
             (lanes, Sizes::draw(&mut draws, cores_max))
         };
         // At this duration of a step, ticks and heartbeats alone would take all the time.
