@@ -414,8 +414,10 @@ impl Core {
         }
     }
 
-    /// Sends the messages that were waiting for this turn's events to be sent.
+    /// Sends the messages that were waiting for this turn's events to be sent. The order of all
+    /// others matters only for each receiver, so they are grouped into one batch per receiver.
     pub(super) fn events_sent(&mut self, fx: &mut Effects) {
+        fx.mesh.sort_by_key(|(to, _)| to.0);
         for (core, message) in std::mem::take(&mut self.mailbox.after_events) {
             self.post(core, message, fx);
         }
