@@ -93,9 +93,9 @@ impl DiskComparison {
         let leading = |state: &&LaneState| state.group.is_leader();
         let mut lanes = core.lanes.iter().filter(leading);
         let found = if is_stalled {
-            lanes.find_map(|LaneState { group, .. }| {
-                let faster = quorum_with(core, group, group.durable_index() + 1)?;
-                Some(Message::DiskBehind { term: group.term(), is_stalled: true, faster })
+            lanes.find_map(|state| {
+                let faster = successors(core, state)?;
+                Some(Message::DiskBehind { term: state.group.term(), is_stalled: true, faster })
             })
         } else if self.slow_entries == SLOW_ENTRIES {
             let term = lanes.next().map(|state| state.group.term());
@@ -122,4 +122,15 @@ fn quorum_with(core: &Core, group: &Group, index: u64) -> Option<Vec<u64>> {
     // Count first, so that the common case does not allocate.
     (others().count() >= core.members.quorum())
         .then(|| others().map(|(member, _)| member).collect())
+}
+
+/// The other voters that have the lane's first entry that is not durable here, if there are any,
+/// and if the others that respond form a quorum. Those need not have the entry: one may be waiting
+/// for a checkpoint from this member's stalled disk.
+fn successors(core: &Core, state: &LaneState) -> Option<Vec<u64>> {
+    let voters = || state.group.followers().filter(|(member, _)| core.members.is_voter(*member));
+    let responding = voters().filter(|(member, _)| !state.is_silent(*member)).count();
+    let ahead = voters().filter(|(_, matched)| *matched > state.group.durable_index());
+    let ahead: Vec<u64> = ahead.map(|(member, _)| member).collect();
+    (responding >= core.members.quorum() && !ahead.is_empty()).then_some(ahead)
 }
