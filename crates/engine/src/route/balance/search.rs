@@ -10,10 +10,10 @@ use super::{Move, SAMPLED_SECONDS, Second};
 use crate::route::RangeMap;
 
 /// A lane sheds ranges if its load exceeds the even load by this factor.
-const IMBALANCE: f64 = 1.1;
+const IMBALANCE: f64 = 1.2;
 
 /// The minimum load reduction for the busier of the two lanes, as a fraction of the even load.
-const GAIN_MIN: f64 = 0.06;
+const GAIN_MIN: f64 = 0.1;
 
 /// Like `GAIN_MIN`, for a move that adds no range to the map. Ranges with less load are merged.
 const WHOLE_GAIN_MIN: f64 = 0.03;
