@@ -63,9 +63,12 @@ pub(super) struct Point {
     pub(super) control: Arc<ControlModel>,
 }
 
+/// The index of each entry with the position of its last record.
+type Entries = Vec<(u64, Option<Position>)>;
+
 pub(super) struct History {
-    /// For each lane and term, the index of each entry with the position of its last record.
-    entries: BTreeMap<(LaneId, u64), Vec<(u64, Option<Position>)>>,
+    /// By lane and term.
+    entries: BTreeMap<(LaneId, u64), Entries>,
     /// By [`number`] and epoch.
     proposals: BTreeMap<(usize, u64), Proposal>,
     /// The highest resume position of any epoch.
@@ -216,8 +219,8 @@ impl History {
     pub(super) fn cuts(&self, at: Position) -> Result<Vec<Cut>, Violation> {
         let epoch = &self.control_at(at)?.epoch;
         let cut = |(lane, barrier): (LaneId, &u64)| {
-            let entries = self.entries.get(&(lane, epoch.number)).into_iter().flatten();
-            let covered = entries.filter(|(_, last)| last.is_some_and(|last| last <= at)).last();
+            let mut entries = self.entries.get(&(lane, epoch.number)).into_iter().flatten();
+            let covered = entries.rfind(|(_, last)| last.is_some_and(|last| last <= at));
             Cut { index: covered.map_or(*barrier, |(index, _)| *index), term: epoch.number }
         };
         Ok((0..).map(LaneId).zip(&epoch.barriers).map(cut).collect())

@@ -134,7 +134,9 @@ impl Ring {
 impl Drop for Ring {
     /// The kernel cancels operations asynchronously, so it may still write to their buffers.
     fn drop(&mut self) {
-        self.operations.get_mut().drain().for_each(|slot| mem::forget(slot.buffer));
+        for slot in self.operations.get_mut().drain() {
+            slot.buffer.leak();
+        }
     }
 }
 

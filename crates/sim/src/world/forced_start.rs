@@ -2,7 +2,6 @@
 //! but one are lost. That one must continue from a state that its cluster had or was about to have,
 //! and not from before anything that it has exposed.
 
-use cored_store::redo::Configuration;
 use cored_store::types::Position;
 use cored_wal::disk::memory::Crash;
 
@@ -42,7 +41,7 @@ impl World {
         self.crash(survivor, how);
         self.checker.finish(self.invariants.history.states())?;
         self.end_faults();
-        self.configuration = Configuration::clone(&self.members[survivor].list());
+        self.configuration = self.members[survivor].list().clone();
         self.invariants.unplaced = Some(Vec::new());
         self.work_until("a forced member does not serve", |world| world.leader().is_some())?;
         self.run_until_idle()?;
