@@ -172,6 +172,22 @@ fn more_cores_than_cpus_work_with_a_warning() {
 }
 
 #[test]
+fn cores_without_a_lane_report_the_term() {
+    if common::is_other_server() {
+        return;
+    }
+    let server = Server::start_with(|command| {
+        command.args(["--cores=3", "--lanes=1"]);
+    });
+    server.put("k", "1");
+    for mut http in Vec::from_iter((0..12).map(|_| server.http())) {
+        let range = serde_json::json!({ "key": "aw==" });
+        let (_, response) = http.call("/v3/kv/range", &range).expect("a response");
+        assert_eq!(response["header"]["raft_term"], "1", "{response}");
+    }
+}
+
+#[test]
 fn the_default_number_of_cores_respects_a_cpu_quota() {
     if common::is_other_server() {
         return;

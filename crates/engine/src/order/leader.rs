@@ -10,6 +10,7 @@ const ANY: u64 = u64::MAX;
 #[derive(Debug, Default)]
 pub struct Leader {
     id: AtomicU64,
+    term: AtomicU64,
     changes: AtomicU64,
     successor: AtomicU64,
 }
@@ -17,6 +18,18 @@ pub struct Leader {
 impl Leader {
     pub fn id(&self) -> Option<u64> {
         Some(self.id.load(Relaxed)).filter(|id| *id != 0)
+    }
+
+    /// The Raft term of lane 0.
+    pub fn term(&self) -> u64 {
+        self.term.load(Relaxed)
+    }
+
+    /// Publishes the term of lane 0. Only the coordinator calls this.
+    pub fn set_term(&self, term: u64) {
+        if self.term() != term {
+            self.term.store(term, Relaxed);
+        }
     }
 
     /// The number of leader changes seen. A leader that returns after a leaderless period counts

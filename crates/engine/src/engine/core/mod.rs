@@ -327,9 +327,9 @@ impl Core {
         self.control.version.release
     }
 
-    /// The Raft term of this core's first lane, for response headers.
+    /// The Raft term of this core's first lane, or without one of lane 0, for response headers.
     pub(super) fn term(&self) -> u64 {
-        self.lanes.first().map_or(0, |state| state.group.term())
+        self.lanes.first().map_or_else(|| self.order.leader().term(), |state| state.group.term())
     }
 
     pub(super) fn core_of(&self, lane: LaneId) -> CoreId {

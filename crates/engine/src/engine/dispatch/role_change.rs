@@ -48,6 +48,7 @@ impl Engine {
             // A stalled core can delay the step-down indefinitely.
             let steps_down = core.is_leading() && core.is_changing_role();
             core.order.leader().set(core.lanes[0].group.leader().filter(|_| !steps_down));
+            core.order.leader().set_term(core.lanes[0].group.term());
             coordinator.leader_events.proceed(core, fx);
         }
     }
