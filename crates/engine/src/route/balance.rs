@@ -48,6 +48,9 @@ const RECURRENCE_SECONDS: u64 = 120;
 const HOME_SHARE: f64 = 0.9;
 const HOME_SHARE_MIN: f64 = 0.5;
 
+/// The least seconds between two such moves, because requests wait while all keys move.
+const HOME_SECONDS: u64 = 60;
+
 /// Core 0's extra work in a cluster, as a fraction of the work on all keys. It handles frontiers
 /// and leadership confirmations, and on followers it merges all lanes.
 const COORDINATOR_SHARE: f64 = 1.0 / 16.0;
@@ -102,6 +105,8 @@ pub struct Balancer {
     gather_delay: usize,
     /// The seconds since ranges were gathered, unless they have spread since.
     since_gathering: Option<u64>,
+    /// The seconds until all keys may move from one core to another again.
+    home_delay: u64,
 }
 
 impl Balancer {
@@ -114,6 +119,7 @@ impl Balancer {
             history: VecDeque::new(),
             gather_delay: GATHER_DELAY_MIN,
             since_gathering: None,
+            home_delay: 0,
         }
     }
 
@@ -125,6 +131,7 @@ impl Balancer {
 
     pub fn record(&mut self, second: Second) {
         self.since_gathering = self.since_gathering.map(|seconds| seconds + 1);
+        self.home_delay = self.home_delay.saturating_sub(1);
         self.decisions_left = MOVES_PER_CORE_MAX * self.cores;
         if second.keys.operations() < IDLE_SHARE * self.one_core_operations {
             return self.recent.clear();
@@ -145,7 +152,8 @@ impl Balancer {
         let is_high = sustained > self.one_core_operations;
         let used = map.lanes();
         let cores_max = self.cores_max();
-        if !is_high && cores_max.is_none() && used.len() > 1 {
+        let must_wait = if used.len() > 1 { cores_max.is_none() } else { self.home_delay > 0 };
+        if !is_high && must_wait {
             return None;
         }
         let lanes = self.lanes(&used, self.cores_for(sustained), cores_max.unwrap_or(self.cores));
@@ -155,6 +163,9 @@ impl Balancer {
         let search = MoveSearch::new(map, lanes, seconds, is_cluster);
         if let Some(next) = search.gather() {
             self.since_gathering = self.since_gathering.or((used.len() > 1).then_some(0));
+            if used.len() == 1 {
+                self.home_delay = HOME_SECONDS;
+            }
             return Some(next);
         }
         let next = is_high.then(|| search.even_out().or_else(|| search.merge()))??;

@@ -214,8 +214,18 @@ fn under_low_load_the_keys_move_to_the_clients_core() {
         ([1, 1, 1], 0, 1),
     ] {
         node.connections = connections.into();
-        assert_eq!((node.run(12, 1500, &mut keys), node.lanes()), (moves, vec![lane]));
+        assert_eq!((node.run(HOME_SECONDS, 1500, &mut keys), node.lanes()), (moves, vec![lane]));
     }
+}
+
+#[test]
+fn clients_that_take_turns_move_the_keys_once_a_minute() {
+    let (mut node, mut keys) = (Node::new(3), uniform(0, 1000));
+    for turn in 0..24 {
+        node.connections = vec![0, turn % 2, 1 - turn % 2];
+        node.run(5, 1500, &mut keys);
+    }
+    assert!(node.moves <= 2, "{} moves", node.moves);
 }
 
 #[test]
