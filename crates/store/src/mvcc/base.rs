@@ -27,7 +27,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::count::spend;
+use super::count::{COMPARISONS_PER_STEP, spend};
 use super::index::{common_prefix_len, hint};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -336,6 +336,7 @@ impl Base {
             let is_verified = self.states[number].load(Ordering::Relaxed) != UNTOUCHED;
             spend(steps, if is_verified { BLOCK_STEPS } else { VERIFY_STEPS })?;
             let Ok(view) = self.view(number) else { continue };
+            spend(steps, (view.versions() - view.older((at.next(), 0))) / COMPARISONS_PER_STEP)?;
             let is_first = number == blocks.start || self.continues(number);
             let first = if is_first { view.lower_bound(&range.start) } else { 0 };
             let end = range.end.as_deref().filter(|_| number + 1 == blocks.end);

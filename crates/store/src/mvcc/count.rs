@@ -12,7 +12,7 @@ use super::version::Version;
 use crate::types::{KeyRange, Revision};
 
 /// Comparing this many keys with a range costs about one step.
-const COMPARISONS_PER_STEP: usize = 4;
+pub(super) const COMPARISONS_PER_STEP: usize = 4;
 
 /// Deducts `cost` from the steps that a count has left. Returns `None` if they do not suffice.
 pub(super) fn spend(steps: &mut usize, cost: usize) -> Option<()> {
