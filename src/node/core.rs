@@ -211,7 +211,6 @@ impl<D: Disk> DriveLoop<D> {
             self.counting.tick(engine, metrics, now_ms);
             reserve.set_store_bytes(metrics.allocated_bytes.get());
             links.tick();
-            queue.set_alone(links.is_alone());
             *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
         }
         queue.set_now(now_ms);
@@ -296,6 +295,7 @@ impl<D: Disk> DriveLoop<D> {
             links.configure(&configuration);
             metrics.note_members(queue.identity().member_id, &configuration.members);
         }
+        queue.set_alone(links.is_alone());
         let removed = std::mem::take(&mut fx.removed).then_some(Event::Removed);
         let contradiction = fx.contradiction.take().map(|it| Event::Failed(it.into()));
         let replaced = links.rejected_by().map(Event::Rejected);
