@@ -107,8 +107,10 @@ fn run() -> ExitCode {
 fn share_full_pages() {
     let (option, version) = RECLAIM_ON_FREE;
     debug_assert_eq!(mi_version(), version, "check the option's number in mimalloc.h");
-    // SAFETY: no other thread has been started that could read the option.
-    unsafe { mi_option_set_default(option, -1) };
+    if mi_version() == version {
+        // SAFETY: no other thread has been started that could read the option.
+        unsafe { mi_option_set_default(option, -1) };
+    }
 }
 
 /// Starts a thread that returns freed memory to the OS once a second. The allocator would otherwise

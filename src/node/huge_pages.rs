@@ -26,10 +26,12 @@ pub(crate) fn restore() {
     }
 }
 
-/// The CPU time of the process at the last update.
+/// What the last update found and did.
 #[derive(Debug, Default)]
 pub struct HugePages {
+    /// The CPU time of the process.
     used: Duration,
+    is_allowed: Option<bool>,
 }
 
 impl HugePages {
@@ -37,7 +39,8 @@ impl HugePages {
     pub fn update(&mut self) {
         let used = cpu_time();
         let is_busy = used >= std::mem::replace(&mut self.used, used) + BUSY;
-        if IS_MANAGED.load(Relaxed) {
+        // Only on a change, because the call takes a lock that page faults need.
+        if IS_MANAGED.load(Relaxed) && self.is_allowed.replace(is_busy) != Some(is_busy) {
             cored_os::allow_huge_pages(is_busy);
         }
     }
