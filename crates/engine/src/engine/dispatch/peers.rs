@@ -2,28 +2,34 @@
 
 use cored_store::types::{CoreId, LaneId};
 
-use crate::engine::core::{LaneState, lane_election};
+use crate::engine::core::{Core, LaneState, lane_election};
 use crate::engine::message::Message;
 use crate::engine::{Engine, checkpoint, members, peer_message::PeerMessage, turn::Effects};
+
+/// The core that handles `message`, or `None` if no core of this engine does.
+fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
+    match message {
+        PeerMessage::Raft(lane, _)
+        | PeerMessage::FetchEntries { lane, .. }
+        | PeerMessage::SendEntries { lane, .. }
+        | PeerMessage::NeedsCheckpoint { lane, .. } => Some(core.core_of(*lane)),
+        PeerMessage::Reply { requester, .. } => {
+            Some(requester.core).filter(|to| to.0 < core.core_count)
+        }
+        PeerMessage::Members(_)
+        | PeerMessage::Disk { .. }
+        | PeerMessage::Reads(_)
+        | PeerMessage::Frontier(_) => Some(CoreId(0)),
+        PeerMessage::Forward { .. } => Some(core.id),
+        PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => None,
+    }
+}
 
 impl Engine {
     /// Handles a peer message, or forwards it to the core that it is meant for.
     pub(crate) fn peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
         let core = &mut self.core;
-        let to = match &message {
-            PeerMessage::Raft(lane, _)
-            | PeerMessage::FetchEntries { lane, .. }
-            | PeerMessage::SendEntries { lane, .. }
-            | PeerMessage::NeedsCheckpoint { lane, .. } => core.core_of(*lane),
-            PeerMessage::Reply { requester, .. } if requester.core.0 >= core.core_count => return,
-            PeerMessage::Reply { requester, .. } => requester.core,
-            PeerMessage::Members(_)
-            | PeerMessage::Disk { .. }
-            | PeerMessage::Reads(_)
-            | PeerMessage::Frontier(_) => CoreId(0),
-            PeerMessage::Forward { .. } => core.id,
-            PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => return,
-        };
+        let Some(to) = destination(core, &message) else { return };
         if to != core.id {
             return core.post(to, Message::Peer { from, message: Box::new(message) }, fx);
         }
