@@ -70,7 +70,7 @@ impl Links {
         self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
     }
 
-    /// Called several times a second. On core 0, forwards any newer membership to the engine and
+    /// Called at every tick. On core 0, forwards any newer membership to the engine and
     /// periodically pings the peers.
     pub fn tick(&mut self) {
         let Some(setup) = self.setup.as_ref().filter(|setup| setup.core == 0) else { return };
