@@ -219,7 +219,11 @@ fn a_new_member_serves_its_first_client() {
 /// The leader retains only a limited number of log entries for an unresponsive follower.
 #[test]
 fn a_paused_follower_costs_little_memory_and_catches_up() {
-    let cluster = Cluster::start();
+    if common::is_other_server() {
+        return;
+    }
+    // The limit is half of this.
+    let cluster = Cluster::start_with("http", |_| vec!["--checkpoint-wal-bytes=67108864".into()]);
     let leader = cluster.leader(&[0, 1, 2]);
     let (process, follower) = (&cluster.members[leader].process, (leader + 1) % 3);
     let most = process.anonymous_bytes() + (32 << 20);

@@ -144,7 +144,9 @@ fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
 /// resumes with outdated state. The keys span several lanes.
 #[test]
 fn resumed_members_never_serve_stale_data() {
-    let mut cluster = Cluster::start_with("http", |_| vec!["--log-level=debug".to_owned()]);
+    let flags = ["--log-level=debug", "--cores=2"].map(str::to_owned);
+    let count = if common::is_other_server() { 1 } else { flags.len() };
+    let mut cluster = Cluster::start_with("http", |_| flags[..count].to_vec());
     let work = Workload::start(cluster.ports(), TIMEOUT);
     let leader = cluster.leader(&all(&cluster));
     if !common::is_other_server() {

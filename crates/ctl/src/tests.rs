@@ -157,7 +157,7 @@ fn a_cored_backup_is_summarized_converted_and_restored() {
         let (manifest, base) = found(&data_dir);
         assert_eq!((manifest.at, manifest.compacted), (REVISION, COMPACTED));
         assert_eq!((manifest.cluster, manifest.member), (restored.cluster, restored.member));
-        assert_eq!((base.live(), manifest.cuts.len()), (13, 2));
+        assert_eq!((base.live(), manifest.cuts.len()), (13, 32));
         let backup = Backup::of_control(&manifest.control, REVISION, COMPACTED).expect("valid");
         assert_eq!(backup, original.backup);
         members.push(restored);

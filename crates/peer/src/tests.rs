@@ -315,7 +315,13 @@ fn a_removed_member_that_cannot_be_dialed_learns_of_its_removal() {
         known.configuration.version += 1;
         one.links[0].configure(&known.configuration);
         let list = formatted(1, [PeerMessage::Members(Arc::new(known.configuration))]);
-        until([&mut one, &mut two], |[_, two]| two.messages(0).first() == list.first()).await;
+        let began = std::time::Instant::now();
+        while two.messages(0).first() != list.first() {
+            assert!(began.elapsed() < Duration::from_secs(30), "no membership");
+            runtime::sleep(Duration::from_millis(5)).await;
+            two.links[0].tick();
+            until([&mut one, &mut two], |_| true).await;
+        }
     });
 }
 

@@ -53,12 +53,15 @@ impl Cluster {
         Cluster::launch(places, peers, "http", flags)
     }
 
-    /// Starts `count` members whose connections go through a network that the test controls.
+    /// Starts `count` members whose connections go through a network that the test controls. They
+    /// have different numbers of cores.
     pub fn start_through_proxies(count: usize) -> (Cluster, Network) {
         let network = Network::default();
         let places: Vec<ServerSetup> = (0..count).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| network.before(place.peer)).collect();
-        let cluster = Cluster::launch(places, peers, "http", |_| Vec::new());
+        let cores = |at: usize| vec![format!("--cores={}", [2, 4, 1][at % 3])];
+        let flags = |at| if super::is_other_server() { Vec::new() } else { cores(at) };
+        let cluster = Cluster::launch(places, peers, "http", flags);
         network.set_ids((0..count).map(|at| cluster.id(at)).collect());
         (cluster, network)
     }

@@ -18,7 +18,8 @@ use crate::file_system::OsFileSystem;
 use crate::files::steps::{self, Fault};
 
 fn config(path: &Path, cores: &str) -> Config {
-    let flags = ["--data-dir", &path.display().to_string(), "--cores", cores].map(str::to_owned);
+    let path = path.display().to_string();
+    let flags = ["--data-dir", &path, "--cores", cores, "--lanes", "2"].map(str::to_owned);
     cored_config::read(flags, [], 2).expect("valid flags").0
 }
 

@@ -58,10 +58,18 @@ fn a_put_costs_a_follower_about_as_many_turns_as_with_two_cores() {
 #[test]
 fn no_core_does_more_than_twice_its_share_of_an_even_load() {
     for cost in costs("even") {
-        // A follower's core 0 merges all lanes, for which it reads each record's header.
-        for (name, counter) in Counts::ALL.into_iter().filter(|(name, _)| *name != "decoded") {
+        for (name, counter) in Counts::ALL {
             let (highest, median) = cost.highest_and_median(counter);
-            check(highest <= 2 * median, name, cost);
+            // A follower's core 0 merges all lanes. It reads each record's header, and sends each
+            // core at most one batch per turn.
+            let most = match (cost.role, cost.load, name) {
+                ("follower", "even puts", "decoded") => cost.operations,
+                ("follower", "even puts", "messages") => {
+                    cost.cores[0].turns * cost.cores.len() as u64
+                }
+                _ => 0,
+            };
+            check(highest <= most.max(2 * median), name, cost);
         }
     }
 }
