@@ -62,11 +62,9 @@ fn no_core_does_more_than_twice_its_share_of_an_even_load() {
             let (highest, median) = cost.highest_and_median(counter);
             // A follower's core 0 merges all lanes. It reads each record's header, and sends each
             // core at most one batch per turn.
-            let most = match (cost.role, cost.load, name) {
-                ("follower", "even puts", "decoded") => cost.operations,
-                ("follower", "even puts", "messages") => {
-                    cost.cores[0].turns * cost.cores.len() as u64
-                }
+            let most = match (cost.role, cost.load.starts_with("even puts"), name) {
+                ("follower", true, "decoded") => cost.operations,
+                ("follower", true, "messages") => cost.cores[0].turns * cost.cores.len() as u64,
                 _ => 0,
             };
             check(highest <= most.max(2 * median), name, cost);
