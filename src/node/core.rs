@@ -290,6 +290,9 @@ impl<D: Disk> DriveLoop<D> {
         mesh.send(&mut fx.mesh);
         fx.wake.drain(..).for_each(|core| mesh.poke(core));
         links.set_version(engine.version().release);
+        if let Some(version) = engine.durable_members_version() {
+            links.note_durable(version);
+        }
         links.send(&mut fx.peers);
         if let Some(configuration) = fx.members.take() {
             links.configure(&configuration);

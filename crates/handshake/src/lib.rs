@@ -37,6 +37,8 @@ pub struct Greeter {
     own: Hello,
     /// The latest membership that the engine has reported.
     list: Configuration,
+    /// The version of the latest membership that this member would still know after a power loss.
+    durable_version: u64,
     /// The cluster version.
     version: Release,
     /// A membership received after the hellos, with its sender.
@@ -71,7 +73,13 @@ impl Greeter {
     /// `session` must be different on every startup, so that peers can detect a restart.
     pub fn new(members: &Members, lanes: u16, session: u64) -> Greeter {
         let (own, list) = (Hello::of(members, lanes, session), members.configuration.clone());
-        Greeter { own, list, version: Release::OLDEST, received: None }
+        Greeter {
+            own,
+            durable_version: list.version,
+            list,
+            version: Release::OLDEST,
+            received: None,
+        }
     }
 
     pub fn list(&self) -> &Configuration {
@@ -80,6 +88,11 @@ impl Greeter {
 
     pub fn set_list(&mut self, list: &Configuration) {
         self.list.clone_from(list);
+    }
+
+    /// Reports that the membership with this version, and all earlier ones, survive a power loss.
+    pub fn note_durable(&mut self, version: u64) {
+        self.durable_version = self.durable_version.max(version);
     }
 
     pub fn set_version(&mut self, version: Release) {
@@ -133,7 +146,11 @@ impl Greeter {
             from.list > to.list || from.list == to.list && from.is_unknown_member()
         };
         if sends(own, theirs) {
-            let may_share = cluster::may_share(&self.list, theirs.from, theirs.data_identity);
+            // A removed member exits on receiving it, so its vote must not be needed again (R14).
+            let is_safe = self.durable_version >= self.list.version
+                || self.list.members.iter().any(|member| member.id == theirs.from);
+            let may_share =
+                is_safe && cluster::may_share(&self.list, theirs.from, theirs.data_identity);
             let bytes = may_share.then(|| self.cluster_info());
             // An oversized membership must not break the connection.
             let bytes = bytes.filter(|bytes| bytes.len() <= CLUSTER_INFO_BYTES_MAX);
@@ -176,5 +193,28 @@ impl Greeter {
             self.received = Some(offered.clone());
         }
         Some(offered)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::etcdserverpb as pb;
+
+    use super::*;
+
+    fn greeter(own_id: u64) -> Greeter {
+        let members = [1, 2].map(|id| pb::Member { id, ..pb::Member::default() }).into();
+        let configuration = Configuration { version: 3, members, ..Configuration::default() };
+        Greeter::new(&Members { cluster_id: 7, own_id, directory_id: own_id, configuration }, 1, 0)
+    }
+
+    #[test]
+    fn a_removed_member_is_told_only_of_a_durable_removal() {
+        let (mut one, hello) = (greeter(1), greeter(2).hello(1, 0));
+        let members = one.list().members[..1].to_vec();
+        one.set_list(&Configuration { version: 4, members, ..Configuration::default() });
+        assert_eq!(one.accept(hello).exchange, Exchange::Send(Vec::new()));
+        one.note_durable(4);
+        assert_eq!(one.accept(hello).exchange, Exchange::Send(one.cluster_info()));
     }
 }

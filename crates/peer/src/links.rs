@@ -42,6 +42,8 @@ pub struct Links {
     /// Requests that could not be sent, with their destination.
     unsent: Vec<(u64, UnsentRequest)>,
     version: Release,
+    /// The membership version last passed to [`Links::note_durable`].
+    durable_version: u64,
     pinged: Option<Instant>,
     rejected_by: Option<u64>,
 }
@@ -88,6 +90,14 @@ impl Links {
     pub fn urls(&self, member: u64) -> Vec<String> {
         let peers = self.setup.iter().flat_map(|setup| &setup.peers);
         peers.filter(|peer| peer.id == member).flat_map(Peer::urls).collect()
+    }
+
+    /// Reports that the membership with this version survives a power loss. Only then does the
+    /// handshake tell a member that it was removed.
+    pub fn note_durable(&mut self, version: u64) {
+        if std::mem::replace(&mut self.durable_version, version) != version {
+            self.setup.iter().for_each(|setup| setup.list.greeter().note_durable(version));
+        }
     }
 
     /// Sets the cluster version. From now on, all messages must be readable by that release.

@@ -314,6 +314,7 @@ fn a_removed_member_that_cannot_be_dialed_learns_of_its_removal() {
         known.configuration.members.truncate(1);
         known.configuration.version += 1;
         one.links[0].configure(&known.configuration);
+        one.links[0].note_durable(known.configuration.version);
         let list = formatted(1, [PeerMessage::Members(Arc::new(known.configuration))]);
         let began = std::time::Instant::now();
         while two.messages(0).first() != list.first() {

@@ -368,6 +368,7 @@ impl World {
         self.queue_jobs(place);
         let Member { cores, transport, .. } = &mut self.members[member];
         transport.greeter.set_version(cores[at].engine.version().release);
+        transport.greeter.note_durable(cores[at].engine.durable_members_version().unwrap_or(0));
         for (to, message) in std::mem::take(&mut cores[at].fx.peers) {
             trace.line(who, format_args!("sends to member {to}: {}", Brief(&message)));
             self.statistics.count(Category::PeerMessage, &message);

@@ -17,6 +17,8 @@ pub struct LogWriter {
     persisted_ms: u64,
     /// The latest membership version that this log records as committed.
     members_version: u64,
+    /// That record is durable once this turn is.
+    members_turn: u64,
     comparison: DiskComparison,
     turn_at_tick: u64,
     /// Whether the last tick logged the commit indexes, and none has advanced since.
@@ -54,6 +56,7 @@ impl LogWriter {
             waiting_bytes: 0,
             persisted_ms: 0,
             members_version,
+            members_turn: 0,
             comparison: DiskComparison::default(),
             turn_at_tick: 0,
             has_logged_commits: false,
@@ -99,8 +102,14 @@ impl LogWriter {
     /// Logs the commit index immediately, instead of with the next entry, because lane 0 has
     /// committed this membership version.
     pub fn log_members(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
-        self.members_version = version;
         self.log_commits(core, fx);
+        (self.members_version, self.members_turn) = (version, self.turn);
+    }
+
+    /// The latest membership version that this log records as committed, if that is durable.
+    pub fn durable_members_version(&self) -> Option<u64> {
+        let is_durable = self.unpersisted.front().is_none_or(|it| it.turn > self.members_turn);
+        is_durable.then_some(self.members_version)
     }
 
     /// Logs any new commit indexes, so that recovery knows that these entries are committed (R15).

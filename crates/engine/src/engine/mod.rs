@@ -328,6 +328,12 @@ impl Engine {
         self.core.control.version
     }
 
+    /// The version of a membership that this member would still know after a power loss, or `None`
+    /// while it is logging one. Only core 0 has the latest.
+    pub fn durable_members_version(&self) -> Option<u64> {
+        self.log.durable_members_version()
+    }
+
     /// The active alarms. Empty except on lane 0's core.
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         let all = self.core.control.alarms.of(0);
