@@ -258,7 +258,8 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
         let mut two = TestMember::start(&members(2, &urls), 2, 12, listener_2);
         connected(&mut one, &mut two).await;
         drop(two);
-        until([&mut one], |[one]| one.has_lost(2) && !one.is_connected()).await;
+        let is_closed = |links: &Links| !links.to[0].is_connected();
+        until([&mut one], |[one]| one.has_lost(2) && one.links.iter().all(is_closed)).await;
         // Without a connection, the request fails and the other message is dropped.
         one.send(0, 2, [fetch_entries(1), forward(1)]);
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
