@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cored_engine::Engine;
-use cored_engine::request::{Error, Reply, Request};
+use cored_engine::request::{Error, Reply, ReplyBody, Request};
 use cored_store::auth::Store;
 use cored_store::types::Revision;
 
@@ -70,7 +70,11 @@ impl Restarts {
         let Some(PendingRequest { member, floor, is_forbidden }) = self.pending.remove(&id) else {
             return Ok(());
         };
-        let Ok(Reply { revision, .. }) = reply else { return Ok(()) };
+        let Ok(Reply { revision, body }) = reply else { return Ok(()) };
+        if let ReplyBody::Members(_) = body {
+            // As in etcd, the client gets this response without a revision.
+            return Ok(());
+        }
         if is_forbidden {
             let text = "allowed an unauthenticated read, unlike before its restart";
             return Err(Violation::new(format!("member {} {text}", member + 1)));

@@ -280,7 +280,8 @@ fn compare_manifest(
 ) -> Result<(), Violation> {
     let (at, manifest) = (build.at, build.manifest(0, 0, 0, Vec::new()));
     let control = CheckpointState::of(&manifest).expect("just encoded").control;
-    let is_later = |point: &Point| control.compacted == point.control.compacted.min(at.revision);
+    // A retry includes a later compaction, as far as the pinned revisions allow.
+    let is_later = |point: &Point| control.compacted <= point.control.compacted.min(at.revision);
     if control.compacted > history.control_at(at)?.compacted
         && history.since(at)?.iter().any(is_later)
     {
