@@ -7,6 +7,7 @@ use cored_engine::request::{Error, MemberChange, Request};
 use cored_engine::{Input, PeerMessage};
 use cored_handshake::{CHECKPOINT, Exchange, Greeting, Hello, Rejection};
 use cored_store::redo::Configuration;
+use cored_wal::disk::memory::Crash;
 
 use super::World;
 use crate::member::Member;
@@ -147,6 +148,23 @@ impl World {
         if !member.is_removed {
             self.log(Actor::Member(moved.id), format_args!("moves to another address"));
             self.present().filter(|it| *it != at).for_each(|it| self.reset_connections(at, it));
+        }
+    }
+
+    /// Does what an operator must: stops each removed member that nobody can tell of its removal,
+    /// because all members have left the addresses that it knows.
+    pub(super) fn stop_stranded_members(&mut self) {
+        for at in self.present() {
+            let is_listed = |id: u64| self.configuration.members.iter().any(|it| it.id == id);
+            let Member { id, transport, .. } = &self.members[at];
+            let reaches_a_member = transport.links.iter().any(|(peer, link)| {
+                is_listed(*peer) && self.members[*peer as usize - 1].listens_at(&link.urls)
+            });
+            if !is_listed(*id) && !reaches_a_member {
+                self.log(Actor::Member(*id), format_args!("is stopped by the operator"));
+                self.members[at].is_removed = true;
+                self.crash(at, Crash::Kill);
+            }
         }
     }
 }

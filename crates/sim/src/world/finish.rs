@@ -229,6 +229,7 @@ impl World {
                 let what = if is_done { "it never serves" } else { "a request gets no response" };
                 return Err(self.stuck(what).into());
             }
+            self.stop_stranded_members();
             // Elections take time.
             self.tick_all(100);
         }

@@ -133,7 +133,14 @@ impl World {
             let watermark = |at: usize| world.members[at].order.watermark();
             world.leaders().any(|it| it != lost && watermark(behind) >= watermark(it))
         };
-        self.work_until("a member that the quorum needs does not catch up", has_all)
+        // With tiny limits, it may get only one entry per heartbeat. It must not stall, though.
+        while !has_all(self) {
+            let before = self.members[behind].order.watermark();
+            self.work_until("a member that the quorum needs does not catch up", |world| {
+                has_all(world) || world.members[behind].order.watermark() > before
+            })?;
+        }
+        Ok(())
     }
 
     /// Lets 2.5 s pass without requests and failures.
