@@ -31,8 +31,8 @@ use super::listener::{Listener, Protocols, Security};
 const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// At low load, core 0 gets connections until it has this many. If 32 connections later saturate 16
-/// cores, it has twice its share, and the balancer compensates by giving it no keys.
-const FIRST_CORE_CONNECTIONS: usize = 4;
+/// cores, it has 1.5 times its share, and the balancer compensates by giving it fewer keys.
+const FIRST_CORE_CONNECTIONS: usize = 3;
 
 /// Owns the accepting threads, and stops them on drop.
 #[derive(Debug)]

@@ -411,7 +411,7 @@ fn pipelined_requests_are_all_served() {
 #[test]
 fn the_first_connections_share_a_core_unless_the_server_is_busy() {
     assert_eq!(connections_per_core(3, false), [3, 0, 0]);
-    assert_eq!(connections_per_core(7, false), [4, 2, 1]);
+    assert_eq!(connections_per_core(6, false), [3, 2, 1]);
     assert_eq!(connections_per_core(15, false), [5, 5, 5]);
     assert_eq!(connections_per_core(5, true), [2, 2, 1]);
 }
