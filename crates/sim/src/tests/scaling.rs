@@ -59,15 +59,16 @@ fn a_put_costs_a_follower_about_as_many_turns_as_with_two_cores() {
 fn no_core_does_more_than_twice_its_share_of_an_even_load() {
     for cost in costs("even") {
         for (name, counter) in Counts::ALL {
-            let (highest, median) = cost.highest_and_median(counter);
-            // A follower's core 0 merges all lanes. It reads each record's header, and sends each
-            // core at most one batch per turn.
-            let most = match (cost.role, cost.load.starts_with("even puts"), name) {
-                ("follower", true, "decoded") => cost.operations,
-                ("follower", true, "messages") => cost.cores[0].turns * cost.cores.len() as u64,
+            let (_, median) = cost.highest_and_median(counter);
+            // Core 0 confirms reads, and on a follower it merges all lanes. It sends each core a
+            // message per turn for that, and reads each record's header.
+            let coordinating = match name {
+                "decoded" => cost.operations,
+                "messages" => cost.cores[0].turns * cost.cores.len() as u64,
                 _ => 0,
             };
-            check(highest <= most.max(2 * median), name, cost);
+            check(counter(&cost.cores[0]) <= coordinating.max(2 * median), name, cost);
+            check(cost.cores[1..].iter().all(|it| counter(it) <= 2 * median), name, cost);
         }
     }
 }
