@@ -22,10 +22,18 @@ pub const BUGS: &[(&str, &str)] = &[
     ("An invalid message", "peer messages are not validated"),
     ("Each crash during a checkpoint", "the write limit ignores the versions"),
     ("manifest without its blocks", "a manifest is published before the name of its"),
+    ("learned of its removal in a handshake", "the handshake reports a removal"),
 ];
 
 /// Run with three members.
 pub const CLUSTER: &[Mutant] = &[
+    Mutant {
+        name: "the handshake reports a removal that is not durable",
+        rule: "R14",
+        file: "crates/handshake/src/lib.rs",
+        replace: "self.durable_version >= self.list.version",
+        with: "true",
+    },
     Mutant {
         name: "a manifest is published before the name of its block file is durable",
         rule: "R15",
