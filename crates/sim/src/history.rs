@@ -75,6 +75,8 @@ pub(super) struct History {
     resumed: Position,
     /// All logged memberships, committed or not. They have no positions.
     memberships: Vec<Configuration>,
+    /// Their versions, by term and index in lane 0.
+    membership_versions: BTreeMap<(u64, u64), u64>,
     /// By [`number`].
     points: Vec<Point>,
     states: States,
@@ -92,6 +94,7 @@ impl Default for History {
             proposals: BTreeMap::new(),
             resumed: Position::START,
             memberships: Vec::new(),
+            membership_versions: BTreeMap::new(),
             points: vec![Point { at: Position::START, control: Arc::default() }],
             states: States::default(),
         }
@@ -127,6 +130,11 @@ impl History {
         Ok(&self.since(at)?[0].control)
     }
 
+    /// The latest membership version that the leader of lane 0's entry `cut` had logged by then.
+    pub(super) fn membership_version_at(&self, Cut { index, term }: Cut) -> Option<u64> {
+        self.membership_versions.range((term, 0)..=(term, index)).next_back().map(|(_, it)| *it)
+    }
+
     /// Records the proposals in an entry. Fails if a new epoch would void a part of the history.
     pub(super) fn logged(&mut self, entry: &LoggedEntry) -> Result<(), Violation> {
         let LoggedEntry { lane, term, index, ref data } = *entry;
@@ -147,6 +155,7 @@ impl History {
                     Proposal { at, control, writes: Vec::new(), ends: None, is_complete: true }
                 }
                 RecordRef::Other(Record::Members(membership)) => {
+                    self.membership_versions.insert((term, index), membership.version);
                     self.memberships.push(membership);
                     continue;
                 }

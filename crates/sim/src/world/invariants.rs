@@ -279,7 +279,13 @@ fn compare_manifest(
     early_compactions: &mut BTreeSet<Revision>,
 ) -> Result<(), Violation> {
     let (at, manifest) = (build.at, build.manifest(0, 0, 0, Vec::new()));
-    let control = CheckpointState::of(&manifest).expect("just encoded").control;
+    let CheckpointState { control, members, .. } =
+        CheckpointState::of(&manifest).expect("just encoded");
+    if members.map(|it| it.version) < history.membership_version_at(manifest.cuts[0]) {
+        return Err(Violation::new(format!(
+            "the checkpoint at {at} omits a membership below its cut"
+        )));
+    }
     // A retry includes a later compaction, as far as the pinned revisions allow.
     let is_later = |point: &Point| control.compacted <= point.control.compacted.min(at.revision);
     if control.compacted > history.control_at(at)?.compacted

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cored_store::format_version::Downgrade;
+use cored_store::format_version::{Downgrade, Release};
 use cored_store::mvcc::base::{Base, CorruptBlock};
 use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::redo::{self, Record};
@@ -102,7 +102,13 @@ enum Stage {
     Wanted,
     /// Waiting for all cores to freeze their shards. The pin keeps the checkpoint's history
     /// until then, in case a core applies a later compaction first.
-    Freezing { missing: u16, build: CheckpointBuild, _pin: Pin },
+    Freezing {
+        missing: u16,
+        build: CheckpointBuild,
+        /// The release whose formats the checkpoint uses.
+        release: Release,
+        _pin: Pin,
+    },
     /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
     Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
     /// Waiting to swap in the new checkpoint, which has these cuts.
@@ -312,11 +318,6 @@ impl CheckpointDirector {
         let compacted = pins.limit_collection(core.control.compacted);
         let Some(pin) = pins.pin(compacted.max(Revision::ZERO)) else { return core.want_turn() };
         let (mut control, release) = (Vec::new(), core.release());
-        redo::encode(
-            &mut control,
-            &Record::Members((*core.members.configuration).clone()),
-            release,
-        );
         for record in core.control.controls() {
             redo::encode_control(&mut control, at, &record, release);
         }
@@ -329,7 +330,7 @@ impl CheckpointDirector {
             base: self.base.clone(),
         };
         self.is_older = core.control.version.downgrade == Downgrade::Written;
-        self.stage = Stage::Freezing { missing: core.core_count, build, _pin: pin };
+        self.stage = Stage::Freezing { missing: core.core_count, build, release, _pin: pin };
         let epoch = Arc::new(core.control.epoch.clone());
         core.send_to_all(|| Message::Freeze { at, epoch: Arc::clone(&epoch) }, fx);
     }
@@ -344,7 +345,7 @@ impl CheckpointDirector {
     ) {
         self.frozen.add(std::mem::take(&mut self.grown));
         self.writing_since_ms = None;
-        let Stage::Freezing { missing, build, .. } = &mut self.stage else {
+        let Stage::Freezing { missing, build, release, .. } = &mut self.stage else {
             unreachable!("cores freeze only when asked")
         };
         build.layers.append(&mut layers);
@@ -355,6 +356,11 @@ impl CheckpointDirector {
         if *missing > 0 {
             return;
         }
+        // The membership has no position, so it is read after the cuts: when the freeze began, this
+        // core may have committed one below lane 0's cut without having switched to it yet (R14).
+        let (mut members, configuration) = (Vec::new(), (*core.members.configuration).clone());
+        redo::encode(&mut members, &Record::Members(configuration), *release);
+        build.control.splice(..0, members);
         core.order.hold_cuts(false);
         // A hand-over may be waiting.
         core.want_turn();
