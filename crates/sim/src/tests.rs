@@ -23,6 +23,18 @@ fn a_seed_determines_the_run() {
     assert!(one.statistics.responses > 20, "{one:?}");
 }
 
+/// Each of these is rare, and takes the same course only while seeds draw the same values.
+#[test]
+fn seeds_that_found_membership_bugs_pass() {
+    for (bug, seed, follows) in [
+        ("a removal is reported before it is durable", 1_798_315_804_826_403, false),
+        ("a checkpoint omits a committed membership", 1_798_319_453_308_791, false),
+        ("a peer never learns of a new address", 1_798_319_561_815_148, true),
+    ] {
+        run(seed, Plan { follows, ..Plan::cluster(3) }).expect(bug);
+    }
+}
+
 #[test]
 fn a_trace_shows_the_run_and_does_not_change_it() {
     let (one, three) = (Plan::default(), Plan { steps: 3000, ..Plan::cluster(3) });

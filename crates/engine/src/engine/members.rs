@@ -346,11 +346,10 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
     core.send_to_all(|| Message::Switch { configuration: Arc::clone(&configuration) }, fx);
 }
 
-/// Sends this member's configuration to its peers if it is a non-voter that has not heard from a
-/// leader for a while, to learn whether it was removed. A voter finds out when it campaigns.
-pub fn check_if_removed(core: &Core, fx: &mut Effects) {
-    let is_voter = core.members.has_vote();
-    if !is_voter && core.is_coordinator() && core.lanes[0].group.misses_leader() {
+/// Sends this member's configuration to its peers if it has not heard from a leader for a while. A
+/// peer may need it to reach this member, or reply that this member was removed.
+pub fn share_if_leaderless(core: &Core, fx: &mut Effects) {
+    if core.is_coordinator() && core.lanes[0].group.misses_leader() {
         let configuration = &core.members.configuration;
         let known = |to| (to, PeerMessage::Members(Arc::clone(configuration)));
         fx.peers.extend(core.members.others().map(known));
