@@ -26,12 +26,13 @@ fn a_seed_determines_the_run() {
 /// Each of these is rare, and takes the same course only while seeds draw the same values.
 #[test]
 fn seeds_that_found_membership_bugs_pass() {
-    for (bug, seed, follows) in [
-        ("a removal is reported before it is durable", 1_798_315_804_826_403, false),
-        ("a checkpoint omits a committed membership", 1_798_319_453_308_791, false),
-        ("a peer never learns of a new address", 1_798_319_561_815_148, true),
+    for (bug, seed, members, follows) in [
+        ("a removal is reported before it is durable", 1_798_315_804_826_403, 3, false),
+        ("a checkpoint omits a committed membership", 1_798_319_453_308_791, 3, false),
+        ("a peer never learns of a new address", 1_798_319_561_815_148, 3, true),
+        ("a new address is acknowledged too early", 1_798_323_452_775_180, 2, false),
     ] {
-        run(seed, Plan { follows, ..Plan::cluster(3) }).expect(bug);
+        run(seed, Plan { follows, ..Plan::cluster(members) }).expect(bug);
     }
 }
 

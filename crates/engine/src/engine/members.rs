@@ -1,9 +1,9 @@
 //! Cluster membership and membership changes (R14).
 //!
 //! ```text
-//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed ─▶ responds
+//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed
 //! any member  all its lanes switch to it
-//! leader      logs a no-op in each lane ─▶ W passes them ─▶ the next change starts
+//! leader      logs a no-op in each lane ─▶ W passes them ─▶ responds, and starts the next change
 //! ```
 //!
 //! A new member is *joining*: it becomes a voter only once it has caught up and the membership
@@ -19,8 +19,9 @@
 //! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.
 //!
 //! The membership has no position, but the no-ops do. Linearizable reads wait for them, and so see
-//! the change on any member. The response itself cannot wait: it may have to reach the client
-//! through the member that was just removed.
+//! the change on any member. The response waits for them too: whoever has logged lane 0's no-op has
+//! also logged that the change is committed. A quorum therefore remembers it after a restart, and
+//! the operator may move or stop the member.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -43,21 +44,15 @@ const LEARNERS_MAX: usize = 1;
 /// The coordinator's queue of membership changes.
 #[derive(Default)]
 pub struct MemberChanges {
-    running: Option<MemberChangeProgress>,
+    /// The number of lanes that have not yet committed an entry under the latest configuration. A
+    /// change is in progress while there are any.
+    pending_lanes: u16,
     waiting: VecDeque<(Origin, MemberChange)>,
     /// Clients waiting for their change to take effect, each with the member that it promotes, if
     /// any.
     requesters: Vec<(Origin, Option<u64>)>,
     /// Pairs of a joining member and a core on whose lanes it has caught up.
     caught_up: BTreeSet<(u64, CoreId)>,
-}
-
-struct MemberChangeProgress {
-    /// The client waiting for the configuration to commit, with the member that it promotes, if
-    /// any.
-    requester: Option<(Origin, Option<u64>)>,
-    /// The number of lanes that have not yet committed an entry under the new configuration.
-    lanes: u16,
 }
 
 impl MemberChanges {
@@ -75,7 +70,7 @@ impl MemberChanges {
 
     /// Starts the next queued change, unless one is in progress. Called every turn.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
-        while self.running.is_none()
+        while self.pending_lanes == 0
             && let Some((origin, change)) = self.waiting.pop_front()
         {
             let lane = &core.lanes[0];
@@ -118,18 +113,14 @@ impl MemberChanges {
             MemberChange::Promote(id) => Some(*id),
             _ => None,
         };
-        self.log(core, changed, Some((origin, promoted)));
+        self.requesters.push((origin, promoted));
+        self.log(core, changed);
     }
 
-    fn log(
-        &mut self,
-        core: &mut Core,
-        mut configuration: Configuration,
-        requester: Option<(Origin, Option<u64>)>,
-    ) {
+    fn log(&mut self, core: &mut Core, mut configuration: Configuration) {
         add_directory_ids(core, &mut configuration);
         configuration.version += 1;
-        self.running = Some(MemberChangeProgress { requester, lanes: core.lane_count });
+        self.pending_lanes = core.lane_count;
         core.log_members(configuration);
     }
 
@@ -138,10 +129,10 @@ impl MemberChanges {
     pub fn log_directory_ids(&mut self, core: &mut Core) {
         let mut configuration = (*core.members.configuration).clone();
         if core.is_leading()
-            && self.running.is_none()
+            && self.pending_lanes == 0
             && add_directory_ids(core, &mut configuration)
         {
-            self.log(core, configuration, None);
+            self.log(core, configuration);
         }
     }
 
@@ -150,7 +141,7 @@ impl MemberChanges {
     pub fn caught_up(&mut self, core: &mut Core, from: CoreId, member: u64) {
         self.caught_up.insert((member, from));
         let cores = self.caught_up.iter().filter(|(of, _)| *of == member).count();
-        if self.running.is_some() || cores < usize::from(core.core_count) {
+        if self.pending_lanes > 0 || cores < usize::from(core.core_count) {
             return;
         }
         self.caught_up.clear();
@@ -163,14 +154,18 @@ impl MemberChanges {
             && is_listed
         {
             changed.joining.remove(at);
-            self.log(core, changed, None);
+            self.log(core, changed);
         }
     }
 
-    /// Responds to the client whose configuration was just committed. The response to a promotion
-    /// waits until the member can vote.
-    pub fn reply(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.requesters.extend(self.running.as_mut().and_then(|running| running.requester.take()));
+    /// Counts a lane that has committed an entry under the latest configuration. After the last
+    /// one, responds and starts the next change. The response to a promotion waits until the member
+    /// can vote.
+    pub fn lane_configured(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.pending_lanes = self.pending_lanes.saturating_sub(1);
+        if self.pending_lanes > 0 {
+            return;
+        }
         let configuration = Arc::clone(&core.members.configuration);
         let done = |requester: &mut (Origin, Option<u64>)| {
             requester.1.is_none_or(|promoted| !configuration.joining.contains(&promoted))
@@ -180,17 +175,6 @@ impl MemberChanges {
             let (revision, body) = (core.revision(), ReplyBody::Members(members));
             core.respond(origin, Ok(Reply { revision, body }), fx);
         }
-    }
-
-    /// Counts a lane that has committed an entry under the latest configuration. After the last
-    /// one, starts the next change.
-    pub fn lane_configured(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Some(MemberChangeProgress { lanes, .. }) = &mut self.running else { return };
-        *lanes -= 1;
-        if *lanes > 0 {
-            return;
-        }
-        self.running = None;
         self.proceed(core, fx);
     }
 }

@@ -117,9 +117,6 @@ impl Engine {
         if core.members.is_alone {
             core.replies.confirm_all(fx);
         }
-        if let Some(coordinator) = &mut self.coordinator {
-            coordinator.leading.members.reply(core, fx);
-        }
         for lane in core.lanes.iter().map(LaneState::lane).collect::<Vec<_>>() {
             let at = core.log_in(lane, &Control::NoOp);
             core.notify_coordinator_at(at, message::members::Message::Configured);
