@@ -8,6 +8,9 @@ use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
 
+/// A scan prefetches at most this many blocks after the one that it reads.
+const READAHEAD_BLOCKS_MAX: usize = 16;
+
 /// A cursor over a key range. [`Cursor::peek`] does not allocate, and advancing within a block does
 /// not read it.
 pub struct Cursor<'a> {
@@ -18,6 +21,10 @@ pub struct Cursor<'a> {
     started: bool,
     /// The first block after the range.
     end: usize,
+    /// The first block that was not prefetched yet.
+    prefetched: usize,
+    /// How many blocks the next prefetch looks ahead.
+    readahead: usize,
     range: KeyRange,
 }
 
@@ -43,9 +50,9 @@ pub struct KeyRef<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(base: &'a Base, range: &KeyRange) -> Cursor<'a> {
-        let blocks = base.blocks_of(range);
-        let range = range.clone();
-        Cursor { base, block: blocks.start, open: None, started: false, end: blocks.end, range }
+        let std::ops::Range { start: block, end } = base.blocks_of(range);
+        let (range, prefetched, readahead) = (range.clone(), block, 0);
+        Cursor { base, block, open: None, started: false, end, prefetched, readahead, range }
     }
 
     /// Returns the next key, or `None` at the end. If the key's block is corrupt, this fails and
@@ -103,13 +110,23 @@ impl<'a> Cursor<'a> {
             if self.block >= self.end {
                 return Ok(None);
             }
-            // Prefetch the next block if more keys were read than skipped in the previous one.
+            // Prefetch only if more keys were read than skipped in the previous block.
             if before.is_some_and(|before| before.read > before.skipped) {
-                self.base.will_read(self.block, 0);
+                self.prefetch();
             }
             self.open_block()?;
         }
         Ok(self.open.as_ref())
+    }
+
+    /// Prefetches the current block, and more blocks the longer the scan has run. A core waits for
+    /// every block that is not cached, so their reads should overlap. The next page of a list then
+    /// also finds its blocks in memory.
+    fn prefetch(&mut self) {
+        let end = self.end.min(self.block + 1 + self.readahead);
+        (self.prefetched.max(self.block)..end).for_each(|block| self.base.will_read(block, 0));
+        self.prefetched = end;
+        self.readahead = READAHEAD_BLOCKS_MAX.min(self.readahead + 2);
     }
 
     /// Opens the current block. If its key spans several blocks, verifies them all and moves to the

@@ -132,6 +132,22 @@ fn only_blocks_that_will_be_read_are_prefetched() {
     assert_eq!(walk(&store, Some(AT)), (100, after_first), "old versions are in the image");
 }
 
+#[test]
+fn a_longer_scan_prefetches_further_ahead() {
+    let keys: Vec<String> = (0..400).map(|number| format!("key/{number:04}")).collect();
+    let values: Vec<(&str, &str)> = keys.iter().map(|key| (key.as_str(), "base")).collect();
+    let (rows, bytes) = image(&values, 300);
+    let (store, file) = store_with_base(rows.clone(), bytes);
+    let all = KeyRange::all();
+    store.touch(&all).expect("intact");
+    let blocks_ahead = |last: usize| {
+        file.prefetched.lock().unwrap().clear();
+        store.scan(&all, None, &mut |version| version.key < rows[last].first_key.as_slice());
+        file.prefetched.lock().unwrap().len() - last
+    };
+    assert_eq!([0, 1, 2, 5, 9, 20].map(blocks_ahead), [0, 0, 2, 8, 16, 16]);
+}
+
 /// Every write searches a block's index columns, so they should stay in memory. Any given key and
 /// value is rarely read, so those can be evicted.
 #[test]
