@@ -88,6 +88,10 @@ impl<D: Buf> Connection<D> {
             let flags = if is_last { frame::END_STREAM } else { 0 };
             self.window -= len as i64;
             stream.window_offset -= len as i64;
+            if left > PAYLOAD_MAX {
+                // Doubling would copy the output several times, and make it too large to be reused.
+                self.out.reserve_exact(OUT_BYTES_MAX + 2 * PAYLOAD_MAX - self.out.len());
+            }
             frame::begin(&mut self.out, len, frame::DATA, flags, id);
             self.out.put(chunk.take(len));
             self.flood_limit.has_sent = true;
