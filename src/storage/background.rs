@@ -130,11 +130,8 @@ is_copying.store(false, Relaxed);
 
     /// Starts the jobs that the engine requested in `fx`.
     pub(crate) fn carry_out(&self, fx: &mut Effects, links: &Links) {
-        // A build's target progress applies neither to the next build, nor to freeing old files.
-        if fx.build.is_some() || !fx.dropped.is_empty() {
-            self.hurry.end();
-        }
         if let Some(build) = fx.build.take() {
+            self.hurry.end();
             self.push(Job::Build(build));
         }
         if let Some(NeedsCheckpoint { member, lane, kept: index }) = fx.needs_checkpoint.take() {

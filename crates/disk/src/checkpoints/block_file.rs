@@ -70,7 +70,7 @@ impl ThrottleOverride {
         self.0.percent.fetch_max(percent, Relaxed);
     }
 
-    /// Resets the target progress. Call before and after each build.
+    /// Resets the target progress. Call before each build.
     pub fn end(&self) {
         self.0.percent.store(0, Relaxed);
     }
