@@ -310,9 +310,6 @@ impl Checkpoints {
         if let Some(before) = &build.base {
             base.inherit_checks(before);
         }
-        if base.file_bytes() <= self.fs.cache_bytes() / 2 {
-            base.prefetch_hot_blocks();
-        }
         self.read_back(number, &base)?;
         self.publish(&manifest)?;
         Ok((manifest, files, base))

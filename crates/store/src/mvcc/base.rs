@@ -67,10 +67,6 @@ const BAD: u8 = 2;
 const BLOCK_STEPS: usize = 4;
 const VERIFY_STEPS: usize = 512;
 
-/// A block is prefetched at this lookup, and at every 256th after it. Reading it whole takes about
-/// as long as this many page faults.
-const PREFETCH_AT_LOOKUP: u8 = 4;
-
 /// An immutable image of all keys with their versions up to one revision.
 ///
 /// Besides the page cache, it needs about 200 bytes plus the first key per 256 KiB block. Methods
@@ -86,8 +82,6 @@ pub struct Base {
     file_of: Vec<u32>,
     files: Vec<MappedBlocks>,
     states: Vec<AtomicU8>,
-    /// Each block's key lookups, modulo 256. Empty without [`Base::prefetch_hot_blocks`].
-    lookups: Vec<AtomicU8>,
     /// The number of live keys before each block, followed by the total.
     live_before: Vec<u64>,
     keys: u64,
@@ -138,7 +132,6 @@ impl Base {
             first_keys: FirstKeys::of(&blocks),
             file_of: Vec::with_capacity(blocks.len()),
             states: blocks.iter().map(|_| AtomicU8::new(UNTOUCHED)).collect(),
-            lookups: Vec::new(),
             live_before: Vec::with_capacity(blocks.len() + 1),
             keys: 0,
             versions: 0,
@@ -195,12 +188,6 @@ impl Base {
                 *self.states[number].get_mut() = GOOD;
             }
         }
-    }
-
-    /// Makes repeated lookups in a block prefetch all of it, in case the kernel has evicted it.
-    /// Otherwise each key costs a page fault. Only for an image that fits in memory.
-    pub fn prefetch_hot_blocks(&mut self) {
-        self.lookups = self.blocks.iter().map(|_| AtomicU8::new(0)).collect();
     }
 
     /// Verifies `bytes`, a block's contents as read from disk, so that readers can skip the check.
@@ -302,7 +289,6 @@ impl Base {
     /// The latest version of `key`; it may be a tombstone.
     pub fn latest(&self, key: &[u8]) -> Result<Option<VersionRef<'_>>, CorruptBlock> {
         let Some(number) = self.block_of(key) else { return Ok(None) };
-        self.count_lookup(number);
         let view = self.view(number)?;
         Ok(view.find(key).ok().and_then(|k| view.latest(k)))
     }
@@ -453,18 +439,6 @@ impl Base {
                 let _ = self.fault.set(corrupt.clone());
                 Err(corrupt)
             }
-        }
-    }
-
-    /// Counts a read of one key in a block; see [`Base::prefetch_hot_blocks`].
-    #[inline]
-    fn count_lookup(&self, number: usize) {
-        let Some(lookups) = self.lookups.get(number) else { return };
-        // Not an atomic increment: a lost one only delays a hint.
-        let count = lookups.load(Ordering::Relaxed).wrapping_add(1);
-        lookups.store(count, Ordering::Relaxed);
-        if count == PREFETCH_AT_LOOKUP {
-            self.will_read(number, 0);
         }
     }
 

@@ -82,9 +82,6 @@ impl<'a> Cursor<'a> {
             Some(open) => {
                 open.next += 1;
                 open.read += 1;
-                if self.block >= self.prefetched {
-                    self.base.count_lookup(self.block);
-                }
             }
             None => {
                 while self.base.blocks.get(self.block).is_some_and(|row| row.keys == 0) {

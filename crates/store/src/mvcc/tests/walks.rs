@@ -49,16 +49,12 @@ fn image(keys: &[(&str, &str)], block: usize) -> (Vec<BlockRef>, Vec<u8>) {
     (rows, memory.bytes)
 }
 
-fn recorded_base(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Base, Arc<RecordingFile>) {
+fn store_with_base(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<RecordingFile>) {
     let file =
         Arc::new(RecordingFile { bytes, prefetched: Mutex::default(), evicted: Mutex::default() });
     let files = BTreeMap::from([(1, Arc::clone(&file) as Arc<dyn Image>)]);
-    (Base::open(Revision(AT), rows, files).expect("in order"), file)
-}
-
-fn store_with_base(rows: Vec<BlockRef>, bytes: Vec<u8>) -> (Store, Arc<RecordingFile>) {
-    let ((base, file), mut store) = (recorded_base(rows, bytes), Store::new());
-    store.set_base(Arc::new(base));
+    let mut store = Store::new();
+    store.set_base(Arc::new(Base::open(Revision(AT), rows, files).expect("in order")));
     (store, file)
 }
 
@@ -150,24 +146,6 @@ fn a_longer_scan_prefetches_further_ahead() {
         file.prefetched.lock().unwrap().len() - last
     };
     assert_eq!([0, 1, 2, 5, 9, 20].map(blocks_ahead), [0, 0, 2, 8, 16, 16]);
-}
-
-#[test]
-fn repeated_lookups_prefetch_a_block_only_if_the_image_fits_in_memory() {
-    let (rows, bytes) = image(&[("a", "1"), ("b", "2")], 300);
-    for (fits, expected) in [(false, [0, 0, 0, 0]), (true, [0, 1, 0, 1])] {
-        let (mut base, file) = recorded_base(rows.clone(), bytes.clone());
-        if fits {
-            base.prefetch_hot_blocks();
-        }
-        base.touch(&KeyRange::all()).expect("intact");
-        let prefetches = |lookups: usize| {
-            file.prefetched.lock().unwrap().clear();
-            (0..lookups).for_each(|_| assert!(base.latest(b"b").expect("intact").is_some()));
-            file.prefetched.lock().unwrap().len()
-        };
-        assert_eq!([3, 1, 255, 1].map(prefetches), expected);
-    }
 }
 
 /// Every write searches a block's index columns, so they should stay in memory. Any given key and
