@@ -9,15 +9,15 @@
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use concurrent_queue::ConcurrentQueue;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
-use cored_disk::checkpoints::transfer::Purpose;
+use cored_disk::checkpoints::transfer::{Purpose, Senders};
 use cored_disk::checkpoints::{BuildError, Checkpoints, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_engine::{CheckpointBuild, Effects, NeedsCheckpoint};
@@ -56,6 +56,7 @@ pub(crate) struct Background {
     latest: LatestCheckpoint,
     hurry: ThrottleOverride,
     copying: Arc<AtomicBool>,
+    senders: Arc<Mutex<Senders>>,
 }
 
 impl Background {
@@ -99,22 +100,12 @@ impl Background {
                         let _ = queue.push(built);
                         ring();
                     }
-Job::Copy(purpose, member, urls) => {
-match copy(&mut checkpoints, &peers, purpose, (member, &urls)) {
-Ok(Some(revision)) => {
-tracing::info!(revision = revision.0, "copied the checkpoint");
-replaced(purpose);
-}
-// The peer is still building the checkpoint. The engine will retry.
-Ok(None) => {}
-Err(error) => {
-let from = format!("{member:016x}");
-tracing::warn!(%error, from, "cannot fetch a checkpoint from another member");
-thread::sleep(FETCH_RETRY_DELAY);
-}
-}
-is_copying.store(false, Relaxed);
-}
+                    Job::Copy(purpose, member, urls) => {
+                        if try_copy(&mut checkpoints, &peers, purpose, (member, &urls)) {
+                            replaced(purpose);
+                        }
+                        is_copying.store(false, Relaxed);
+                    }
                     Job::ClearRepairMarker => checkpoints.clear_repair_marker(),
                     Job::Drop(layers) => {
                         drop(layers);
@@ -125,7 +116,7 @@ is_copying.store(false, Relaxed);
                 }
             }
         })?;
-        Ok(Background { jobs, built, latest, hurry, copying })
+        Ok(Background { jobs, built, latest, hurry, copying, senders: Arc::default() })
     }
 
     /// Starts the jobs that the engine requested in `fx`.
@@ -155,7 +146,8 @@ is_copying.store(false, Relaxed);
 
     /// Queues a checkpoint fetch, unless one is already in progress.
     fn start_copy(&self, purpose: Purpose, member: u64, links: &Links) {
-        if !self.copying.swap(true, Relaxed) {
+        let mut senders = self.senders.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(member) = senders.offer(member, self.copying.swap(true, Relaxed)) {
             self.push(Job::Copy(purpose, member, links.urls(member)));
         }
     }
@@ -219,6 +211,30 @@ pub(crate) fn copy(
     let mut peer = peers.connect(member, urls)?;
     peer.write_all(&request.encode())?;
     checkpoints.receive(&request, &mut peer).map_err(io::Error::other)
+}
+
+/// Like [`copy`], but logs the result. Returns whether the checkpoint was replaced. If not, the
+/// engine asks again.
+fn try_copy(
+    checkpoints: &mut Checkpoints,
+    peers: &CheckpointClient,
+    purpose: Purpose,
+    (member, urls): (u64, &[String]),
+) -> bool {
+    match copy(checkpoints, peers, purpose, (member, urls)) {
+        Ok(Some(revision)) => {
+            tracing::info!(revision = revision.0, "copied the checkpoint");
+            return true;
+        }
+        // The peer is still building the checkpoint.
+        Ok(None) => {}
+        Err(error) => {
+            let from = format!("{member:016x}");
+            tracing::warn!(%error, from, "cannot fetch a checkpoint from another member");
+            thread::sleep(FETCH_RETRY_DELAY);
+        }
+    }
+    false
 }
 
 /// Re-executes this binary with the same PID, arguments and environment. Only returns on failure.

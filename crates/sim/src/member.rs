@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_disk::checkpoints::Checkpoints;
+use cored_disk::checkpoints::transfer::Senders;
 use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, EngineSettings, Logs};
 use cored_engine::order::Order;
@@ -150,6 +151,7 @@ pub(super) struct Member {
     pub(super) checkpoints: Checkpoints,
     /// The queue of the background thread.
     pub(super) jobs: VecDeque<Job>,
+    pub(super) senders: Senders,
     pub(super) sizes: Sizes,
     pub(super) clock: Clock,
     pub(super) is_full: bool,
@@ -212,6 +214,7 @@ impl Member {
             cores: Vec::new(),
             checkpoints: directory.checkpoints().expect("the directory is empty"),
             jobs: VecDeque::new(),
+            senders: Senders::default(),
             directory,
             disks: Vec::new(),
             is_forced: false,
@@ -390,6 +393,7 @@ impl Member {
         self.directory = self.directory.crash(how);
         self.disks = self.directory.disks();
         self.jobs.clear();
+        self.senders = Senders::default();
         self.is_replaced = false;
         self.cores.clear();
         // The disks have space again after a restart.

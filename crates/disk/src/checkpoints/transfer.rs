@@ -14,6 +14,7 @@
 //!
 //! This module knows only byte streams. The caller connects, and authenticates the peer.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 
 use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
@@ -46,6 +47,29 @@ pub enum Purpose {
     CatchUp { lane: LaneId, index: u64 },
     /// Its own checkpoint is corrupt.
     Repair,
+}
+
+/// Chooses the peer to copy from. The peers that offer a checkpoint take turns, because the one
+/// that offers it first may be unable to send it, for example if its disk has stalled.
+#[derive(Debug, Default)]
+pub struct Senders {
+    /// The peers that have offered a checkpoint since the last attempt began.
+    offers: BTreeSet<u64>,
+    last: u64,
+}
+
+impl Senders {
+    /// Records an offer from the member with the ID `peer`. Returns the member to copy from now,
+    /// unless a copy is in progress.
+    pub fn offer(&mut self, peer: u64, is_copying: bool) -> Option<u64> {
+        self.offers.insert(peer);
+        if is_copying {
+            return None;
+        }
+        let offers = std::mem::take(&mut self.offers);
+        self.last = *offers.iter().find(|it| **it > self.last).or(offers.first())?;
+        Some(self.last)
+    }
 }
 
 /// A request for a checkpoint.

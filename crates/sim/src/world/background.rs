@@ -73,11 +73,13 @@ impl World {
             member.jobs.push_back(Job::Build(build));
         }
         let catch_up = |NeedsCheckpoint { member, lane, kept: index }| {
-            Job::Copy(Purpose::CatchUp { lane, index }, member)
+            (Purpose::CatchUp { lane, index }, member)
         };
-        let repair = core.fx.repair_from.take().map(|peer| Job::Copy(Purpose::Repair, peer));
-        let copy = core.fx.needs_checkpoint.take().map(catch_up).or(repair);
-        member.jobs.extend(copy.filter(|_| !is_copying));
+        let repair = core.fx.repair_from.take().map(|peer| (Purpose::Repair, peer));
+        if let Some((purpose, peer)) = core.fx.needs_checkpoint.take().map(catch_up).or(repair) {
+            let sender = member.senders.offer(peer, is_copying);
+            member.jobs.extend(sender.map(|peer| Job::Copy(purpose, peer)));
+        }
         if !std::mem::take(&mut core.fx.dropped).is_empty() {
             member.jobs.push_back(Job::TidyUp);
         }

@@ -103,3 +103,15 @@ fn a_checkpoint_is_never_replaced_by_an_older_one() {
     let needs = |index| own.request(Purpose::CatchUp { lane: LaneId(1), index }).is_some();
     assert!(!needs(cut) && needs(cut + 1));
 }
+
+#[test]
+fn a_peer_that_cannot_send_is_not_asked_forever() {
+    let mut senders = Senders::default();
+    let mut attempt = |offers_meanwhile: &[u64]| {
+        let chosen = senders.offer(7, false).expect("no copy is in progress");
+        assert!(offers_meanwhile.iter().all(|peer| senders.offer(*peer, true).is_none()));
+        chosen
+    };
+    assert_eq!([(); 4].map(|()| attempt(&[7, 3, 9])), [7, 9, 3, 7]);
+    assert_eq!([(); 3].map(|()| attempt(&[])), [9, 7, 7]);
+}
