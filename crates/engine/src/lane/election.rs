@@ -36,6 +36,8 @@ pub(super) struct Election {
     /// once they form a quorum.
     responded: Vec<u64>,
     silent_ticks: usize,
+    /// Ticks since this member last heard from a leader. A campaign does not reset them.
+    leaderless_ticks: usize,
     /// A `MsgTimeoutNow` that waits until all entries are durable.
     pub(super) transfer: Option<Message>,
 }
@@ -43,6 +45,10 @@ pub(super) struct Election {
 impl Group {
     /// Advances the election timer, or the leader's heartbeat timer, by one tick.
     pub fn tick(&mut self) {
+        let has_heard = self.leader().is_some() && self.node.raft.election_elapsed == 0;
+        let ticks = &mut self.election.leaderless_ticks;
+        *ticks =
+            if has_heard || self.node.raft.state == StateRole::Leader { 1 } else { *ticks + 1 };
         if self.is_leader() {
             self.node.tick();
             self.check_quorum();
@@ -118,8 +124,8 @@ impl Group {
 
     /// Whether another election timeout has just elapsed without hearing from a leader.
     pub fn misses_leader(&self) -> bool {
-        let elapsed = self.node.raft.election_elapsed;
-        elapsed > 0 && elapsed.is_multiple_of(ELECTION_TICKS)
+        let ticks = self.election.leaderless_ticks;
+        ticks > 0 && ticks.is_multiple_of(ELECTION_TICKS)
     }
 
     /// Whether this member has stepped down without a successor, and is not campaigning yet.

@@ -139,3 +139,16 @@ fn a_transfer_waits_until_the_successors_entries_are_durable() {
     cluster.settle();
     assert!(cluster.groups[1].is_leader());
 }
+
+#[test]
+fn a_member_that_keeps_campaigning_misses_its_leader_once_per_timeout() {
+    let mut cluster = Cluster::new(3, 1);
+    cluster.isolate(3);
+    let mut misses = [0; 3];
+    for _ in 0..5 * ELECTION_TICKS {
+        cluster.tick();
+        let counts = misses.iter_mut().zip(&cluster.groups);
+        counts.for_each(|(count, group)| *count += usize::from(group.misses_leader()));
+    }
+    assert_eq!(misses, [0, 0, 5]);
+}
