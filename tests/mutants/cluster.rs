@@ -286,8 +286,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the next membership change does not wait for all lanes",
         rule: "R14",
         file: "crates/engine/src/engine/members.rs",
-        replace: "if *lanes > 0 {",
-        with: "if *lanes == u16::MAX {",
+        replace: "if self.pending_lanes > 0 {",
+        with: "if self.pending_lanes == u16::MAX {",
     },
     Mutant {
         name: "a joining member never becomes a voter",
@@ -307,7 +307,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "two membership changes run concurrently",
         rule: "R14",
         file: "crates/engine/src/engine/members.rs",
-        replace: "while self.running.is_none()",
+        replace: "while self.pending_lanes == 0",
         with: "while true",
     },
     Mutant {
