@@ -42,6 +42,10 @@ impl<'a> Reader<'a> {
 
     pub(super) fn string(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.u32()? as usize;
+        self.bytes(len)
+    }
+
+    pub(super) fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         self.need(len)?;
         let (string, rest) = self.rest.split_at(len);
         self.rest = rest;

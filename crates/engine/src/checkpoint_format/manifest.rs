@@ -20,11 +20,11 @@
 //! Each block entry: file (8), offset (8), length (4), crc32c (4), keys (4), live keys (4),
 //! versions (4), leased keys (4), key and value bytes (8), oldest revision (8), latest revision
 //! (8), lowest compaction revision that would remove anything (8), first key (4-byte length, then
-//! the key).
+//! the key). For a key that is stored only in its block: 0xffffffff, its length (4) and crc32c (4).
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
-use cored_store::mvcc::base::BlockRef;
+use cored_store::mvcc::base::{BlockRef, LongKey};
 use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::{Position, Revision};
 
@@ -38,6 +38,8 @@ const BYTES_AT: usize = 16;
 const HEAD_BYTES: usize = 24;
 /// Encoded size of a block entry, excluding the bytes of its first key.
 const BLOCK_BYTES: usize = 76;
+/// Takes the place of a first key's length if a [`LongKey`] follows.
+const LONG_KEY: u32 = u32::MAX;
 
 /// Everything in a checkpoint except the keys, which are in the blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -191,11 +193,16 @@ fn put_block(out: &mut Vec<u8>, block: &BlockRef) {
     for revision in [block.oldest, block.latest, block.garbage_from] {
         out.put_i64_le(revision.0);
     }
-    put_string(out, &block.first_key);
+    match block.long_key {
+        Some(LongKey { len, crc }) => {
+            [LONG_KEY, len, crc].iter().for_each(|it| out.put_u32_le(*it))
+        }
+        None => put_string(out, &block.first_key),
+    }
 }
 
 fn block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, DecodeError> {
-    Ok(BlockRef {
+    let mut block = BlockRef {
         file: reader.u64()?,
         offset: reader.u64()?,
         len: reader.u32()?,
@@ -208,6 +215,12 @@ fn block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, DecodeError> {
         oldest: Revision(reader.i64()?),
         latest: Revision(reader.i64()?),
         garbage_from: Revision(reader.i64()?),
-        first_key: reader.string()?.into(),
-    })
+        first_key: Bytes::new(),
+        long_key: None,
+    };
+    match reader.u32()? {
+        LONG_KEY => block.long_key = Some(LongKey { len: reader.u32()?, crc: reader.u32()? }),
+        len => block.first_key = Bytes::copy_from_slice(reader.bytes(len as usize)?),
+    }
+    Ok(block)
 }

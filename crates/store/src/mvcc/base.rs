@@ -14,7 +14,7 @@ mod tests;
 
 pub use cursor::{Cursor, KeyRef};
 pub use history::{History, HistoryMerge, ReadAhead};
-pub use row::{BlockRef, CorruptBlock, CorruptionKind};
+pub use row::{BlockRef, CorruptBlock, CorruptionKind, LongKey};
 
 pub(super) use block::{
     Block, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
@@ -26,6 +26,8 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
 
 use super::count::{COMPARISONS_PER_STEP, spend};
 use super::index::{common_prefix_len, hint};
@@ -58,6 +60,15 @@ impl Image for Vec<u8> {
     }
 }
 
+/// A part of a mapped file. Empty if the file is too short.
+struct MappedPart(MappedBlocks, Range<usize>);
+
+impl AsRef<[u8]> for MappedPart {
+    fn as_ref(&self) -> &[u8] {
+        self.0.bytes().get(self.1.clone()).unwrap_or_default()
+    }
+}
+
 /// A block's verification state. Values from [`BAD`] up encode a [`CorruptionKind`].
 const UNTOUCHED: u8 = 0;
 const GOOD: u8 = 1;
@@ -69,9 +80,9 @@ const VERIFY_STEPS: usize = 512;
 
 /// An immutable image of all keys with their versions up to one revision.
 ///
-/// Besides the page cache, it needs about 200 bytes plus the first key per 256 KiB block. Methods
-/// are O(log blocks + log keys per block) unless stated otherwise. Verifying a block on first
-/// access takes about 50 µs.
+/// Besides the page cache, it needs about 200 bytes plus the first key, up to 1 KiB, per 256 KiB
+/// block. Methods are O(log blocks + log keys per block) unless stated otherwise. Verifying a block
+/// on first access takes about 50 µs.
 ///
 /// Any method that reads a corrupt block returns [`CorruptBlock`].
 pub struct Base {
@@ -116,15 +127,27 @@ impl fmt::Debug for Base {
 }
 
 impl Base {
-    /// Opens the image at revision `at`. `blocks` must be in key order; none is read. O(blocks).
+    /// Opens the image at revision `at`. `blocks` must be in key order. Only their
+    /// [long first keys](LongKey) are read. O(blocks).
     ///
     /// # Errors
-    /// [`CorruptBlock`] if a file is missing or too short, or if the blocks are not in order.
+    /// [`CorruptBlock`] if a file is missing or too short, if a long first key is corrupt, or if
+    /// the blocks are not in order.
     pub fn open(
         at: Revision,
-        blocks: Vec<BlockRef>,
+        mut blocks: Vec<BlockRef>,
         files: BTreeMap<u64, MappedBlocks>,
     ) -> Result<Base, CorruptBlock> {
+        for (number, row) in blocks.iter_mut().enumerate() {
+            if let Some(long_key) = row.long_key {
+                let file = files.get(&row.file);
+                let file = file.ok_or_else(|| corrupt(number, row, CorruptionKind::Missing))?;
+                file.will_read(row.part());
+                let key = long_key.read(&Bytes::from_owner(MappedPart(file.clone(), row.part())));
+                row.first_key =
+                    key.ok_or_else(|| corrupt(number, row, CorruptionKind::Checksum))?;
+            }
+        }
         let numbers: Vec<u64> = files.keys().copied().collect();
         let files: Vec<MappedBlocks> = files.into_values().collect();
         let mut base = Base {
@@ -204,7 +227,7 @@ impl Base {
 
     /// The exclusive upper bound of a block's keys.
     fn end_of(&self, number: usize) -> Option<&[u8]> {
-        self.blocks.get(number + 1).map(|next| next.first_key.as_slice())
+        self.blocks.get(number + 1).map(|next| &next.first_key[..])
     }
 
     /// The image's revision. It contains everything visible at that revision and nothing newer.
@@ -483,7 +506,7 @@ impl Base {
         }
         let end = range.end.as_deref();
         first..end.map_or(self.blocks.len(), |end| {
-            self.blocks.partition_point(|row| row.first_key.as_slice() < end)
+            self.blocks.partition_point(|row| &row.first_key[..] < end)
         })
     }
 
@@ -538,7 +561,7 @@ impl FirstKeys {
         let wanted = hint(key, self.skip);
         let low = self.hints.partition_point(|hint| *hint < wanted);
         let same = self.hints[low..].partition_point(|hint| *hint == wanted);
-        low + blocks[low..low + same].partition_point(|row| row.first_key.as_slice() <= key)
+        low + blocks[low..low + same].partition_point(|row| &row.first_key[..] <= key)
     }
 }
 

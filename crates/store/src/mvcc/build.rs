@@ -16,9 +16,11 @@ pub use merge::{Error, SortedVersions, image};
 
 use rkyv::rancor::Failure;
 
+use bytes::Bytes;
+
 use super::base::{
-    Block, BlockRef, BlockStats, VERSION_COST, VersionPlace, push_key, push_version, split_key,
-    tops,
+    Block, BlockRef, BlockStats, LongKey, VERSION_COST, VersionPlace, push_key, push_version,
+    split_key, tops,
 };
 use super::index::{common_prefix_len, hint};
 use super::version::VersionRef;
@@ -146,7 +148,9 @@ impl<'s, S: Sink> Builder<'s, S> {
         if !self.has_next_part() {
             self.step_to(&block.first_key);
         }
-        self.rows.push(block);
+        // The descriptor must not keep the older image's mapping alive.
+        let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
+        self.rows.push(BlockRef { first_key, ..block });
         Ok(())
     }
 
@@ -218,7 +222,11 @@ impl<'s, S: Sink> Builder<'s, S> {
         let block = self.open.block(count, continuation);
         let mut tally = BlockStats::default();
         self.open.keys[..count].iter().for_each(|key| tally.merge(&key.tally));
-        let first_key = self.open.key(0).to_vec();
+        let long_key = LongKey::of(self.open.key(0));
+        let first_key = match long_key {
+            Some(_) => Bytes::new(),
+            None => Bytes::copy_from_slice(self.open.key(0)),
+        };
         self.open.drain(count);
         self.scratch.clear();
         let bytes =
@@ -231,6 +239,7 @@ impl<'s, S: Sink> Builder<'s, S> {
             len: u32::try_from(bytes.len()).expect("a block is far below 4 GiB"),
             crc: crc32c::crc32c(&bytes),
             first_key,
+            long_key,
             keys: tally.keys,
             live: tally.live,
             versions: tally.versions,

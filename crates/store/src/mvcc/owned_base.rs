@@ -186,10 +186,9 @@ impl OwnedBase {
         };
         for range in &self.owned {
             let blocks = base.blocks();
-            let first = blocks.partition_point(|row| row.first_key < range.start);
-            let own = |row: &&BlockRef| {
-                range.end.as_deref().is_none_or(|end| row.first_key.as_slice() < end)
-            };
+            let first = blocks.partition_point(|row| row.first_key[..] < range.start[..]);
+            let own =
+                |row: &&BlockRef| range.end.as_deref().is_none_or(|end| &row.first_key[..] < end);
             for row in blocks[first..].iter().take_while(own) {
                 sizes.file_bytes += u64::from(row.len);
                 sizes.logical_bytes += row.bytes;

@@ -1,9 +1,18 @@
 //! Block descriptors, which are the rows of the checkpoint manifest, and block corruption errors.
 
-use crate::types::Revision;
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use super::super::version::VersionRef;
+use crate::types::Revision;
+
+/// A descriptor does not hold a longer first key, so that the manifest and the memory for it do not
+/// grow with the length of keys.
+const FIRST_KEY_BYTES_MAX: usize = 1024;
+
+/// A block starts with the length of its first key, followed by that key.
+const FIRST_KEY_AT: usize = size_of::<u32>();
 
 /// A block descriptor: the block's location and a summary of its contents. Stored as a manifest
 /// row.
@@ -15,7 +24,11 @@ pub struct BlockRef {
     /// CRC-32C of the block.
     pub crc: u32,
     /// The lowest key in the block. Blocks that share one key's versions have the same first key.
-    pub first_key: Vec<u8>,
+    ///
+    /// With `long_key`, it is empty until [`Base::open`](super::Base::open) points it into the
+    /// mapped block.
+    pub first_key: Bytes,
+    pub long_key: Option<LongKey>,
     /// Keys whose latest version is in this block. Zero if its only key continues in the next
     /// block.
     pub keys: u32,
@@ -32,6 +45,28 @@ pub struct BlockRef {
     /// The lowest compaction revision that would remove a version from the block; [`Revision::MAX`]
     /// if there is none.
     pub garbage_from: Revision,
+}
+
+/// Describes a first key that is stored only in its block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LongKey {
+    pub len: u32,
+    /// CRC-32C of the key. Searches use the key before its block has been verified.
+    pub crc: u32,
+}
+
+impl LongKey {
+    /// Returns `None` if a descriptor can hold `key` itself.
+    pub(in crate::mvcc) fn of(key: &[u8]) -> Option<LongKey> {
+        (key.len() > FIRST_KEY_BYTES_MAX)
+            .then(|| LongKey { len: key.len() as u32, crc: crc32c::crc32c(key) })
+    }
+
+    /// Returns the key as a slice of `block`, or `None` if it is corrupt.
+    pub(super) fn read(self, block: &Bytes) -> Option<Bytes> {
+        let key = block.get(FIRST_KEY_AT..FIRST_KEY_AT + self.len as usize)?;
+        (crc32c::crc32c(key) == self.crc).then(|| block.slice_ref(key))
+    }
 }
 
 impl BlockRef {

@@ -148,3 +148,21 @@ fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Base, Corru
     let file: MappedBlocks = Arc::new(bytes);
     Base::open(at, rows, BTreeMap::from([(1, file)]))
 }
+
+#[test]
+fn long_first_keys_stay_in_their_blocks() {
+    let (mut model, mut random) = (Model::default(), Random::new(1));
+    let keys: Vec<_> = (0..20).map(|last| [vec![b'k'; 5000], vec![last]].concat()).collect();
+    for (revision, key) in (2..).zip(&keys) {
+        model.put(&mut random, key, (Revision(revision), 0));
+    }
+    let (rows, mut bytes) = blocks(&model, BlockSizes { block: 4096, part: 1 << 20 });
+    assert!(rows.len() > 5 && rows.iter().all(|row| row.first_key.is_empty()));
+    let base = open(Revision(30), rows.clone(), bytes.clone()).expect("intact");
+    assert!(keys.iter().all(|key| base.latest(key).is_ok_and(|found| found.is_some())));
+    assert!(base.bytes_of(3).as_ptr_range().contains(&base.blocks()[3].first_key.as_ptr()));
+
+    bytes[rows[3].offset as usize + 100] ^= 1;
+    let corrupt = open(Revision(30), rows, bytes).expect_err("a search would go astray");
+    assert_eq!((corrupt.block, corrupt.why), (3, super::CorruptionKind::Checksum));
+}

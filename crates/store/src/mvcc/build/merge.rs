@@ -79,7 +79,7 @@ pub(in crate::mvcc) fn feed<S: Sink, L: SortedVersions + ?Sized>(
             // Handle the blocks of a multi-block key together.
             let whole = left.iter().take_while(|row| row.keys == 0).count() + 1;
             let (blocks, rest) = left.split_at(whole);
-            let until = rest.first().map(|next| next.first_key.as_slice());
+            let until = rest.first().map(|next| &next.first_key[..]);
             let changes = merge.key().is_some_and(|key| until.is_none_or(|until| key < until));
             let has_garbage = blocks.iter().any(|row| row.garbage_from <= compacted);
             if changes || has_garbage || builder.is_small() {
@@ -87,7 +87,7 @@ pub(in crate::mvcc) fn feed<S: Sink, L: SortedVersions + ?Sized>(
                 // since become corrupt would be copied and get a valid checksum.
                 let copied = if has_garbage { next } else { next + whole - 1 };
                 (copied..next + whole).try_for_each(|number| base.check_block(number))?;
-                let start = blocks[0].first_key.clone();
+                let start = blocks[0].first_key.to_vec();
                 let range = KeyRange { start, end: until.map(<[u8]>::to_vec) };
                 rewrite(&mut builder, base, &range, has_garbage, &mut merge)?;
                 if builder.sink.lacks_memory() {

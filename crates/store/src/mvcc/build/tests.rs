@@ -76,7 +76,8 @@ fn block_sizes_stay_uniform_across_checkpoints() {
     // A block that shrinks is merged with the next one, even though that is unchanged.
     let mut layer = Store::new();
     let rows = images.base().expect("built").blocks().to_vec();
-    let range = KeyRange { start: rows[5].first_key.clone(), end: Some(rows[6].first_key.clone()) };
+    let range =
+        KeyRange { start: rows[5].first_key.to_vec(), end: Some(rows[6].first_key.to_vec()) };
     let base = images.base().expect("built").clone();
     let mut cursor = base.cursor(&range);
     let mut left = 3;

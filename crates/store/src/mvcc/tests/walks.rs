@@ -142,7 +142,7 @@ fn a_longer_scan_prefetches_further_ahead() {
     store.touch(&all).expect("intact");
     let blocks_ahead = |last: usize| {
         file.prefetched.lock().unwrap().clear();
-        store.scan(&all, None, &mut |version| version.key < rows[last].first_key.as_slice());
+        store.scan(&all, None, &mut |version| version.key < &rows[last].first_key[..]);
         file.prefetched.lock().unwrap().len() - last
     };
     assert_eq!([0, 1, 2, 5, 9, 20].map(blocks_ahead), [0, 0, 2, 8, 16, 16]);

@@ -279,8 +279,8 @@ fn a_wrong_descriptor_is_detected() {
         |row| row.oldest.0 -= 1,
         |row| row.latest.0 += 1,
         |row| row.garbage_from = row.garbage_from.next(),
-        |row| row.first_key.push(0),
-        |row| _ = row.first_key.pop(),
+        |row| row.first_key = [&row.first_key[..], &[0]].concat().into(),
+        |row| row.first_key.truncate(row.first_key.len() - 1),
     ];
     let (rows, bytes, at) = without_parts();
     for mutate in mutations {
