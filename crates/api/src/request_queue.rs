@@ -292,7 +292,7 @@ impl RequestQueue {
     pub fn watch(self: &Rc<RequestQueue>, client: u64) -> WatchStream {
         let id = StreamId(self.number());
         self.streams.borrow_mut().insert(id, ResponseQueue::default());
-        self.push(|inbox| inbox.watch.push((id, WatchInput::Open { client })));
+        self.push(|inbox| inbox.watch.push((id, WatchInput::Open { client, owner: client })));
         WatchStream { queue: Rc::clone(self), id }
     }
 

@@ -184,6 +184,7 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         raft_in_flight: 2, 8;
         raft_committed_bytes: 1, 2000;
         digest_versions: tiny.digest_versions, 16;
+        turn_deliveries: 2, 12;
     }
 }
 

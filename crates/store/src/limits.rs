@@ -48,6 +48,9 @@ pub struct Limits {
     pub raft_committed_bytes: u64,
     /// Versions that a shard adds to a HashKV digest in one step.
     pub digest_versions: usize,
+    /// Soft limit on watchers × events that a core's shards queue in one turn; see
+    /// [`Limits::exceeds_deliveries`].
+    pub turn_deliveries: usize,
     /// Operations per second up to which one core holds all keys. The core is then about half busy
     /// with Kubernetes' transactions, of which it can do 29,000 a second.
     pub one_core_operations: u32,
@@ -76,6 +79,7 @@ impl Limits {
         raft_in_flight: 256,
         raft_committed_bytes: 1 << 20,
         digest_versions: 64,
+        turn_deliveries: 1 << 18,
         one_core_operations: 14_000,
         turn_messages: u64::MAX,
     };
@@ -97,6 +101,13 @@ impl Limits {
         turn_messages: 1 << 20,
         ..Limits::SERVER
     };
+
+    /// Whether an event must not be queued for its `watchers`, after `queued` deliveries in one
+    /// turn. They then read it from the history, at their own pace. An event with few watchers (32
+    /// in the server) is always queued, so that a client with many does not slow down the others.
+    pub fn exceeds_deliveries(&self, queued: usize, watchers: usize) -> bool {
+        queued >= self.turn_deliveries && watchers > self.turn_deliveries >> 13
+    }
 }
 
 impl Default for Limits {

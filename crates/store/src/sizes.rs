@@ -23,3 +23,12 @@ pub fn message_bytes(max_request_bytes: usize) -> usize {
 pub fn pending_bytes(max_request_bytes: usize) -> usize {
     (16 * message_bytes(max_request_bytes)).max(256 << 20)
 }
+
+/// The fairness rule for every pool that clients share. Returns how much must be free if a
+/// connection is to hold `connection`, and all connections of its user or address `owner`.
+///
+/// A connection thus gets at most half of a pool, and an owner at most three quarters, however many
+/// connections it opens. The next owner gets the same parts of the rest.
+pub fn fair_share(connection: usize, owner: usize) -> usize {
+    connection.max(owner / 3)
+}

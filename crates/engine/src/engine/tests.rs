@@ -538,7 +538,7 @@ fn a_watch_receives_every_revision_exactly_once() {
     let union = pb::watch_request::RequestUnion::CreateRequest(create);
     let request = pb::WatchRequest { request_union: Some(union) };
     let stream = StreamId(1);
-    node.turn(1, vec![Input::Watch(stream, WatchInput::Open { client: 1 })]);
+    node.turn(1, vec![Input::Watch(stream, WatchInput::Open { client: 1, owner: 1 })]);
     node.turn(1, vec![Input::Watch(stream, WatchInput::Request(request))]);
     node.settle();
     node.put(0, "x", "2");

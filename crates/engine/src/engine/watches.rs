@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
 use cored_store::types::{CoreId, KeyRange, Revision};
-use cored_store::watch::{Action, Counts, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId};
+use cored_store::watch::{
+    Action, Counts, Event, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId,
+};
 use pb::watch_request::RequestUnion;
 
 use crate::engine::message::watches::Message;
@@ -19,6 +21,9 @@ const CORRUPT: &str = "etcdserver: corrupt cluster";
 
 /// The cancel reason if a client loses read permission: etcd's text for rejecting a new watcher.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+
+/// The events that wait for the watermark may amount to the deliveries of this many full turns.
+const PENDING_TURNS: usize = 4;
 
 pub(super) struct Watches {
     hub: Hub,
@@ -38,7 +43,13 @@ impl Watches {
         Watches { hub, early: Vec::new(), registered: BTreeMap::new() }
     }
 
-    pub(super) fn matched(&mut self, core: &Core, events: Vec<MatchedEvent>) {
+    pub(super) fn matched(&mut self, core: &Core, mut events: Vec<MatchedEvent>) {
+        let queued = self.hub.pending_deliveries() / PENDING_TURNS;
+        for MatchedEvent { event, watchers } in &mut events {
+            if core.limits.exceeds_deliveries(queued, watchers.len()) && !event.is_placeholder() {
+                *event = Event::overflow(event.revision);
+            }
+        }
         let large = events.iter().filter(|matched| matched.event.is_placeholder());
         let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
         pins.for_each(|pin| self.hub.pin(pin));
@@ -138,6 +149,7 @@ impl Watches {
         let mut actions = Vec::new();
         self.hub.advance(now, &mut actions);
         self.run_actions(core, reads, actions, fx);
+        core.want_turn_if(self.hub.is_out_of_budget());
     }
 
     pub(super) fn read_done(

@@ -13,6 +13,8 @@ use super::Shard;
 pub struct OutgoingEvents {
     /// Each event with its destination core and the matching watchers there.
     pub events: Vec<(CoreId, MatchedEvent)>,
+    /// Watchers × events in this turn.
+    pub deliveries: usize,
     matching: Vec<(WatcherId, bool)>,
 }
 
@@ -123,6 +125,11 @@ impl Shard {
         if matching.is_empty() {
             return;
         }
+        if self.limits.exceeds_deliveries(outgoing.deliveries, matching.len()) {
+            matching.iter().for_each(|(watcher, _)| self.registry.remove(*watcher));
+            return outgoing.push(&Event::overflow(at.0));
+        }
+        outgoing.deliveries += matching.len();
         let wants_previous = matching.iter().any(|(_, previous)| *previous);
         let bad_reads = self.store.bad_reads();
         // Do not use the key's latest version: a transaction can write a key and then delete it.

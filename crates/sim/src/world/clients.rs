@@ -106,7 +106,7 @@ impl World {
         self.streams.insert(stream, place);
         let request = watch_request(RequestUnion::CreateRequest(create));
         // Every two streams share a connection.
-        let open = WatchInput::Open { client: stream / 2 };
+        let open = WatchInput::Open { client: stream / 2, owner: stream / 4 };
         self.input(place, Input::Watch(StreamId(stream), open));
         let root = WatchInput::Identified(Users::root());
         self.input(place, Input::Watch(StreamId(stream), root));

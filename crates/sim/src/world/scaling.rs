@@ -107,7 +107,8 @@ fn lone_puts(bench: &mut Bench, load: &'static str, member: usize) -> Vec<Cost> 
     let (client, watcher) = ((member, involved[1]), (member, involved[2]));
     let create = pb::WatchCreateRequest { key: key(number), ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let (open, root) = (WatchInput::Open { client: 1 }, WatchInput::Identified(Users::root()));
+    let (open, root) =
+        (WatchInput::Open { client: 1, owner: 1 }, WatchInput::Identified(Users::root()));
     for input in [open, root, WatchInput::Request(create)] {
         bench.world.input(watcher, Input::Watch(StreamId(1), input));
     }

@@ -63,6 +63,16 @@ impl Event {
         Event { revision, sub, delete: false, lacks_previous: false, body, plain_bytes: 0 }
     }
 
+    /// Tells watchers that they get no events from `revision` on, because there are too many to
+    /// queue. They must catch up from the history and register again.
+    pub fn overflow(revision: Revision) -> Event {
+        Event { sub: u32::MAX - 1, ..Event::placeholder(revision) }
+    }
+
+    pub(super) fn is_overflow(&self) -> bool {
+        self.sub == u32::MAX - 1
+    }
+
     pub fn is_placeholder(&self) -> bool {
         self.sub == u32::MAX
     }

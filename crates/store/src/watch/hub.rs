@@ -30,6 +30,7 @@ use crate::auth::Principal;
 use crate::mvcc::VersionId;
 use crate::types::{CoreId, KeyRange, Revision};
 use assembly::Assembly;
+use catch_up::ReadBudget;
 use pins::{HistoryPins, Pin};
 
 /// The watch ID of responses that address no watcher, or all of a stream's watchers.
@@ -148,6 +149,11 @@ pub struct Hub {
     /// Events above the watermark, for live and registering watchers. Bounded by the number of
     /// writes in flight.
     pending: BTreeMap<VersionId, MatchedEvent>,
+    /// The sum of the watchers of all `pending` events.
+    pending_deliveries: usize,
+    /// Numbers of the watchers that have got an [overflow](super::Event::overflow).
+    overflowed: Vec<u64>,
+    read_budget: ReadBudget,
     /// Each client's share of the response memory, and the queue of watchers in phase `Queued`.
     shares: Shares,
     /// Watcher numbers of the in-flight reads that may return a lot of data.
@@ -184,6 +190,9 @@ impl Hub {
             streams: BTreeMap::new(),
             watchers: NumberedSlots::default(),
             pending: BTreeMap::new(),
+            pending_deliveries: 0,
+            overflowed: Vec::new(),
+            read_budget: ReadBudget::default(),
             reads: BTreeSet::new(),
             assembly: None,
             pins: HistoryPins::default(),
@@ -222,7 +231,7 @@ impl Hub {
             return;
         }
         match input {
-            WatchInput::Open { client } => self.open(id, client, now.now_ms),
+            WatchInput::Open { client, owner } => self.open(id, (client, owner), now.now_ms),
             WatchInput::Identified(principal) => {
                 if let Some(stream) = self.streams.get_mut(&id) {
                     stream.principal = Some(principal);
@@ -250,10 +259,10 @@ impl Hub {
         self.sent_events
     }
 
-    fn open(&mut self, id: StreamId, client: u64, now_ms: u64) {
+    fn open(&mut self, id: StreamId, (client, owner): (u64, u64), now_ms: u64) {
         let progress_due_ms = now_ms + self.progress_period_ms(id);
         self.progress_due.insert((progress_due_ms, id));
-        let unread = self.shares.open(client);
+        let unread = self.shares.open(client, owner);
         self.streams.insert(id, Stream { progress_due_ms, unread, ..Stream::default() });
     }
 

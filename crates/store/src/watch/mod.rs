@@ -53,7 +53,10 @@ pub struct MatchedEvent {
 #[derive(Clone, PartialEq, Debug)]
 pub enum WatchInput {
     Open {
+        /// The connection.
         client: u64,
+        /// The user or address that the connection belongs to.
+        owner: u64,
     },
     /// The client authenticated as this user.
     Identified(Principal),

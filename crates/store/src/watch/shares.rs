@@ -6,13 +6,17 @@
 //! reserved for clients with almost no unread bytes, so they make progress even if many others do
 //! not read. Watchers that need history queue here until their client is within its share, and
 //! clients are served round-robin.
+//!
+//! All clients of one *owner*, a user or else an address, are limited together as well; see
+//! [`fair_share`](crate::sizes::fair_share).
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use super::response::ResponseMemory;
+use crate::sizes::fair_share;
 use crate::types::KeyRange;
 
 /// A client may always use `1 / SMALL_PARTS` of the memory (16 KiB by default), so small events
@@ -22,15 +26,21 @@ const SMALL_PARTS: usize = 1 << 13;
 /// How many clients one call to [`Shares::next`] examines.
 const EXAMINED_MAX: usize = 64;
 
-/// A client's unread response bytes and watcher count, with the totals over all clients.
+/// Unread response bytes and watchers, each of which counts by its [`weight`].
+#[derive(Debug, Default)]
+struct Usage {
+    bytes: Cell<usize>,
+    watchers: Cell<usize>,
+}
+
+/// A client's usage, with the totals of its owner and of all clients.
 #[derive(Debug, Default)]
 pub(super) struct ClientAccount {
     client: u64,
-    bytes: Cell<usize>,
-    all_bytes: Rc<Cell<usize>>,
-    /// The client's watchers, each counted by its [`weight`].
-    watchers: Cell<usize>,
-    all_watchers: Rc<Cell<usize>>,
+    owner_id: u64,
+    own: Usage,
+    owner: Rc<Usage>,
+    all: Rc<Usage>,
     watchers_max: usize,
 }
 
@@ -42,30 +52,30 @@ fn weight(keys: &KeyRange) -> usize {
 
 impl ClientAccount {
     pub(super) fn add(&self, bytes: usize) {
-        self.bytes.update(|unread| unread + bytes);
-        self.all_bytes.update(|unread| unread + bytes);
+        self.levels().iter().for_each(|usage| usage.bytes.update(|unread| unread + bytes));
     }
 
     pub(super) fn remove(&self, bytes: usize) {
-        self.bytes.update(|unread| unread - bytes);
-        self.all_bytes.update(|unread| unread - bytes);
+        self.levels().iter().for_each(|usage| usage.bytes.update(|unread| unread - bytes));
     }
 
-    /// Accounts for a new watcher. Returns false if the client would have more watchers than remain
-    /// free for the others.
+    /// Accounts for a new watcher. Returns false if that would exceed the client's share.
     pub(super) fn add_watcher(&self, keys: &KeyRange) -> bool {
-        let (weight, all) = (weight(keys), self.all_watchers.get());
-        let is_allowed = self.watchers.get() + weight <= self.watchers_max.saturating_sub(all);
+        let (weight, [own, owner, all]) = (weight(keys), self.levels().map(|it| it.watchers.get()));
+        let needs = fair_share(own + weight, owner + weight);
+        let is_allowed = needs <= self.watchers_max.saturating_sub(all);
         if is_allowed {
-            self.watchers.update(|watchers| watchers + weight);
-            self.all_watchers.set(all + weight);
+            self.levels().iter().for_each(|usage| usage.watchers.update(|it| it + weight));
         }
         is_allowed
     }
 
     pub(super) fn remove_watcher(&self, keys: &KeyRange) {
-        self.watchers.update(|watchers| watchers - weight(keys));
-        self.all_watchers.update(|watchers| watchers - weight(keys));
+        self.levels().iter().for_each(|usage| usage.watchers.update(|it| it - weight(keys)));
+    }
+
+    fn levels(&self) -> [&Usage; 3] {
+        [&self.own, &self.owner, &self.all]
     }
 }
 
@@ -76,8 +86,8 @@ pub(super) struct Shares {
     /// Counts each response once, even if many clients get it.
     memory: ResponseMemory,
     /// Counts each response once per client, until that client has received it.
-    unread_bytes: Rc<Cell<usize>>,
-    watchers: Rc<Cell<usize>>,
+    all: Rc<Usage>,
+    owners: BTreeMap<u64, Weak<Usage>>,
     clients: BTreeMap<u64, Rc<ClientAccount>>,
     /// Waiting watcher numbers, by client.
     waiting: BTreeMap<u64, VecDeque<u64>>,
@@ -91,8 +101,8 @@ impl Shares {
             bytes_max,
             watchers_max,
             memory,
-            unread_bytes: Rc::default(),
-            watchers: Rc::default(),
+            all: Rc::default(),
+            owners: BTreeMap::new(),
             clients: BTreeMap::new(),
             waiting: BTreeMap::new(),
             last: 0,
@@ -100,42 +110,50 @@ impl Shares {
     }
 
     /// Returns the client's account for a new stream.
-    pub(super) fn open(&mut self, client: u64) -> Rc<ClientAccount> {
+    pub(super) fn open(&mut self, client: u64, owner_id: u64) -> Rc<ClientAccount> {
         let account = self.clients.entry(client).or_insert_with(|| {
-            let (all_bytes, all_watchers) =
-                (Rc::clone(&self.unread_bytes), Rc::clone(&self.watchers));
+            let known = self.owners.entry(owner_id).or_default();
+            let owner = known.upgrade().unwrap_or_default();
+            *known = Rc::downgrade(&owner);
+            let (all, watchers_max) = (Rc::clone(&self.all), self.watchers_max);
             Rc::new(ClientAccount {
                 client,
-                all_bytes,
-                all_watchers,
-                watchers_max: self.watchers_max,
-                ..ClientAccount::default()
+                owner_id,
+                own: Usage::default(),
+                owner,
+                all,
+                watchers_max,
             })
         });
         Rc::clone(account)
     }
 
     pub(super) fn close(&mut self, account: Rc<ClientAccount>) {
-        let client = account.client;
+        let (client, owner_id) = (account.client, account.owner_id);
         drop(account);
         if self.clients.get(&client).is_some_and(|account| Rc::strong_count(account) == 1) {
             self.clients.remove(&client);
             self.waiting.remove(&client);
         }
+        if self.owners.get(&owner_id).is_some_and(|owner| owner.strong_count() == 0) {
+            self.owners.remove(&owner_id);
+        }
     }
 
     /// Whether a client may have `more` additional unread bytes.
     pub(super) fn has_room(&self, account: &ClientAccount, more: usize) -> bool {
-        let (used, own, small) = (self.used(), account.bytes.get(), self.bytes_max / SMALL_PARTS);
+        let (used, own, small) =
+            (self.used(), account.own.bytes.get(), self.bytes_max / SMALL_PARTS);
         let reserved = if own <= small { 0 } else { self.bytes_max / 8 };
-        used == 0 || own + more <= small || used + own + more + reserved <= self.bytes_max
+        let needs = fair_share(own + more, account.owner.bytes.get() + more);
+        used == 0 || own + more <= small || used + needs + reserved <= self.bytes_max
     }
 
     /// The memory charged to clients: the smaller of the allocated and the unread bytes. A
     /// partially received response can stay allocated in its connection's buffers although it no
     /// longer counts as unread, and other clients must not be charged for it.
     fn used(&self) -> usize {
-        self.memory.used().min(self.unread_bytes.get())
+        self.memory.used().min(self.all.bytes.get())
     }
 
     /// Queues a watcher until its client has room.

@@ -150,8 +150,11 @@ fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
     let (ann, root) = (StreamId(1), StreamId(2));
     for (stream, name) in [(ann, "ann"), (root, ROOT)] {
         let principal = Principal { user: name.into(), revision };
-        let inputs =
-            [WatchInput::Open { client: 1 }, WatchInput::Identified(principal), watch("x")];
+        let inputs = [
+            WatchInput::Open { client: 1, owner: 1 },
+            WatchInput::Identified(principal),
+            watch("x"),
+        ];
         node.turn(1, inputs.map(|input| Input::Watch(stream, input)).into());
     }
     node.settle();

@@ -30,7 +30,7 @@ fn versions(node: &Node) -> usize {
 
 fn watch(node: &mut Node, stream: u64, create: pb::WatchCreateRequest) {
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let inputs = [WatchInput::Open { client: stream }, WatchInput::Request(request)];
+    let inputs = [WatchInput::Open { client: stream, owner: stream }, WatchInput::Request(request)];
     node.turn(1, inputs.map(|input| Input::Watch(StreamId(stream), input)).into());
     node.settle();
 }
@@ -188,4 +188,32 @@ fn a_compaction_right_after_a_large_deletion_does_not_cancel_a_live_watcher() {
         node.tick(100);
         assert_eq!(versions(&node), 1, "the history is no longer pinned");
     }
+}
+
+#[test]
+fn many_watchers_of_many_keys_read_their_events_over_several_turns() {
+    const WATCHERS: usize = 300;
+    const PUTS: usize = 2000;
+    let mut node = Node::new(2, 2);
+    let pb::RangeRequest { key: from, range_end, .. } = everything();
+    let all = pb::WatchCreateRequest { key: from, range_end, ..<_>::default() };
+    let filters = vec![pb::watch_create_request::FilterType::Noput as i32];
+    watch(&mut node, 0, all.clone());
+    for stream in 1..WATCHERS as u64 {
+        watch(
+            &mut node,
+            stream,
+            pb::WatchCreateRequest { filters: filters.clone(), ..all.clone() },
+        );
+    }
+    let success = (0..PUTS).map(|n| put_op(&key(n), 0)).collect();
+    node.send(0, Request::Txn(pb::TxnRequest { success, ..Default::default() }));
+    assert!(node.engines[0].core.outgoing.deliveries <= Limits::SMALL.turn_deliveries + WATCHERS);
+    node.persist_and_turn(1);
+    assert!(node.engines[1].watch_counts().slow > WATCHERS / 2, "most of them wait");
+    node.settle();
+    node.put(0, "z", "");
+    assert_eq!(node.engines[1].watch_counts().slow, 0);
+    let sizes = node.watch.iter().map(|(_, it)| it.events.len()).filter(|events| *events > 0);
+    assert_eq!(sizes.collect::<Vec<_>>(), [PUTS, 1]);
 }

@@ -40,7 +40,7 @@ fn an_event_above_the_watermark_that_is_in_flight_at_the_barrier_is_dropped() {
     let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let request = WatchInput::Request(pb::WatchRequest { request_union });
-    let inputs = [WatchInput::Open { client: 1 }, request];
+    let inputs = [WatchInput::Open { client: 1, owner: 1 }, request];
     node.turn(1, inputs.map(|input| Input::Watch(StreamId(1), input)).into());
     node.settle();
     node.engines[1].lose(LaneId(1));

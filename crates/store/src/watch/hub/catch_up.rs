@@ -15,7 +15,54 @@ const READS_MAX: usize = 16;
 /// A registering watcher that buffers more than this falls back to reading history.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
+/// No further read starts in a turn whose reads have returned this many events. The reads of
+/// watchers that filter out all events cause no responses, so nothing else would slow them down.
+const TURN_EVENTS_MAX: usize = 8192;
+
+/// A read takes as long as this many events, even if it returns none.
+const READ_EVENTS: usize = 8;
+
+/// The work of the reads in the current turn.
+#[derive(Debug, Default)]
+pub(super) struct ReadBudget {
+    events: usize,
+    /// Whether the last turn exceeded the budget. Reads then start one at a time, because their
+    /// cost is known only afterwards.
+    was_exceeded: bool,
+}
+
+impl ReadBudget {
+    pub(super) fn renew(&mut self) {
+        self.was_exceeded = std::mem::take(&mut self.events) >= TURN_EVENTS_MAX;
+    }
+
+    fn reads_max(&self) -> usize {
+        match self.events {
+            TURN_EVENTS_MAX.. => 0,
+            _ if self.was_exceeded => 1,
+            _ => READS_MAX,
+        }
+    }
+}
+
 impl Hub {
+    /// Whether queued reads may be waiting for the next turn.
+    pub fn is_out_of_budget(&self) -> bool {
+        self.read_budget.reads_max() == 0
+    }
+
+    /// Has the watchers with an overflow catch up. A live one has had all events up to `through`.
+    pub(super) fn restart_overflowed(&mut self, through: Revision, out: &mut Vec<Action>) {
+        for number in std::mem::take(&mut self.overflowed) {
+            let Some(index) = self.watchers.find(number) else { continue };
+            match self.watchers.get(index).live_from() {
+                Some(next) => self.read_again(index, next.max(through.next()), out),
+                // The reply to its registration will unregister it.
+                None => self.queue(index, out),
+            }
+        }
+    }
+
     /// Handles the reply to [`Action::History`]: all events from the requested version ID up to but
     /// excluding `next`, in version ID order and not above the watermark. Events at or after `next`
     /// came from only some shards, so they are dropped and read again later.
@@ -27,6 +74,7 @@ impl Hub {
         out: &mut Vec<Action>,
     ) {
         let assembly = self.end_read(watcher);
+        self.read_budget.events += READ_EVENTS + events.len();
         if let Some(index) = self.watchers.find(watcher.number) {
             if next.0 == self.watchers.get(index).next && next.1 > 0 {
                 events.retain(|event| event.id() < next);
@@ -54,6 +102,7 @@ impl Hub {
     /// [`Hub::matched`], possibly before this call.
     pub fn registered(&mut self, watcher: WatcherId, events: Vec<Event>, out: &mut Vec<Action>) {
         self.reads.remove(&watcher.number);
+        self.read_budget.events += events.len();
         let Some(index) = self.watchers.find(watcher.number) else {
             out.push(Action::Unregister { watcher });
             return self.start_reads(out);
@@ -210,10 +259,10 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Starts queued reads until [`READS_MAX`] are in flight or no client has memory left.
+    /// Starts queued reads until the budget is used up or no client has memory left.
     pub(super) fn start_reads(&mut self, out: &mut Vec<Action>) {
         self.queue_next_assembly();
-        while self.reads.len() < READS_MAX
+        while self.reads.len() < self.read_budget.reads_max()
             && let Some(number) = self.shares.next(self.config.history_bytes)
         {
             if let Some(index) = self.watchers.find(number) {

@@ -38,8 +38,16 @@ impl Hub {
     /// Adds events from shards, in any order. They are sent when the watermark reaches them.
     pub fn matched(&mut self, events: Vec<MatchedEvent>) {
         for MatchedEvent { event, watchers } in events {
-            self.add_pending(event, &watchers);
+            match event.is_overflow() {
+                true => self.overflowed.extend(watchers),
+                false => self.add_pending(event, &watchers),
+            }
         }
+    }
+
+    /// Watchers × events that wait for the watermark.
+    pub fn pending_deliveries(&self) -> usize {
+        self.pending_deliveries
     }
 
     pub(super) fn add_pending(&mut self, event: Event, watchers: &[u64]) {
@@ -52,12 +60,16 @@ impl Hub {
             known.event = event;
         }
         known.watchers.extend_from_slice(watchers);
+        self.pending_deliveries += watchers.len();
     }
 
     /// Sends all events up to `now.watermark`, which must already have been added, and any due
     /// progress notifications.
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
+        let sent_through = self.w;
         self.w = self.w.max(now.watermark);
+        self.read_budget.renew();
+        self.restart_overflowed(sent_through, out);
         self.pins.expire(now.now_ms);
         self.note_compaction(now.compacted, out);
         self.resume_ahead(out);
@@ -95,7 +107,8 @@ impl Hub {
 
     /// Drops events above `w`, which are void because their epoch has ended (R7).
     pub fn drop_above(&mut self, w: Revision) {
-        self.pending.split_off(&(w.next(), 0));
+        let void = self.pending.split_off(&(w.next(), 0));
+        self.pending_deliveries -= void.values().map(|it| it.watchers.len()).sum::<usize>();
         self.pins.retain(|revision| revision <= w);
         // The shards have dropped their void events too, so `Ahead` watchers can now register.
         self.awaiting_watermark.iter_mut().for_each(|(next, _)| *next = w);
@@ -108,6 +121,7 @@ impl Hub {
         let mut touched = Vec::new();
         let mut unknown = Vec::new();
         for (at, MatchedEvent { event, watchers }) in (0_u32..).zip(due.into_values()) {
+            self.pending_deliveries -= watchers.len();
             for number in watchers {
                 let Some(index) = self.watchers.find(number) else {
                     unknown.push(number);

@@ -48,7 +48,7 @@ impl Harness {
         hub.set_term(4);
         let now = Now { watermark: Revision(w), compacted: Revision(0), now_ms: 0 };
         let mut harness = Harness { hub, now, actions: VecDeque::new() };
-        harness.input(WatchInput::Open { client: 1 });
+        harness.input(WatchInput::Open { client: 1, owner: 1 });
         harness.advance(w);
         harness
     }

@@ -454,7 +454,12 @@ impl World {
             let id = StreamId(self.next_stream);
             self.next_stream += 1;
             self.clients.insert(id, Client { open: true, ..Client::default() });
-            return self.hub.input(id, WatchInput::Open { client: id.0 / 2 }, now, out);
+            return self.hub.input(
+                id,
+                WatchInput::Open { client: id.0 / 2, owner: id.0 / 4 },
+                now,
+                out,
+            );
         }
         let nth = self.random.below(open) as usize;
         let mut ids = self.clients.iter().filter(|(_, client)| client.open).map(|(id, _)| *id);

@@ -32,7 +32,7 @@ impl Clients {
     }
 
     fn watch_from_the_first_revision(&mut self, client: u64, stream: u64) {
-        self.input(stream, WatchInput::Open { client });
+        self.input(stream, WatchInput::Open { client, owner: client });
         self.create(stream);
     }
 
@@ -139,4 +139,17 @@ fn many_clients_that_do_not_read_leave_memory_to_a_new_one() {
     assert!(!clients.has_history(2999));
     clients.watch_from_the_first_revision(HEALTHY, 3000);
     assert!(clients.has_history(3000));
+}
+
+#[test]
+fn an_owner_leaves_watchers_to_others_however_many_connections_it_has() {
+    let mut clients = Clients::sharing(usize::MAX / 2);
+    let mut fill = |client, owner| {
+        let before = clients.hub.counts().watchers;
+        clients.input(client, WatchInput::Open { client, owner });
+        (0..2500).for_each(|_| clients.create(client));
+        clients.hub.counts().watchers - before
+    };
+    assert_eq!((1..20).map(|client| fill(client, 1)).sum::<usize>(), 3001);
+    assert_eq!(fill(20, 2), 500);
 }
