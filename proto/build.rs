@@ -9,8 +9,15 @@ use prost::Message as _;
 #[path = "build/shapes.rs"]
 mod shapes;
 
-const FILES: [&str; 6] =
-    ["rpc.proto", "mvcc.proto", "auth.proto", "lock.proto", "election.proto", "health.proto"];
+const FILES: [&str; 7] = [
+    "rpc.proto",
+    "mvcc.proto",
+    "auth.proto",
+    "lock.proto",
+    "election.proto",
+    "health.proto",
+    "cored.proto",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");

@@ -15,7 +15,7 @@ mod packages {
 // prost does not derive `Eq` for messages that contain lists of messages.
 impl Eq for authpb::Role {}
 
-pub use packages::{authpb, etcdserverpb, grpc, mvccpb, v3electionpb, v3lockpb};
+pub use packages::{authpb, coredpb, etcdserverpb, grpc, mvccpb, v3electionpb, v3lockpb};
 
 /// The encoded `google.protobuf.FileDescriptorSet` of all packages, for a reflection service. Each
 /// file comes after the files that it imports.

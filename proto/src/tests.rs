@@ -51,5 +51,5 @@ fn the_descriptors_list_imports_before_their_users() {
         }
         seen.push(file.name().to_owned());
     }
-    assert_eq!(seen.len(), 6);
+    assert_eq!(seen.len(), 7);
 }

@@ -43,7 +43,7 @@ impl Replicator {
     async fn grant(&mut self, id: LeaseId) -> Result<(), Error> {
         let ttl_s = self.granted_s(id).await?;
         if ttl_s > 0 {
-            self.request_engine(Request::LeaseGrant { id, ttl_s }).await?;
+            self.request_engine(Request::LeaseGrant { id, ttl_s, user: None }).await?;
             self.leases.insert(id);
         }
         Ok(())

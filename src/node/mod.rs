@@ -144,6 +144,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let lanes = data_dir.identity().lanes;
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls));
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
+    order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.source(Arc::clone(&order));
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, requests) = standby::start(&config, data_dir.identity().cluster)?;

@@ -158,13 +158,16 @@ impl Api {
             Ok(ttl_s) => ttl_s,
             // etcd checks the alarms before the TTL.
             Err(status) => {
-                let rejected =
-                    self.alarms().await?.rejection(&Request::LeaseGrant { id: wanted, ttl_s });
+                let rejected = self.alarms().await?.rejection(&Request::LeaseGrant {
+                    id: wanted,
+                    ttl_s,
+                    user: None,
+                });
                 return Err(rejected.map_or(status, Status::from));
             }
         };
         let id = if wanted.is_some() { wanted } else { random_lease_id() };
-        let reply = self.queue.call(permit, Request::LeaseGrant { id, ttl_s }).await?;
+        let reply = self.queue.call(permit, Request::LeaseGrant { id, ttl_s, user: None }).await?;
         let Reply { revision, body: ReplyBody::Ttl(ttl) } = reply else {
             unreachable!("expected Reply::Ttl")
         };

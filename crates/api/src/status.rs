@@ -187,6 +187,11 @@ impl From<TxnError> for Status {
             TxnError::ResponseTooLarge => Status::RESPONSE_TOO_LARGE,
             TxnError::KeptValuesTooLarge => Status::REQUEST_TOO_LARGE,
             TxnError::TooManyRepeatedReads => Status::TOO_MANY_OPS,
+            TxnError::OverQuota => Status::NO_SPACE,
+            // Only if the limit was removed before the API could look it up.
+            TxnError::PrefixFull { .. } | TxnError::TooManyLeases => {
+                Status::fixed(Code::ResourceExhausted, "limit exceeded")
+            }
         }
     }
 }

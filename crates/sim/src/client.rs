@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
+use cored_store::tenants::{Kind, Limit};
 use cored_store::types::LeaseId;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
@@ -202,7 +203,9 @@ pub(super) fn request(random: &mut Random, workload: Workload, value: u64, lates
         7 | 8 => Request::DeleteRange(delete(random)),
         9..=11 => Request::Txn(txn(random, value, latest)),
         12..=15 => Request::Range(range_request(random, latest)),
-        16 => Request::LeaseGrant { id: lease(random), ttl_s: 2 + random.below(5) as i64 },
+        16 => {
+            Request::LeaseGrant { id: lease(random), ttl_s: 2 + random.below(5) as i64, user: None }
+        }
         17 if random.one_in(3) => {
             Request::LeaseRevoke { id: lease(random), forbidden: Arc::default() }
         }
@@ -211,9 +214,18 @@ pub(super) fn request(random: &mut Random, workload: Workload, value: u64, lates
             revision: 1 + random.below(latest as u64) as i64,
             physical: random.one_in(2),
         },
+        18 if random.one_in(4) => limit(random),
         18 => Request::HashKv { revision: 0 },
         _ => Request::LeaseTimeToLive { id: lease(random), keys: true },
     }
+}
+
+/// Sets or removes a limit that no write reaches. The shards then count the keys of its prefix,
+/// which `Engine::check` verifies.
+fn limit(random: &mut Random) -> Request {
+    let subject = if random.coin() { key(random) } else { Bytes::new() };
+    let max = if random.one_in(4) { -1 } else { i64::MAX / 2 };
+    Request::Limits(vec![Limit { kind: Kind::Bytes.into(), subject, max, ..Limit::default() }])
 }
 
 /// Renews one to three leases, possibly with duplicates.
@@ -241,7 +253,11 @@ fn about_one_key(random: &mut Random, value: u64, latest: i64) -> Request {
             prev_kv: random.one_in(2),
             ..Default::default()
         }),
-        2 => Request::LeaseGrant { id: lease(random), ttl_s: 2 + random.below(50) as i64 },
+        2 => Request::LeaseGrant {
+            id: lease(random),
+            ttl_s: 2 + random.below(50) as i64,
+            user: None,
+        },
         3..=5 => Request::LeaseTimeToLive { id: lease(random), keys: true },
         6 | 7 => Request::Range(range_request(random, latest)),
         8..=13 => Request::Put(leased(random, value)),
@@ -253,7 +269,7 @@ fn about_leases(random: &mut Random, value: u64) -> Request {
     let id = lease(random);
     match random.below(8) {
         0 => Request::LeaseRevoke { id, forbidden: Arc::default() },
-        1 => Request::LeaseGrant { id, ttl_s: 2 + random.below(5) as i64 },
+        1 => Request::LeaseGrant { id, ttl_s: 2 + random.below(5) as i64, user: None },
         2 => keep_alive(random),
         3 => Request::LeaseTimeToLive { id, keys: true },
         4 => Request::Put(leased(random, value)),

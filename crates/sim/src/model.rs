@@ -101,7 +101,11 @@ impl ControlModel {
             }
             Control::Epoch(epoch) => self.epoch = epoch.clone(),
             Control::Map { .. } => return Err("only checkpoints contain a whole range map".into()),
-            Control::Move { .. } | Control::Member(_) | Control::NoOp => {}
+            Control::Move { .. }
+            | Control::Member(_)
+            | Control::Limits(_)
+            | Control::LeaseOwner { .. }
+            | Control::NoOp => {}
         }
         Ok(())
     }

@@ -50,7 +50,7 @@ impl Source {
         }
         let latest = self.states.latest();
         let writes = match request {
-            Request::LeaseGrant { id, ttl_s } => {
+            Request::LeaseGrant { id, ttl_s, .. } => {
                 self.leases.entry(*id).or_insert(*ttl_s);
                 return;
             }
@@ -279,7 +279,7 @@ impl Steps {
     async fn grant(&mut self, id: LeaseId) -> Result<(), Error> {
         let ttl_s = self.source.borrow().leases.get(&id).copied();
         if let Some(ttl_s) = ttl_s {
-            self.request(Request::LeaseGrant { id, ttl_s }).await?;
+            self.request(Request::LeaseGrant { id, ttl_s, user: None }).await?;
             self.leases.insert(id);
         }
         Ok(())

@@ -178,7 +178,9 @@ impl fmt::Display for Brief<'_, Request> {
                 Ok(())
             }
             Request::Compact { revision, .. } => write!(out, "compact below {revision}"),
-            Request::LeaseGrant { id, ttl_s } => write!(out, "grant lease {} for {ttl_s} s", id.0),
+            Request::LeaseGrant { id, ttl_s, .. } => {
+                write!(out, "grant lease {} for {ttl_s} s", id.0)
+            }
             Request::LeaseRevoke { id, .. } => write!(out, "revoke lease {}", id.0),
             Request::LeaseKeepAlive { ids } => {
                 let ids: Vec<_> = ids.iter().map(|id| id.0).collect();

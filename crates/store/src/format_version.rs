@@ -25,7 +25,7 @@ const V0_4: Release = Release::new(0, 4);
 pub type Formats = &'static [(Release, u8)];
 
 /// Redo record tags (`redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 19), (V0_4, 20)];
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_4, 22)];
 
 /// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[
@@ -35,13 +35,13 @@ pub const MESSAGES: Formats = &[
     (V0_4, 14),
 ];
 
-pub const REQUESTS: Formats = &[(V0_2, 24)];
+pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25)];
 
 /// Reply tags in peer messages.
 pub const REPLIES: Formats = &[(V0_2, 13)];
 
 /// Error codes in peer replies.
-pub const ERRORS: Formats = &[(V0_3, 37)];
+pub const ERRORS: Formats = &[(V0_3, 40)];
 
 pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3)];
 

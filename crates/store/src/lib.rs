@@ -15,6 +15,7 @@
 //! txn             evaluates transactions             watch    watchers and their events
 //! lease           leases and their deadlines         auth     users, roles and permissions
 //! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
+//! tenants         limits per user and prefix
 //! ```
 //!
 //! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
@@ -30,6 +31,7 @@ mod message_fields;
 pub mod mvcc;
 pub mod redo;
 pub mod sizes;
+pub mod tenants;
 pub mod txn;
 pub mod types;
 pub mod watch;

@@ -30,6 +30,9 @@ variants! { TxnError {
     35 ResponseTooLarge,
     36 KeptValuesTooLarge,
     37 TooManyRepeatedReads,
+    38 OverQuota,
+    39 PrefixFull { crc, of_keys },
+    40 TooManyLeases,
 } }
 
 variants! { AuthError {

@@ -46,7 +46,7 @@ fn a_lock_without_a_lease_gets_a_one_minute_lease() {
     let mut world = World::new();
     let lock: lockpb::LockResponse = world.call(LOCK, &named("l", 0)).expect("locks");
     let granted = world.model.requests.iter().find_map(|request| match request {
-        Request::LeaseGrant { id, ttl_s } => Some((*id, *ttl_s)),
+        Request::LeaseGrant { id, ttl_s, .. } => Some((*id, *ttl_s)),
         _ => None,
     });
     let (id, ttl_s) = granted.expect("a lease");

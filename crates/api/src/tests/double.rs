@@ -414,7 +414,7 @@ impl Model {
                 self.state.compacted = Revision(revision);
                 ReplyBody::Done
             }
-            Request::LeaseGrant { id, ttl_s } => {
+            Request::LeaseGrant { id, ttl_s, .. } => {
                 if self.leases.contains_key(&id) {
                     return Err(Error::LeaseExists);
                 }
@@ -440,6 +440,7 @@ impl Model {
                 }
             },
             Request::LeaseLeases => ReplyBody::Leases(self.leases.keys().copied().collect()),
+            Request::Limits(_) => ReplyBody::Done,
             Request::HashKv { revision } => {
                 txn::check_revision(&self.state, revision)?;
                 let hash_revision = if revision == 0 { self.state.current.0 } else { revision };

@@ -58,7 +58,7 @@ variants! { Request {
     3 DeleteRange(delete),
     4 Txn(txn),
     5 Compact { revision, physical },
-    6 LeaseGrant { id, ttl_s },
+    6 LeaseGrant { id, ttl_s, user },
     7 LeaseRevoke { id, forbidden },
     8 LeaseKeepAlive { ids },
     9 LeaseTimeToLive { id, keys },
@@ -73,6 +73,7 @@ variants! { Request {
     22 CheckLeaseKeys { leases, forbidden },
     23 Auth { by, command },
     24 Downgrade { to },
+    25 Limits(limits),
     flat Members,
     never Slice Watermark Import PeerHash,
 } }
@@ -226,7 +227,7 @@ fn is_valid(request: &Request) -> bool {
         Request::Put(put) => validate::put(put).is_ok(),
         Request::DeleteRange(delete) => validate::delete_range(delete).is_ok(),
         Request::Txn(txn) => validate::txn(txn, usize::MAX).is_ok(),
-        Request::LeaseGrant { id, ttl_s } => {
+        Request::LeaseGrant { id, ttl_s, .. } => {
             id.is_some() && (1..=validate::LEASE_TTL_MAX_S).contains(ttl_s)
         }
         Request::Alarm(alarm) => AlarmAction::try_from(alarm.action).is_ok(),

@@ -107,6 +107,7 @@ impl Generator {
             5 => Request::LeaseGrant {
                 id: LeaseId(self.signed() | 1),
                 ttl_s: 1 + self.0.below(99) as i64,
+                user: None,
             },
             6 => Request::LeaseRevoke { id: LeaseId(self.signed()), forbidden: self.forbidden() },
             7 => Request::LeaseKeepAlive { ids: self.many(|any| LeaseId(any.signed())) },
@@ -361,8 +362,8 @@ fn requests_that_the_api_rejects_are_malformed() {
     for request in [
         Request::Put(pb::PutRequest::default()),
         Request::Txn(pb::TxnRequest { success, ..Default::default() }),
-        Request::LeaseGrant { id: LeaseId::NONE, ttl_s: 5 },
-        Request::LeaseGrant { id: LeaseId(1), ttl_s: i64::MAX },
+        Request::LeaseGrant { id: LeaseId::NONE, ttl_s: 5, user: None },
+        Request::LeaseGrant { id: LeaseId(1), ttl_s: i64::MAX, user: None },
         Request::Alarm(alarm),
         Request::Members(MemberChange::Add(pb::Member::default())),
     ] {

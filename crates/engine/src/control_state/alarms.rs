@@ -108,6 +108,7 @@ pub fn cost_bytes(request: &Request) -> Option<u64> {
         | Request::Alarm(_)
         | Request::Members(_)
         | Request::Auth { .. }
+        | Request::Limits(_)
         | Request::Checkpoint
         | Request::Publish(_)
         | Request::Downgrade { .. }

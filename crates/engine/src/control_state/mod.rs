@@ -1,4 +1,4 @@
-//! Control state: leases, alarms, users, the last compaction, the range map and the epoch.
+//! Control state: leases, alarms, users, limits, the last compaction, the range map and the epoch.
 //!
 //! Only control records change it, each exactly once and in the order of their positions. It is
 //! therefore a function of the position, on all cores and members (R13). A checkpoint stores it as
@@ -11,11 +11,13 @@ use std::sync::Arc;
 
 pub use alarms::{Alarms, cost_bytes};
 
+use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease;
 use cored_store::redo::{Configuration, Control, Epoch};
+use cored_store::tenants;
 use cored_store::types::Revision;
 
 use crate::route::RangeMap;
@@ -27,6 +29,7 @@ pub struct ControlState {
     pub leases: lease::Table,
     pub alarms: Alarms,
     pub auth: Arc<auth::Store>,
+    pub limits: tenants::Table,
     /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
@@ -44,6 +47,7 @@ impl Default for ControlState {
             leases: lease::Table::default(),
             alarms: Alarms::default(),
             auth: Arc::default(),
+            limits: tenants::Table::default(),
             compacted: Revision::NEVER,
             version: ClusterVersion::default(),
             epoch: Epoch::default(),
@@ -80,6 +84,8 @@ impl ControlState {
                 self.alarms.set(*alarm, *member, *on);
             }
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
+            Control::Limits(limits) => self.limits.apply(limits),
+            Control::LeaseOwner { lease, user } => self.leases.set_owner(*lease, user),
             Control::Member(member) => {
                 self.published.insert(member.id, member.clone());
             }
@@ -106,6 +112,10 @@ impl ControlState {
         let grants = self.leases.iter().map(|(lease, logged)| (lease, logged.ttl_s));
         controls.extend(grants.map(|(lease, ttl_s)| Control::Grant { lease, ttl_s }));
         controls.push(Control::Remaining(left));
+        let owner = |(lease, user): (_, &Bytes)| Control::LeaseOwner { lease, user: user.clone() };
+        controls.extend(self.leases.owners().map(owner));
+        controls
+            .extend(Some(self.limits.limits()).filter(|it| !it.is_empty()).map(Control::Limits));
         let raised = |(alarm, member)| Control::Alarm { member, alarm, on: true };
         controls.extend(self.alarms.logged().map(raised));
         controls.extend(self.published.values().cloned().map(Control::Member));
@@ -124,7 +134,6 @@ impl ControlState {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use cored_proto::authpb;
     use cored_store::format_version::Downgrade;
     use cored_store::redo::{Auth, FULL_DISK};
@@ -155,6 +164,8 @@ mod tests {
             Control::Move { range: KeyRange::single(b"a"), to: LaneId(1) },
             Control::Epoch(Epoch { number: 3, ..Epoch::default() }),
             Control::Auth(auth),
+            Control::Limits(vec![tenants::Limit { subject: "ann".into(), ..Default::default() }]),
+            Control::LeaseOwner { lease: LeaseId(2), user: "ann".into() },
             Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),
         ] {
             state.change(&control);

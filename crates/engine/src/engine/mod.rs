@@ -59,6 +59,7 @@ use std::sync::Arc;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
+use cored_store::tenants::Tenants;
 use cored_store::types::{CoreId, LaneId, Position, Revision};
 use cored_store::watch::{Counts, Hub};
 
@@ -157,6 +158,7 @@ impl Engine {
         let counts = (setup.cores, setup.lanes);
         let mut core =
             Core::new(setup.core, counts, setup.limits, setup.order, members, control, lanes);
+        core.update_tenants(&[]);
         let is_coordinator = core.is_coordinator();
         let members_version = core.members.configuration.version;
         let coordinator = is_coordinator.then(|| {
@@ -325,6 +327,10 @@ impl Engine {
         &self.core.control.auth
     }
 
+    pub fn tenants(&self) -> &Arc<Tenants> {
+        &self.core.tenants
+    }
+
     pub fn version(&self) -> ClusterVersion {
         self.core.control.version
     }
@@ -412,6 +418,7 @@ impl Engine {
         let watermark = core.order.position();
         for state in &core.lanes {
             state.proposals.check(watermark);
+            state.shard.store().check_tallies();
             let is_quiet = state.proposals.bound().is_none();
             assert!(core.is_leading() || is_quiet, "only a leader takes positions");
         }
@@ -495,6 +502,7 @@ impl Engine {
         }
         self.queries.process_next(&mut self.core, fx);
         self.garbage.collect(&mut self.core, fx);
+        self.core.count_prefixes();
     }
 
     fn stop(&mut self, fx: &mut Effects) {

@@ -24,6 +24,7 @@ mod leases;
 mod members;
 mod pages;
 mod roles;
+mod tenants;
 
 use cored_store::mvcc::base::{Base, BlockRef, MappedBlocks};
 use cored_store::mvcc::build::MemorySink;

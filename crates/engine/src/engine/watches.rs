@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
+use cored_store::tenants::{Kind, WatcherQuota};
 use cored_store::types::{CoreId, KeyRange, Revision};
 use cored_store::watch::{
     Action, Counts, Event, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId,
@@ -88,6 +89,11 @@ impl Watches {
                 return self.early.retain(|(other, _)| *other != stream);
             }
             return self.early.push((stream, input));
+        }
+        if let WatchInput::Identified(Principal { user, .. }) = &input {
+            let max = core.tenants.get(user.as_bytes()).and_then(|it| it.max(Kind::Watchers));
+            let meters = core.order.usage().meters.of(user.as_bytes());
+            self.hub.set_quota(stream, WatcherQuota { user: user.clone(), max, meters });
         }
         let now = hub_now(core, core.revision());
         // Whether this input may create a watcher, whose permissions must then be rechecked. A

@@ -11,6 +11,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, ForbiddenKeys, Permit, Principal};
 use cored_store::format_version::Release;
 use cored_store::redo::Chunks;
+use cored_store::tenants::Limit;
 use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
@@ -52,6 +53,8 @@ pub enum Request {
         id: LeaseId,
         /// The TTL in seconds, already raised to the minimum.
         ttl_s: i64,
+        /// The caller, toward whose limit the lease counts.
+        user: Option<Arc<str>>,
     },
     /// Revoke a lease and delete its keys in one revision.
     LeaseRevoke {
@@ -97,6 +100,8 @@ pub enum Request {
         by: Option<Principal>,
         command: auth::Command,
     },
+    /// Set or remove limits of users and prefixes.
+    Limits(Vec<Limit>),
     /// Reply once a durable checkpoint contains everything acknowledged so far.
     Checkpoint,
     /// Publish a member's name and client URLs. The other fields have their defaults.
@@ -197,7 +202,7 @@ pub enum ReplyBody {
     Txn(pb::TxnResponse),
     /// For [`Request::Compact`], [`Request::LeaseRevoke`], [`Request::CheckLeaseKeys`],
     /// [`Request::Auth`], [`Request::Checkpoint`], [`Request::Publish`], [`Request::ReadIndex`],
-    /// [`Request::Watermark`], [`Request::Downgrade`], [`Request::Import`].
+    /// [`Request::Watermark`], [`Request::Downgrade`], [`Request::Import`], [`Request::Limits`].
     Done,
     /// For [`Request::LeaseGrant`]: the TTL in seconds.
     Ttl(i64),
@@ -247,6 +252,7 @@ impl ReplyBody {
             | Request::LeaseRevoke { .. }
             | Request::CheckLeaseKeys { .. }
             | Request::Auth { .. }
+            | Request::Limits(_)
             | Request::Import(_)
             | Request::Publish(_)
             | Request::Downgrade { .. } => matches!(self, ReplyBody::Done),
@@ -373,6 +379,7 @@ pub(crate) fn responder(request: &Request) -> Responder {
         | Request::Publish(_)
         | Request::Downgrade { .. }
         | Request::Auth { .. }
+        | Request::Limits(_)
         | Request::Import(_) => Responder::Leader,
     }
 }

@@ -7,18 +7,22 @@ use cored_store::lease;
 use cored_store::limits::Limits;
 use cored_store::mvcc::VersionRef;
 use cored_store::redo;
+use cored_store::tenants::Growth;
 use cored_store::txn::reads::Budget;
-use cored_store::txn::{self, Footprint, State, TxnError};
+use cored_store::txn::{self, Footprint, State, TxnError, cost};
 use cored_store::types::{KeyRange, LeaseId, Position, Revision};
 use pb::request_op::Request as Op;
 
 use super::{OutgoingEvents, Shard};
+use crate::order::Usage;
 use crate::request::{ReplyBody, Request};
 
 /// What evaluation needs besides the shard's keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
     pub leases: &'a lease::Table,
+    /// For the quota.
+    pub usage: &'a Usage,
     pub compacted: Revision,
     /// The latest revision a client can know of: the watermark, or the highest revision applied
     /// here.
@@ -30,6 +34,8 @@ pub struct Outcome {
     pub body: ReplyBody,
     /// The request's position, if it wrote anything.
     pub at: Option<Position>,
+    /// See [`Growth::kept_bytes`].
+    pub kept_bytes: i64,
 }
 
 impl Shard {
@@ -46,6 +52,12 @@ impl Shard {
         self.sampler.record(&put.key);
         if put.lease != 0 || put.ignore_value || put.ignore_lease {
             txn::check_put(&ShardState::new(self, context), put)?;
+        }
+        let mut kept_bytes = 0;
+        if put.ignore_value || self.store.has_limited_prefixes() {
+            let growth = Growth::of_put(&self.store, put);
+            growth.check(|| context.usage.free_bytes())?;
+            kept_bytes = growth.kept_bytes;
         }
         let mut reply = pb::PutResponse::default();
         let mut kept = None;
@@ -64,7 +76,7 @@ impl Shard {
         redo::begin_write(batch, at, 1);
         redo::put(batch, &put.key, value, create, version, lease);
         self.changed((at.revision, 0), &put.key, lease, outgoing);
-        Ok(Outcome { body: ReplyBody::Put(reply), at: Some(at) })
+        Ok(Outcome { body: ReplyBody::Put(reply), at: Some(at), kept_bytes })
     }
 
     /// Whether a request may delete more keys, counting all branches, than one turn can process
@@ -98,8 +110,13 @@ impl Shard {
         if txn::sole_key(request).is_none() && repeated_keys() > self.limits.txn_repeated_keys {
             return Err(TxnError::TooManyRepeatedReads);
         }
-        let mut view = ShardState::new(self, context);
-        let plan = txn::plan(&view, request)?;
+        let plan = txn::plan(&ShardState::new(self, context), request)?;
+        let mut growth = Growth::default();
+        if self.store.has_limited_prefixes() || !cost::kept_puts(request).is_empty() {
+            growth.add(&self.store, &plan.operations(request), &[KeyRange::all()], &self.limits);
+            growth.check(|| context.usage.free_bytes())?;
+        }
+        let (mut view, kept_bytes) = (ShardState::new(self, context), growth.kept_bytes);
         let mut taken = None;
         let mut executed =
             txn::execute(&mut view, request, &plan, &mut || taken.insert(take()).revision);
@@ -108,7 +125,7 @@ impl Shard {
         let Some(at) = taken else {
             let gate = context.current.max(self.highest());
             txn::fill_headers(&mut executed.response, gate);
-            return Ok(Outcome { body: ReplyBody::Txn(executed.response), at: None });
+            return Ok(Outcome { body: ReplyBody::Txn(executed.response), at: None, kept_bytes });
         };
         txn::fill_headers(&mut executed.response, at.revision.prev());
         redo::begin_write(batch, at, changed.len());
@@ -123,7 +140,7 @@ impl Shard {
             let lease = change.put.as_ref().map_or(LeaseId::NONE, |put| put.lease);
             self.changed((at.revision, sub), &change.key, lease, outgoing);
         }
-        Ok(Outcome { body: ReplyBody::Txn(executed.response), at: Some(at) })
+        Ok(Outcome { body: ReplyBody::Txn(executed.response), at: Some(at), kept_bytes })
     }
 
     /// Reports an executed transaction's reads to the load sampler, so that the balancer also sees

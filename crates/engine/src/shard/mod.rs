@@ -18,6 +18,7 @@ use cored_store::lease;
 use cored_store::limits::Limits;
 use cored_store::mvcc::base::{Base, CorruptBlock};
 use cored_store::mvcc::{KeyChunk, ReplacedLayers, Store};
+use cored_store::tenants::Tenants;
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use cored_store::watch::{Registry, WatcherRange};
 
@@ -71,6 +72,16 @@ impl Shard {
     /// Collects some garbage below `upto`. Returns whether more remains.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         self.store.collect(upto, budget)
+    }
+
+    /// See [`Store::set_tenants`].
+    pub fn set_tenants(&mut self, tenants: &Tenants) {
+        self.store.set_tenants(tenants);
+    }
+
+    /// See [`Store::count_prefixes`].
+    pub fn count_prefixes(&mut self, keys_max: usize) {
+        self.store.count_prefixes(keys_max);
     }
 
     pub fn attached(&self) -> &lease::AttachedKeys {

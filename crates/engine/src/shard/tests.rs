@@ -23,7 +23,12 @@ fn txn(shard: &mut Shard, ops: [Op; 2]) {
     leases.grant(LeaseId(1), 60);
     let success = ops.map(|op| pb::RequestOp { request: Some(op) }).to_vec();
     let txn = pb::TxnRequest { success, ..Default::default() };
-    let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision::FIRST };
+    let context = Context {
+        leases: &leases,
+        usage: &Default::default(),
+        compacted: Revision::ZERO,
+        current: Revision::FIRST,
+    };
     let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
     let outcome = shard.txn(&txn, context, &mut || Revision(2).into(), &mut batch, &mut outgoing);
     assert_eq!(outcome.expect("etcd accepts this too").at, Some(Revision(2).into()));
@@ -82,7 +87,12 @@ fn repeated_reads_in_a_transaction_are_limited() {
         &|count| pb::TxnRequest { compare: vec![compare.clone(); count], ..txn(Vec::new()) },
     ];
     let leases = Table::default();
-    let context = Context { leases: &leases, compacted: Revision::ZERO, current: Revision(1001) };
+    let context = Context {
+        leases: &leases,
+        usage: &Default::default(),
+        compacted: Revision::ZERO,
+        current: Revision(1001),
+    };
     let most = Limits::SMALL.txn_repeated_keys / 1000 + 1;
     for of in made {
         for (count, expected) in [(most, Ok(None)), (most + 1, Err(TxnError::TooManyRepeatedReads))]
@@ -117,7 +127,12 @@ fn random_operation(random: &mut Random) -> Op {
 #[test]
 fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step() {
     let (leases, at) = (Table::default(), Revision(100));
-    let context = Context { leases: &leases, compacted: Revision::ZERO, current: at.prev() };
+    let context = Context {
+        leases: &leases,
+        usage: &Default::default(),
+        compacted: Revision::ZERO,
+        current: at.prev(),
+    };
     for seed in 0..3000 {
         let (random, mut shard) = (&mut Random::new(seed), Shard::new(Limits::SMALL));
         for (revision, key) in (2..).zip('a'..='p').filter(|_| !random.one_in(4)) {

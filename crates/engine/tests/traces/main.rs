@@ -111,7 +111,9 @@ fn request(command: &Command, epoch: u64) -> Request {
             let (compare, success) = (vec![compare], vec![pb::RequestOp { request }]);
             Request::Txn(pb::TxnRequest { compare, success, failure: Vec::new() })
         }
-        Command::Grant(id, ttl_s) => Request::LeaseGrant { id: LeaseId(*id), ttl_s: *ttl_s },
+        Command::Grant(id, ttl_s) => {
+            Request::LeaseGrant { id: LeaseId(*id), ttl_s: *ttl_s, user: None }
+        }
         Command::Checkpoint(_) => Request::Checkpoint,
         Command::Add(id) => {
             Request::Members(MemberChange::Add(pb::Member { id: *id, ..Default::default() }))

@@ -162,7 +162,7 @@ impl World {
         if !self.work_a_while(is_upgraded)? {
             return Ok(());
         }
-        let grant = Request::LeaseGrant { id: LeaseId(1), ttl_s: 30 };
+        let grant = Request::LeaseGrant { id: LeaseId(1), ttl_s: 30, user: None };
         for request in [grant, Request::Downgrade { to: Some(Release::default()) }] {
             self.send_request_to((leader, 0), 0, request);
             self.work_until("a request gets no response", |world| world.clients[0].is_none())?;
@@ -176,7 +176,11 @@ impl World {
             self.members[lagging].binary = Release::default();
             self.crash(lagging, Crash::Kill);
             // The member misses an entry, so the leader resumes after its last acknowledgement.
-            self.send_request_to((leader, 0), 0, Request::LeaseGrant { id: LeaseId(2), ttl_s: 30 });
+            self.send_request_to(
+                (leader, 0),
+                0,
+                Request::LeaseGrant { id: LeaseId(2), ttl_s: 30, user: None },
+            );
             self.work_until("a request gets no response", |world| world.clients[0].is_none())?;
         }
         Ok(())

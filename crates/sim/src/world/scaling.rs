@@ -161,7 +161,7 @@ fn grants(bench: &mut Bench, leader: usize) -> Vec<Cost> {
         for _ in 0..ROUNDS {
             for core in involved.iter().cycle().take(64) {
                 let id = LeaseId(bench.world.next as i64);
-                bench.request((leader, *core), Request::LeaseGrant { id, ttl_s: 3600 });
+                bench.request((leader, *core), Request::LeaseGrant { id, ttl_s: 3600, user: None });
             }
             bench.round();
         }

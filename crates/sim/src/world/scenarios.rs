@@ -43,7 +43,7 @@ impl World {
         let old = self.leader().expect("there is a leader after all work");
         let (key, lease) = (Bytes::from_static(b"a"), LeaseId(1));
         let read = || Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
-        self.send_to_member(old, 0, Request::LeaseGrant { id: lease, ttl_s: 30 });
+        self.send_to_member(old, 0, Request::LeaseGrant { id: lease, ttl_s: 30, user: None });
         self.run_until_idle()?;
         self.send_to_member(old, 0, read());
         for _ in 0..self.random.below(200) {
@@ -476,7 +476,7 @@ impl World {
     pub(super) fn void_lease_revocation(&mut self) -> Result<(), EarlyStop> {
         let id = LeaseId(1);
         let revoke = || Request::LeaseRevoke { id, forbidden: Arc::default() };
-        for request in [revoke(), Request::LeaseGrant { id, ttl_s: 600 }] {
+        for request in [revoke(), Request::LeaseGrant { id, ttl_s: 600, user: None }] {
             self.send_request(0, request);
             self.run_until_idle()?;
         }

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use crate::types::LeaseId;
 
 /// A lease as recorded in the log.
@@ -14,7 +16,12 @@ pub struct LoggedLease {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Table(BTreeMap<LeaseId, LoggedLease>);
+pub struct Table {
+    leases: BTreeMap<LeaseId, LoggedLease>,
+    /// The leases that count toward a user's limit, and their number for each user.
+    owners: BTreeMap<LeaseId, Bytes>,
+    owned: BTreeMap<Bytes, usize>,
+}
 
 impl Table {
     /// Adds a lease with its full TTL.
@@ -23,34 +30,58 @@ impl Table {
     }
 
     pub fn insert(&mut self, lease: LeaseId, logged: LoggedLease) {
-        self.0.insert(lease, logged);
+        self.leases.insert(lease, logged);
     }
 
     /// Sets a lease's remaining TTL. Does nothing if the lease does not exist.
     pub fn set_left(&mut self, lease: LeaseId, left_s: i64) {
-        if let Some(logged) = self.0.get_mut(&lease) {
+        if let Some(logged) = self.leases.get_mut(&lease) {
             logged.left_s = left_s;
         }
     }
 
     pub fn revoke(&mut self, lease: LeaseId) -> Option<LoggedLease> {
-        self.0.remove(&lease)
+        if let Some(user) = self.owners.remove(&lease) {
+            let count = self.owned.get_mut(&user).expect("an owner has leases");
+            *count -= 1;
+            if *count == 0 {
+                self.owned.remove(&user);
+            }
+        }
+        self.leases.remove(&lease)
+    }
+
+    /// Counts a lease toward `user`. Does nothing if it does not exist or has an owner.
+    pub fn set_owner(&mut self, lease: LeaseId, user: &Bytes) {
+        if self.contains(lease) && !self.owners.contains_key(&lease) {
+            self.owners.insert(lease, user.clone());
+            *self.owned.entry(user.clone()).or_default() += 1;
+        }
+    }
+
+    pub fn owners(&self) -> impl Iterator<Item = (LeaseId, &Bytes)> {
+        self.owners.iter().map(|(lease, user)| (*lease, user))
+    }
+
+    /// The number of leases that count toward `user`.
+    pub fn owned_by(&self, user: &[u8]) -> usize {
+        self.owned.get(user).copied().unwrap_or(0)
     }
 
     pub fn contains(&self, lease: LeaseId) -> bool {
-        self.0.contains_key(&lease)
+        self.leases.contains_key(&lease)
     }
 
     /// All leases, by ascending ID.
     pub fn iter(&self) -> impl Iterator<Item = (LeaseId, LoggedLease)> + '_ {
-        self.0.iter().map(|(lease, logged)| (*lease, *logged))
+        self.leases.iter().map(|(lease, logged)| (*lease, *logged))
     }
 
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.leases.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.leases.is_empty()
     }
 }

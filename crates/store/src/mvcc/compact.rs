@@ -80,6 +80,7 @@ impl Store {
     pub fn drop_above(&mut self, through: Revision) {
         assert!(through >= self.collected.upto, "{through:?} is already garbage collected");
         assert!(through >= self.floor(), "{through:?} is below the frozen layer or the checkpoint");
+        self.restart_tallies();
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);
         self.counts.drop_above(through);

@@ -86,6 +86,7 @@ impl Store {
     ///
     /// A key must be owned before its first version is added. The ranges must not overlap.
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
+        self.restart_tallies();
         self.counts.keep_within(&ranges);
         self.base.own(ranges, self.collected.upto());
     }

@@ -38,6 +38,7 @@ mod merge;
 mod owned_base;
 mod revisions;
 mod slots;
+mod tallies;
 #[cfg(test)]
 mod tests;
 #[allow(unsafe_code)]
@@ -63,6 +64,7 @@ use layer::LowerVersion;
 use merge::LayerMerge;
 use owned_base::OwnedBase;
 use slots::{KeyEntry, SlotId};
+use tallies::Tallies;
 use version::Version;
 
 /// Memory overhead per version, excluding key and value. Measured with 16-byte keys: from 77 bytes
@@ -93,6 +95,7 @@ pub struct Store {
     collected: GcProgress,
     counts: KnownCounts,
     key_set: KeySetRevision,
+    tallies: Tallies,
     put_bytes: u64,
     grown_bytes: u64,
 }
@@ -125,6 +128,7 @@ impl Store {
             collected: GcProgress::default(),
             counts: KnownCounts::default(),
             key_set: KeySetRevision::default(),
+            tallies: Tallies::default(),
             put_bytes: 0,
             grown_bytes: 0,
         }
@@ -140,6 +144,7 @@ impl Store {
         value: &[u8],
         lease: LeaseId,
     ) -> (Revision, i64) {
+        self.tally(key, Some(value));
         let found = self.active.locate(key);
         let (before, lower) = match found {
             Ok(slot) => (self.active.slots.get(slot).live(), LowerVersion::NOTHING),
@@ -156,6 +161,7 @@ impl Store {
 
     /// Adds a tombstone for `key` as version `at`, even if the key does not exist.
     pub fn delete(&mut self, at: VersionId, key: &[u8]) {
+        self.tally(key, None);
         let found = self.active.locate(key);
         let lower = if found.is_ok() { None } else { self.lower_version(key) };
         let lower = LowerVersion::of(lower);
@@ -173,6 +179,7 @@ impl Store {
 
     /// Applies a deletion from a redo record. The record implies that the key was live.
     pub fn apply_delete(&mut self, at: VersionId, key: &[u8]) {
+        self.tally(key, None);
         let found = self.active.locate(key);
         let lower =
             if found.is_ok() { LowerVersion::NOTHING } else { self.deleted_lower_version(key) };
@@ -189,6 +196,7 @@ impl Store {
         version: i64,
         lease: LeaseId,
     ) {
+        self.tally(key, Some(value));
         let found = self.active.locate(key);
         // A version number above 1 implies that the key was live, so the base need not be read.
         let lower = match found {

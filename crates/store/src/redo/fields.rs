@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use cored_proto::{authpb, etcdserverpb as pb};
+use cored_proto::{authpb, coredpb, etcdserverpb as pb};
 use prost::Message;
 
 use super::DecodeError;
@@ -326,6 +326,7 @@ macro_rules! messages {
 messages! {
     authpb::Permission, authpb::UserAddOptions, pb::AlarmMember, pb::AlarmRequest, pb::DeleteRangeRequest,
     pb::DeleteRangeResponse, pb::Member, pb::PutRequest, pb::PutResponse, pb::RangeRequest, pb::TxnRequest, pb::TxnResponse,
+    coredpb::Limit,
 }
 
 impl<T: Field> Field for Vec<T> {

@@ -21,6 +21,7 @@ use cored_proto::authpb::{Role, User};
 use cored_proto::etcdserverpb as pb;
 
 use crate::format_version::{ClusterVersion, RECORDS, Release};
+use crate::tenants::Limit;
 use crate::types::{KeyRange, LaneId, LeaseId, Position, Revision};
 use fields::{Field, Tagged, number, string};
 
@@ -167,6 +168,13 @@ pub enum Control {
         ranges: Vec<(Bytes, LaneId)>,
     },
     Auth(Auth),
+    /// Sets or removes limits of users and prefixes.
+    Limits(Vec<Limit>),
+    /// Counts a lease toward the limit of the user who has just granted it.
+    LeaseOwner {
+        lease: LeaseId,
+        user: Bytes,
+    },
     /// A member's name and client URLs.
     Member(pb::Member),
     Version(ClusterVersion),
@@ -220,6 +228,8 @@ crate::variants! { Control {
     17 Revoke(leases),
     18 Epoch(epoch),
     19 Move { range, to },
+    20 Limits(limits),
+    21 LeaseOwner { lease, user },
 } }
 
 const WRITE: u8 = 1;
@@ -233,7 +243,7 @@ const PART: u8 = 15;
 const OTHERS: u8 = 16;
 /// The two tags of a lease grant: the real one, and the one used by `Release::NEXT`, a made-up
 /// release for upgrade tests whose grant has an extra dummy field.
-const GRANTS: [u8; 2] = [3, 20];
+const GRANTS: [u8; 2] = [3, 22];
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;

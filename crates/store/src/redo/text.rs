@@ -108,6 +108,17 @@ fn show_control(out: &mut fmt::Formatter<'_>, at: Position, control: &Control) -
                 write!(out, "from {} lane {}", DisplayKey(start), lane.0)
             })
         }
+        Control::Limits(limits) => {
+            write!(out, "limits at {at}: ")?;
+            list(out, limits.iter(), |out, limit| {
+                let (kind, subject) =
+                    (crate::tenants::name(limit.kind()), DisplayKey(&limit.subject));
+                write!(out, "{kind} of {subject} {}", limit.max)
+            })
+        }
+        Control::LeaseOwner { lease, user } => {
+            write!(out, "lease owner at {at}: {:x} of {}", lease.0, DisplayKey(user))
+        }
         Control::Auth(auth) => show_auth(out, at, auth),
         Control::Version(ClusterVersion { release, downgrade }) => {
             write!(out, "cluster version at {at}: {release}")?;

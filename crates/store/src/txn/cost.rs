@@ -28,6 +28,22 @@ fn branch(ops: &[pb::RequestOp]) -> u64 {
     ops.iter().map(cost).sum()
 }
 
+/// The puts of a transaction that keep their value, in both branches.
+pub fn kept_puts(txn: &pb::TxnRequest) -> Vec<&pb::PutRequest> {
+    let mut puts = Vec::new();
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(Request::RequestPut(put)) if put.ignore_value => puts.push(put),
+            Some(Request::RequestTxn(nested)) => puts.append(&mut kept_puts(nested)),
+            _ => {}
+        }
+    }
+    puts
+}
+
+/// Assumed size of a value that `ignore_value` keeps, before its shard has been asked.
+pub const KEPT_VALUE_BYTES: usize = 128 << 10;
+
 /// Assumed size of a row whose value is unknown. Few values are larger.
 const UNKNOWN_ROW_BYTES: usize = 256 << 10;
 

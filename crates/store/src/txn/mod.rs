@@ -92,6 +92,15 @@ pub enum TxnError {
     /// The values preserved with `ignore_value` are too large for one record.
     #[error("request is too large")]
     KeptValuesTooLarge,
+    /// The values preserved with `ignore_value` would exceed the quota.
+    #[error("database space exceeded")]
+    OverQuota,
+    /// The write would grow the prefix with this CRC-32C beyond its limit on keys or bytes.
+    #[error("the limit of a prefix is exceeded")]
+    PrefixFull { crc: u32, of_keys: bool },
+    /// The user would have more leases than its limit.
+    #[error("the limit on leases is exceeded")]
+    TooManyLeases,
 }
 
 /// The branch taken by a transaction and each nested one, in execution order. True means success.

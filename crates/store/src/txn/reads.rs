@@ -23,6 +23,7 @@ use super::gathered_state::{GatheredState, OwnedRow, version};
 use super::{Footprint, Plan, Selection, TxnError, Verdicts};
 use crate::mvcc::{Store, VersionRef};
 use crate::redo::{CHUNK_BYTES, Chunk};
+use crate::tenants::Growth;
 use crate::types::set::KeySet;
 use crate::types::{KeyRange, Revision};
 
@@ -43,6 +44,7 @@ pub struct TxnReads {
     unlisted: VecDeque<KeyRange>,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
+    pub growth: Growth,
 }
 
 /// The rows that one operation needs.
@@ -136,7 +138,8 @@ impl TxnReads {
         if self.repeated_keys > self.state.limits.txn_repeated_keys {
             return;
         }
-        if self.plan.is_some() {
+        if let Some(plan) = &self.plan {
+            self.growth.add(store, &plan.operations(&self.txn), owned, &self.state.limits);
             self.read(store, owned);
         } else {
             self.compare(store, owned);
@@ -317,7 +320,7 @@ fn for_each_compare(txn: &pb::TxnRequest, each: &mut dyn FnMut(&pb::Compare)) {
 
 /// The intersection of `range` with `owned`, which must be sorted and disjoint. O(log owned +
 /// parts).
-pub(super) fn within<'a>(
+pub(crate) fn within<'a>(
     range: &'a KeyRange,
     owned: &'a [KeyRange],
 ) -> impl Iterator<Item = KeyRange> + 'a {

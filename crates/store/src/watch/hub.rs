@@ -28,6 +28,7 @@ use super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::{MatchedEvent, MessageRun, StreamId, WatchInput, WatcherId};
 use crate::auth::Principal;
 use crate::mvcc::VersionId;
+use crate::tenants::WatcherQuota;
 use crate::types::{CoreId, KeyRange, Revision};
 use assembly::Assembly;
 use catch_up::ReadBudget;
@@ -39,6 +40,7 @@ const NO_WATCH_ID: i64 = -1;
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const TOO_MANY: &str = "etcdserver: too many requests";
+const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// Limit on a stream's inputs that are deferred while its client has too many unread bytes. Further
@@ -244,6 +246,11 @@ impl Hub {
         }
     }
 
+    /// Counts the stream's next watchers toward a user's limit.
+    pub fn set_quota(&mut self, id: StreamId, quota: WatcherQuota) {
+        self.streams.entry(id).and_modify(|stream| stream.quota = Some(quota));
+    }
+
     /// O(watchers).
     pub fn counts(&self) -> Counts {
         Counts {
@@ -313,6 +320,12 @@ impl Hub {
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         let range = KeyRange::from_request(key, &request.range_end);
         let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
+        let slot = match stream.quota.as_ref().map(WatcherQuota::take).transpose() {
+            Ok(slot) => slot,
+            Err(why) => {
+                return self.reject(stream_id, format!("{EXHAUSTED}{why}"), now.watermark, out);
+            }
+        };
         let rejection = if request.start_revision < 0 {
             Some(COMPACTED)
         } else if range.is_empty() {
@@ -352,6 +365,7 @@ impl Hub {
             phase: Phase::Queued,
             quiet: true,
             batch: Vec::new(),
+            _slot: slot,
         });
         stream.watchers.insert(watch_id, index);
         let created = pb::WatchResponse { watch_id, created: true, ..pb::WatchResponse::default() };

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use super::shares::ClientAccount;
 use super::{Event, StreamId, WatchInput};
 use crate::auth::Principal;
+use crate::tenants::{WatcherQuota, WatcherSlot};
 use crate::types::{KeyRange, Revision};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,6 +70,8 @@ pub(super) struct Watcher {
     pub(super) quiet: bool,
     /// Scratch space for `release`: the indexes of this watcher's events.
     pub(super) batch: Vec<u32>,
+    /// Counts the watcher toward its user's limit.
+    pub(super) _slot: Option<WatcherSlot>,
 }
 
 impl Watcher {
@@ -97,6 +100,7 @@ impl Watcher {
 pub(super) struct Stream {
     /// The caller, if its last create request was authenticated.
     pub(super) principal: Option<Principal>,
+    pub(super) quota: Option<WatcherQuota>,
     /// Watcher indexes by watch ID.
     pub(super) watchers: BTreeMap<i64, usize>,
     pub(super) next_id: i64,

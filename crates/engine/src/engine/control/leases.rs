@@ -1,10 +1,14 @@
 //! Grants and renews leases, and reports and logs their remaining TTL, on the coordinator.
 //! Revocation is in [`revocation`](super::revocation).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use bytes::Bytes;
 use cored_store::lease::{Clock, LoggedLease};
 use cored_store::redo::Control;
+use cored_store::tenants::Kind;
+use cored_store::txn::TxnError;
 use cored_store::types::LeaseId;
 
 use super::revocation::LeaseRevocations;
@@ -19,12 +23,18 @@ const REMAINING_MAX: usize = 1000;
 pub struct Leases {
     /// Leases whose grant is logged but not yet in effect.
     granting: BTreeSet<LeaseId>,
+    /// For users with a limit, how many of their leases are logged but do not count yet.
+    uncounted: BTreeMap<Bytes, usize>,
     pub ends: LeaseRevocations,
 }
 
 impl Leases {
     pub fn new(are_keys_known: bool) -> Leases {
-        Leases { granting: BTreeSet::new(), ends: LeaseRevocations::new(are_keys_known) }
+        Leases {
+            granting: BTreeSet::new(),
+            uncounted: BTreeMap::new(),
+            ends: LeaseRevocations::new(are_keys_known),
+        }
     }
 
     /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.
@@ -38,16 +48,38 @@ impl Leases {
     /// Drops pending changes and waiting clients when the epoch ends.
     pub fn leave(&mut self) {
         self.granting.clear();
+        self.uncounted.clear();
         self.ends.clock = Clock::default();
         self.ends.leave();
     }
 
-    pub fn grant(&mut self, core: &mut Core, origin: Origin, lease: LeaseId, ttl_s: i64) {
-        if core.control.leases.contains(lease) || !self.granting.insert(lease) {
+    pub fn grant(
+        &mut self,
+        core: &mut Core,
+        origin: Origin,
+        lease: LeaseId,
+        ttl_s: i64,
+        user: Option<Arc<str>>,
+    ) {
+        if core.control.leases.contains(lease) || self.granting.contains(&lease) {
             // The other grant may still be in flight.
             return core.reply_after_writes(origin, Err(Error::LeaseExists));
         }
-        let at = core.log_control(Control::Grant { lease, ttl_s });
+        let limit = user.and_then(|user| {
+            let max = core.tenants.get(user.as_bytes())?.max(Kind::Leases)?;
+            Some((Bytes::copy_from_slice(user.as_bytes()), max as usize))
+        });
+        if let Some((user, max)) = &limit
+            && core.control.leases.owned_by(user) + self.uncounted.get(user).unwrap_or(&0) >= *max
+        {
+            return core.reply_after_writes(origin, Err(TxnError::TooManyLeases.into()));
+        }
+        self.granting.insert(lease);
+        let mut at = core.log_control(Control::Grant { lease, ttl_s });
+        if let Some((user, _)) = limit {
+            *self.uncounted.entry(user.clone()).or_default() += 1;
+            at = core.log_control(Control::LeaseOwner { lease, user });
+        }
         core.reply_at(at, origin, Ok(ReplyBody::Ttl(ttl_s)));
     }
 
@@ -57,6 +89,12 @@ impl Leases {
             Control::Grant { lease, ttl_s } => {
                 self.granting.remove(lease);
                 self.ends.clock.grant(*lease, *ttl_s, 0, core.now_ms());
+            }
+            Control::LeaseOwner { user, .. } => {
+                self.uncounted.entry(user.clone()).and_modify(|count| *count -= 1);
+                if self.uncounted.get(user) == Some(&0) {
+                    self.uncounted.remove(user);
+                }
             }
             Control::Remaining(leases) => self.ends.clock.logged(leases),
             Control::Revoke(leases) => leases.iter().for_each(|lease| self.ends.gone(core, *lease)),

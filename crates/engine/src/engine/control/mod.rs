@@ -24,3 +24,4 @@ pub mod leases;
 pub mod proposed_state;
 pub mod records;
 pub mod revocation;
+mod tenants;

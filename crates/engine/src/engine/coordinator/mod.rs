@@ -10,6 +10,7 @@ mod import;
 
 use std::sync::Arc;
 
+use cored_store::redo::Control;
 use cored_store::types::{CoreId, KeyRange, LaneId, Position, Revision};
 
 use crate::engine::checkpoint::director::CheckpointDirector;
@@ -149,8 +150,8 @@ impl Coordinator {
                 let at = Revision(revision);
                 return self.compaction.compact(core, records, origin, at, physical);
             }
-            Request::LeaseGrant { id, ttl_s } => {
-                return self.leases.grant(core, origin, id, ttl_s);
+            Request::LeaseGrant { id, ttl_s, user } => {
+                return self.leases.grant(core, origin, id, ttl_s, user);
             }
             Request::LeaseRevoke { id, forbidden } => {
                 let by = Revoker { origin, forbidden, has_begun: false };
@@ -182,6 +183,13 @@ impl Coordinator {
                     by.as_ref(),
                     &command,
                 );
+            }
+            Request::Limits(limits) => {
+                if let Err(error) = core.control.auth.admit(origin.id.permit) {
+                    return core.reply_state(origin, Err(error.into()));
+                }
+                let then = OnEffect::Reply(origin, Ok(ReplyBody::Done));
+                return records.log(core, Control::Limits(limits), then);
             }
             Request::Checkpoint => return self.checkpoint.request(core, origin, fx),
             Request::LeaseTimeToLive { id, keys } => {

@@ -17,6 +17,7 @@ use cored_store::cluster::MemberLabel;
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
 use cored_store::redo::{self, Configuration, Control, Record};
+use cored_store::tenants::Tenants;
 use cored_store::types::{CoreId, LaneId, Position, Revision};
 
 use crate::control_state::ControlState;
@@ -88,6 +89,8 @@ pub(super) struct Core {
     mailbox: Mailbox,
     /// This turn's events, for the cores whose clients watch the keys.
     pub(super) outgoing: OutgoingEvents,
+    /// The limits in `control`, with their meters.
+    pub(super) tenants: Arc<Tenants>,
     /// The number of records that this core has merged or applied as a follower.
     pub(super) decoded: u64,
     next_operation: u64,
@@ -133,6 +136,7 @@ impl Core {
             waiting: WaitQueue::default(),
             mailbox: Mailbox::default(),
             outgoing: OutgoingEvents::default(),
+            tenants: Arc::default(),
             decoded: 0,
             next_operation: 1,
             now_ms: 0,
@@ -373,14 +377,23 @@ impl Core {
     /// The state that a shard needs to evaluate a request.
     pub(super) fn context<'a>(
         control: &'a ControlState,
+        order: &'a Order,
         at: Position,
         highest: Revision,
     ) -> Context<'a> {
         Context {
             leases: &control.leases,
+            usage: order.usage(),
             compacted: control.compacted,
             current: at.revision.max(highest),
         }
+    }
+
+    /// Counts the values that a write in the lane at `index` has kept toward the quota, before the
+    /// next write is checked. The end of the turn replaces this with the shard's actual size.
+    pub(super) fn charge_kept(&mut self, index: usize, kept_bytes: i64) {
+        self.lanes[index].bytes_in_use += kept_bytes;
+        self.order.usage().changed(0, kept_bytes);
     }
 
     pub(super) fn send(&mut self, to: CoreId, message: impl Into<Message>, fx: &mut Effects) {

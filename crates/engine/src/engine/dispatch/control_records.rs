@@ -48,6 +48,11 @@ impl Engine {
             _ => {}
         }
         core.control.change(control);
+        match control {
+            Control::Limits(changes) => core.update_tenants(changes),
+            Control::LeaseOwner { .. } | Control::Revoke(_) => core.meter_leases(),
+            _ => {}
+        }
         if revokes {
             self.watches.check_permissions(core, &mut self.reads, fx);
         }

@@ -163,6 +163,7 @@ impl Engine {
             | Request::Publish(_)
             | Request::Downgrade { .. }
             | Request::Auth { .. }
+            | Request::Limits(_)
             | Request::Import(_)
             | Request::Checkpoint => RequestRoute::Coordinator,
             Request::ReadIndex | Request::Watermark => RequestRoute::Here,

@@ -173,7 +173,10 @@ impl Follower {
                     bytes += size_of::<Control>();
                     match control {
                         // Leases matter only to the leader.
-                        Control::Grant { .. } | Control::Remaining(_) | Control::Revoke(_) => {}
+                        Control::Grant { .. }
+                        | Control::LeaseOwner { .. }
+                        | Control::Remaining(_)
+                        | Control::Revoke(_) => {}
                         Control::Move { .. } => *moved = at,
                         _ => wakes = Some(at),
                     }

@@ -49,7 +49,8 @@ impl Core {
                 Want::Reads(mut reads) => {
                     let whole = self.unless_corrupt(|core| {
                         let (shard, control) = (&core.lanes[index].shard, &core.control);
-                        let context = Core::context(control, core.position(), shard.highest());
+                        let context =
+                            Core::context(control, &core.order, core.position(), shard.highest());
                         // This is the only reference, so nothing is copied.
                         let reads = Arc::make_mut(&mut reads);
                         shard.read_for_txn(reads, &claim.ranges, context);

@@ -179,6 +179,7 @@ impl CrossShardTransactions {
         let (origin, is_delete) = (*origin, matches!(request, Request::DeleteRange(_)));
         let lane = claims.lowest_lane();
         let lane_index = core.lane_index(lane);
+        let growth = std::mem::take(&mut Arc::make_mut(reads).growth);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish();
         let seen = state.highest.max(state.current);
         let wrap = |body: ReplyBody| if is_delete { delete_reply(body) } else { body };
@@ -189,7 +190,9 @@ impl CrossShardTransactions {
         let rejected = core.control.alarms.rejection(request).or(admitted.err().map(Error::from));
         let checked = match rejected {
             Some(error) => Err(error),
-            None => txn::check(&state, &txn, &plan).map_err(Error::from),
+            None => txn::check(&state, &txn, &plan)
+                .and_then(|()| growth.check(|| core.order.usage().free_bytes()))
+                .map_err(Error::from),
         };
         if let Err(error) = checked {
             self.end(core, op, fx);
@@ -207,6 +210,7 @@ impl CrossShardTransactions {
         txn::fill_headers(&mut executed.response, revision.prev());
         let body = wrap(ReplyBody::Txn(executed.response));
         core.respond_at(revision, origin, Ok(Reply { revision, body }));
+        core.charge_kept(lane_index, growth.kept_bytes);
         claims.log(core, lane, vec![(at, state.writes)], fx);
         self.logged.insert(op);
     }

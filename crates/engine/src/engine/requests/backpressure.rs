@@ -9,6 +9,8 @@
 
 use std::collections::VecDeque;
 
+use cored_store::txn::cost;
+
 use crate::control_state::cost_bytes;
 use crate::engine::{core::Core, peer_message::PeerMessage};
 use crate::request::{Request, RequestId};
@@ -30,6 +32,9 @@ const ALWAYS_ACCEPTED_BYTES: usize = 1024;
 
 /// Writes up to this size have their own token bucket, so that they do not queue behind large ones.
 const SMALL_WRITE_BYTES: usize = 4096;
+
+/// A transaction is charged for at most this many values that it keeps, whose size is unknown.
+const KEPT_VALUES_MAX: usize = 16;
 
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
 /// client requests.
@@ -125,5 +130,10 @@ impl Backpressure {
 
 /// The bytes charged for a request; 0 if it is never throttled.
 fn bytes(request: &Request) -> usize {
-    cost_bytes(request).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
+    let kept = match request {
+        Request::Put(put) => usize::from(put.ignore_value),
+        Request::Txn(txn) => cost::kept_puts(txn).len().min(KEPT_VALUES_MAX),
+        _ => 0,
+    };
+    cost_bytes(request).map_or(0, |bytes| bytes as usize + kept * cost::KEPT_VALUE_BYTES)
 }

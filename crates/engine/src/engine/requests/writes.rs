@@ -85,7 +85,7 @@ impl Core {
         let position = self.position();
         let state = &mut self.lanes[index];
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
-        let context = Core::context(&self.control, position, shard.highest());
+        let context = Core::context(&self.control, &self.order, position, shard.highest());
         let current = context.current;
         let (order, core) = (&self.order, self.id);
         let mut take = || order.take_write(core);
@@ -123,11 +123,12 @@ impl Core {
         seen: Revision,
     ) {
         let (gate, response) = match outcome {
-            Ok(Outcome { body, at: Some(at) }) => {
+            Ok(Outcome { body, at: Some(at), kept_bytes }) => {
+                self.charge_kept(index, kept_bytes);
                 self.lanes[index].add_write(at, true);
                 (at.revision, Ok(Reply { revision: at.revision, body }))
             }
-            Ok(Outcome { body, at: None }) => (seen, Ok(Reply { revision: seen, body })),
+            Ok(Outcome { body, at: None, .. }) => (seen, Ok(Reply { revision: seen, body })),
             Err(error) => (seen, Err(error)),
         };
         self.respond_at(gate, origin, response);
@@ -179,7 +180,7 @@ pub fn as_txn(delete: pb::DeleteRangeRequest) -> pb::TxnRequest {
 
 /// Converts the result of [`as_txn`] back into the delete's result.
 fn unwrap_delete(outcome: Outcome) -> Outcome {
-    Outcome { body: delete_reply(outcome.body), at: outcome.at }
+    Outcome { body: delete_reply(outcome.body), ..outcome }
 }
 
 pub fn delete_reply(body: ReplyBody) -> ReplyBody {

@@ -78,7 +78,7 @@ fn a_full_store_rejects_requests_that_would_grow_it() {
     for key in ["a", "b", "x"] {
         node.put(0, key, "1");
     }
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     alarm(&mut node, 0, AlarmAction::Activate, AlarmType::Nospace as i32, 1);
     let mut node = node.restart();
     let full = Some(Error::NoSpace);
@@ -86,7 +86,7 @@ fn a_full_store_rejects_requests_that_would_grow_it() {
         assert_eq!(node.call(core, request_put("a")).err(), full);
         assert_eq!(node.call(core, txn_of(vec![put_op("a")])).err(), full);
         assert_eq!(node.call(core, txn_of(vec![delete_op("a"), put_op("x")])).err(), full);
-        let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 };
+        let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None };
         assert_eq!(node.call(core, grant).err(), full, "rejected before the ID is checked");
         let unknown = node.put_leased(core, "a", "1", 99);
         assert_eq!(unknown.err(), full, "rejected before the lease is checked");
@@ -105,7 +105,7 @@ fn a_full_store_rejects_requests_that_would_grow_it() {
 fn a_corrupt_store_is_read_only() {
     let mut node = two();
     node.put(0, "a", "1");
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2, user: None }).expect("a grant");
     node.put_leased(0, "x", "1", 7).expect("attached");
     for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
         alarm(&mut node, 0, AlarmAction::Activate, kind as i32, 1);
@@ -116,7 +116,7 @@ fn a_corrupt_store_is_read_only() {
         txn_of(vec![delete_op("a")]),
         txn_of(vec![delete_op("a"), delete_op("x")]),
         Request::Compact { revision: 99, physical: false },
-        Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 },
+        Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None },
         Request::LeaseRevoke { id: LeaseId(8), forbidden: Arc::default() },
     ];
     for (core, request) in rejected.into_iter().enumerate() {

@@ -112,7 +112,7 @@ fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
 #[test]
 fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
     let mut node = node_with_auth();
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600, user: None }).expect("a grant");
     node.put_leased(0, "x", "1", 7).expect("attached");
     let ann = Principal { user: "ann".into(), revision: node.engines[0].auth().revision() };
     let forbidden = node.engines[0].auth().forbidden(Some(&ann), Access::Write);

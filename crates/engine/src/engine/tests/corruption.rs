@@ -55,7 +55,7 @@ fn a_cleared_corruption_alarm_is_raised_again_when_the_block_is_reread() {
 #[test]
 fn a_corrupt_store_makes_no_background_writes() {
     let mut node = Node::new(1, 1);
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 4000 }).expect("a lease");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 4000, user: None }).expect("a lease");
     node.put_leased(0, "a", "value", 7).expect("a put");
     switch_to_corrupt_checkpoint(&mut node);
     assert_eq!(node.range(0, everything()).err(), Some(Error::Corrupt));
@@ -74,7 +74,7 @@ fn a_corrupt_store_makes_no_background_writes() {
 #[test]
 fn no_lease_is_revoked_while_its_keys_are_unknown() {
     let mut before = Node::new(2, 2);
-    before.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a lease");
+    before.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2, user: None }).expect("a lease");
     before.put_leased(0, "a", "value", 7).expect("a put");
     before.send(0, Request::Checkpoint);
     before.settle();
@@ -84,7 +84,7 @@ fn no_lease_is_revoked_while_its_keys_are_unknown() {
     node.tick(100);
     assert_eq!(alarms(&mut node, AlarmAction::Get), 1, "startup has read the block");
     assert_eq!(alarms(&mut node, AlarmAction::Deactivate), 1);
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2 }).expect("a lease");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2, user: None }).expect("a lease");
     for _ in 0..100 {
         node.tick(1000);
     }

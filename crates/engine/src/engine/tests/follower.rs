@@ -450,7 +450,7 @@ fn a_leader_changes_its_quorum_only_by_its_own_log() {
 
 #[test]
 fn a_follower_holds_replies_until_it_has_applied_their_control_records() {
-    let grant = (Request::LeaseGrant { id: LeaseId(7), ttl_s: 9 }, ReplyBody::Ttl(9));
+    let grant = (Request::LeaseGrant { id: LeaseId(7), ttl_s: 9, user: None }, ReplyBody::Ttl(9));
     let read = (Request::Range(everything()), ReplyBody::Done);
     let rest = ReplyBody::Members(three().members.split_off(1));
     let removal = (Request::Members(MemberChange::Remove(1)), rest);

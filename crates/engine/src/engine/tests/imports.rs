@@ -65,7 +65,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
     );
     let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
     node.call(1, Request::Alarm(follows)).expect("raised");
-    node.call(1, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(1, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     let first: &[&[&str]] = &[&["a=1", "x=1"], &["a"], &["b=2", "y=leased"]];
     assert_eq!(
         node.call(1, import(&node, 2, first, false)).expect("imported").revision,

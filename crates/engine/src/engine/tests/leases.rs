@@ -13,7 +13,7 @@ fn with_keys(lease: i64) -> Request {
 #[test]
 fn an_expired_lease_deletes_its_keys_in_one_revision() {
     let mut node = two();
-    let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 };
+    let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None };
     node.call(1, grant.clone()).expect("a grant");
     assert_eq!(node.call(0, grant).err(), Some(Error::LeaseExists));
     node.put_leased(0, "a", "1", 7).expect("attached");
@@ -37,7 +37,7 @@ fn an_expired_lease_deletes_its_keys_in_one_revision() {
 #[test]
 fn a_lease_without_keys_is_revoked_without_a_revision() {
     let mut node = two();
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     node.call(1, revoke(7)).expect("revoked");
     let reply = node.call(1, Request::LeaseLeases).expect("leases");
     assert!(matches!(reply.body, ReplyBody::Leases(leases) if leases.is_empty()));
@@ -50,7 +50,7 @@ fn a_lease_is_revoked_while_a_digest_runs_and_a_range_is_about_to_move() {
     for n in 0..5000 {
         node.put(0, &format!("a{n}"), "1");
     }
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     let digest = node.send(0, Request::HashKv { revision: 0 });
     node.move_range("a", Some("b"), 1);
     let end = node.send(0, revoke(7));
@@ -66,7 +66,7 @@ fn a_lease_is_revoked_while_a_digest_runs_and_a_range_is_about_to_move() {
 fn leases_count_toward_the_quota() {
     let mut node = two();
     let before = node.order.usage().bytes_in_use();
-    node.call(1, Request::LeaseGrant { id: LeaseId(5), ttl_s: 10 }).expect("a grant");
+    node.call(1, Request::LeaseGrant { id: LeaseId(5), ttl_s: 10, user: None }).expect("a grant");
     assert_eq!(node.order.usage().bytes_in_use(), before + 256);
     node.call(1, revoke(5)).expect("revoked");
     assert_eq!(node.order.usage().bytes_in_use(), before);
@@ -78,7 +78,8 @@ fn leases_count_toward_the_quota() {
 fn leases_revoked_together_take_a_revision_each_if_they_have_keys() {
     let mut node = two();
     for lease in 1..=6 {
-        node.call(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10 }).expect("a grant");
+        node.call(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10, user: None })
+            .expect("a grant");
     }
     for (key, lease) in [("a", 1), ("x", 1), ("b", 3), ("c", 3), ("y", 3), ("z", 4), ("d", 6)] {
         node.put_leased(0, key, "1", lease).expect("attached");
@@ -100,7 +101,8 @@ fn leases_revoked_together_take_a_revision_each_if_they_have_keys() {
 fn a_lease_with_very_many_keys_is_revoked_in_several_steps() {
     let mut node = two();
     for lease in [7, 8] {
-        node.call(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10 }).expect("a grant");
+        node.call(0, Request::LeaseGrant { id: LeaseId(lease), ttl_s: 10, user: None })
+            .expect("a grant");
     }
     for key in ["a", "b", "c", "d", "e", "x", "y", "z"] {
         node.put_leased(0, key, "1", 7).expect("attached");
@@ -122,7 +124,7 @@ fn a_key_attached_during_a_revocation_is_deleted_too() {
     let mut node = Node::new(2, 2);
     node.move_range("", Some("m"), 1);
     node.settle();
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     let success = vec![put_op("a", 0), put_op("x", 7)];
     let txn = pb::TxnRequest { success, ..Default::default() };
     let txn = node.send(0, Request::Txn(txn));
@@ -136,7 +138,7 @@ fn a_key_attached_during_a_revocation_is_deleted_too() {
 /// A node that has acknowledged a grant without giving core 1 a turn.
 fn granted_by_core_0() -> Node {
     let mut node = two();
-    let grant = node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 });
+    let grant = node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None });
     while !node.replies.contains_key(&grant) {
         node.persist_and_turn(0);
     }
@@ -167,7 +169,7 @@ fn a_lease_revoked_before_a_core_has_applied_its_grant_stays_revoked() {
 #[test]
 fn a_revocation_does_not_affect_a_new_lease_with_the_same_id() {
     let mut node = two();
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     node.send(0, revoke(7));
     for _ in 0..20 {
         node.persist_and_turn(0);
@@ -176,7 +178,7 @@ fn a_revocation_does_not_affect_a_new_lease_with_the_same_id() {
         }
         node.turn(1, Vec::new());
     }
-    node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 20 });
+    node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 20, user: None });
     node.settle();
     let reply = node.call(1, with_keys(7)).expect("a reply");
     let ReplyBody::TimeToLive { ttl_s, .. } = reply.body else { panic!("a TTL") };
@@ -192,7 +194,7 @@ fn a_key_detached_during_a_revocation_is_kept() {
     let mut node = Node::new(2, 2);
     node.move_range("m", Some("x"), 1);
     node.settle();
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     for key in ["a", "n", "y"] {
         node.put_leased(0, key, "1", 7).expect("attached");
     }
@@ -212,7 +214,7 @@ fn a_key_detached_during_a_revocation_is_kept() {
 #[test]
 fn a_revocation_does_not_wait_for_a_checkpoint() {
     let mut node = two();
-    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10 }).expect("a grant");
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     node.put_leased(0, "a", "1", 7).expect("attached");
     node.send(0, Request::Checkpoint);
     // All shards now report their cuts. The next inputs arrive just before the coordinator receives

@@ -1,0 +1,42 @@
+//! Keeps a core's view of the [limits per user and prefix](cored_store::tenants) up to date.
+
+use std::sync::Arc;
+
+use cored_store::tenants::{Kind, Limit, Tenants};
+
+use crate::engine::core::{Core, LaneState};
+
+/// Keys that a core counts per turn after a prefix gets a limit, or a range has moved.
+const COUNTED_KEYS_MAX: usize = 1024;
+
+impl Core {
+    /// Must be called at startup, and after `changes` were applied to the control state.
+    pub fn update_tenants(&mut self, changes: &[Limit]) {
+        self.tenants = Arc::new(Tenants::new(&self.control.limits, &self.order.usage().meters));
+        self.lanes.iter_mut().for_each(|state| state.shard.set_tenants(&self.tenants));
+        for limit in changes {
+            self.tenants.get(&limit.subject).inspect(|it| it.meters[limit.kind()].reset_rate());
+        }
+        self.meter_leases();
+    }
+
+    /// Must be called after a lease has got an owner or was revoked.
+    pub fn meter_leases(&self) {
+        for (user, tenant) in self.tenants.iter().take_while(|_| self.is_coordinator()) {
+            tenant.meters[Kind::Leases].set(self.control.leases.owned_by(user) as i64);
+        }
+    }
+
+    /// Counts some keys under limited prefixes, in one of the shards that need it.
+    pub fn count_prefixes(&mut self) {
+        if self.tenants.iter().next().is_none() {
+            return;
+        }
+        let is_due =
+            |it: &LaneState| it.moving.is_none() && it.shard.store().is_counting_prefixes();
+        if let Some(index) = self.lanes.iter().position(is_due) {
+            self.lanes[index].shard.count_prefixes(COUNTED_KEYS_MAX);
+            self.want_turn();
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Limits per user and prefix, and the quota for values that a request does not contain.
+
+use cored_store::tenants::{Kind, Limit};
+use cored_store::txn::TxnError;
+
+use super::*;
+
+fn set(node: &mut Node, kind: Kind, subject: &'static str, max: i64) {
+    let limit = Limit { kind: kind.into(), subject: subject.into(), max, ..Limit::default() };
+    node.call(1, Request::Limits(vec![limit])).expect("set");
+}
+
+fn used(node: &Node) -> Vec<i64> {
+    node.engines[1].tenants().report().iter().map(|limit| limit.used).collect()
+}
+
+fn put(node: &mut Node, key: &'static str, value: &'static str) -> Result<(), Error> {
+    let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+    node.call(0, Request::Put(put)).map(drop)
+}
+
+fn txn(node: &mut Node, success: Vec<pb::RequestOp>) -> Result<(), Error> {
+    node.call(0, Request::Txn(pb::TxnRequest { success, ..Default::default() })).map(drop)
+}
+
+fn delete_op(key: &'static str) -> pb::RequestOp {
+    let delete = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
+    pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(delete)) }
+}
+
+fn is_full(result: Result<(), Error>) -> bool {
+    matches!(result, Err(Error::Rejected(TxnError::PrefixFull { .. })))
+}
+
+#[test]
+fn a_full_prefix_rejects_only_writes_that_grow_it() {
+    // The prefix spans both shards.
+    let mut node = Node::new(2, 2);
+    node.move_range("t/m", None, 1);
+    ["t/a", "t/x", "u"].iter().for_each(|key| _ = node.put(0, key, "12"));
+    set(&mut node, Kind::Bytes, "t/", 12);
+    set(&mut node, Kind::Keys, "t/", 2);
+    assert_eq!(used(&node), [10, 2]);
+    assert!(is_full(put(&mut node, "t/b", "")) && is_full(put(&mut node, "t/a", "12345")));
+    assert!(is_full(txn(&mut node, vec![put_op("t/a", 0), put_op("t/y", 0)])));
+    assert_eq!((put(&mut node, "t/a", "1234"), put(&mut node, "v", "12345")), (Ok(()), Ok(())));
+    assert_eq!(txn(&mut node, vec![put_op("t/b", 0), delete_op("t/x")]), Ok(()), "a rename");
+    assert_eq!(used(&node), [11, 2]);
+
+    set(&mut node, Kind::Bytes, "t/", 1);
+    assert_eq!(put(&mut node, "t/a", "123"), Ok(()), "it shrinks the prefix");
+    node.move_range("t/b", Some("t/m"), 1);
+    node.settle();
+    assert_eq!(used(&node), [10, 2]);
+    let mut node = node.restart();
+    assert!(used(&node) == [10, 2] && is_full(put(&mut node, "t/c", "")));
+    assert_eq!((txn(&mut node, vec![delete_op("t/b")]), used(&node)), (Ok(()), vec![6, 1]));
+}
+
+#[test]
+fn a_user_has_no_more_leases_than_its_limit() {
+    let grant =
+        |id, user: &str| Request::LeaseGrant { id: LeaseId(id), ttl_s: 9, user: Some(user.into()) };
+    let mut node = two();
+    set(&mut node, Kind::Leases, "ann", 2);
+    let sent = [1, 2, 3].map(|id| node.send(0, grant(id, "ann")));
+    node.settle();
+    assert_eq!(sent.map(|id| node.replies[&id].is_ok()), [true, true, false]);
+    let mut node = node.restart();
+    assert_eq!(used(&node), [2]);
+    assert!(node.call(0, grant(3, "ann")).is_err() && node.call(0, grant(4, "bob")).is_ok());
+    node.call(0, Request::LeaseRevoke { id: LeaseId(1), forbidden: Arc::default() }).expect("gone");
+    assert!(used(&node) == [1] && node.call(0, grant(3, "ann")).is_ok());
+}
+
+#[test]
+fn kept_values_count_toward_the_quota_within_one_turn() {
+    let mut node = two();
+    node.put(0, "a", &"v".repeat(1000));
+    node.order.usage().set_quota(node.order.usage().bytes_in_use() + 3500);
+    let put = pb::PutRequest { key: "a".into(), ignore_value: true, ..Default::default() };
+    let keep = |id| Input::Request(RequestId::of_member(id), Request::Put(put.clone()));
+    node.turn(0, (100..110).map(keep).collect());
+    node.settle();
+    assert_eq!((100..110).filter(|id| node.replies[&(0, *id)].is_ok()).count(), 3);
+}

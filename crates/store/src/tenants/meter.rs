@@ -1,0 +1,143 @@
+//! Measures the use of limits on one member. All cores share the meters. No other data depends on
+//! them, so all accesses are relaxed.
+
+use std::collections::BTreeMap;
+use std::ops::Index;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use bytes::Bytes;
+
+use super::{KINDS, Kind, rejection};
+
+/// After a pause, a user may use this much time's worth of a rate at once.
+const BURST_NS: u64 = 250_000_000;
+
+/// Finds the meters of a user or prefix. They exist while a limit or a watch stream refers to them.
+#[derive(Debug, Default)]
+pub struct MeterTable(Mutex<BTreeMap<Bytes, Weak<Meters>>>);
+
+impl MeterTable {
+    pub fn of(&self, subject: &[u8]) -> Arc<Meters> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.get(subject).and_then(Weak::upgrade).unwrap_or_else(|| {
+            if all.len().is_power_of_two() {
+                all.retain(|_, meters| meters.strong_count() > 0);
+            }
+            let meters = Arc::default();
+            all.insert(Bytes::copy_from_slice(subject), Arc::downgrade(&meters));
+            meters
+        })
+    }
+}
+
+/// A subject's meters, one for each [`Kind`].
+#[derive(Debug, Default)]
+pub struct Meters([Meter; KINDS.len()]);
+
+impl Index<Kind> for Meters {
+    type Output = Meter;
+
+    fn index(&self, kind: Kind) -> &Meter {
+        &self.0[kind as usize]
+    }
+}
+
+/// The use of one limit.
+#[derive(Debug, Default)]
+pub struct Meter {
+    used: AtomicI64,
+    rejected: AtomicI64,
+    /// For a rate: the time at which all use so far would have ended at exactly that rate.
+    due_ns: AtomicU64,
+    /// For a prefix: how many shards are counting their part again, and `used` before they began.
+    recounts: AtomicI64,
+    before_recount: AtomicI64,
+}
+
+impl Meter {
+    /// The current use. For a rate, the total so far.
+    pub fn used(&self) -> i64 {
+        let used = self.used.load(Relaxed);
+        if self.recounts.load(Relaxed) > 0 {
+            used.max(self.before_recount.load(Relaxed))
+        } else {
+            used
+        }
+    }
+
+    pub fn add(&self, amount: i64) {
+        self.used.fetch_add(amount, Relaxed);
+    }
+
+    pub fn set(&self, used: i64) {
+        self.used.store(used, Relaxed);
+    }
+
+    pub fn rejected(&self) -> i64 {
+        self.rejected.load(Relaxed)
+    }
+
+    pub fn count_rejection(&self) {
+        self.rejected.fetch_add(1, Relaxed);
+    }
+
+    /// Charges `amount` to a rate of `per_second`, and returns how many nanoseconds the request
+    /// must wait. If that would exceed `wait_ns_max`, charges nothing and returns `None`.
+    ///
+    /// Only earlier requests cause a wait, so a single request may exceed a second's worth.
+    pub fn pace(&self, amount: u64, per_second: i64, now_ns: u64, wait_ns_max: u64) -> Option<u64> {
+        let cost_ns = amount.saturating_mul(1_000_000_000).checked_div(per_second as u64)?;
+        let wait_ns = |due_ns: u64| due_ns.saturating_sub(now_ns + BURST_NS);
+        let charge = |due_ns| {
+            (wait_ns(due_ns) <= wait_ns_max).then(|| due_ns.max(now_ns).saturating_add(cost_ns))
+        };
+        let due_ns = self.due_ns.fetch_update(Relaxed, Relaxed, charge).ok()?;
+        self.add(amount as i64);
+        Some(wait_ns(due_ns))
+    }
+
+    /// Forgets the use of a rate so far, which a new limit must not judge by the old one.
+    pub fn reset_rate(&self) {
+        self.due_ns.store(0, Relaxed);
+    }
+
+    /// Until the matching [`Meter::end_recount`], the use is at least what it is now.
+    pub(crate) fn begin_recount(&self) {
+        self.before_recount.store(self.used(), Relaxed);
+        self.recounts.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn end_recount(&self) {
+        self.recounts.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Counts a user's watchers, also while there is no limit on them.
+#[derive(Clone, Debug)]
+pub struct WatcherQuota {
+    pub user: Arc<str>,
+    pub max: Option<i64>,
+    pub meters: Arc<Meters>,
+}
+
+/// Counts as one watcher until it is dropped.
+#[derive(Debug)]
+pub struct WatcherSlot(Arc<Meters>);
+
+impl WatcherQuota {
+    /// Fails with the error message if the user is at the limit.
+    pub fn take(&self) -> Result<WatcherSlot, String> {
+        let meter = &self.meters[Kind::Watchers];
+        let (others, slot) = (meter.used.fetch_add(1, Relaxed), WatcherSlot(self.meters.clone()));
+        let Some(max) = self.max.filter(|max| others >= *max) else { return Ok(slot) };
+        meter.count_rejection();
+        Err(rejection(Kind::Watchers, self.user.as_bytes(), max))
+    }
+}
+
+impl Drop for WatcherSlot {
+    fn drop(&mut self) {
+        self.0[Kind::Watchers].add(-1);
+    }
+}

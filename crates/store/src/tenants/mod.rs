@@ -1,0 +1,157 @@
+//! Limits per user and per key prefix, which operators set to share a cluster between tenants.
+//!
+//! The limits are replicated control state, a [`Table`]. Their use is measured on each member, by
+//! [`Meters`] that all its cores share. Each limit is enforced where its effect is known:
+//!
+//! ```text
+//! requests, write bytes   the API of the client's member
+//! watchers                the hub of the client's core
+//! leases                  the leader's coordinator
+//! bytes, keys             the leader's shard that evaluates the write; see `Growth`
+//! ```
+
+mod growth;
+mod meter;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+pub use cored_proto::coredpb::Limit;
+pub use cored_proto::coredpb::limit::Kind;
+
+pub use growth::Growth;
+pub use meter::{Meter, MeterTable, Meters, WatcherQuota, WatcherSlot};
+
+const KINDS: [Kind; 6] =
+    [Kind::Requests, Kind::WriteBytes, Kind::Watchers, Kind::Leases, Kind::Bytes, Kind::Keys];
+
+/// The kinds whose subject is a prefix. All others apply to a user.
+pub const PREFIX_KINDS: [Kind; 2] = [Kind::Bytes, Kind::Keys];
+
+/// A subject's limits, indexed by [`Kind`].
+type Maxima = [Option<i64>; KINDS.len()];
+
+/// A kind's name in flags, errors and metrics.
+pub fn name(kind: Kind) -> &'static str {
+    ["requests", "write-bytes", "watchers", "leases", "bytes", "keys"][kind as usize]
+}
+
+/// The error message for a request that exceeds a limit.
+pub fn rejection(kind: Kind, subject: &[u8], max: i64) -> String {
+    let of = if PREFIX_KINDS.contains(&kind) { "prefix" } else { "user" };
+    let unit = if matches!(kind, Kind::Requests | Kind::WriteBytes) { "/s" } else { "" };
+    format!("limit exceeded: {} of {of} \"{}\" is {max}{unit}", name(kind), subject.escape_ascii())
+}
+
+/// All limits by subject, which is a user name or a prefix.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Table(BTreeMap<Bytes, Maxima>);
+
+impl Table {
+    /// Sets each limit, or removes it if its maximum is negative.
+    pub fn apply(&mut self, limits: &[Limit]) {
+        for limit in limits {
+            let maxima = self.0.entry(Bytes::copy_from_slice(&limit.subject)).or_default();
+            maxima[limit.kind() as usize] = Some(limit.max).filter(|max| *max >= 0);
+            if *maxima == Maxima::default() {
+                self.0.remove(&limit.subject);
+            }
+        }
+    }
+
+    /// The changes that turn an empty table into this one, sorted by subject and kind.
+    pub fn limits(&self) -> Vec<Limit> {
+        let of_subject = |(subject, maxima): (&Bytes, &Maxima)| {
+            let limit = |kind: Kind| {
+                let (subject, max) = (subject.clone(), maxima[kind as usize]?);
+                Some(Limit { kind: kind.into(), subject, max, ..Limit::default() })
+            };
+            KINDS.map(limit)
+        };
+        self.0.iter().flat_map(of_subject).flatten().collect()
+    }
+}
+
+/// The limits of a [`Table`] with their meters.
+#[derive(Debug, Default)]
+pub struct Tenants(BTreeMap<Bytes, Tenant>);
+
+/// A user or prefix that has limits.
+#[derive(Clone, Debug)]
+pub struct Tenant {
+    maxima: Maxima,
+    pub meters: Arc<Meters>,
+}
+
+impl Tenant {
+    pub fn max(&self, kind: Kind) -> Option<i64> {
+        self.maxima[kind as usize]
+    }
+
+    fn is_prefix(&self) -> bool {
+        PREFIX_KINDS.iter().any(|kind| self.max(*kind).is_some())
+    }
+}
+
+impl Tenants {
+    pub fn new(table: &Table, meters: &MeterTable) -> Tenants {
+        let tenant = |(subject, maxima): (&Bytes, &Maxima)| {
+            (subject.clone(), Tenant { maxima: *maxima, meters: meters.of(subject) })
+        };
+        Tenants(table.0.iter().map(tenant).collect())
+    }
+
+    pub fn get(&self, subject: &[u8]) -> Option<&Tenant> {
+        self.0.get(subject)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Tenant)> {
+        self.0.iter()
+    }
+
+    pub fn prefixes(&self) -> impl Iterator<Item = (&Bytes, &Tenant)> {
+        self.0.iter().filter(|(_, tenant)| tenant.is_prefix())
+    }
+
+    /// The prefix that a [`TxnError::PrefixFull`](crate::txn::TxnError::PrefixFull) refers to.
+    pub fn prefix_by_crc(&self, crc: u32) -> Option<(&Bytes, &Tenant)> {
+        self.prefixes().find(|(prefix, _)| crc32c::crc32c(prefix) == crc)
+    }
+
+    /// All limits with their use and rejections on this member, sorted by subject and kind.
+    pub fn report(&self) -> Vec<Limit> {
+        let of_subject = |(subject, tenant): (&Bytes, &Tenant)| {
+            KINDS.map(|kind| {
+                let (max, meter) = (tenant.max(kind)?, &tenant.meters[kind]);
+                let (used, rejected) = (meter.used(), meter.rejected());
+                Some(Limit { kind: kind.into(), subject: subject.clone(), max, used, rejected })
+            })
+        };
+        self.0.iter().flat_map(of_subject).flatten().collect()
+    }
+}
+
+/// Iterates over the entries whose key is a prefix of `key`, longest first.
+pub(crate) fn prefixes_of<'a, T>(
+    entries: &'a BTreeMap<Bytes, T>,
+    key: &[u8],
+) -> impl Iterator<Item = (&'a Bytes, &'a T)> {
+    let mut longest = Some(key.len());
+    std::iter::from_fn(move || {
+        loop {
+            let probe = &key[..longest?];
+            let (found, entry) =
+                entries.range::<[u8], _>((Unbounded, Included(probe))).next_back()?;
+            let shared = found.iter().zip(probe).take_while(|(a, b)| a == b).count();
+            if shared == found.len() {
+                longest = shared.checked_sub(1);
+                return Some((found, entry));
+            }
+            longest = Some(shared);
+        }
+    })
+}
