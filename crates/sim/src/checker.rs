@@ -397,6 +397,12 @@ impl Checker {
         let mut taken = BTreeSet::new();
         for recorded in self.requests.values() {
             if let Some(reply) = &recorded.reply {
+                // A standby imports keys whose lease the source has since revoked, and later their
+                // deletion. Only its replicator can see that: clients are proxied.
+                let is_gone = matches!(reply.body, ReplyBody::TimeToLive { ttl_s: -1, .. });
+                if is_gone && reply.revision < self.imported {
+                    continue;
+                }
                 check(recorded, reply, states, &mut taken).map_err(|violation| {
                     Violation::new(format!("{:?}: {violation}\n{reply:?}", recorded.request))
                 })?;
