@@ -7,10 +7,8 @@ use std::convert::Infallible;
 use std::hint::black_box;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use cored_frontend::budget::Budget;
 use cored_frontend::grpc::{Chunk, Messages};
 use cored_proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
@@ -38,9 +36,9 @@ fn request() -> Bytes {
     frame.copy_to_bytes(frame.remaining())
 }
 
-fn put(chunks: ChunkedBody, budget: &Budget) -> Chunk {
-    let mut messages = Messages::new(chunks, 2 << 20, budget);
-    let message = block_on(messages.next()).expect("a frame").expect("a message");
+fn put(chunks: ChunkedBody) -> Chunk {
+    let mut messages = Messages::new(chunks, Default::default());
+    let message = block_on(messages.next(2 << 20)).expect("a frame").expect("a message");
     black_box(PutRequest::decode(message).expect("a put"));
     let header =
         ResponseHeader { cluster_id: 1 << 60, member_id: 1 << 61, revision: 1 << 20, raft_term: 2 };
@@ -50,15 +48,14 @@ fn put(chunks: ChunkedBody, budget: &Budget) -> Chunk {
 
 fn grpc_codec(criterion: &mut Criterion) {
     let frame = request();
-    let budget = Budget::new(1 << 20, Duration::MAX);
     let whole = || ChunkedBody(VecDeque::from([frame.clone()]));
     let cut =
         || ChunkedBody(VecDeque::from([frame.slice(..3), frame.slice(3..90), frame.slice(90..)]));
     criterion.bench_function("grpc_codec/put", |bencher| {
-        bencher.iter_batched(whole, |body| put(body, &budget), BatchSize::SmallInput);
+        bencher.iter_batched(whole, put, BatchSize::SmallInput);
     });
     criterion.bench_function("grpc_codec/put_cut_in_three", |bencher| {
-        bencher.iter_batched(cut, |body| put(body, &budget), BatchSize::SmallInput);
+        bencher.iter_batched(cut, put, BatchSize::SmallInput);
     });
 }
 

@@ -1,7 +1,6 @@
 //! Compiles `proto/*.proto` into Rust types, the descriptor bytes and the table of methods.
 
 use std::error::Error;
-use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use prost::Message as _;
@@ -39,9 +38,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Generates the `METHODS` expression, in file and service order.
+/// Generates the `Method` enum and its descriptors, in file and service order. A variant has its
+/// method's name; those of the health service also have its prefix, because one is `Watch` too.
 fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
-    let mut table = String::from("&[\n");
+    let (mut variants, mut all, mut rows) = (String::new(), String::new(), String::new());
     for file in &descriptors.file {
         for service in &file.service {
             for method in &service.method {
@@ -51,19 +51,24 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
                     (true, false) => "ClientStream",
                     (true, true) => "BidiStream",
                 };
-                writeln!(
-                    table,
-                    "Method {{ service: \"{}.{}\", name: {:?}, kind: Kind::{kind}, input: {:?}, output: {:?} }},",
-                    file.package(),
-                    service.name(),
-                    method.name(),
-                    method.input_type().trim_start_matches('.'),
-                    method.output_type().trim_start_matches('.'),
-                )
-                .expect("writing to a String cannot fail");
+                let prefix = if service.name() == "Health" { "Health" } else { "" };
+                let (service, name) =
+                    (format!("{}.{}", file.package(), service.name()), method.name());
+                let [input, output] =
+                    [method.input_type(), method.output_type()].map(|it| &it[1..]);
+                variants += &format!("{prefix}{name},");
+                all += &format!("Method::{prefix}{name},");
+                rows += &format!(
+                    "Descriptor {{ service: {service:?}, name: {name:?}, path: \"/{service}/{name}\", \
+                     kind: Kind::{kind}, input: {input:?}, output: {output:?} }},"
+                );
             }
         }
     }
-    table.push(']');
-    table
+    format!(
+        "/// A gRPC method. `as usize` gives its index in [`Method::ALL`].\n\
+         #[derive(Clone, Copy, PartialEq, Eq, Debug)] pub enum Method {{ {variants} }}\n\
+         impl Method {{ pub const ALL: &[Method] = &[{all}]; }}\n\
+         const METHODS: &[Descriptor] = &[{rows}];"
+    )
 }

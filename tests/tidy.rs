@@ -27,8 +27,8 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crate::",
         // `fields`, `variants` and `written_as` are `redo`'s macros, which Rust exports at the
         // root.
-        "types limits sizes format_version fields variants written_as redo cluster auth lease mvcc \
-         txn watch message_fields",
+        "types limits sizes format_version fields variants written_as tenants redo cluster auth \
+         lease mvcc txn watch message_fields",
     ),
     (
         "crates/engine/src/",
@@ -59,6 +59,8 @@ const EXECUTORS: &[(&str, &[&str])] = &[
         "tokio",
         &[
             "crates/net/src/runtime/",
+            // Only its semaphore, which works on any executor.
+            "crates/api/src/shares.rs",
             // Clients, which run on their own threads.
             "crates/ctl/",
             "crates/http2/src/client.rs",
@@ -556,7 +558,8 @@ fn links(text: &str) -> Vec<String> {
 
 #[test]
 fn tests_that_are_named_as_proof_exist() {
-    let page = fs::read_to_string(root().join("docs/proof.md")).expect("a page");
+    let read = |path| fs::read_to_string(root().join(path)).expect("a page");
+    let page = read("docs/proof.md") + &read("SECURITY.md");
     let is_test = |word: &&str| {
         word.matches('_').count() > 2 && word.chars().all(|c| c == '_' || c.is_ascii_lowercase())
     };

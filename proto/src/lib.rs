@@ -34,24 +34,51 @@ pub enum Kind {
     BidiStream,
 }
 
-/// A gRPC method.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Method {
-    /// Full name of the service, such as `etcdserverpb.KV`.
-    pub service: &'static str,
-    /// Name of the method, such as `Put`. The path of a gRPC call is `/<service>/<name>`.
-    pub name: &'static str,
-    pub kind: Kind,
-    /// Full name of the request message, such as `etcdserverpb.PutRequest`.
-    pub input: &'static str,
-    /// Full name of the response message.
-    pub output: &'static str,
+struct Descriptor {
+    service: &'static str,
+    name: &'static str,
+    path: &'static str,
+    kind: Kind,
+    input: &'static str,
+    output: &'static str,
 }
 
-pub const METHODS: &[Method] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
-pub fn index(service: &str, name: &str) -> Option<usize> {
-    METHODS.iter().position(|method| (method.name, method.service) == (name, service))
+impl Method {
+    /// The method with this [path](Method::path).
+    pub fn at(path: &str) -> Option<Method> {
+        Method::ALL.iter().copied().find(|method| method.path() == path)
+    }
+
+    /// Full name of the service, such as `etcdserverpb.KV`.
+    pub const fn service(self) -> &'static str {
+        METHODS[self as usize].service
+    }
+
+    /// Name within the service, such as `Put`.
+    pub const fn name(self) -> &'static str {
+        METHODS[self as usize].name
+    }
+
+    /// The path of a gRPC call: `/<service>/<name>`.
+    pub const fn path(self) -> &'static str {
+        METHODS[self as usize].path
+    }
+
+    pub const fn kind(self) -> Kind {
+        METHODS[self as usize].kind
+    }
+
+    /// Full name of the request message, such as `etcdserverpb.PutRequest`.
+    pub const fn input(self) -> &'static str {
+        METHODS[self as usize].input
+    }
+
+    /// Full name of the response message.
+    pub const fn output(self) -> &'static str {
+        METHODS[self as usize].output
+    }
 }
 
 /// gRPC status code names, indexed by code.

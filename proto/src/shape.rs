@@ -88,10 +88,10 @@ mod tests {
 
     #[test]
     fn every_message_of_every_method_has_a_shape() {
-        for method in crate::METHODS {
-            let expected = !method.service.starts_with("grpc.");
-            assert_eq!(find(method.input).is_some(), expected, "{}", method.input);
-            assert_eq!(find(method.output).is_some(), expected, "{}", method.output);
+        for method in crate::Method::ALL {
+            let expected = !method.service().starts_with("grpc.");
+            assert_eq!(find(method.input()).is_some(), expected, "{}", method.input());
+            assert_eq!(find(method.output()).is_some(), expected, "{}", method.output());
         }
         assert!(find("etcdserverpb.Nothing").is_none());
     }

@@ -1,7 +1,7 @@
 use prost::Message as _;
 
 use crate::etcdserverpb::{PutRequest, RequestOp, request_op};
-use crate::{DESCRIPTORS, Kind, METHODS};
+use crate::{DESCRIPTORS, Kind, Method};
 
 #[test]
 fn wire_format_matches_etcd() {
@@ -26,19 +26,13 @@ fn decoding_does_not_copy_values() {
 
 #[test]
 fn every_method_is_in_the_table_with_its_kind() {
-    let find = |service: &str, name: &str| {
-        METHODS
-            .iter()
-            .find(|method| method.service == service && method.name == name)
-            .unwrap_or_else(|| panic!("{service}/{name}"))
-    };
-    assert_eq!(METHODS.len(), 52);
-    assert_eq!(find("etcdserverpb.KV", "Put").kind, Kind::Unary);
-    assert_eq!(find("etcdserverpb.KV", "RangeStream").kind, Kind::ServerStream);
-    assert_eq!(find("etcdserverpb.KV", "RangeStream").input, "etcdserverpb.RangeRequest");
-    assert_eq!(find("etcdserverpb.Watch", "Watch").kind, Kind::BidiStream);
-    assert_eq!(find("v3electionpb.Election", "Observe").output, "v3electionpb.LeaderResponse");
-    assert_eq!(find("grpc.health.v1.Health", "Watch").kind, Kind::ServerStream);
+    assert!(Method::ALL.iter().enumerate().all(|(at, method)| *method as usize == at));
+    assert_eq!(Method::at("/etcdserverpb.KV/Put").map(Method::kind), Some(Kind::Unary));
+    assert_eq!(Method::RangeStream.kind(), Kind::ServerStream);
+    assert_eq!(Method::RangeStream.input(), "etcdserverpb.RangeRequest");
+    assert_eq!(Method::Watch.kind(), Kind::BidiStream);
+    assert_eq!(Method::Observe.output(), "v3electionpb.LeaderResponse");
+    assert_eq!(Method::HealthWatch.path(), "/grpc.health.v1.Health/Watch");
 }
 
 #[test]

@@ -63,7 +63,7 @@ pub struct Source {
 impl Upstream for Source {
     fn call(
         &self,
-        method: &'static Method,
+        method: Method,
         caller: &Caller,
         request: Bytes,
         is_read: bool,
@@ -80,10 +80,10 @@ impl Upstream for Source {
 
     fn stream(
         &self,
-        method: &'static Method,
+        method: Method,
         caller: &Caller,
     ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Result<Bytes, Status>>) {
-        let (input, requests) = mpsc::channel(MESSAGES_MAX);
+        let (input, requests) = mpsc::channel(1);
         let (responses, output) = mpsc::channel(MESSAGES_MAX);
         // If the thread has exited, the stream closes without a response.
         let _ =

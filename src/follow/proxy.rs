@@ -6,8 +6,11 @@
 //! extra metadata that keeps it anonymous; see `Anonymization`.
 
 use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,7 +24,7 @@ use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
-/// Messages buffered per direction of a streaming call.
+/// Responses buffered for a streaming call.
 pub(super) const MESSAGES_MAX: usize = 16;
 
 /// Write responses up to this size are accepted without a memory reservation. Unlike a read, a
@@ -67,7 +70,7 @@ enum Anonymization {
 
 #[derive(Debug)]
 pub(super) struct ProxiedCall {
-    path: String,
+    path: &'static str,
     metadata: Vec<(&'static str, String)>,
     has_token: bool,
     /// The error for a client without a token, if the source requires a user.
@@ -90,7 +93,7 @@ pub(super) enum Body {
 }
 
 impl ProxiedCall {
-    pub(super) fn new(method: &Method, caller: &Caller, body: Body) -> ProxiedCall {
+    pub(super) fn new(method: Method, caller: &Caller, body: Body) -> ProxiedCall {
         // A malformed header would make the source reset the stream, which looks like an outage.
         let is_malformed = |value: &str| {
             !(1..=TOKEN_BYTES_MAX).contains(&value.len())
@@ -105,7 +108,7 @@ impl ProxiedCall {
             ("hasleader", caller.requires_leader.then_some("true")),
         ];
         let metadata = metadata.into_iter().filter_map(|(name, value)| Some((name, value?.into())));
-        let path = format!("/{}/{}", method.service, method.name);
+        let path = method.path();
         let is_named = caller.common_name.is_some() && !caller.json;
         let no_user = if is_named { CERTIFICATE_USER } else { Status::USER_EMPTY };
         ProxiedCall {
@@ -135,8 +138,7 @@ impl ProxiedCall {
             Body::Unary { request, is_read, mut response } => {
                 let work = async {
                     let metadata = metadata.await?;
-                    call_unary(&proxy.short, &path, &metadata, &request, is_read, &proxy.large)
-                        .await
+                    call_unary(&proxy.short, path, &metadata, &request, is_read, &proxy.large).await
                 };
                 let gone = async {
                     response.closed().await;
@@ -152,10 +154,10 @@ impl ProxiedCall {
                     responses.closed().await;
                     Ok(())
                 };
-                let is_short = path.ends_with("/LeaseKeepAlive");
+                let is_short = path == Method::LeaseKeepAlive.path();
                 let source = if is_short { &proxy.short } else { &proxy.streams };
                 let work = async {
-                    let mut stream = source.open_with(&path, &metadata.await?).await?;
+                    let mut stream = source.open_with(path, &metadata.await?).await?;
                     exchange(source, &mut stream, &mut requests, &responses).await
                 };
                 if let Err(error) = or(gone, work).await {
@@ -286,15 +288,19 @@ async fn exchange(
     }
     let mut is_sending = true;
     loop {
-        let request = async {
-            match is_sending {
-                true => Ok(RelayEvent::Request(requests.recv().await)),
-                false => std::future::pending().await,
+        let next = poll_fn(|cx| {
+            if let Poll::Ready(response) = pin!(stream.next_encoded()).poll(cx) {
+                return Poll::Ready(response.map(RelayEvent::Response));
             }
-        };
-        let response = async { stream.next_encoded().await.map(RelayEvent::Response) };
-        let next = or(request, response).await;
-        match next.inspect_err(|error| source.note_failure(stream, error))? {
+            if !is_sending {
+                return Poll::Pending;
+            }
+            // Take a request only once the last has been sent, so that a client that is faster than
+            // the source waits for it.
+            ready!(stream.poll_flushed(cx));
+            requests.poll_recv(cx).map(|request| Ok(RelayEvent::Request(request)))
+        });
+        match next.await.inspect_err(|error| source.note_failure(stream, error))? {
             RelayEvent::Request(Some(message)) => stream.send_encoded(&message, false),
             RelayEvent::Request(None) => {
                 stream.end();

@@ -1,5 +1,5 @@
-//! Sets up the authentication state that all cores share: the token issuer and the password-hashing
-//! threads.
+//! Sets up the authentication state that all cores share: the token issuer and the threads for
+//! passwords and signatures.
 
 use std::sync::Arc;
 use std::thread;
@@ -7,6 +7,7 @@ use std::thread;
 use cored_api::jwt::Jwt;
 use cored_api::passwords::Passwords;
 use cored_api::sessions::Sessions;
+use cored_api::signatures::Signatures;
 use cored_api::tokens::Issuer;
 use cored_config::{AuthToken, Config};
 
@@ -41,4 +42,15 @@ pub(super) fn start_hashing(config: &Config) -> Result<Arc<Passwords>, Failure> 
         started.map_err(system("start a password hashing thread"))?;
     }
     Ok(passwords)
+}
+
+/// Starts the threads that sign and verify tokens, if there is a key pair to do that with.
+pub(super) fn start_signing(config: &Config, issuer: &Issuer) -> Result<Arc<Signatures>, Failure> {
+    let signatures = Arc::new(Signatures::default());
+    for number in (0..config.cores.div_ceil(CORES_PER_THREAD)).filter(|_| issuer.is_slow()) {
+        let signatures = Arc::clone(&signatures);
+        let thread = thread::Builder::new().name(format!("signatures-{number}"));
+        thread.spawn(move || signatures.work()).map_err(system("start a signing thread"))?;
+    }
+    Ok(signatures)
 }

@@ -214,7 +214,7 @@ impl<D: Disk> DriveLoop<D> {
             *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
         }
         queue.set_now(now_ms);
-        let inbox = queue.take();
+        let inbox = queue.take(self.backlog.watch.is_empty());
         links.send_tokens(&inbox.issued_tokens);
         self.backlog.add(inbox);
         let mut taken = 0;
@@ -283,6 +283,7 @@ impl<D: Disk> DriveLoop<D> {
         // Publish auth changes to this core's clients before telling other cores that this core has
         // applied them.
         queue.set_auth(engine.auth());
+        queue.set_tenants(engine.tenants());
         queue.set_version(engine.version());
         queue.set_follows(engine.follows());
         // Send to cores before peers. When a peer's response reaches another local core, that core
@@ -463,6 +464,8 @@ struct Backlog {
     requests: VecDeque<(RequestId, Request)>,
     watch: VecDeque<(StreamId, WatchInput)>,
     abandoned: VecDeque<RequestId>,
+    /// Requests and watch inputs take turns, so that a flood of one kind does not stall the other.
+    was_watch: bool,
 }
 
 impl Backlog {
@@ -474,7 +477,8 @@ impl Backlog {
 
     /// Returns the next input. Cancellations come last, so they never overtake their request.
     fn next(&mut self) -> Option<Input> {
-        if let Some((stream, input)) = self.watch.pop_front() {
+        self.was_watch = !self.watch.is_empty() && (!self.was_watch || self.requests.is_empty());
+        if let Some((stream, input)) = self.watch.pop_front_if(|_| self.was_watch) {
             return Some(Input::Watch(stream, input));
         }
         if let Some((id, request)) = self.requests.pop_front() {

@@ -6,6 +6,7 @@ use cored_config::{Retention, go};
 use cored_engine::{Decision, LogEvent, MembershipChange, Step};
 use cored_metrics::slow_requests::SlowRequest;
 use cored_os::timestamp;
+use cored_proto::Method;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::{ClusterVersion, Downgrade};
@@ -143,10 +144,10 @@ pub(super) fn log_slow(request: &SlowRequest) {
     let SlowRequest { method, key, range_end, keys, error, .. } = request;
     let keys = keys.map_or(-1, |keys| i64::try_from(keys).unwrap_or(i64::MAX));
     // Request and response counts, as etcd defines them.
-    let (request_count, response_count) = match method.name {
-        "Put" => (1, 0),
-        "Range" | "DeleteRange" => (0, keys),
-        "Txn" => (keys, 0),
+    let (request_count, response_count) = match *method {
+        Method::Put => (1, 0),
+        Method::Range | Method::DeleteRange => (0, keys),
+        Method::Txn => (keys, 0),
         _ => (-1, -1),
     };
     let mut content = String::new();
@@ -161,7 +162,7 @@ pub(super) fn log_slow(request: &SlowRequest) {
         "start time" = timestamp(request.since_1970_ms * 1000),
         "time spent" = go::duration(request.took),
         remote,
-        "response type" = format!("/{}/{}", method.service, method.name),
+        "response type" = method.path(),
         "request count" = request_count,
         "request size" = request.request_bytes,
         "response count" = response_count,

@@ -7,8 +7,10 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::Duration;
 
+use cored_api::audit::AuditLog;
 use cored_api::passwords::Passwords;
 use cored_api::request_queue::{self, RequestQueue};
+use cored_api::signatures::Signatures;
 use cored_api::tokens::Issuer;
 use cored_api::upstream::Upstream;
 use cored_api::{Api, Settings};
@@ -22,13 +24,14 @@ use cored_engine::order::Order;
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, Setup};
 use cored_frontend::{FrontEvent, Incoming, Limits};
-use cored_metrics::{Facts, Process};
+use cored_metrics::{Facts, LimitUse, Process};
 use cored_net::runtime;
 use cored_os::Clock;
 use cored_peer::{Links, LinksSetup};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::cluster::Members;
+use cored_store::tenants::{self, Limit};
 use cored_store::types::CoreId;
 use cored_store::watch::HubConfig;
 use cored_wal::disk::direct::DirectDisk;
@@ -41,6 +44,7 @@ use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::failure::Failure;
 use super::io_methods::IoMethods;
+use super::limits::ClientPools;
 use super::mesh::Mesh;
 use super::profile;
 use super::shutdown::Shutdown;
@@ -59,10 +63,6 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Limit on a watch stream's unsent bytes. Above it, the stream's watchers drop their queues and
 /// catch up from history.
 const WATCH_WAITING_BYTES_MAX: usize = 4 << 20;
-
-/// Limit on all watch responses of a core. Above it, every stream with unsent bytes falls back to
-/// history.
-const WATCH_RESPONSES_BYTES_MAX: usize = 128 << 20;
 
 /// Approximate size of one read from the history for a watcher.
 const WATCH_HISTORY_BYTES: usize = 1 << 20;
@@ -107,6 +107,8 @@ pub(super) struct Shared {
     pub io: IoMethods,
     pub issuer: Arc<Issuer>,
     pub passwords: Arc<Passwords>,
+    pub signatures: Arc<Signatures>,
+    pub audit: Option<Arc<AuditLog>>,
     /// The source cluster, if this is a standby.
     pub source: Option<Arc<dyn Upstream>>,
     pub config: Config,
@@ -221,6 +223,7 @@ async fn live(
 
 pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
     let Identity { cluster, member, .. } = shared.identity;
+    let pools = ClientPools::new(&shared.config, shared.memory_bytes);
     EngineSettings {
         member,
         session: logs::salt(),
@@ -238,9 +241,9 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             progress_notify_ms: u64::try_from(shared.config.watch_progress_interval.as_millis())
                 .unwrap_or(u64::MAX),
             waiting_bytes_max: WATCH_WAITING_BYTES_MAX,
-            responses_bytes_max: WATCH_RESPONSES_BYTES_MAX,
+            responses_bytes_max: pools.watch_responses,
+            watchers_max: pools.watchers,
             history_bytes: WATCH_HISTORY_BYTES,
-            ..HubConfig::default()
         },
         auto_compaction: shared.config.auto_compaction,
         limits: engine_limits(),
@@ -330,6 +333,8 @@ fn settings(shared: &Shared) -> Settings {
         min_lease_ttl_s: i64::try_from(least_ms.div_ceil(1000)).unwrap_or(i64::MAX),
         issuer: Arc::clone(&shared.issuer),
         passwords: Arc::clone(&shared.passwords),
+        signatures: Arc::clone(&shared.signatures),
+        audit: shared.audit.clone(),
         source: shared.source.clone(),
         follow_reads_locally: config.follow_reads_locally,
         cores: Arc::clone(&shared.metrics),
@@ -353,12 +358,18 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             auth_revision: queue.auth().revision(),
             features: shared.config.features.clone(),
             quota_bytes: shared.config.quota_bytes,
+            limits: queue.tenants().report().iter().map(limit_use).collect(),
             extensive: shared.config.metrics_extensive,
             io: shared.io.names(),
             process: Process::read(),
         };
         cored_metrics::page(&shared.metrics, &facts)
     })
+}
+
+fn limit_use(limit: &Limit) -> LimitUse {
+    let (name, subject) = (tenants::name(limit.kind()), limit.subject.escape_ascii().to_string());
+    LimitUse { name, subject, max: limit.max, used: limit.used, rejected: limit.rejected }
 }
 
 /// Returns a closure that renders `/debug/vars` in Go's expvar format.
@@ -386,13 +397,17 @@ fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
 /// Returns a closure that records front-end events in the metrics.
 fn count_events(core: Arc<cored_metrics::Core>) -> Rc<dyn Fn(FrontEvent)> {
     Rc::new(move |event| match event {
-        FrontEvent::Started { method } => core.durations.calls[method].started.add(1),
+        FrontEvent::Started { method } => core.durations.calls[method as usize].started.add(1),
         FrontEvent::Handled { method, code } => {
-            core.durations.calls[method].handled[code as usize].add(1)
+            core.durations.calls[method as usize].handled[code as usize].add(1)
         }
-        FrontEvent::Took { method, took } => core.durations.calls[method].took.observe(took),
-        FrontEvent::MessageReceived { method } => core.durations.calls[method].received.add(1),
-        FrontEvent::MessageSent { method } => core.durations.calls[method].sent.add(1),
+        FrontEvent::Took { method, took } => {
+            core.durations.calls[method as usize].took.observe(took)
+        }
+        FrontEvent::MessageReceived { method } => {
+            core.durations.calls[method as usize].received.add(1)
+        }
+        FrontEvent::MessageSent { method } => core.durations.calls[method as usize].sent.add(1),
         FrontEvent::BytesReceived { count } => core.client_received_bytes.add(count as u64),
         FrontEvent::BytesSent { count } => core.client_sent_bytes.add(count as u64),
     })

@@ -96,6 +96,32 @@ pub(crate) fn uring() -> Result<(), Failure> {
     Ok(())
 }
 
+/// The sizes of the pools that a core's clients share. Each gets a sixteenth of the memory, within
+/// bounds that suit the largest requests and responses.
+pub(super) struct ClientPools {
+    /// Bytes.
+    pub requests: usize,
+    pub responses: usize,
+    pub buffers: usize,
+    pub watch_responses: usize,
+    /// A count. Each takes about a kilobyte.
+    pub watchers: usize,
+}
+
+impl ClientPools {
+    pub(super) fn new(config: &cored_config::Config, memory_bytes: u64) -> ClientPools {
+        let part = |divisor: u64| (memory_bytes / divisor / u64::from(config.cores)) as usize;
+        let message_bytes = cored_store::sizes::message_bytes(config.max_request_bytes);
+        ClientPools {
+            requests: part(16).min(256 << 20).max(16 * message_bytes),
+            responses: part(16).clamp(64 << 20, 96 << 20),
+            buffers: part(16).max(16 << 20),
+            watch_responses: part(16).clamp(16 << 20, 128 << 20),
+            watchers: (part(16) >> 10).clamp(1 << 15, 1 << 20),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,7 @@
 //! Logging never blocks: each output has its own thread and a bounded queue. Repeated lines are
 //! rate-limited: the latest one is *held back* and written later.
 
+pub mod audit;
 mod output;
 mod rate_limit;
 mod rotation;
@@ -67,6 +68,7 @@ pub fn finish() {
         log.write_held(true);
         let until = Instant::now() + FLUSH_TIMEOUT;
         log.outputs.iter().chain([&log.stderr]).for_each(|output| output.finish(until));
+        audit::finish(until);
     }
 }
 
@@ -84,10 +86,10 @@ fn open(name: &str, rotation: Option<Rotation>) -> io::Result<Writer> {
         (path, None) => append_to(path.as_ref()).map_err(named)?,
         (path, Some(rotation)) => {
             let mut file = RotatingFile::open(path.as_ref(), rotation).map_err(named)?;
-            return Ok(Box::new(move |lines| file.write(lines)));
+            return Ok(Box::new(move |lines| _ = file.write(lines)));
         }
     };
-    Ok(Box::new(move |lines| output::write(&file, lines)))
+    Ok(Box::new(move |lines| _ = output::write(&file, lines)))
 }
 
 fn append_to(path: &Path) -> io::Result<File> {
@@ -422,6 +424,7 @@ mod tests {
         });
         let until = Instant::now() + Duration::from_secs(30);
         log.outputs.iter().for_each(|output| output.finish(until));
+        audit::finish(until);
         for name in ["a", "b"] {
             let text = std::fs::read_to_string(path(name)).expect("written");
             let line: Value = serde_json::from_str(&text).expect("one line of JSON");

@@ -94,8 +94,9 @@ const GRACE: Duration = Duration::from_secs(5);
 /// the final checkpoint.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2 * STOP_MS);
 
-/// Memory budget for a client connection with a few streams. An idle one without TLS needs 14 KiB.
-const CONNECTION_BYTES: u64 = 64 << 10;
+/// Memory budget for a client connection with a few streams. Without TLS, an idle one needs 14 KiB,
+/// and a watch over HTTP/1.1 46 KiB.
+const CONNECTION_BYTES: u64 = 128 << 10;
 
 /// Memory budget for an open stream. An idle watch or keepalive stream needs 6 to 7 KiB.
 const STREAM_BYTES: u64 = 8 << 10;
@@ -120,6 +121,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     // immediately.
     let listeners = listen::listeners(&config)?;
     let issuer = Arc::new(auth::issuer(&config)?);
+    let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
     listen::check_certificates(&config)?;
     convert(&config)?;
     standby::copy(&config)?;
@@ -164,7 +166,9 @@ pub fn run(config: Config) -> Result<(), Failure> {
         limits: front_limits(&config, &machine, &peer_listeners, &members),
         members,
         io,
+        signatures: auth::start_signing(&config, &issuer)?,
         issuer,
+        audit,
         source: source.map(|source| source as _),
         passwords: auth::start_hashing(&config)?,
         config,
@@ -286,12 +290,14 @@ fn front_limits(
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
     let memory_bytes = cored_os::memory_bytes();
+    let pools = limits::ClientPools::new(config, memory_bytes);
     Limits {
         connections_max: connections_max.min((memory_bytes / CONNECTION_BYTES) as usize),
         streams_max: config.max_concurrent_streams,
         all_streams_max: (memory_bytes / 4 / STREAM_BYTES) as usize,
-        message_bytes_max: cored_store::sizes::message_bytes(config.max_request_bytes),
-        partial_bytes_max: cored_store::sizes::pending_bytes(config.max_request_bytes),
+        request_bytes_max: pools.requests,
+        response_bytes_max: pools.responses,
+        buffer_bytes_max: pools.buffers,
         ping_interval_min: config.keepalive_min_time,
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,

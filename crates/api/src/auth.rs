@@ -1,79 +1,44 @@
 //! The Auth service: authentication, users and roles. The rules for changing them are in
 //! [`cored_store::auth`].
 
-use std::net::SocketAddr;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cored_engine::request::Request;
-use cored_proto::Method;
 use cored_proto::authpb::{Permission, permission::Type};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{AuthError, Command, Hash, Permit, ROOT, Store};
 
-use super::guard::Credential;
+use super::Api;
+use super::gate::Call;
 use super::passwords::truncate_password;
 use super::status::Status;
-use super::{Api, Caller, decode, encode};
 
 impl Api {
-    pub(super) async fn auth(
+    pub(super) async fn auth_status(
         &self,
-        method: &Method,
-        caller: &Caller,
-        request: Bytes,
-    ) -> Result<Bytes, Status> {
-        if method.name == "Authenticate" {
-            return Ok(encode(&self.authenticate(caller.client, decode(request)?).await?));
-        }
-        let who = self.identify(caller);
-        match method.name {
-            "AuthStatus" => {
-                let pb::AuthStatusRequest {} = decode(request)?;
-                who.principal()?;
-                let header = Some(self.queue.header(self.read_index().await?.0));
-                let auth = self.queue.auth();
-                let (enabled, auth_revision) = (auth.is_enabled(), auth.revision());
-                Ok(encode(&pb::AuthStatusResponse { header, enabled, auth_revision }))
-            }
-            "UserGet" => Ok(encode(&self.user_get(&who, decode(request)?).await?)),
-            "RoleGet" => Ok(encode(&self.role_get(&who, decode(request)?).await?)),
-            "UserList" => {
-                let pb::AuthUserListRequest {} = decode(request)?;
-                let (header, users) = self
-                    .list_names(&who, |auth| auth.users().map(|user| text(&user.name)).collect())
-                    .await?;
-                Ok(encode(&pb::AuthUserListResponse { header, users }))
-            }
-            "RoleList" => {
-                let pb::AuthRoleListRequest {} = decode(request)?;
-                let (header, roles) = self
-                    .list_names(&who, |auth| auth.roles().map(|role| text(&role.name)).collect())
-                    .await?;
-                Ok(encode(&pb::AuthRoleListResponse { header, roles }))
-            }
-            _ => {
-                let command = self.command(method, &who, caller.client, request).await?;
-                let by = who.principal()?.cloned();
-                let header =
-                    self.call_for_header(Permit::MEMBER, Request::Auth { by, command }).await?;
-                // Wait until this member has applied the change too, since it will authorize the
-                // client's next call. The change stands even if the wait fails.
-                drop(self.read_index().await);
-                // The responses of all these methods have the same encoding.
-                Ok(encode(&pb::AuthEnableResponse { header: Some(header) }))
-            }
-        }
+        call: &Call,
+        _: pb::AuthStatusRequest,
+    ) -> Result<pb::AuthStatusResponse, Status> {
+        call.who.principal()?;
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        let auth = self.queue.auth();
+        Ok(pb::AuthStatusResponse {
+            header,
+            enabled: auth.is_enabled(),
+            auth_revision: auth.revision(),
+        })
     }
 
-    async fn authenticate(
+    pub(super) async fn authenticate(
         &self,
-        client: Option<SocketAddr>,
+        call: &Call,
         request: pb::AuthenticateRequest,
     ) -> Result<pb::AuthenticateResponse, Status> {
         let pb::AuthenticateRequest { name, password } = request;
-        let password = truncate_password(password);
+        let (password, client) = (truncate_password(password), call.client);
         self.read_index().await?;
         let known = || {
             let auth = self.queue.auth();
@@ -103,9 +68,13 @@ impl Api {
             let checked = auth_revision;
             (hash, auth_revision) = known()?;
             if self.queue.auth().is_token_valid(&name, checked) {
-                let (issuer, now_ms) = (self.tokens.issuer(), self.queue.now_ms());
-                let (token, credentials) =
-                    issuer.issue(&name, auth_revision, revision.0, now_ms)?;
+                let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.now_ms());
+                let is_slow = issuer.is_slow();
+                let issue = move || issuer.issue(&name, auth_revision, revision.0, now_ms);
+                let (token, credentials) = match is_slow {
+                    true => self.settings.signatures.run(client, issue).await??,
+                    false => issue()?,
+                };
                 credentials.into_iter().for_each(|credentials| self.queue.announce(credentials));
                 let header = Some(self.queue.header(revision.0));
                 return Ok(pb::AuthenticateResponse { header, token });
@@ -113,96 +82,80 @@ impl Api {
         }
     }
 
-    /// Converts a request that modifies users or roles into a command.
-    async fn command(
+    /// Changes users or roles. The responses of all such methods have the same encoding.
+    pub(super) async fn change_auth(
         &self,
-        method: &Method,
-        who: &Credential,
-        client: Option<SocketAddr>,
-        request: Bytes,
-    ) -> Result<Command, Status> {
-        Ok(match method.name {
-            "AuthEnable" => {
-                let pb::AuthEnableRequest {} = decode(request)?;
-                Command::Enable
-            }
-            "AuthDisable" => {
-                let pb::AuthDisableRequest {} = decode(request)?;
-                Command::Disable
-            }
-            "UserAdd" => {
-                let pb::AuthUserAddRequest { name, password, options, .. } = decode(request)?;
-                let has_none = options.is_some_and(|options| options.no_password);
-                let password = if has_none {
-                    Hash::default()
-                } else {
-                    self.hash_for(who, client, password).await?
-                };
-                Command::UserAdd { name, password, options }
-            }
-            "UserDelete" => {
-                let pb::AuthUserDeleteRequest { name } = decode(request)?;
-                Command::UserDelete { name }
-            }
-            "UserChangePassword" => {
-                let pb::AuthUserChangePasswordRequest { name, password, hashed_password } =
-                    decode(request)?;
-                let password = if password.is_empty() {
-                    BASE64_STANDARD.decode(hashed_password).ok().map(|hash| Hash(hash.into()))
-                } else {
-                    Some(self.hash_for(who, client, password).await?)
-                };
-                Command::UserChangePassword { name, password }
-            }
-            "UserGrantRole" => {
-                let pb::AuthUserGrantRoleRequest { user, role } = decode(request)?;
-                Command::UserGrantRole { user, role }
-            }
-            "UserRevokeRole" => {
-                let pb::AuthUserRevokeRoleRequest { name: user, role } = decode(request)?;
-                Command::UserRevokeRole { user, role }
-            }
-            "RoleAdd" => {
-                let pb::AuthRoleAddRequest { name } = decode(request)?;
-                Command::RoleAdd { name }
-            }
-            "RoleDelete" => {
-                let pb::AuthRoleDeleteRequest { role: name } = decode(request)?;
-                Command::RoleDelete { name }
-            }
-            "RoleGrantPermission" => {
-                let pb::AuthRoleGrantPermissionRequest { name: role, perm: permission } =
-                    decode(request)?;
-                Command::RoleGrantPermission { role, permission }
-            }
-            "RoleRevokePermission" => {
-                let pb::AuthRoleRevokePermissionRequest { role, key, range_end } = decode(request)?;
-                Command::RoleRevokePermission { role, key, range_end }
-            }
-            name => return Err(Status::unimplemented(name)),
-        })
+        call: &Call,
+        command: Command,
+    ) -> Result<pb::AuthEnableResponse, Status> {
+        let by = call.who.principal()?.cloned();
+        let header = self.call_for_header(Permit::MEMBER, Request::Auth { by, command }).await?;
+        // Wait until this member has applied the change too, since it will authorize the client's
+        // next call. The change stands even if the wait fails.
+        drop(self.read_index().await);
+        Ok(pb::AuthEnableResponse { header: Some(header) })
     }
 
-    /// Hashes a new password. Hashing is expensive, so this first checks that the caller is an
-    /// administrator.
-    async fn hash_for(
+    pub(super) async fn user_add(
         &self,
-        who: &Credential,
-        client: Option<SocketAddr>,
-        password: String,
-    ) -> Result<Hash, Status> {
-        self.permit(who, Store::check_admin)?;
-        let user = who.principal()?.map_or("", |principal| &*principal.user);
-        self.settings.passwords.hash(user, client, password).await
+        call: &Call,
+        request: pb::AuthUserAddRequest,
+    ) -> Result<pb::AuthEnableResponse, Status> {
+        let pb::AuthUserAddRequest { name, password, options, .. } = request;
+        let has_none = options.is_some_and(|options| options.no_password);
+        let password =
+            if has_none { Hash::default() } else { self.hash_password(call, password).await? };
+        self.change_auth(call, Command::UserAdd { name, password, options }).await
+    }
+
+    pub(super) async fn change_password(
+        &self,
+        call: &Call,
+        request: pb::AuthUserChangePasswordRequest,
+    ) -> Result<pb::AuthEnableResponse, Status> {
+        let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request;
+        let password = if password.is_empty() {
+            BASE64_STANDARD.decode(hashed_password).ok().map(|hash| Hash(hash.into()))
+        } else {
+            Some(self.hash_password(call, password).await?)
+        };
+        self.change_auth(call, Command::UserChangePassword { name, password }).await
+    }
+
+    async fn hash_password(&self, call: &Call, password: String) -> Result<Hash, Status> {
+        let user = call.who.user().map_or("", |user| user);
+        self.settings.passwords.hash(user, call.client, password).await
+    }
+
+    pub(super) async fn user_list(
+        &self,
+        call: &Call,
+        _: pb::AuthUserListRequest,
+    ) -> Result<pb::AuthUserListResponse, Status> {
+        let (header, users) = self
+            .list_names(call, |auth| auth.users().map(|user| text(&user.name)).collect())
+            .await?;
+        Ok(pb::AuthUserListResponse { header, users })
+    }
+
+    pub(super) async fn role_list(
+        &self,
+        call: &Call,
+        _: pb::AuthRoleListRequest,
+    ) -> Result<pb::AuthRoleListResponse, Status> {
+        let (header, roles) = self
+            .list_names(call, |auth| auth.roles().map(|role| text(&role.name)).collect())
+            .await?;
+        Ok(pb::AuthRoleListResponse { header, roles })
     }
 
     /// Returns a user's roles. Only administrators and the user themselves may call this.
-    async fn user_get(
+    pub(super) async fn user_get(
         &self,
-        who: &Credential,
+        call: &Call,
         request: pb::AuthUserGetRequest,
     ) -> Result<pb::AuthUserGetResponse, Status> {
-        let principal = who.principal()?;
+        let principal = call.who.principal()?;
         let header = Some(self.queue.header(self.read_index().await?.0));
         let auth = self.queue.auth();
         let own = principal.map_or("", |principal| &*principal.user);
@@ -213,12 +166,12 @@ impl Api {
     }
 
     /// Returns a role's permissions. Only administrators and holders of the role may call this.
-    async fn role_get(
+    pub(super) async fn role_get(
         &self,
-        who: &Credential,
+        call: &Call,
         request: pb::AuthRoleGetRequest,
     ) -> Result<pb::AuthRoleGetResponse, Status> {
-        let principal = who.principal()?;
+        let principal = call.who.principal()?;
         let header = Some(self.queue.header(self.read_index().await?.0));
         let auth = self.queue.auth();
         let user = principal.and_then(|principal| auth.user(&principal.user));
@@ -237,14 +190,41 @@ impl Api {
     /// Lists user or role names. Only administrators may call this.
     async fn list_names(
         &self,
-        who: &Credential,
+        call: &Call,
         names: impl FnOnce(&Store) -> Vec<String>,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<String>), Status> {
-        who.principal()?;
         let header = Some(self.queue.header(self.read_index().await?.0));
-        self.permit(who, Store::check_admin)?;
+        self.permit(&call.who, Store::check_admin)?;
         Ok((header, names(&self.queue.auth())))
     }
+}
+
+/// A request that changes users or roles, and needs no password to be hashed.
+pub(super) trait IntoCommand {
+    fn into_command(self) -> Command;
+}
+
+macro_rules! commands {
+    ($($request:ident $fields:tt => $command:expr;)*) => {$(
+        impl IntoCommand for pb::$request {
+            fn into_command(self) -> Command {
+                let pb::$request $fields = self;
+                $command
+            }
+        }
+    )*};
+}
+
+commands! {
+    AuthEnableRequest {} => Command::Enable;
+    AuthDisableRequest {} => Command::Disable;
+    AuthUserDeleteRequest { name } => Command::UserDelete { name };
+    AuthUserGrantRoleRequest { user, role } => Command::UserGrantRole { user, role };
+    AuthUserRevokeRoleRequest { name, role } => Command::UserRevokeRole { user: name, role };
+    AuthRoleAddRequest { name } => Command::RoleAdd { name };
+    AuthRoleDeleteRequest { role } => Command::RoleDelete { name: role };
+    AuthRoleGrantPermissionRequest { name, perm } => Command::RoleGrantPermission { role: name, permission: perm };
+    AuthRoleRevokePermissionRequest { role, key, range_end } => Command::RoleRevokePermission { role, key, range_end };
 }
 
 /// The conversion is lossless in practice: every name was a string in the request that created it.

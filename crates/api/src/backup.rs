@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_net::client::snapshot::Format;
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Permit, Store};
+use cored_store::auth::Permit;
 use sha2::{Digest, Sha256};
 
 use super::status::{Code, Status};
@@ -49,14 +49,13 @@ impl Api {
         request: pb::SnapshotRequest,
         responses: &Responses,
     ) -> Result<(), Status> {
-        self.permit(&self.identify(caller), Store::check_admin)?;
         let source = self.source.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
         self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
         let mut backup = source.open(format).await.map_err(io_status)?;
         // From here on, the connection is closed if the client stops receiving for minutes. Start
         // this stall timer only now, because opening the backup can take longer than the timeout.
-        let held = caller.memory.reserve(1, 0).await?.start_sending_backup();
+        let held = caller.memory.reserve(1).await.start_sending_backup();
         let mut left_bytes = backup.len_bytes();
         let mut sha = Sha256::new();
         while left_bytes > 0 {

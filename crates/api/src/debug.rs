@@ -39,7 +39,7 @@ impl Api {
         if profile.is_none() && command.is_none() && !matches!(name, "hot" | "slow") {
             return None;
         }
-        let (status, body) = match self.check_operator(caller).await {
+        let (status, body) = match self.check_operator(name, caller).await {
             Ok(()) if name == "hot" => (200, self.hot_page(query)),
             Ok(()) if name == "slow" => (200, self.slow_page(query)),
             Ok(()) => match (command, &self.settings.source) {
@@ -56,9 +56,18 @@ impl Api {
 
     /// Checks that the caller has the root role. Unlike the JSON gateway, this accepts client
     /// certificates, because root may have no password.
-    async fn check_operator(&self, caller: &Caller) -> Result<(), Status> {
-        let who = self.identify(&Caller { json: false, ..caller.clone() });
-        self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await
+    ///
+    /// A takeover is always audited. The other endpoints only read, and the web page polls them.
+    async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
+        let who = self.identify_first(&mut Caller { json: false, ..caller.clone() }, false).await;
+        let checked =
+            self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await;
+        let is_admin = name == "take-over";
+        let method = if is_admin { "/debug/take-over" } else { "/debug" };
+        if let Some(mut entry) = self.audit_action(method, caller, who.user(), is_admin) {
+            entry.finish_stream(&checked);
+        }
+        checked
     }
 
     /// Serves `/debug/hot`. The `prefix` parameter restricts the report to keys with that prefix.
@@ -157,7 +166,7 @@ fn request(request: &SlowRequest) -> Value {
     let mut fields = json!({
         "time_ms": request.since_1970_ms,
         "took_ms": ms(request.took),
-        "method": request.method.name,
+        "method": request.method.name(),
         "key": BASE64_STANDARD.encode(&request.key),
         "range_end": BASE64_STANDARD.encode(&request.range_end),
         "request_bytes": request.request_bytes,

@@ -2,8 +2,7 @@
 //! belongs to the leader and holds the proclaimed value.
 
 use bytes::Bytes;
-use cored_engine::request::Request;
-use cored_proto::Method;
+use cored_engine::request::{Request, validate};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::{KeyValue, event::EventType};
 use cored_proto::v3electionpb as electionpb;
@@ -12,45 +11,15 @@ use cored_store::txn::cost;
 use cored_store::types::{LeaseId, Revision};
 use pb::request_op::Request as Op;
 
+use super::gate::Call;
 use super::key_queue::{KeyQueue, SendOnDrop, created_at, op, read_at};
+use super::memory::Reservation;
 use super::status::Status;
 use super::stream::Responses;
-use super::{Api, Caller, decode, encode};
+use super::{Api, Caller, Response, decode, encode};
 
 impl Api {
-    pub(super) async fn election(
-        &self,
-        method: &Method,
-        caller: &Caller,
-        request: Bytes,
-    ) -> Result<Bytes, Status> {
-        match method.name {
-            "Campaign" => {
-                let campaign = decode(request)?;
-                self.campaign(caller, campaign).await.map(|response| encode(&response))
-            }
-            "Proclaim" => {
-                let proclaim: electionpb::ProclaimRequest = decode(request)?;
-                self.proclaim(caller, proclaim.leader, proclaim.value)
-                    .await
-                    .map(|header| encode(&electionpb::ProclaimResponse { header: Some(header) }))
-            }
-            "Leader" => {
-                let electionpb::LeaderRequest { name } = decode(request)?;
-                self.leader(caller, &name).await.map(|response| encode(&response))
-            }
-            "Resign" => {
-                let electionpb::ResignRequest { leader } = decode(request)?;
-                self.resign(caller, leader)
-                    .await
-                    .map(|header| encode(&electionpb::ResignResponse { header: Some(header) }))
-            }
-            name => return Err(Status::unimplemented(name)),
-        }
-        .map_err(Status::into_unknown)
-    }
-
-    async fn campaign(
+    pub(super) async fn campaign(
         &self,
         caller: &Caller,
         request: electionpb::CampaignRequest,
@@ -74,7 +43,9 @@ impl Api {
 
         // Resign if the call fails or is cancelled before the candidate is elected.
         let on_disconnect = SendOnDrop::new(&self.queue, Request::Txn(resignation(&leader)));
-        if found.is_some_and(|kv| kv.value != value) {
+        let has_other_value = found.is_some_and(|kv| kv.value != value);
+        drop(response);
+        if has_other_value {
             self.proclaim(caller, Some(leader.clone()), value).await?;
         }
         let elected = self.wait_until_first(caller, &keys, &leader.key, Revision(rev)).await?;
@@ -83,6 +54,16 @@ impl Api {
         // as elected, together with the next candidate.
         elected.ok_or(Status::ELECTION_NOT_LEADER)?;
         Ok(electionpb::CampaignResponse { header: Some(header), leader: Some(leader) })
+    }
+
+    pub(super) async fn serve_proclaim(
+        &self,
+        call: &Call,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        let electionpb::ProclaimRequest { leader, value } = decode(request)?;
+        let header = Some(self.proclaim(call, leader, value).await.map_err(Status::into_unknown)?);
+        Ok(encode(&electionpb::ProclaimResponse { header }).into())
     }
 
     async fn proclaim(
@@ -104,25 +85,29 @@ impl Api {
         Ok(response.header.unwrap_or_default())
     }
 
-    async fn leader(
-        &self,
-        caller: &Caller,
-        name: &[u8],
-    ) -> Result<electionpb::LeaderResponse, Status> {
-        let (revision, kv) = self.read_one(caller, KeyQueue::new(name).first()).await?;
-        let kv = kv.ok_or(Status::ELECTION_NO_LEADER)?;
-        Ok(electionpb::LeaderResponse { header: Some(self.queue.header(revision.0)), kv: Some(kv) })
+    pub(super) async fn leader(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
+        let electionpb::LeaderRequest { name } = decode(request)?;
+        let first = self.read_one(call, KeyQueue::new(&name).first()).await;
+        let (revision, kv, held) = first.map_err(Status::into_unknown)?;
+        let (header, kv) = (self.queue.header(revision.0), kv.ok_or(Status::ELECTION_NO_LEADER)?);
+        Ok(Response::whole(
+            encode(&electionpb::LeaderResponse { header: Some(header), kv: Some(kv) }),
+            held,
+        ))
     }
 
-    async fn resign(
+    pub(super) async fn resign(
         &self,
         caller: &Caller,
-        leader: Option<electionpb::LeaderKey>,
-    ) -> Result<pb::ResponseHeader, Status> {
-        let leader = leader.ok_or(Status::ELECTION_LEADER_MISSING)?;
+        request: electionpb::ResignRequest,
+    ) -> Result<electionpb::ResignResponse, Status> {
+        let leader = request.leader.ok_or(Status::ELECTION_LEADER_MISSING)?;
         // Resigning is not an error if leadership was already lost.
-        let response = self.checked_txn(caller, resignation(&leader)).await?;
-        Ok(response.header.unwrap_or_default())
+        let resignation = resignation(&leader);
+        validate::txn(&resignation, self.settings.max_txn_ops)?;
+        let (response, _) =
+            self.txn(&self.identify(caller), resignation, Reservation::default()).await?;
+        Ok(electionpb::ResignResponse { header: response.header })
     }
 
     /// Streams the current leader's value and all later values, in order. May miss a short-lived
@@ -137,12 +122,14 @@ impl Api {
         let (key, range_end) = keys.range();
         let may_read =
             |auth: &Store, by: Option<&Principal>| auth.check(by, Access::Read, &key, &range_end);
-        if self.permit(&self.identify(caller), may_read).is_err() {
+        let who = self.identify(caller);
+        if let Err(denied) = self.permit(&who, may_read) {
+            self.audit_keys("Observe", caller, &who, (&key, &range_end), &Err(denied));
             // Like etcd, close the stream without an error.
             return Ok(());
         }
         loop {
-            let (revision, first) = self.read_one(caller, keys.first()).await?;
+            let (revision, first, _) = self.read_one(caller, keys.first()).await?;
             let (revision, leader) = match first {
                 Some(kv) => (revision, kv),
                 None => match self.first_put(caller, &keys, revision).await? {
@@ -151,7 +138,7 @@ impl Api {
                     None => continue,
                 },
             };
-            let key = leader.key.clone();
+            let key = Bytes::copy_from_slice(&leader.key);
             let header = self.queue.header(revision.0);
             if !send_leader(caller, responses, header, leader).await? {
                 return Ok(());
@@ -204,7 +191,9 @@ async fn send_leader(
     if cost::write_reservation(bytes) == 0 {
         responses.push(response);
     } else {
-        let held = caller.memory.reserve(bytes, 0).await?.start_sending(bytes);
+        let waiting = caller.memory.hold_request(2 * bytes)?;
+        let held = caller.memory.reserve(bytes).await.start_sending(bytes);
+        drop(waiting);
         responses.push(response);
         responses.drained().await;
         drop(held);

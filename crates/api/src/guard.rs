@@ -4,6 +4,7 @@
 //! A check is valid for one auth revision, which the request carries as a [`Permit`]. The engine
 //! rejects the request if users or roles change before it is evaluated.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use cored_store::types::LeaseId;
 use futures_lite::future;
 
 use super::status::Status;
+use super::tokens::SignedToken;
 use super::{Api, Caller};
 
 /// How long a request waits for its token to arrive from the member that issued it, which usually
@@ -58,10 +60,13 @@ impl Api {
             return Credential::Anonymous;
         }
         match (&caller.token, &caller.common_name) {
-            (Some(token), _) => match self.tokens.principal(token, &auth, self.queue.now_ms()) {
-                Some(principal) => Credential::User(principal),
-                None => Credential::Invalid,
-            },
+            (Some(token), _) => {
+                let principal = match &caller.signed {
+                    Some(signed) => signed.principal(&auth, self.queue.now_ms()),
+                    None => self.tokens.principal(token, &auth, self.queue.now_ms()),
+                };
+                principal.map_or(Credential::Invalid, Credential::User)
+            }
             (None, Some(name)) if !caller.json => {
                 Credential::User(Principal { user: Arc::clone(name), revision: auth.revision() })
             }
@@ -69,15 +74,39 @@ impl Api {
         }
     }
 
-    /// Like [`Api::identify`], for a call's first use of its token. An unknown token may have just
-    /// been issued by another member, so this waits for it to arrive.
-    pub(super) async fn identify_first(&self, caller: &Caller) -> Credential {
+    /// Like [`Api::identify`], for a call's first use of its token, whose signature it verifies. An
+    /// unknown token may have just been issued by another member, so with `waits`, this waits for it
+    /// to arrive.
+    pub(super) async fn identify_first(&self, caller: &mut Caller, waits: bool) -> Credential {
+        if let Some(token) = &caller.token
+            && self.queue.auth().is_enabled()
+        {
+            caller.signed = match self.tokens.verified(token, self.queue.now_ms()) {
+                Some(signed) => signed,
+                None => Box::pin(self.verify(token, caller.client)).await,
+            };
+        }
         match self.identify(caller) {
-            Credential::Invalid if !self.queue.is_alone() => {
+            Credential::Invalid if waits && !self.queue.is_alone() => {
                 Box::pin(self.identify_later(caller)).await
             }
             who => who,
         }
+    }
+
+    async fn verify(&self, token: &str, client: Option<SocketAddr>) -> Option<SignedToken> {
+        let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.now_ms());
+        let signed = if issuer.is_slow() {
+            // A job that outlives its call does not keep the token.
+            let token = Arc::new(token.to_owned());
+            let held = Arc::downgrade(&token);
+            let verify = move || issuer.verify(&held.upgrade()?, now_ms);
+            self.settings.signatures.run(client, verify).await.ok()?
+        } else {
+            issuer.verify(token, now_ms)
+        };
+        self.tokens.set_verified(token, signed.clone());
+        signed
     }
 
     async fn identify_later(&self, caller: &Caller) -> Credential {
@@ -118,8 +147,9 @@ impl Api {
         who: &Credential,
         check: impl Fn(&Store, Option<&Principal>) -> Result<(), AuthError>,
     ) -> Result<Permit, Status> {
+        let can_catch_up = || !self.queue.is_alone() && self.settings.leader.id().is_some();
         match self.permit(who, &check) {
-            Err(rejected) if rejected != Status::INVALID_AUTH_TOKEN && !self.queue.is_alone() => {
+            Err(rejected) if rejected != Status::INVALID_AUTH_TOKEN && can_catch_up() => {
                 Box::pin(self.permit_later(who, check, rejected)).await
             }
             permitted => permitted,
@@ -149,8 +179,9 @@ impl Api {
         }
     }
 
-    /// Authorizes a put, delete or transaction, including the keys attached to its leases. If an
-    /// alarm would also reject the request, the alarm takes precedence.
+    /// Authorizes a put, delete or transaction, including the keys attached to its leases, and
+    /// charges it to the user's rate. If an alarm would also reject the request, the alarm takes
+    /// precedence.
     pub(super) async fn permit_write(
         &self,
         who: &Credential,
@@ -159,16 +190,20 @@ impl Api {
         let check = |auth: &Store, by: Option<&Principal>| match request {
             Request::Put(put) => auth.check_put(by, put),
             Request::DeleteRange(delete) => auth.check_delete(by, delete),
-            Request::Txn(txn) => auth.check_txn(by, txn),
+            // One that names no key needs no permission, but it still takes the engine's time.
+            Request::Txn(txn) => auth
+                .check_authenticated(by)
+                .and_then(|()| auth.check_txn(by, txn))
+                .or_else(|denied| if *txn == Default::default() { Ok(()) } else { Err(denied) }),
             other => unreachable!("{other:?} is not a write"),
         };
         let permitted = self.permit_latest(who, check).await;
-        match permitted {
-            Ok(permit) if matches!(who, Credential::Anonymous) || !may_attach_lease(request) => {
-                Ok(permit)
-            }
-            permitted => Box::pin(self.permit_leases(who, request, permitted)).await,
-        }
+        let permit = match permitted {
+            Ok(permit) if matches!(who, Credential::Anonymous) => return Ok(permit),
+            Ok(permit) if !may_attach_lease(request) => permit,
+            permitted => Box::pin(self.permit_leases(who, request, permitted)).await?,
+        };
+        self.limit_write(who, request).await.map(|()| permit)
     }
 
     /// The slow path of [`Api::permit_write`]. A user who attaches a key to a lease can also revoke

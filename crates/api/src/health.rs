@@ -3,48 +3,52 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
-use cored_proto::Method;
 use cored_proto::grpc::health::v1 as pb;
 use pb::health_check_response::ServingStatus;
 
 use super::status::Status;
 use super::stream::Responses;
-use super::{decode, encode};
+use super::{Api, Caller, encode};
 
 const WHOLE_SERVER: &str = "";
 
-pub(super) fn unary(method: &Method, request: Bytes) -> Result<Bytes, Status> {
-    match method.name {
-        "Check" => {
-            let check: pb::HealthCheckRequest = decode(request)?;
-            match check.service.as_str() {
-                WHOLE_SERVER => Ok(encode(&response(ServingStatus::Serving))),
-                _ => Err(Status::UNKNOWN_SERVICE),
-            }
+impl Api {
+    pub(super) async fn health_check(
+        &self,
+        _: &Caller,
+        check: pb::HealthCheckRequest,
+    ) -> Result<pb::HealthCheckResponse, Status> {
+        match check.service.as_str() {
+            WHOLE_SERVER => Ok(response(ServingStatus::Serving)),
+            _ => Err(Status::UNKNOWN_SERVICE),
         }
-        "List" => {
-            let pb::HealthListRequest {} = decode(request)?;
-            let serving = response(ServingStatus::Serving);
-            let statuses = HashMap::from([(WHOLE_SERVER.to_owned(), serving)]);
-            Ok(encode(&pb::HealthListResponse { statuses }))
-        }
-        name => Err(Status::unimplemented(name)),
     }
-}
 
-/// Sends the status, which never changes, and waits until the client disconnects.
-pub(super) async fn watch(
-    check: pb::HealthCheckRequest,
-    responses: &Responses,
-) -> Result<(), Status> {
-    let status = match check.service.as_str() {
-        WHOLE_SERVER => ServingStatus::Serving,
-        _ => ServingStatus::ServiceUnknown,
-    };
-    responses.push(encode(&response(status)));
-    responses.closed().await;
-    Ok(())
+    pub(super) async fn health_list(
+        &self,
+        _: &Caller,
+        _: pb::HealthListRequest,
+    ) -> Result<pb::HealthListResponse, Status> {
+        let statuses = HashMap::from([(WHOLE_SERVER.to_owned(), response(ServingStatus::Serving))]);
+        Ok(pb::HealthListResponse { statuses })
+    }
+
+    /// Sends the status, which never changes, and waits until the client disconnects.
+    pub(super) async fn health_watch(
+        &self,
+        _: &Caller,
+        check: pb::HealthCheckRequest,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        let status = match check.service.as_str() {
+            WHOLE_SERVER => ServingStatus::Serving,
+            _ => ServingStatus::ServiceUnknown,
+        };
+        drop(check);
+        responses.push(encode(&response(status)));
+        responses.closed().await;
+        Ok(())
+    }
 }
 
 fn response(status: ServingStatus) -> pb::HealthCheckResponse {

@@ -161,6 +161,11 @@ impl Jwt {
         }
     }
 
+    /// Whether signatures need a key pair. An HMAC costs about as much as reading the token.
+    pub fn is_slow(&self) -> bool {
+        matches!(self.verifier, Verifier::Key(_))
+    }
+
     /// Issues a token for `user`. Fails if there is no private key.
     pub fn sign(&self, user: &str, auth_revision: u64) -> Result<String, Status> {
         let verify_only = "auth: token signing attempted with verify-only key";

@@ -4,8 +4,8 @@
 //! client library, so clients that implement locks with that library wait in the same queue.
 
 use bytes::Bytes;
-use cored_engine::request::Request;
 use cored_engine::request::validate;
+use cored_engine::request::{ReadLimits, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
 use cored_store::auth::Access;
@@ -19,6 +19,7 @@ use prost::Message;
 
 use super::memory::Reservation;
 use super::request_queue::{RequestQueue, WatchStream};
+use super::shares::Charge;
 use super::status::{Code, Status};
 use super::{Api, Caller, precheck};
 
@@ -56,7 +57,11 @@ impl KeyQueue {
     /// A request for the most recent key created at or before `max_create`.
     fn last(&self, max_create: Revision) -> pb::RangeRequest {
         let max_create_revision = max_create.0;
-        pb::RangeRequest { max_create_revision, ..self.by_creation(SortOrder::Descend) }
+        pb::RangeRequest {
+            max_create_revision,
+            keys_only: true,
+            ..self.by_creation(SortOrder::Descend)
+        }
     }
 
     fn by_creation(&self, order: SortOrder) -> pb::RangeRequest {
@@ -117,20 +122,28 @@ impl Api {
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;
         precheck::size(len_bytes, self.settings.max_request_bytes)?;
-        Ok(self.txn(&who, txn, Reservation::default()).await?.0)
+        // It reads at most two rows.
+        let bytes = cost::txn_response(&txn).min(ReadLimits::KEY.bytes)
+            + cost::write_reservation(len_bytes);
+        Ok(self.txn(&who, txn, caller.memory.reserve(bytes).await).await?.0)
     }
 
-    /// Returns the first key of a range, and the revision at which it was read.
+    /// Returns the first key of a range, the revision at which it was read, and its memory.
     pub(super) async fn read_one(
         &self,
         caller: &Caller,
         range: pb::RangeRequest,
-    ) -> Result<(Revision, Option<KeyValue>), Status> {
+    ) -> Result<(Revision, Option<KeyValue>, Reservation), Status> {
+        // Only a key that the caller names is known to be covered by its request.
+        let is_own = range.keys_only && range.range_end.is_empty();
+        let limits = if is_own { ReadLimits::KEY } else { ReadLimits::RANGE };
+        let held = caller.memory.reserve(limits.bytes).await;
+        let _ticket = held.enter(|| cost::scan_work(&range.range_end)).await;
         let who = self.identify(caller);
         let permit = self.permit(&who, |auth, by| auth.check_range(by, &range))?;
         let (revision, reply) = self.call_range(permit, range).await?;
         let response = pb::RangeResponse::decode(reply.kvs).expect("a valid message");
-        Ok((revision, response.kvs.into_iter().next()))
+        Ok((revision, response.kvs.into_iter().next(), held))
     }
 
     /// Waits until no key in the queue is older than `key`, which was created at revision `mine`.
@@ -144,10 +157,11 @@ impl Api {
         mine: Revision,
     ) -> Result<Option<Revision>, Status> {
         loop {
-            let (revision, predecessor) = self.read_one(caller, keys.last(mine.prev())).await?;
+            let (revision, predecessor, _) = self.read_one(caller, keys.last(mine.prev())).await?;
             let Some(predecessor) = predecessor else {
-                let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-                let (revision, kv) = self.read_one(caller, get).await?;
+                let get =
+                    pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
+                let (revision, kv, _) = self.read_one(caller, get).await?;
                 // Another call with the same lease may have recreated the key further back in the
                 // queue.
                 return Ok(kv.filter(|kv| kv.create_revision == mine.0).map(|_| revision));
@@ -172,7 +186,9 @@ impl Api {
         start: Revision,
         only_deletes: bool,
     ) -> Result<Changes, Status> {
-        let stream = self.queue.watch(caller.memory.number());
+        // The key may be another client's, and much longer than the request. The hub copies it.
+        let _held = caller.memory.hold_request(3 * key.len())?;
+        let stream = self.queue.watch(&caller.memory);
         let filters = if only_deletes { vec![FilterType::Noput as i32] } else { Vec::new() };
         let start_revision = start.0;
         let create = pb::WatchCreateRequest {
@@ -188,13 +204,14 @@ impl Api {
             stream.identify(principal.clone());
         }
         stream.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
-        Ok(Changes { stream })
+        Ok(Changes { stream, _held })
     }
 }
 
 /// The event stream of a watched range.
 pub(super) struct Changes {
     stream: WatchStream,
+    _held: Option<Charge>,
 }
 
 impl Changes {

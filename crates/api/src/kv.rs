@@ -5,17 +5,17 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_engine::request::validate;
 use cored_engine::request::{RangeReply, ReadLimits, Reply, ReplyBody, Request};
-use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Permit, Store};
+use cored_store::auth::Permit;
 use cored_store::txn::cost;
 use cored_store::types::Revision;
 use prost::Message;
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
+use super::gate::Call;
 use super::guard::Credential;
 use super::large_range::{RangeSummary, Response, Rows};
-use super::memory::{Account, Reservation};
+use super::memory::Reservation;
 use super::read_txn::is_pinned_read;
 use super::status::Status;
 use super::stream::Responses;
@@ -26,6 +26,9 @@ use super::{Api, Caller, decode, encode, precheck};
 /// large response. Protobuf allows any field order.
 const APPEND_BYTES: usize = 16 << 10;
 
+/// The memory of a decoded operation of a transaction, without its key and value.
+const OPERATION_BYTES: usize = size_of::<pb::RequestOp>();
+
 /// Protobuf field keys: field number and wire type in one byte.
 const HEADER: u8 = 1 << 3 | WireType::LengthDelimited as u8;
 const MORE: u8 = 3 << 3 | WireType::Varint as u8;
@@ -33,28 +36,24 @@ const COUNT: u8 = 4 << 3 | WireType::Varint as u8;
 const RANGE_RESPONSE: u8 = 1 << 3 | WireType::LengthDelimited as u8;
 
 impl Api {
-    pub(super) async fn put(
-        &self,
-        who: Credential,
-        memory: &Account,
-        request: Bytes,
-    ) -> Result<Response, Status> {
-        let len_bytes = request.len();
+    pub(super) async fn put(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
+        let (who, memory, len_bytes) = (&call.who, &call.memory, request.len());
         let put: pb::PutRequest = decode(request)?;
         if !self.has_space(cost::put(&put)) {
             // Boxed to keep the put future small.
-            return Err(Box::pin(self.out_of_space(&who, Request::Put(put), len_bytes)).await);
+            return Err(Box::pin(self.out_of_space(who, Request::Put(put), len_bytes)).await);
         }
         validate::put(&put)?;
         // An invalid token takes precedence over an oversized request.
         who.principal()?;
         precheck::size(len_bytes, self.settings.max_request_bytes)?;
-        let bytes = cost::put_response(&put) + cost::write_reservation(len_bytes);
-        let held = memory.reserve(bytes, len_bytes).await?;
+        let bytes = cost::put_response(&put)
+            + cost::write_reservation(len_bytes)
+            + cost::kept_reservation(put.ignore_value.into());
+        let held = memory.reserve(bytes).await;
         let put = Request::Put(put);
-        let permit = self.permit_write(&who, &put).await?;
-        drop(who);
-        let (reply, held) = self.queue.call_with_reservation(permit, put, held).await?;
+        let permit = self.permit_write(who, &put).await?;
+        let (reply, held) = self.call_write(permit, put, held).await?;
         let Reply { revision, body: ReplyBody::Put(mut response) } = reply else {
             unreachable!("expected Reply::Put")
         };
@@ -62,18 +61,12 @@ impl Api {
         Ok(Response::whole(encode(&response), held))
     }
 
-    pub(super) async fn range(
-        &self,
-        who: Credential,
-        memory: &Account,
-        request: Bytes,
-    ) -> Result<Response, Status> {
-        let len_bytes = request.len();
+    pub(super) async fn range(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
+        let (who, memory) = (&call.who, &call.memory);
         let range: pb::RangeRequest = decode(request)?;
         validate::range(&range)?;
-        let held = memory.reserve(ReadLimits::of(&range).bytes, len_bytes).await?;
-        let permit = self.permit_latest(&who, |auth, by| auth.check_range(by, &range)).await?;
-        drop(who);
+        let held = memory.reserve(ReadLimits::of(&range).bytes).await;
+        let permit = self.permit_latest(who, |auth, by| auth.check_range(by, &range)).await?;
         let (reply, held) =
             self.queue.call_with_reservation(permit, Request::Range(range), held).await?;
         let header = Some(self.queue.header(reply.revision.0));
@@ -89,17 +82,13 @@ impl Api {
         }
     }
 
-    pub(super) async fn serve_txn(
-        &self,
-        who: Credential,
-        memory: &Account,
-        request: Bytes,
-    ) -> Result<Response, Status> {
-        let len_bytes = request.len();
-        precheck::encoded_txn(&request, self.settings.max_txn_ops)?;
+    pub(super) async fn serve_txn(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
+        let (who, memory, len_bytes) = (&call.who, &call.memory, request.len());
+        let operations = precheck::encoded_txn(&request, self.settings.max_txn_ops)?;
+        let _decoded = memory.hold_request(operations * OPERATION_BYTES)?;
         let txn: pb::TxnRequest = decode(request.clone())?;
         if !self.has_space(cost::txn(&txn)) {
-            return Err(Box::pin(self.out_of_space(&who, Request::Txn(txn), len_bytes)).await);
+            return Err(Box::pin(self.out_of_space(who, Request::Txn(txn), len_bytes)).await);
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;
         // An invalid token takes precedence over an oversized request.
@@ -109,60 +98,54 @@ impl Api {
         }
         let bytes = cost::txn_response(&txn);
         if is_pinned_read(&txn) {
-            let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
-            let permit = self.permit_latest(&who, |auth, by| auth.check_txn(by, &txn)).await?;
+            let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
+            let permit = self.permit_latest(who, |auth, by| auth.check_txn(by, &txn)).await?;
             return Box::pin(self.read_txn(permit, &txn, held)).await;
         }
-        let bytes = bytes + cost::write_reservation(len_bytes);
-        match self.txn(&who, txn, memory.reserve(bytes, len_bytes).await?).await {
+        let bytes = bytes
+            + cost::write_reservation(len_bytes)
+            + cost::kept_reservation(cost::kept_puts(&txn).len());
+        match self.txn(who, txn, memory.reserve(bytes).await).await {
             Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
             Err(status) if status == Status::RESPONSE_TOO_LARGE => {
-                let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
-                Box::pin(self.txn_deferred(&who, decode(request)?, held)).await
+                let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
+                Box::pin(self.txn_deferred(who, decode(request)?, held)).await
             }
             Err(status) => Err(status),
         }
     }
 
-    /// Serves the less frequent KV methods.
-    pub(super) async fn kv(
+    pub(super) async fn serve_delete(
         &self,
-        method: &Method,
-        caller: &Caller,
+        call: &Call,
         request: Bytes,
     ) -> Result<Response, Status> {
-        let memory = &caller.memory;
-        let len_bytes = request.len();
-        let who = self.identify(caller);
-        match method.name {
-            "DeleteRange" => {
-                let delete: pb::DeleteRangeRequest = decode(request.clone())?;
-                validate::delete_range(&delete)?;
-                // An invalid token takes precedence over an oversized request.
-                who.principal()?;
-                precheck::size(len_bytes, self.settings.max_request_bytes)?;
-                let bytes = cost::delete_response(&delete) + cost::write_reservation(len_bytes);
-                let held = memory.reserve(bytes, len_bytes).await?;
-                match self.delete_range(&who, delete, held).await {
-                    Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
-                    Err(status) if status == Status::RESPONSE_TOO_LARGE => {
-                        let held =
-                            memory.reserve(bytes.max(ReadLimits::RANGE.bytes), len_bytes).await?;
-                        Box::pin(self.delete_range_deferred(&who, decode(request)?, held)).await
-                    }
-                    Err(status) => Err(status),
-                }
+        let (who, memory, len_bytes) = (&call.who, &call.memory, request.len());
+        let delete: pb::DeleteRangeRequest = decode(request.clone())?;
+        validate::delete_range(&delete)?;
+        // An invalid token takes precedence over an oversized request.
+        who.principal()?;
+        precheck::size(len_bytes, self.settings.max_request_bytes)?;
+        let bytes = cost::delete_response(&delete) + cost::write_reservation(len_bytes);
+        match self.delete_range(who, delete, memory.reserve(bytes).await).await {
+            Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
+            Err(status) if status == Status::RESPONSE_TOO_LARGE => {
+                let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
+                Box::pin(self.delete_range_deferred(who, decode(request)?, held)).await
             }
-            "Compact" => {
-                let compact: pb::CompactionRequest = decode(request)?;
-                self.permit(&who, Store::check_admin)?;
-                let (revision, physical) = (compact.revision, compact.physical);
-                let compact = Request::Compact { revision, physical };
-                let header = Some(self.call_for_header(Permit::MEMBER, compact).await?);
-                Ok(encode(&pb::CompactionResponse { header }).into())
-            }
-            name => Err(Status::unimplemented(name)),
+            Err(status) => Err(status),
         }
+    }
+
+    pub(super) async fn compact(
+        &self,
+        _: &Call,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Status> {
+        let compact = Request::Compact { revision: request.revision, physical: request.physical };
+        Ok(pb::CompactionResponse {
+            header: Some(self.call_for_header(Permit::MEMBER, compact).await?),
+        })
     }
 
     /// Streams a range in chunks that merge into the response of [`Api::range`]. The last chunk
@@ -175,7 +158,7 @@ impl Api {
     ) -> Result<(), Status> {
         precheck::range_stream(&range)?;
         let memory = &caller.memory;
-        let held = memory.reserve(ReadLimits::of(&range).bytes, range.encoded_len()).await?;
+        let held = memory.reserve(ReadLimits::of(&range).bytes).await;
         let who = self.identify(caller);
         let permit = self.permit_latest(&who, |auth, by| auth.check_range(by, &range)).await?;
         let (reply, held) =
@@ -268,13 +251,25 @@ impl Api {
         self.call_txn(permit, txn, held).await
     }
 
+    async fn call_write(
+        &self,
+        permit: Permit,
+        write: Request,
+        held: Reservation,
+    ) -> Result<(Reply, Reservation), Status> {
+        match self.queue.call_with_reservation(permit, write, held).await {
+            Ok(replied) => Ok(replied),
+            Err(error) => Err(self.write_error(error).await),
+        }
+    }
+
     pub(super) async fn call_txn(
         &self,
         permit: Permit,
         txn: Request,
         held: Reservation,
     ) -> Result<(pb::TxnResponse, Reservation), Status> {
-        let (reply, held) = self.queue.call_with_reservation(permit, txn, held).await?;
+        let (reply, held) = self.call_write(permit, txn, held).await?;
         let Reply { revision, body: ReplyBody::Txn(mut response) } = reply else {
             unreachable!("expected Reply::Txn")
         };

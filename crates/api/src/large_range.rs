@@ -19,7 +19,6 @@ use cored_store::sizes::MESSAGE_BYTES_MAX;
 use cored_store::txn;
 use cored_store::types::KeyRange;
 use futures_lite::stream::{self, Stream, StreamExt};
-use prost::Message;
 
 use super::memory::{Account, Reservation};
 use super::request_queue::RequestQueue;
@@ -112,7 +111,7 @@ impl Rows {
     ) -> Result<Rows, Status> {
         let bytes =
             if needs_sorting(&range.request) { WINDOW_BYTES_MIN } else { ReadLimits::RANGE.bytes };
-        let held = memory.reserve(bytes, range.request.encoded_len()).await?;
+        let held = memory.reserve(bytes).await;
         Ok(Rows::with(queue, range, held))
     }
 
@@ -246,12 +245,14 @@ impl Reader {
         let slice = Slice { rows_max, output, allows_large_rows, ..self.range.slice(keys) };
         // The revision was confirmed when it was pinned, so it can be read under any leader.
         let slice = Request::Slice(Box::new(slice));
+        let ticket = self.held.enter(|| slice.work()).await;
         let reply = self.queue.call_any_leader(Permit::MEMBER, slice).await?;
+        drop(ticket);
         let ReplyBody::Slice(mut sliced) = reply.body else {
             unreachable!("expected Reply::Slice")
         };
         if sliced.has_large_row {
-            self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await?;
+            self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await;
             self.allows_large_rows = true;
             return Ok(SliceReply::default());
         }

@@ -3,86 +3,96 @@
 use std::iter;
 
 use bytes::Bytes;
-use cored_engine::request::{Reply, ReplyBody, Request};
-use cored_proto::Method;
+use cored_engine::request::{Error, Reply, ReplyBody, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Store};
-use cored_store::txn::cost;
+use cored_store::tenants::Kind;
+use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
+use super::gate::Call;
 use super::guard::Credential;
 use super::request_queue::KEEP_ALIVE_BATCH_MAX;
 use super::status::Status;
 use super::stream::{Requests, Responses};
-use super::{Api, Caller, decode, decode_streamed, encode, precheck};
+use super::{Api, Caller, Response, decode, decode_streamed, encode, precheck};
+
+/// Reserved for the keys of a lease, whose size is known only once they are copied. A core thus
+/// copies at most two leases' keys at a time.
+const LEASE_KEYS_BYTES: usize = 24 << 20;
 
 impl Api {
-    pub(super) async fn lease(
+    pub(super) async fn lease_grant(
         &self,
-        method: &Method,
-        caller: &Caller,
+        call: &Call,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Status> {
+        self.grant(call, LeaseId(request.id), request.ttl).await
+    }
+
+    pub(super) async fn lease_revoke(
+        &self,
+        call: &Call,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Status> {
+        let id = LeaseId(request.id);
+        // Check the caller's access to the lease's keys before the revocation starts, so that a denied
+        // request leaves the lease untouched.
+        let (permit, forbidden) =
+            self.check_lease_keys(&call.who, Access::Write, Some(vec![id])).await?;
+        let header = self.call_for_header(permit, Request::LeaseRevoke { id, forbidden }).await?;
+        Ok(pb::LeaseRevokeResponse { header: Some(header) })
+    }
+
+    pub(super) async fn time_to_live(
+        &self,
+        call: &Call,
         request: Bytes,
-    ) -> Result<Bytes, Status> {
-        match method.name {
-            "LeaseGrant" => {
-                let grant: pb::LeaseGrantRequest = decode(request)?;
-                Ok(encode(&self.grant(caller, LeaseId(grant.id), grant.ttl).await?))
-            }
-            "LeaseRevoke" => {
-                let revoke: pb::LeaseRevokeRequest = decode(request)?;
-                let id = LeaseId(revoke.id);
-                let who = self.identify(caller);
-                self.permit(&who, Store::check_authenticated)?;
-                // Check the caller's access to the lease's keys before the revocation starts, so
-                // that a denied request leaves the lease untouched.
-                let (permit, forbidden) =
-                    self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
-                let header =
-                    self.call_for_header(permit, Request::LeaseRevoke { id, forbidden }).await?;
-                let header = Some(header);
-                Ok(encode(&pb::LeaseRevokeResponse { header }))
-            }
-            "LeaseTimeToLive" => {
-                let query: pb::LeaseTimeToLiveRequest = decode(request)?;
-                let id = LeaseId(query.id);
-                let who = self.identify(caller);
-                self.permit(&who, Store::check_authenticated)?;
-                let (permit, forbidden) = self.forbidden(&who, Access::Read)?;
-                let query = Request::LeaseTimeToLive { id, keys: query.keys };
-                let Reply { revision, body: ReplyBody::TimeToLive { ttl_s, granted_s, keys } } =
-                    self.queue.call(permit, query).await?
-                else {
-                    unreachable!("expected Reply::TimeToLive")
-                };
-                if !keys.is_empty() {
-                    forbidden.check(&keys)?;
-                    self.queue.auth().admit(permit)?;
-                }
-                Ok(encode(&pb::LeaseTimeToLiveResponse {
-                    header: Some(self.queue.header(revision.0)),
-                    id: id.0,
-                    ttl: ttl_s,
-                    granted_ttl: granted_s,
-                    keys,
-                }))
-            }
-            "LeaseLeases" => {
-                let pb::LeaseLeasesRequest {} = decode(request)?;
-                let who = self.identify(caller);
-                self.permit(&who, Store::check_authenticated)?;
-                let (permit, _) = self.check_lease_keys(&who, Access::Read, None).await?;
-                let Reply { revision, body: ReplyBody::Leases(ids) } =
-                    self.queue.call(permit, Request::LeaseLeases).await?
-                else {
-                    unreachable!("expected Reply::Leases")
-                };
-                Ok(encode(&pb::LeaseLeasesResponse {
-                    header: Some(self.queue.header(revision.0)),
-                    leases: ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
-                }))
-            }
-            name => Err(Status::unimplemented(name)),
+    ) -> Result<Response, Status> {
+        let request: pb::LeaseTimeToLiveRequest = decode(request)?;
+        if request.keys {
+            // So that a denied caller costs no copy of the keys.
+            self.check_lease_keys(&call.who, Access::Read, Some(vec![LeaseId(request.id)])).await?;
         }
+        let held = call.memory.reserve(if request.keys { LEASE_KEYS_BYTES } else { 0 }).await;
+        let _ticket = held.enter(|| if request.keys { cost::SCAN_WORK } else { 1 }).await;
+        let (permit, forbidden) = self.forbidden(&call.who, Access::Read)?;
+        let query = Request::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys };
+        let Reply { revision, body: ReplyBody::TimeToLive { ttl_s, granted_s, keys } } =
+            self.queue.call(permit, query).await?
+        else {
+            unreachable!("expected Reply::TimeToLive")
+        };
+        if !keys.is_empty() {
+            forbidden.check(&keys)?;
+            self.queue.auth().admit(permit)?;
+        }
+        let header = Some(self.queue.header(revision.0));
+        let response = pb::LeaseTimeToLiveResponse {
+            header,
+            id: request.id,
+            ttl: ttl_s,
+            granted_ttl: granted_s,
+            keys,
+        };
+        Ok(Response::whole(encode(&response), held))
+    }
+
+    pub(super) async fn leases(
+        &self,
+        call: &Call,
+        _: pb::LeaseLeasesRequest,
+    ) -> Result<pb::LeaseLeasesResponse, Status> {
+        let (permit, _) = self.check_lease_keys(&call.who, Access::Read, None).await?;
+        let Reply { revision, body: ReplyBody::Leases(ids) } =
+            self.queue.call(permit, Request::LeaseLeases).await?
+        else {
+            unreachable!("expected Reply::Leases")
+        };
+        Ok(pb::LeaseLeasesResponse {
+            header: Some(self.queue.header(revision.0)),
+            leases: ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
+        })
     }
 
     /// Renews leases and responds in request order. Requests that arrive together are batched. An
@@ -130,6 +140,7 @@ impl Api {
         let mut permit = self.permit(&who, Store::check_authenticated)?;
         // An anonymous caller gets this far only if authentication is disabled.
         if !matches!(who, Credential::Anonymous) {
+            let _ticket = caller.memory.reserve(0).await.enter(|| ids.len()).await;
             (permit, _) = self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
         }
         let respond = |revision: Revision, id: LeaseId, ttl| {
@@ -146,7 +157,8 @@ impl Api {
         wanted: LeaseId,
         ttl_s: i64,
     ) -> Result<pb::LeaseGrantResponse, Status> {
-        let permit = self.permit(&self.identify(caller), Store::check_authenticated);
+        let who = self.identify(caller);
+        let permit = self.permit(&who, Store::check_authenticated);
         if !self.has_space(cost::LEASE_BYTES) {
             if permit.is_ok() {
                 self.raise_no_space().await;
@@ -167,7 +179,11 @@ impl Api {
             }
         };
         let id = if wanted.is_some() { wanted } else { random_lease_id() };
-        let reply = self.queue.call(permit, Request::LeaseGrant { id, ttl_s, user: None }).await?;
+        let grant = Request::LeaseGrant { id, ttl_s, user: who.user().cloned() };
+        let reply = self.queue.call(permit, grant).await.map_err(|error| match error {
+            Error::Rejected(TxnError::TooManyLeases) => self.exceeded_by(&who, Kind::Leases),
+            error => error.into(),
+        })?;
         let Reply { revision, body: ReplyBody::Ttl(ttl) } = reply else {
             unreachable!("expected Reply::Ttl")
         };

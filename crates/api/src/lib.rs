@@ -1,13 +1,17 @@
 //! etcd's gRPC services, one per file. Each method decodes and validates its request, calls the
 //! engine, and encodes the response. Framing is left to the frontend.
 //!
-//! **Invariants.** A request is validated and authorized before it reaches the engine. Clients get
-//! etcd's status codes and texts. Memory for a response is reserved before it is built.
+//! **Invariants.** Every call passes the gate. A request is validated and authorized before it
+//! reaches the engine. Clients get etcd's status codes and texts. Memory for a response is reserved
+//! before it is built.
 //!
 //! **It must not know** about HTTP, connections, the data directory or other members.
 //!
 //! ```text
-//! kv lease watch auth cluster maintenance lock election health   the services
+//! gate           admits every call                 methods    the table that it follows
+//! shares         divides a core between clients    budget     bounds memory for requests
+//! audit          the audit log                     signatures, work_queue   slow jobs on threads
+//! kv lease watch auth cluster maintenance lock election health limits   the services
 //! request_queue  passes requests to the engine     stream     messages of a streaming call
 //! guard          authenticates and authorizes      tokens     maps tokens to users
 //! precheck       stateless request validation      sessions   random tokens
@@ -26,14 +30,19 @@
 #![forbid(unsafe_code)]
 
 pub mod alarm;
+pub mod audit;
 pub mod backup;
+pub mod budget;
 pub mod endpoints;
 pub mod jwt;
 pub mod memory;
+pub mod methods;
 pub mod passwords;
 pub mod quota;
 pub mod request_queue;
 pub mod sessions;
+pub mod shares;
+pub mod signatures;
 mod sorted_range;
 pub mod status;
 pub mod stream;
@@ -48,6 +57,7 @@ mod cluster;
 mod debug;
 mod deferred_rows;
 mod election;
+mod gate;
 mod guard;
 mod health;
 mod key_queue;
@@ -55,30 +65,29 @@ mod kv;
 mod large_range;
 mod lazy_response;
 mod lease;
+mod limits;
 mod lock;
 mod maintenance;
 mod proxy;
 mod read_txn;
 mod timing;
 mod watch;
+mod work_queue;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_engine::order::{Leader, Pins, Usage};
-use cored_engine::request::{ReadLimits, Reply, ReplyBody, Request};
+use cored_engine::request::{Reply, ReplyBody, Request};
 use cored_metrics::slow_requests::SlowRequest;
-use cored_proto::Method;
 use cored_proto::etcdserverpb::ResponseHeader;
 use cored_store::auth::Permit;
-use cored_store::txn::cost;
 use cored_store::types::Revision;
-use futures_lite::future;
 use prost::Message;
 
 use backup::Source;
@@ -86,9 +95,9 @@ use memory::Account;
 use passwords::Passwords;
 use request_queue::RequestQueue;
 use status::{Code, Status};
-use stream::{Requests, Responses};
-use timing::{CallTimer, SlowFilter};
-use tokens::{Issuer, TokenCache};
+use stream::Requests;
+use timing::SlowFilter;
+use tokens::{Issuer, SignedToken, TokenCache};
 
 pub use large_range::{LargeResponse, Response};
 
@@ -114,6 +123,8 @@ pub struct Caller {
     pub client: Option<SocketAddr>,
     /// When the request arrived. Defaults to the time it is passed to the service.
     pub arrived: Option<Instant>,
+    /// What `token` says, once the gate has verified its signature.
+    pub signed: Option<SignedToken>,
 }
 
 /// See [`Settings::sleep`].
@@ -129,9 +140,6 @@ pub enum ProfileFormat {
 
 /// See [`Settings::profile`].
 pub type ProfileFuture = Pin<Box<dyn Future<Output = std::io::Result<Vec<u8>>>>>;
-
-/// A stream that requires a leader fails after this many election timeouts without one.
-const LEADERLESS_TIMEOUTS: u32 = 3;
 
 /// The member's configuration and shared state, identical on all cores.
 #[derive(Clone)]
@@ -154,6 +162,9 @@ pub struct Settings {
     /// Issues and verifies tokens as configured by `--auth-token`.
     pub issuer: Arc<Issuer>,
     pub passwords: Arc<Passwords>,
+    pub signatures: Arc<signatures::Signatures>,
+    /// `--audit-log`.
+    pub audit: Option<Arc<audit::AuditLog>>,
     pub cores: Arc<[Arc<cored_metrics::Core>]>,
     /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,
@@ -186,146 +197,6 @@ impl Api {
     ) -> Rc<Api> {
         let tokens = TokenCache::new(Arc::clone(&settings.issuer));
         Rc::new(Api { settings, queue, tokens, source, metrics, slow_filter: Cell::default() })
-    }
-
-    /// Serves a unary call. The request and the response are encoded protobuf messages.
-    pub async fn unary(
-        self: Rc<Api>,
-        method: &'static Method,
-        mut caller: Caller,
-        request: Bytes,
-    ) -> Result<Response, Status> {
-        self.metrics.clients.count(caller.client_api_version.as_deref(), false);
-        if let Some(source) = self.source_for(method, &caller, &request)
-            && let Some(response) =
-                Box::pin(self.proxy_unary(source, method, &caller, &request)).await
-        {
-            return response;
-        }
-        self.require_leader(&caller)?;
-        let who = self.identify_first(&caller).await;
-        let mut timed = CallTimer::begin(&self, method, &caller, &who, &request);
-        match (method.service, method.name) {
-            ("etcdserverpb.KV", "Put") => {
-                let memory = std::mem::take(&mut caller.memory);
-                drop(caller);
-                timed.run(pin!(self.put(who, &memory, request))).await
-            }
-            ("etcdserverpb.KV", "Range") => {
-                let memory = std::mem::take(&mut caller.memory);
-                drop(caller);
-                timed.run(pin!(self.range(who, &memory, request))).await
-            }
-            // The others are boxed, so that the futures of puts and ranges stay small.
-            ("etcdserverpb.KV", "Txn") => {
-                timed.run(Box::pin(self.serve_txn(who, &caller.memory, request)).as_mut()).await
-            }
-            _ => timed.run(Box::pin(self.other_unary(method, caller, request)).as_mut()).await,
-        }
-    }
-
-    async fn other_unary(
-        self: &Rc<Api>,
-        method: &'static Method,
-        caller: Caller,
-        request: Bytes,
-    ) -> Result<Response, Status> {
-        let bytes = match method.name {
-            // These responses can be large: they list all keys of a lease, all leases, and so on.
-            "LeaseTimeToLive" | "LeaseLeases" | "UserList" | "RoleList" | "RoleGet" => {
-                ReadLimits::RANGE.bytes
-            }
-            "Leader" => ReadLimits::RANGE.bytes,
-            "Proclaim" | "Authenticate" => cost::write_reservation(request.len()),
-            _ => 0,
-        };
-        let held = caller.memory.reserve(bytes, request.len()).await?;
-        let response = match method.service {
-            "etcdserverpb.KV" => return self.kv(method, &caller, request).await,
-            "etcdserverpb.Lease" => self.lease(method, &caller, request).await,
-            "etcdserverpb.Cluster" => self.cluster(method, &caller, request).await,
-            "etcdserverpb.Maintenance" => self.maintenance(method, &caller, request).await,
-            "etcdserverpb.Auth" => self.auth(method, &caller, request).await,
-            "v3lockpb.Lock" => self.lock_service(method, &caller, request).await,
-            "v3electionpb.Election" => self.election(method, &caller, request).await,
-            "grpc.health.v1.Health" => health::unary(method, request),
-            _ => Err(Status::unimplemented(method.name)),
-        };
-        response.map(|message| Response::whole(message, held))
-    }
-
-    /// Serves a streaming call until it completes or the client disconnects, then closes
-    /// `responses` with the final status.
-    pub async fn stream(
-        self: Rc<Api>,
-        method: &'static Method,
-        caller: Caller,
-        mut requests: Requests,
-        responses: Responses,
-    ) {
-        self.metrics.clients.count(caller.client_api_version.as_deref(), true);
-        if let Some(source) = self.source_for(method, &caller, &Bytes::new()) {
-            let end = self.proxy_stream(source, method, &caller, requests, &responses).await;
-            return responses.end(end);
-        }
-        if let Err(status) = self.require_leader(&caller) {
-            return responses.end(Err(status));
-        }
-        let work = async {
-            // A token that another member just issued may not have arrived yet. Wait for it here,
-            // so that the methods below can call the synchronous `identify`.
-            self.identify_first(&caller).await;
-            match (method.service, method.name) {
-                ("etcdserverpb.Watch", "Watch") => {
-                    self.watch(&caller, &mut requests, &responses).await
-                }
-                ("etcdserverpb.Lease", "LeaseKeepAlive") => {
-                    self.lease_keep_alive(&caller, &mut requests, &responses).await
-                }
-                ("etcdserverpb.KV", "RangeStream") => {
-                    self.range_stream(&caller, single_request(&mut requests).await?, &responses)
-                        .await
-                }
-                ("etcdserverpb.Maintenance", "Snapshot") => {
-                    self.snapshot(&caller, single_request(&mut requests).await?, &responses).await
-                }
-                ("v3electionpb.Election", "Observe") => {
-                    self.observe(&caller, single_request(&mut requests).await?, &responses).await
-                }
-                ("grpc.health.v1.Health", "Watch") => {
-                    health::watch(single_request(&mut requests).await?, &responses).await
-                }
-                _ => Err(Status::unimplemented(method.name)),
-            }
-        };
-        let disconnected = async {
-            responses.closed().await;
-            Ok(())
-        };
-        let served = future::or(work, disconnected);
-        let end = match caller.requires_leader {
-            true => future::or(served, self.fail_when_leaderless()).await,
-            false => served.await,
-        };
-        responses.end(end);
-    }
-
-    fn require_leader(&self, caller: &Caller) -> Result<(), Status> {
-        match self.settings.leader.id() {
-            None if caller.requires_leader => Err(Status::NO_LEADER),
-            _ => Ok(()),
-        }
-    }
-
-    /// Fails after [`LEADERLESS_TIMEOUTS`] without a leader, so that the client can try another
-    /// member.
-    async fn fail_when_leaderless(&self) -> Result<(), Status> {
-        let mut timeouts = 0;
-        while timeouts < LEADERLESS_TIMEOUTS {
-            (self.settings.sleep)(self.settings.election).await;
-            timeouts = if self.settings.leader.id().is_some() { 0 } else { timeouts + 1 };
-        }
-        Err(Status::NO_LEADER)
     }
 
     /// Returns the current revision, confirmed by a quorum, once this member has applied it.

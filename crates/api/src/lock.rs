@@ -1,10 +1,8 @@
 //! The Lock service, which waits for a lock on the caller's behalf. It uses transactions, ranges
 //! and watches like any client. As in etcd, their errors are returned with the code `Unknown`.
 
-use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_engine::request::validate;
-use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::v3lockpb as lockpb;
 use cored_store::types::{LeaseId, Revision};
@@ -13,30 +11,10 @@ use pb::request_op::Request as Op;
 use super::key_queue::{KeyQueue, SendOnDrop, created_at, op, read_at};
 use super::memory::Reservation;
 use super::status::Status;
-use super::{Api, Caller, decode, encode};
+use super::{Api, Caller};
 
 impl Api {
-    pub(super) async fn lock_service(
-        &self,
-        method: &Method,
-        caller: &Caller,
-        request: Bytes,
-    ) -> Result<Bytes, Status> {
-        match method.name {
-            "Lock" => {
-                let lock = decode(request)?;
-                self.lock(caller, lock).await.map(|response| encode(&response))
-            }
-            "Unlock" => {
-                let unlock = decode(request)?;
-                self.unlock(caller, unlock).await.map(|response| encode(&response))
-            }
-            name => return Err(Status::unimplemented(name)),
-        }
-        .map_err(Status::into_unknown)
-    }
-
-    async fn lock(
+    pub(super) async fn lock(
         &self,
         caller: &Caller,
         request: lockpb::LockRequest,
@@ -47,11 +25,12 @@ impl Api {
         // If the lock is uncontended, one transaction suffices: create this lease's key (or find
         // the existing one) and read the head of the queue.
         let put = pb::PutRequest { key: key.clone(), lease: lease.0, ..Default::default() };
-        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let get = pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
+        let first = pb::RangeRequest { keys_only: true, ..keys.first() };
         let txn = pb::TxnRequest {
             compare: vec![created_at(&key, 0)],
-            success: vec![op(Op::RequestPut(put)), op(Op::RequestRange(keys.first()))],
-            failure: vec![op(Op::RequestRange(get)), op(Op::RequestRange(keys.first()))],
+            success: vec![op(Op::RequestPut(put)), op(Op::RequestRange(first.clone()))],
+            failure: vec![op(Op::RequestRange(get)), op(Op::RequestRange(first))],
         };
         let response = self.checked_txn(caller, txn).await?;
         let taken = response.header.map_or(0, |header| header.revision);
@@ -62,6 +41,7 @@ impl Api {
         if read_at(&response, 1).is_none_or(|first| first.create_revision == mine) {
             return Ok(lockpb::LockResponse { header: response.header, key });
         }
+        drop(response);
 
         let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
         let on_disconnect = SendOnDrop::new(&self.queue, Request::DeleteRange(delete));
@@ -71,7 +51,7 @@ impl Api {
         Ok(lockpb::LockResponse { header: Some(self.queue.header(revision.0)), key })
     }
 
-    async fn unlock(
+    pub(super) async fn unlock(
         &self,
         caller: &Caller,
         request: lockpb::UnlockRequest,

@@ -4,11 +4,9 @@
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_engine::control_state::Alarms;
 use cored_engine::request::{Reply, ReplyBody, Request, StatusReply};
-use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Permit, Store};
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
@@ -16,8 +14,9 @@ use cored_store::redo::is_internal_alarm;
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 
+use super::gate::Call;
 use super::status::{Code, Status};
-use super::{Api, Caller, ETCD_CLUSTER_VERSION, Settings, decode, encode};
+use super::{Api, ETCD_CLUSTER_VERSION, Settings};
 
 /// A leadership transfer times out after this plus two election timeouts, as in etcd.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,72 +28,47 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) const FULL_DISK: &str = "the disk of this member is full";
 
 impl Api {
-    pub(super) async fn maintenance(
+    pub(super) async fn hash_kv(
         &self,
-        method: &Method,
-        caller: &Caller,
-        request: Bytes,
-    ) -> Result<Bytes, Status> {
-        let who = self.identify(caller);
-        match method.name {
-            "Status" => {
-                let pb::StatusRequest {} = decode(request)?;
-                self.permit(&who, Store::check_authenticated)?;
-                Ok(encode(&self.status().await?))
-            }
-            "HashKV" => {
-                let pb::HashKvRequest { revision } = decode(request)?;
-                self.permit(&who, Store::check_admin)?;
-                let began = Instant::now();
-                let hash = self.hash(Request::HashKv { revision }).await?;
-                self.metrics.durations.hash_kv.observe(began.elapsed());
-                Ok(encode(&hash))
-            }
-            "Hash" => {
-                let pb::HashRequest {} = decode(request)?;
-                self.permit(&who, Store::check_admin)?;
-                let began = Instant::now();
-                let pb::HashKvResponse { header, hash, .. } = self.hash(Request::Hash).await?;
-                self.metrics.durations.hash.observe(began.elapsed());
-                Ok(encode(&pb::HashResponse { header, hash }))
-            }
-            "Alarm" => {
-                let alarm: pb::AlarmRequest = decode(request)?;
-                self.permit(
-                    &who,
-                    match alarm.action() {
-                        AlarmAction::Get => Store::check_authenticated,
-                        AlarmAction::Activate | AlarmAction::Deactivate => Store::check_admin,
-                    },
-                )?;
-                Ok(encode(&self.alarm(alarm).await?))
-            }
-            "Defragment" => {
-                let pb::DefragmentRequest {} = decode(request)?;
-                self.permit(&who, Store::check_admin)?;
-                // The new checkpoint omits compacted versions.
-                self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
-                // Like etcd, send no header.
-                Ok(encode(&pb::DefragmentResponse { header: None }))
-            }
-            "MoveLeader" => {
-                let pb::MoveLeaderRequest { target_id } = decode(request)?;
-                self.permit(&who, Store::check_admin)?;
-                self.move_leader(target_id).await?;
-                // Like etcd, send no header.
-                Ok(encode(&pb::MoveLeaderResponse { header: None }))
-            }
-            "Downgrade" => {
-                let downgrade = decode(request)?;
-                self.permit(&who, Store::check_admin)?;
-                Ok(encode(&self.downgrade(&downgrade).await?))
-            }
-            name => Err(Status::unimplemented(name)),
-        }
+        _: &Call,
+        request: pb::HashKvRequest,
+    ) -> Result<pb::HashKvResponse, Status> {
+        let began = Instant::now();
+        let hash = self.digest(Request::HashKv { revision: request.revision }).await?;
+        self.metrics.durations.hash_kv.observe(began.elapsed());
+        Ok(hash)
+    }
+
+    pub(super) async fn hash(
+        &self,
+        _: &Call,
+        _: pb::HashRequest,
+    ) -> Result<pb::HashResponse, Status> {
+        let began = Instant::now();
+        let pb::HashKvResponse { header, hash, .. } = self.digest(Request::Hash).await?;
+        self.metrics.durations.hash.observe(began.elapsed());
+        Ok(pb::HashResponse { header, hash })
+    }
+
+    pub(super) async fn defragment(
+        &self,
+        _: &Call,
+        _: pb::DefragmentRequest,
+    ) -> Result<pb::DefragmentResponse, Status> {
+        // The new checkpoint omits compacted versions.
+        self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
+        // Like etcd, send no header.
+        Ok(pb::DefragmentResponse { header: None })
     }
 
     /// Transfers leadership from this member to another voter and waits for completion.
-    async fn move_leader(&self, to: u64) -> Result<(), Status> {
+    pub(super) async fn move_leader(
+        &self,
+        _: &Call,
+        request: pb::MoveLeaderRequest,
+    ) -> Result<pb::MoveLeaderResponse, Status> {
+        // Like etcd, send no header.
+        let (to, done) = (request.target_id, pb::MoveLeaderResponse { header: None });
         let leader = &self.settings.leader;
         let own_id = self.queue.identity().member_id;
         if leader.id() != Some(own_id) {
@@ -105,13 +79,13 @@ impl Api {
             return Err(Status::BAD_LEADER_TRANSFEREE);
         }
         if to == own_id {
-            return Ok(());
+            return Ok(done);
         }
         leader.hand_to(Some(to));
         // `hand_to` only records the target. A status request triggers a turn on every core, so
         // that core 0 notices it and starts the transfer.
         self.engine_status().await?;
-        self.wait_for_leader(|leader| leader == to).await
+        self.wait_for_leader(|leader| leader == to).await.map(|()| done)
     }
 
     /// Waits for a leader whose ID satisfies `is_new`.
@@ -129,9 +103,10 @@ impl Api {
 
     /// Validates, enables or cancels a downgrade to the previous cored release, with etcd's errors.
     /// As in etcd, cancelling when there is no downgrade succeeds.
-    async fn downgrade(
+    pub(super) async fn downgrade(
         &self,
-        request: &pb::DowngradeRequest,
+        _: &Call,
+        request: pb::DowngradeRequest,
     ) -> Result<pb::DowngradeResponse, Status> {
         let action =
             DowngradeAction::try_from(request.action).map_err(|_| Status::UNKNOWN_METHOD)?;
@@ -163,7 +138,11 @@ impl Api {
         Ok(pb::DowngradeResponse { header, version: release.to_string() })
     }
 
-    async fn status(&self) -> Result<pb::StatusResponse, Status> {
+    pub(super) async fn status(
+        &self,
+        _: &Call,
+        _: pb::StatusRequest,
+    ) -> Result<pb::StatusResponse, Status> {
         let (header, status) = self.engine_status().await?;
         let is_learner = self.is_learner(&status);
         let mut errors = Vec::new();
@@ -219,7 +198,7 @@ impl Api {
         Ok(alarms.into_iter().collect())
     }
 
-    async fn hash(&self, request: Request) -> Result<pb::HashKvResponse, Status> {
+    async fn digest(&self, request: Request) -> Result<pb::HashKvResponse, Status> {
         let reply = self.queue.call_any_leader(Permit::MEMBER, request).await?;
         let Reply { revision, body: ReplyBody::Hash { hash, compact_revision, hash_revision } } =
             reply
@@ -232,7 +211,16 @@ impl Api {
 
     /// Lists, raises or clears alarms. Rejects unknown actions; in etcd 3.7 they cause a panic that
     /// recurs on every restart.
-    async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
+    pub(super) async fn alarm(
+        &self,
+        call: &Call,
+        request: pb::AlarmRequest,
+    ) -> Result<pb::AlarmResponse, Status> {
+        let check = match request.action() {
+            AlarmAction::Get => Store::check_authenticated,
+            AlarmAction::Activate | AlarmAction::Deactivate => Store::check_admin,
+        };
+        self.permit(&call.who, check)?;
         if AlarmAction::try_from(request.action).is_err() {
             return Err(Status::fixed(Code::InvalidArgument, "unknown alarm action"));
         }

@@ -5,6 +5,7 @@
 //! gets almost half of the memory, and ten get a twelfth each. An eighth is set aside for
 //! connections without a reservation, so that a new one finds room even after many others have
 //! taken their share. A request that needs more waits, which delays only its own connection.
+//! The connections of one [owner](crate::shares) are also limited together.
 //!
 //! Stalls are measured in *rounds*, the ticks of a per-connection timer. A client that receives too
 //! slowly is disconnected, and sooner if it keeps other connections waiting for memory; see
@@ -13,12 +14,16 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::net::SocketAddr;
 use std::ops::Bound::{self, Excluded, Unbounded};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use cored_store::sizes::fair_share;
 use futures_channel::oneshot;
 
+use super::budget::{PartialRequest, PartialRequests, UNCHARGED_BYTES};
+use super::shares::{Charge, Owner, Pool, Share, Shares, Ticket};
 use super::status::Status;
 
 /// While others wait for memory, a client has this many rounds to receive each quarter of a
@@ -43,30 +48,32 @@ const SMALL_DIVISOR: usize = 1 << 16;
 /// its own slow client. Its waiting requests therefore do not shorten other connections' timeouts.
 const LARGE_DIVISOR: usize = 16;
 
-/// One core's response memory.
+/// An owner that holds more than `1 / LARGE_OWNER_DIVISOR` of the memory is assumed to wait for its own
+/// share. Its waiting requests come last, and take nothing from other owners.
+const LARGE_OWNER_DIVISOR: usize = 4;
+
+/// One core's memory for requests and responses.
 pub struct Memory(Rc<Shared>);
 
 struct Shared {
     bytes_max: usize,
     round_time: Duration,
-    used: Cell<usize>,
-    /// Total size of the waiting requests.
-    waiting_bytes: Cell<usize>,
-    waiting_bytes_max: usize,
+    shares: Rc<Shares>,
+    partial: Rc<PartialRequests>,
     /// Bytes set aside for requests that have waited long, so that smaller ones cannot starve them.
     kept: Cell<usize>,
+    /// The large owners that have set bytes of their own share aside.
+    keepers: RefCell<Vec<Rc<Owner>>>,
     /// A lower bound on the free bytes that any waiting request needs. While fewer bytes are free,
     /// no request can be served, so the scan of the queue stops early.
     least: Cell<usize>,
     /// The connections with waiting requests.
     queue: RefCell<BTreeMap<QueuePosition, Rc<Client>>>,
-    /// The next ID for a connection or a waiting request.
-    next: Cell<u64>,
 }
 
-/// A queue position: whether the connection holds memory, then the ID of its first waiting request.
-/// Connections without a reservation sort first.
-type QueuePosition = (bool, u64);
+/// A queue position: whether the owner is large, whether the connection holds memory, then the ID of
+/// its first waiting request.
+type QueuePosition = (bool, bool, u64);
 
 /// One connection's share of the memory. Clones refer to the same connection. The default account
 /// is unlimited.
@@ -74,12 +81,10 @@ type QueuePosition = (bool, u64);
 pub struct Account(Option<Rc<Client>>);
 
 struct Client {
-    number: u64,
+    share: Rc<Share>,
     memory: Rc<Shared>,
-    used: Cell<usize>,
     /// Keyed by request ID.
     waiting: RefCell<BTreeMap<u64, Waiter>>,
-    waiting_bytes: Cell<usize>,
     place: Cell<Option<QueuePosition>>,
     /// The current round, see [`Account::begin_round`].
     round: Cell<u32>,
@@ -111,6 +116,8 @@ struct Waiter {
 #[derive(Debug, Default)]
 pub struct Reservation {
     client: Option<Rc<Client>>,
+    /// The connection, also if nothing is reserved.
+    account: Account,
     bytes: usize,
     /// Set for backups and watch events, which always get the longer timeout, [`STALL_ROUNDS_MAX`].
     may_stall: bool,
@@ -121,22 +128,18 @@ pub struct Reservation {
 }
 
 impl Memory {
-    /// Creates a pool of `bytes_max` bytes. While others wait for memory, a client must receive
-    /// each quarter of a response within `timeout`.
-    ///
-    /// Requests that wait for memory may total `waiting_bytes_max` bytes, and no connection's may
-    /// exceed what that leaves free for the others. Further requests are rejected.
-    pub fn new(bytes_max: usize, waiting_bytes_max: usize, timeout: Duration) -> Memory {
+    /// While others wait for memory, a client must receive each quarter of a response within
+    /// `timeout`. A partial request may be evicted if it stalls for `pause_max`.
+    pub fn new(shares: Rc<Shares>, timeout: Duration, pause_max: Duration) -> Memory {
         Memory(Rc::new(Shared {
-            bytes_max,
+            bytes_max: shares.size(Pool::Responses),
             round_time: timeout / ROUNDS_MAX,
-            used: Cell::new(0),
-            waiting_bytes: Cell::new(0),
-            waiting_bytes_max,
+            shares,
+            partial: Rc::new(PartialRequests::new(pause_max)),
             kept: Cell::new(0),
+            keepers: RefCell::default(),
             least: Cell::new(usize::MAX),
             queue: RefCell::default(),
-            next: Cell::new(1),
         }))
     }
 
@@ -145,13 +148,12 @@ impl Memory {
         self.0.round_time
     }
 
-    pub fn account(&self) -> Account {
+    /// The account of a new connection. `client` is `None` for a Unix socket.
+    pub fn account(&self, client: Option<SocketAddr>) -> Account {
         Account(Some(Rc::new(Client {
-            number: self.0.number(),
+            share: self.0.shares.connect(client),
             memory: Rc::clone(&self.0),
-            used: Cell::new(0),
             waiting: RefCell::default(),
-            waiting_bytes: Cell::new(0),
             place: Cell::new(None),
             round: Cell::new(1),
             sending: RefCell::new([InFlight::NOTHING].into()),
@@ -160,17 +162,14 @@ impl Memory {
 }
 
 impl Shared {
-    fn number(&self) -> u64 {
-        self.next.replace(self.next.get() + 1)
-    }
-
     fn free(&self) -> usize {
-        self.bytes_max.saturating_sub(self.used.get() + self.kept.get())
+        self.bytes_max.saturating_sub(self.shares.held(Pool::Responses) + self.kept.get())
     }
 
     /// Grants memory to waiting requests in queue order, skipping those that do not fit.
     fn serve(&self) {
         self.kept.set(0);
+        self.keepers.borrow_mut().drain(..).for_each(|owner| owner.kept.set(0));
         let (mut last, mut overtaken, mut least) = (Unbounded, 0, usize::MAX);
         while overtaken < OVERTAKEN_MAX
             && let Some((place, client)) = self.next(last)
@@ -179,8 +178,8 @@ impl Shared {
             if let Some(needs) = client.serve_first() {
                 overtaken += 1;
                 least = least.min(needs);
-                if client.used.get() == 0 && client.has_waited(OVERTAKEN_ROUNDS_MAX) {
-                    self.kept.update(|kept| kept + needs);
+                if client.used() == 0 && client.has_waited(OVERTAKEN_ROUNDS_MAX) {
+                    self.keep_for(&client, needs);
                 }
                 if self.free() < self.least.get() {
                     // Nobody else can be served.
@@ -189,6 +188,16 @@ impl Shared {
             }
         }
         self.least.set(least);
+    }
+
+    /// Sets `bytes` aside, from the share of the client's owner if that is large.
+    fn keep_for(&self, client: &Client, bytes: usize) {
+        if !client.has_large_owner() {
+            return self.kept.update(|kept| kept + bytes);
+        }
+        let owner = client.share.owner();
+        owner.kept.update(|kept| (kept + bytes).min(self.bytes_max));
+        self.keepers.borrow_mut().push(owner);
     }
 
     /// The next connection in the queue after `last`.
@@ -200,27 +209,43 @@ impl Shared {
 }
 
 impl Account {
-    /// The connection's ID on this core, or 0 for the default account.
-    pub fn number(&self) -> u64 {
-        self.0.as_ref().map_or(0, |client| client.number)
+    /// `None` for the default account.
+    pub fn share(&self) -> Option<&Rc<Share>> {
+        self.0.as_ref().map(|client| &client.share)
     }
 
-    /// Reserves `bytes` for the response to a request of size `request_bytes`. Waits behind this
-    /// connection's earlier requests, and until enough would remain free for other connections.
-    /// Fails with [`Status::TOO_MANY_REQUESTS`] if too many request bytes are already waiting.
-    pub async fn reserve(&self, bytes: usize, request_bytes: usize) -> Result<Reservation, Status> {
+    /// An empty charge for a request that is being received.
+    pub fn partial_request(&self) -> PartialRequest {
+        let charged = |it: &Rc<Client>| PartialRequest::new(&it.memory.partial, &it.share);
+        self.0.as_ref().map_or_else(PartialRequest::default, charged)
+    }
+
+    /// Charges what a call holds of its request. Fails if that exceeds the connection's share.
+    pub fn hold_request(&self, bytes: usize) -> Result<Option<Charge>, Status> {
+        let Some(client) = self.0.as_ref().filter(|_| bytes > UNCHARGED_BYTES) else {
+            return Ok(None);
+        };
+        let mut charge = client.share.charge(Pool::Requests);
+        client.memory.partial.grow(&mut charge, bytes).map(|()| Some(charge))
+    }
+
+    /// Reserves `bytes` for a response. Waits behind this connection's earlier requests, and until
+    /// enough would remain free for other connections.
+    pub async fn reserve(&self, bytes: usize) -> Reservation {
         let Some(client) = self.0.as_ref().filter(|_| bytes > 0) else {
-            return Ok(Reservation::default());
+            let mut nothing = Reservation::default();
+            nothing.account = self.clone();
+            return nothing;
         };
         if client.waiting.borrow().is_empty() && client.needs(bytes) <= client.memory.free() {
-            return Ok(Reservation::new(client, bytes));
+            return Reservation::new(client, bytes);
         }
-        let waits = WaitGuard::new(client, request_bytes)?;
+        let waits = WaitGuard { client, number: client.memory.shares.number() };
         let (served, held) = oneshot::channel();
         let waiting = Waiter { bytes, since: Instant::now(), served };
         client.waiting.borrow_mut().insert(waits.number, waiting);
         client.requeue();
-        Ok(held.await.expect("a request waits until it is served or dropped"))
+        held.await.expect("a request waits until it is served or dropped")
     }
 
     /// Starts the stall timer for watch events that are being sent. It reserves nothing, because
@@ -261,11 +286,22 @@ impl Account {
 impl Client {
     /// How many bytes must be free before this connection may reserve `bytes`.
     fn needs(&self, bytes: usize) -> usize {
-        match self.used.get() {
+        let (own, owner) = self.share.held(Pool::Responses);
+        // What is kept counts in full, although the owner's bytes count only by a third.
+        let needs = fair_share(own + bytes, owner + bytes + 3 * self.share.owner().kept.get());
+        match own {
             0 if bytes <= self.memory.bytes_max / SMALL_DIVISOR => 0,
-            0 => bytes,
-            used => used + bytes + self.memory.bytes_max / 8,
+            0 => needs,
+            _ => needs + self.memory.bytes_max / 8,
         }
+    }
+
+    fn used(&self) -> usize {
+        self.share.held(Pool::Responses).0
+    }
+
+    fn has_large_owner(&self) -> bool {
+        self.share.held(Pool::Responses).1 > self.memory.bytes_max / LARGE_OWNER_DIVISOR
     }
 
     /// Whether the first waiting request is at least `rounds` rounds old.
@@ -280,8 +316,10 @@ impl Client {
         let large = self.memory.bytes_max / LARGE_DIVISOR;
         let queue = self.memory.queue.borrow();
         let others = queue.values().take(OVERTAKEN_MAX).filter(|other| !Rc::ptr_eq(other, self));
-        let blocked = others.filter(|other| other.used.get() <= large && other.has_waited(1));
-        let rounds = blocked.map(|other| if other.used < self.used { 1 } else { ROUNDS_MAX });
+        let others = others
+            .filter(|it| it.share.owner_id() == self.share.owner_id() || !it.has_large_owner());
+        let blocked = others.filter(|other| other.used() <= large && other.has_waited(1));
+        let rounds = blocked.map(|other| if other.used() < self.used() { 1 } else { ROUNDS_MAX });
         rounds.min().unwrap_or(STALL_ROUNDS_MAX)
     }
 
@@ -291,7 +329,7 @@ impl Client {
         let waiting = self.waiting.borrow();
         let place = waiting.first_key_value().map(|(&number, first)| {
             self.memory.least.update(|least| least.min(self.needs(first.bytes)));
-            (self.used.get() > 0, number)
+            (self.has_large_owner(), self.used() > 0, number)
         });
         drop(waiting);
         let before = self.place.replace(place);
@@ -327,35 +365,19 @@ impl Client {
 /// Omits the shared state, which refers back to other connections.
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("used", &self.used).finish_non_exhaustive()
+        f.debug_struct("Client").field("used", &self.used()).finish_non_exhaustive()
     }
 }
 
-/// Accounts for a waiting request's size, and dequeues the request if it is cancelled.
+/// Dequeues a waiting request if it is cancelled.
 struct WaitGuard<'a> {
     client: &'a Rc<Client>,
     number: u64,
-    request_bytes: usize,
-}
-
-impl WaitGuard<'_> {
-    fn new(client: &Rc<Client>, request_bytes: usize) -> Result<WaitGuard<'_>, Status> {
-        let (own, all) = (&client.waiting_bytes, &client.memory.waiting_bytes);
-        if own.get() + request_bytes > client.memory.waiting_bytes_max - all.get() {
-            return Err(Status::TOO_MANY_REQUESTS);
-        }
-        own.set(own.get() + request_bytes);
-        all.set(all.get() + request_bytes);
-        Ok(WaitGuard { client, number: client.memory.number(), request_bytes })
-    }
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let &mut WaitGuard { client, number, request_bytes } = self;
-        for waiting_bytes in [&client.waiting_bytes, &client.memory.waiting_bytes] {
-            waiting_bytes.set(waiting_bytes.get() - request_bytes);
-        }
+        let &mut WaitGuard { client, number } = self;
         let waited = client.waiting.borrow_mut().remove(&number);
         if waited.is_some() {
             client.requeue();
@@ -371,7 +393,14 @@ impl Reservation {
 
     fn new(client: &Rc<Client>, bytes: usize) -> Reservation {
         let (client, round, received) = (Some(Rc::clone(client)), Cell::new(0), Cell::new(0));
-        let mut held = Reservation { client, bytes: 0, may_stall: false, round, received };
+        let mut held = Reservation {
+            account: Account(client.clone()),
+            client,
+            bytes: 0,
+            may_stall: false,
+            round,
+            received,
+        };
         held.resize(bytes);
         held
     }
@@ -381,10 +410,10 @@ impl Reservation {
     fn resize(&mut self, bytes: usize) {
         let Some(client) = &self.client else { return };
         let before = std::mem::replace(&mut self.bytes, bytes);
-        for used in [&client.used, &client.memory.used] {
-            used.set(used.get() + bytes - before);
-        }
+        client.share.change(Pool::Responses, before, bytes);
         if bytes < before {
+            // The other connections of the owner need less now.
+            client.memory.least.update(|least| least.saturating_sub((before - bytes).div_ceil(3)));
             client.requeue();
             client.memory.serve();
         }
@@ -404,14 +433,17 @@ impl Reservation {
     }
 
     /// Grows the reservation to at least `bytes`. To avoid deadlock, the old reservation is
-    /// released while waiting. Fails like [`Account::reserve`].
-    pub async fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
+    /// released while waiting.
+    pub async fn grow_to(&mut self, bytes: usize) {
         if !self.try_grow_to(bytes) {
-            let (account, before) = (Account(self.client.clone()), self.bytes);
-            *self = Reservation::default();
-            *self = account.reserve(bytes, before).await?;
+            let account = std::mem::take(self).account.clone();
+            *self = account.reserve(bytes).await;
         }
-        Ok(())
+    }
+
+    /// Waits until the window of the connection's owner has room; see [`Share::enter`].
+    pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
+        self.account.share()?.enter(work).await
     }
 
     /// Resizes the reservation to the response's actual size and starts the stall timer.

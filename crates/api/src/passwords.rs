@@ -1,46 +1,31 @@
 //! Hashes passwords with bcrypt. A hash deliberately takes about 50 ms of CPU, so it runs on
 //! dedicated threads, never on a core's executor.
 //!
-//! The queue is round-robin by address, then by user, then by connection. A client that floods it
-//! delays only itself, whatever user names it sends. Waiting jobs with the same password and hash
-//! are coalesced: after a restart, all clients authenticate simultaneously, often as one user.
+//! The queue is fair. Waiting jobs with the same password and hash are
+//! coalesced: after a restart, all clients authenticate simultaneously, often as one user.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
-use cored_net::fair_queue::{FairQueue, Source};
 use cored_store::auth::Hash;
 
 use super::status::{Code, Status};
+use super::work_queue::WorkQueue;
 
 /// bcrypt ignores any bytes beyond this.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// User names are truncated to this length for fair queueing.
-const USER_BYTES_MAX: usize = 64;
-
-/// Queue capacity. On overflow, one job of the client with the most queued jobs is rejected.
-const WAITING_MAX: usize = 10_000;
-
 /// The job queue between the cores and the hashing threads.
 pub struct Passwords {
     cost: u32,
-    waiting: Mutex<JobQueue>,
-    arrived: Condvar,
+    waiting: WorkQueue<Job>,
     /// For [`Passwords::dummy_hash`].
     salts: RandomState,
-}
-
-#[derive(Default)]
-struct JobQueue {
-    /// Grouped by address, user and connection, and keyed by arrival order.
-    jobs: FairQueue<String, u64, Job>,
-    next: u64,
 }
 
 struct Job {
@@ -77,7 +62,7 @@ impl Passwords {
     /// `cost` is the bcrypt cost: each increment doubles the work.
     pub fn new(cost: u32) -> Passwords {
         let salts = RandomState::new();
-        Passwords { cost, waiting: Mutex::default(), arrived: Condvar::new(), salts }
+        Passwords { cost, waiting: WorkQueue::default(), salts }
     }
 
     /// Returns a dummy hash to verify an unknown user's password against, so that timing does not
@@ -125,17 +110,9 @@ impl Passwords {
     ) -> Outcome {
         let done = Arc::new(ResultSlot::default());
         let job = Job { password, work, done: Arc::clone(&done) };
-        let rejected = {
-            let JobQueue { jobs, next } =
-                &mut *self.waiting.lock().expect("panics abort the process");
-            *next += 1;
-            jobs.add(&owners(user, client), *next, job);
-            if jobs.len() > WAITING_MAX { jobs.take_excess() } else { None }
-        };
-        if let Some((_, job)) = rejected {
-            job.done.set(Err(Status::TOO_MANY_REQUESTS));
+        if let Some(rejected) = self.waiting.add(user, client, job) {
+            rejected.done.set(Err(Status::TOO_MANY_REQUESTS));
         }
-        self.arrived.notify_one();
         poll_fn(|cx| {
             done.waker.register(cx.waker());
             match done.outcome.lock().expect("panics abort the process").take() {
@@ -154,37 +131,16 @@ impl Passwords {
 
     /// Waits for a job and runs it, also completing all identical jobs in the queue.
     fn run_next(&self) {
-        let mut waiting = self.waiting.lock().expect("panics abort the process");
-        let job = loop {
-            match waiting.jobs.take_next() {
-                Some((_, job)) => break job,
-                None => waiting = self.arrived.wait(waiting).expect("panics abort the process"),
-            }
-        };
-        drop(waiting);
+        let job = self.waiting.take();
         if Arc::strong_count(&job.done) == 1 {
             return;
         }
         let outcome = job.run(self.cost);
-        let mut same = Vec::new();
-        let mut waiting = self.waiting.lock().expect("panics abort the process");
-        waiting.jobs.extract(&|other| job.is_same(other), &mut same);
-        drop(waiting);
+        let same = self.waiting.extract(|other| job.is_same(other));
         for job in same.iter().chain([&job]) {
             job.done.set(Ok(outcome.clone()));
         }
     }
-}
-
-/// The groups that a job belongs to in the fair queue, outermost first: address, user, port. The
-/// user name is client-controlled, so it is truncated.
-fn owners(user: &str, client: Option<SocketAddr>) -> [String; 3] {
-    let port = client.map(|client| client.port().to_string());
-    [
-        Source::from(client).to_string(),
-        user[..user.floor_char_boundary(USER_BYTES_MAX)].to_owned(),
-        port.unwrap_or_default(),
-    ]
 }
 
 impl ResultSlot {
@@ -233,6 +189,7 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
+    use crate::work_queue::WAITING_MAX;
 
     fn passwords() -> Arc<Passwords> {
         let passwords = Arc::new(Passwords::new(4));
@@ -284,7 +241,7 @@ mod tests {
         assert!(wrong.as_mut().poll(cx).is_pending(), "a different password is a separate job");
         passwords.run_next();
         assert_eq!(wrong.as_mut().poll(cx), Poll::Ready(Ok(false)));
-        assert!(passwords.waiting.lock().expect("unlocked").jobs.is_empty());
+        assert!(passwords.waiting.extract(|_| true).is_empty());
     }
 
     /// Returns the addresses and users of `attempts` in completion order.

@@ -38,10 +38,11 @@ pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Status> {
 }
 
 /// Rejects a transaction with a huge total number of operations before it is decoded. Two encoded
-/// bytes can expand to a hundred or more in memory.
-pub fn encoded_txn(request: &[u8], max_txn_ops: usize) -> Result<(), Status> {
+/// bytes can expand to a hundred or more in memory. Returns an upper bound on that number.
+pub fn encoded_txn(request: &[u8], max_txn_ops: usize) -> Result<usize, Status> {
     let limit = ENTRIES_MAX.max(3 * max_txn_ops);
-    reject_if(count_operations(request, 2 * TXN_LEVELS_MAX, limit) > limit, Status::TOO_MANY_OPS)
+    let count = count_operations(request, 2 * TXN_LEVELS_MAX, limit);
+    reject_if(count > limit, Status::TOO_MANY_OPS).map(|()| count)
 }
 
 /// Returns an upper bound on the operations in an encoded transaction, stopping once it exceeds

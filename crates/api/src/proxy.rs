@@ -9,24 +9,26 @@
 //! stream                                              closes; the client reopens it
 //! ```
 //!
-//! The `Cluster` and health services are served locally. With `--follow-reads local`, so are
-//! serializable reads and watches, which then survive the loss of the source.
+//! The `Cluster`, `Limits` and health services are served locally. With `--follow-reads local`, so
+//! are serializable reads and watches, which then survive the loss of the source.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::{Error, ReadLimits, Request};
-use cored_proto::{METHODS, Method, etcdserverpb as pb};
+use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
 use cored_store::txn::cost;
 use futures_lite::future::or;
 use prost::Message as _;
 
+use super::gate::Call;
 use super::guard::Credential;
+use super::methods::{Effect, Handler, Place, properties};
 use super::status::{Code, Status};
 use super::stream::{Requests, Responses};
-use super::{Api, Caller, Response};
+use super::{Api, Caller, Response, precheck};
 use crate::upstream::Upstream;
 
 /// Delay before retrying a write that the source rejected. During a takeover, an alarm makes the
@@ -39,31 +41,27 @@ const ATTEMPTS_MAX: usize = 2400;
 
 impl Api {
     /// The source, if this cluster is still a standby.
-    fn followed(&self) -> Option<&dyn Upstream> {
+    pub(super) fn followed(&self) -> Option<&dyn Upstream> {
         self.settings.source.as_deref().filter(|_| self.queue.follows())
     }
 
     /// Returns the source if this call must be proxied. `request` is empty for a streaming call.
-    pub(super) fn source_for(
-        &self,
-        method: &Method,
-        caller: &Caller,
-        request: &Bytes,
-    ) -> Option<&dyn Upstream> {
+    pub(super) fn source_for(&self, call: &Call, request: &Bytes) -> Option<&dyn Upstream> {
         let source = self.followed()?;
-        let is_own = matches!(method.service, "etcdserverpb.Cluster" | "grpc.health.v1.Health")
-            || self.settings.follow_reads_locally && self.can_read(method, caller, request);
+        let is_own = properties(call.method).place == Place::Local
+            || self.settings.follow_reads_locally && self.can_read(call.method, call, request);
         (!is_own).then_some(source)
     }
 
     /// Whether this member can serve the call from its own, possibly stale, data. It must also
     /// recognize the caller, and most tokens are known only to the source.
-    fn can_read(&self, method: &Method, caller: &Caller, request: &Bytes) -> bool {
-        let request = request.clone();
-        let may_be_stale = match method.name {
-            "Watch" => true,
-            "Range" => pb::RangeRequest::decode(request).is_ok_and(|range| range.serializable),
-            "Txn" => pb::TxnRequest::decode(request).is_ok_and(|txn| cost::is_serializable(&txn)),
+    fn can_read(&self, method: Method, caller: &Caller, request: &Bytes) -> bool {
+        let may_be_stale = match method {
+            Method::Watch => true,
+            Method::Range => {
+                pb::RangeRequest::decode(request.clone()).is_ok_and(|range| range.serializable)
+            }
+            Method::Txn => self.is_txn(request, cost::is_serializable),
             _ => false,
         };
         let is_known = || matches!(self.identify(caller), Credential::User(_));
@@ -75,21 +73,19 @@ impl Api {
     pub(super) async fn proxy_unary(
         &self,
         source: &dyn Upstream,
-        method: &'static Method,
-        caller: &Caller,
+        caller: &Call,
         request: &Bytes,
     ) -> Option<Result<Response, Status>> {
-        let bytes = match method.name {
-            "Range" | "Txn" | "DeleteRange" => ReadLimits::RANGE.bytes,
+        let (method, row) = (caller.method, properties(caller.method));
+        let bytes = match row.handler {
+            Handler::Keys(_) if method != Method::Put => ReadLimits::RANGE.bytes,
+            Handler::Unary(bytes, _) => bytes,
             _ => 0,
         };
-        let held = caller.memory.reserve(bytes, request.len()).await;
-        let held = match held {
-            Ok(held) => held,
-            Err(status) => return Some(Err(status)),
-        };
-        let waits = matches!(method.name, "Lock" | "Campaign");
-        let is_read = is_read_only(method, request);
+        let held = caller.memory.reserve(bytes).await;
+        let waits = matches!(row.handler, Handler::Waits(_)) && method != Method::Authenticate;
+        let is_read_txn = method == Method::Txn && self.is_txn(request, cost::is_read_only);
+        let is_read = row.effect == Effect::Read || is_read_txn;
         for _ in 0..ATTEMPTS_MAX {
             let response =
                 async { Some(source.call(method, caller, request.clone(), is_read).await) };
@@ -110,14 +106,14 @@ impl Api {
                 }
                 // Operators must be able to authenticate even if the source is down.
                 Err(status)
-                    if method.name == "Authenticate" && status.code == Code::Unavailable =>
+                    if method == Method::Authenticate && status.code == Code::Unavailable =>
                 {
                     return None;
                 }
                 response => {
                     // After a takeover, the source still serves reads and accepts user changes.
                     // Such a response is valid only if this cluster is still a standby.
-                    let needs_confirmation = is_read || changes_users(method);
+                    let needs_confirmation = is_read_txn || row.place == Place::Confirmed;
                     if needs_confirmation && response.is_ok() {
                         match self.confirm_standby().await {
                             Ok(true) => {}
@@ -130,6 +126,28 @@ impl Api {
             }
         }
         Some(Err(Status::CORRUPT))
+    }
+
+    /// Whether `request` is a transaction that passes `test`.
+    fn is_txn(&self, request: &Bytes, test: fn(&pb::TxnRequest) -> bool) -> bool {
+        precheck::encoded_txn(request, self.settings.max_txn_ops).is_ok()
+            && pb::TxnRequest::decode(request.clone()).is_ok_and(|txn| test(&txn))
+    }
+
+    /// Whether the source accepts the caller's token, which this member does not know.
+    pub(super) async fn is_known_at_source(&self, caller: &Caller) -> bool {
+        let (Some(source), Some(token)) = (self.followed(), &caller.token) else { return false };
+        if self.tokens.is_known_at_source(token, self.queue.now_ms()) {
+            return true;
+        }
+        let (key, serializable) = (Bytes::from_static(b"\0"), true);
+        let range = pb::RangeRequest { key, serializable, count_only: true, ..Default::default() };
+        let read = source.call(Method::Range, caller, range.encode_to_vec().into(), true).await;
+        let is_known = read.map_or_else(|status| status.code == Code::PermissionDenied, |_| true);
+        if is_known {
+            self.tokens.set_known_at_source(token, self.queue.now_ms());
+        }
+        is_known
     }
 
     /// Whether this cluster is still a standby. Another member may have completed a takeover
@@ -152,20 +170,25 @@ impl Api {
     pub(super) async fn proxy_stream(
         &self,
         source: &dyn Upstream,
-        method: &'static Method,
-        caller: &Caller,
+        caller: &Call,
         mut requests: Requests,
         responses: &Responses,
     ) -> Result<(), Status> {
-        let (input, mut output) = source.stream(method, caller);
+        let (input, mut output) = source.stream(caller.method, caller);
         // After a takeover, the source would still serve ranges and renew leases that have expired
         // here. So check before each such response that this cluster is still a standby.
-        let needs_confirmation = matches!(method.name, "LeaseKeepAlive" | "RangeStream");
+        let needs_confirmation = properties(caller.method).place == Place::Confirmed;
         let call = async {
+            let mut _sending = None;
             while let Some(request) = requests.next().await {
-                if input.send(request?).await.is_err() {
+                // The channel has one place, which is freed once the previous message was sent. So a
+                // message stays charged while it waits there, and while it is being sent.
+                let request = request?;
+                let held = caller.memory.hold_request(request.len())?;
+                if input.send(request).await.is_err() || input.reserve().await.is_err() {
                     break;
                 }
+                _sending = held;
             }
             drop(input);
             std::future::pending::<Result<(), Status>>().await
@@ -200,10 +223,10 @@ impl Api {
         &self,
         range: &pb::RangeRequest,
     ) -> Option<Result<(), Status>> {
-        let method = method("etcdserverpb.KV", "Range");
         let source = self.followed()?;
-        let read =
-            source.call(method, &Caller::default(), range.encode_to_vec().into(), true).await;
+        let read = source
+            .call(Method::Range, &Caller::default(), range.encode_to_vec().into(), true)
+            .await;
         Some(match read {
             Err(status) if status.message == Status::USER_EMPTY.message => Ok(()),
             read => read.map(drop),
@@ -213,19 +236,19 @@ impl Api {
     /// Lets the source overrule a permission error in `permitted`, because a standby may not know
     /// the tokens that the source has issued.
     ///
-    /// The source is asked by calling `service`/`name` with an empty request as the caller. With
+    /// The source is asked by calling `method` with an empty request as the caller. With
     /// `must_proxy`, it is asked even if `permitted` is `Ok`. If it is down, `permitted` stands.
     pub(super) async fn or_permitted_at_source(
         &self,
         caller: &Caller,
-        (service, name): (&str, &str),
+        method: Method,
         permitted: Result<Permit, Status>,
         must_proxy: bool,
     ) -> Result<(), Status> {
         let permitted = permitted.map(drop);
         let requests = permitted.is_err() || must_proxy;
         let Some(source) = self.followed().filter(|_| requests) else { return permitted };
-        match source.call(method(service, name), caller, Bytes::new(), false).await {
+        match source.call(method, caller, Bytes::new(), false).await {
             Err(status) if status.code == Code::Unavailable => permitted,
             response => response.map(drop),
         }
@@ -240,30 +263,7 @@ impl Api {
         permitted: Result<Permit, Status>,
     ) -> Result<(), Status> {
         let must_proxy = !self.queue.auth().is_enabled();
-        self.or_permitted_at_source(
-            caller,
-            ("etcdserverpb.Auth", "UserList"),
-            permitted,
-            must_proxy,
-        )
-        .await
-    }
-}
-
-fn method(service: &str, name: &str) -> &'static Method {
-    &METHODS[cored_proto::index(service, name).expect("a method of the API")]
-}
-
-fn changes_users(method: &Method) -> bool {
-    method.service == "etcdserverpb.Auth" && method.name != "Authenticate"
-}
-
-/// Whether a call is read-only and thus safe to retry.
-fn is_read_only(method: &Method, request: &Bytes) -> bool {
-    match method.name {
-        "Range" | "LeaseTimeToLive" | "LeaseLeases" | "Leader" => true,
-        "Txn" => pb::TxnRequest::decode(request.clone()).is_ok_and(|txn| cost::is_read_only(&txn)),
-        _ => false,
+        self.or_permitted_at_source(caller, Method::UserList, permitted, must_proxy).await
     }
 }
 
@@ -284,7 +284,7 @@ mod tests {
         let mut confirm_after = |error, follows| {
             let mut confirmation = pin!(api.confirm_standby());
             assert!(confirmation.as_mut().poll(&mut cx).is_pending());
-            for (id, _) in queue.take().requests {
+            for (id, _) in queue.take(true).requests {
                 queue.deliver(id, Err(error));
             }
             queue.set_follows(follows);

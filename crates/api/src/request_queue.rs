@@ -3,6 +3,7 @@
 //! delivers replies, waking the tasks. Each core has its own queue, which no other thread touches.
 
 mod renewals;
+mod watch_stream;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -15,16 +16,18 @@ use std::time::Instant;
 
 use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{IssuedToken, Permit, Principal, Store};
+use cored_store::auth::{IssuedToken, Permit, Store};
 use cored_store::format_version::ClusterVersion;
+use cored_store::tenants::Tenants;
 use cored_store::types::Revision;
 use cored_store::watch::{MessageRun, StreamId, WatchInput};
 
-use super::memory::Reservation;
-use super::stream::register;
+use super::memory::{Account, Reservation};
+use super::shares::Ticket;
 use renewals::{Batch, OpenBatch};
 
 pub(crate) use renewals::KEEP_ALIVE_BATCH_MAX;
+pub use watch_stream::WatchStream;
 
 /// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
 pub const IN_FLIGHT_MAX: usize = 50_000;
@@ -32,6 +35,9 @@ pub const IN_FLIGHT_MAX: usize = 50_000;
 /// Watch responses that clients have received may go unreported until the next turn up to this
 /// total, which is negligible for the hub's limits. An event then needs no second turn.
 const UNREPORTED_BYTES_MAX: usize = 64 << 10;
+
+/// While this many watch inputs wait for the engine, each stream may add only one request.
+const WATCH_BATCH_MAX: usize = 512;
 
 /// The IDs that go into response headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,6 +81,8 @@ struct Slot {
     /// Memory for the response. It stays reserved until the engine replies, even if the caller is
     /// gone. Otherwise clients could exhaust memory by sending requests and disconnecting.
     held: Reservation,
+    /// Likewise.
+    _ticket: Ticket,
 }
 
 #[derive(Debug)]
@@ -130,6 +138,7 @@ pub struct RequestQueue {
     is_alone: Cell<bool>,
     /// Users and roles, as seen by this core's engine.
     auth: RefCell<Arc<Store>>,
+    tenants: RefCell<Arc<Tenants>>,
     version: Cell<ClusterVersion>,
     /// Whether this cluster is a standby, and the wakers of calls waiting for the takeover.
     follows: Cell<bool>,
@@ -142,6 +151,9 @@ pub struct RequestQueue {
     /// Calls in flight that share another call's slot.
     joined: Cell<usize>,
     streams: RefCell<foldhash::HashMap<StreamId, ResponseQueue>>,
+    /// Counts the times that watch inputs were taken.
+    watch_batch: Cell<u64>,
+    blocked_streams: RefCell<foldhash::HashMap<StreamId, Waker>>,
     /// See [`UNREPORTED_BYTES_MAX`].
     unreported: RefCell<Vec<(StreamId, WatchInput)>>,
     unreported_bytes: Cell<usize>,
@@ -161,6 +173,7 @@ impl RequestQueue {
             trace: Cell::new(None),
             is_alone: Cell::new(true),
             auth: RefCell::default(),
+            tenants: RefCell::default(),
             version: Cell::default(),
             follows: Cell::new(false),
             takeover_wakers: RefCell::default(),
@@ -171,6 +184,8 @@ impl RequestQueue {
             open_batch: RefCell::default(),
             joined: Cell::new(0),
             streams: RefCell::default(),
+            watch_batch: Cell::new(0),
+            blocked_streams: RefCell::default(),
             unreported: RefCell::default(),
             unreported_bytes: Cell::new(0),
             is_open: Cell::new(false),
@@ -198,6 +213,17 @@ impl RequestQueue {
 
     pub fn auth(&self) -> Ref<'_, Store> {
         Ref::map(self.auth.borrow(), |auth| &**auth)
+    }
+
+    pub fn tenants(&self) -> Ref<'_, Tenants> {
+        Ref::map(self.tenants.borrow(), |tenants| &**tenants)
+    }
+
+    /// For the drive loop: publishes the engine's limits. Call before delivering replies.
+    pub fn set_tenants(&self, tenants: &Arc<Tenants>) {
+        if !Arc::ptr_eq(&self.tenants.borrow(), tenants) {
+            self.tenants.replace(Arc::clone(tenants));
+        }
     }
 
     /// The cluster version, as seen by this core's engine.
@@ -236,13 +262,15 @@ impl RequestQueue {
         }
     }
 
-    /// Like [`RequestQueue::call`], but keeps `held` until the engine replies, then returns it.
+    /// Like [`RequestQueue::call`], but waits for room in the window of `held`'s owner. Keeps `held`
+    /// until the engine replies, then returns it.
     pub async fn call_with_reservation(
         &self,
         permit: Permit,
         request: Request,
         held: Reservation,
     ) -> Result<(Reply, Reservation), Error> {
+        let _ticket = held.enter(|| request.work()).await;
         self.check_capacity()?;
         let id = RequestId { number: self.number(), permit };
         // Don't trace slices: one slice's timing says nothing about the whole large range.
@@ -250,7 +278,7 @@ impl RequestQueue {
         if !is_slice {
             self.trace.set(Some(RequestTrace { number: id.number, revision: None }));
         }
-        self.slots.borrow_mut().insert(id, Slot { state: State::Waiting(None), held });
+        self.slots.borrow_mut().insert(id, Slot { state: State::Waiting(None), held, _ticket });
         self.push(|inbox| inbox.requests.push((id, request)));
         let _abandon = AbandonGuard { queue: self, id };
         poll_fn(|cx| {
@@ -260,7 +288,7 @@ impl RequestQueue {
                 *waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            let Some(Slot { state: State::Replied(reply), held }) = slots.remove(&id) else {
+            let Some(Slot { state: State::Replied(reply), held, .. }) = slots.remove(&id) else {
                 unreachable!("the caller polls, so the request is not abandoned")
             };
             if !is_slice {
@@ -288,12 +316,13 @@ impl RequestQueue {
         }
     }
 
-    /// Opens a watch stream for the connection with this [ID](super::memory::Account::number).
-    pub fn watch(self: &Rc<RequestQueue>, client: u64) -> WatchStream {
+    /// Opens a watch stream for a connection.
+    pub fn watch(self: &Rc<RequestQueue>, account: &Account) -> WatchStream {
+        let (client, owner) = account.share().map_or((0, 0), |it| (it.number(), it.owner_id()));
         let id = StreamId(self.number());
         self.streams.borrow_mut().insert(id, ResponseQueue::default());
-        self.push(|inbox| inbox.watch.push((id, WatchInput::Open { client, owner: client })));
-        WatchStream { queue: Rc::clone(self), id }
+        self.push(|inbox| inbox.watch.push((id, WatchInput::Open { client, owner })));
+        WatchStream { queue: Rc::clone(self), id, sent_in: Cell::new(None) }
     }
 
     /// For the drive loop: ready if anything is queued. Otherwise registers `waker`.
@@ -305,10 +334,17 @@ impl RequestQueue {
         Poll::Pending
     }
 
-    /// For the drive loop: drains the queue.
-    pub fn take(&self) -> Inbox {
+    /// For the drive loop: drains the queue. Watch inputs stay unless `with_watch`, which slows their
+    /// streams down; see [`WatchStream::poll_ready`].
+    pub fn take(&self, with_watch: bool) -> Inbox {
         self.open_batch.take();
         let mut inbox = self.inbox.take();
+        if !with_watch {
+            self.inbox.borrow_mut().watch = std::mem::take(&mut inbox.watch);
+            return inbox;
+        }
+        self.watch_batch.update(|batch| batch + 1);
+        self.blocked_streams.borrow_mut().drain().for_each(|(_, waker)| waker.wake());
         inbox.watch.append(&mut self.unreported.borrow_mut());
         self.unreported_bytes.set(0);
         inbox
@@ -474,73 +510,5 @@ impl Drop for AbandonGuard<'_> {
         } else {
             slots.remove(&self.id);
         }
-    }
-}
-
-/// A client's watch stream. Dropping it cancels its watches.
-#[derive(Debug)]
-pub struct WatchStream {
-    queue: Rc<RequestQueue>,
-    id: StreamId,
-}
-
-impl WatchStream {
-    /// Whether the engine is ready for requests. If not, the last task to call
-    /// [`WatchStream::poll_next`] is woken when it is.
-    pub fn is_open(&self) -> bool {
-        self.queue.is_open.get()
-    }
-
-    /// Sets the user for the next request.
-    pub fn identify(&self, principal: Principal) {
-        let input = (self.id, WatchInput::Identified(principal));
-        self.queue.push(|inbox| inbox.watch.push(input));
-    }
-
-    /// Rejects a create request. This goes through the engine to keep responses in request order.
-    pub fn reject(&self, reason: String) {
-        let input = (self.id, WatchInput::Rejected(reason));
-        self.queue.push(|inbox| inbox.watch.push(input));
-    }
-
-    pub fn send(&self, request: pb::WatchRequest) {
-        let input = (self.id, WatchInput::Request(request));
-        self.queue.push(|inbox| inbox.watch.push(input));
-    }
-
-    /// Returns the next encoded `WatchResponse`s, or `None` on shutdown.
-    pub async fn next(&self) -> Option<MessageRun> {
-        poll_fn(|cx| self.poll_next(cx)).await
-    }
-
-    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<MessageRun>> {
-        let mut streams = self.queue.streams.borrow_mut();
-        let queue = streams.get_mut(&self.id).expect("open until it is dropped");
-        match queue.responses.pop_front() {
-            Some(response) => Poll::Ready(Some(response)),
-            None if self.queue.closed.get().is_some() => Poll::Ready(None),
-            None => {
-                register(&mut queue.waker, cx);
-                Poll::Pending
-            }
-        }
-    }
-
-    /// Reports to the engine that the client has received `bytes` of responses.
-    pub fn received(&self, bytes: usize) {
-        let input = (self.id, WatchInput::Sent { bytes });
-        self.queue.unreported_bytes.update(|unreported| unreported + bytes);
-        if self.queue.unreported_bytes.get() <= UNREPORTED_BYTES_MAX {
-            return self.queue.unreported.borrow_mut().push(input);
-        }
-        self.queue.push(|inbox| inbox.watch.push(input));
-    }
-}
-
-impl Drop for WatchStream {
-    fn drop(&mut self) {
-        self.queue.streams.borrow_mut().remove(&self.id);
-        let input = (self.id, WatchInput::Close);
-        self.queue.push(|inbox| inbox.watch.push(input));
     }
 }

@@ -171,6 +171,11 @@ impl Responses {
         Poll::Pending
     }
 
+    /// The memory of the queued messages.
+    pub fn queued_bytes(&self) -> usize {
+        self.0.borrow().bytes
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.borrow().queue.is_empty()
     }

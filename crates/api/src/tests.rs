@@ -1,5 +1,6 @@
 pub(super) mod double;
 mod keepalives;
+pub(super) mod memory;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use cored_store::txn::TxnError;
 use prost::Message;
 
 use super::Caller;
-use super::memory::Memory;
 use super::status::{Code, Status};
+use crate::tests::memory::TestMemory;
 use double::{IDENTITY, Stream, TERM, World, settings};
 
 /// The expected response header at `revision`.
@@ -176,9 +177,9 @@ fn snapshot_is_unimplemented_without_a_backup_source() {
 
 #[test]
 fn every_method_rejects_malformed_requests() {
-    for method in cored_proto::METHODS {
-        let path = format!("{}/{}", method.service, method.name);
-        if method.kind == cored_proto::Kind::Unary {
+    for method in cored_proto::Method::ALL {
+        let path = format!("{}/{}", method.service(), method.name());
+        if method.kind() == cored_proto::Kind::Unary {
             let rejected = World::new().call_bytes(&path, Bytes::from_static(b"\xff"));
             let code = rejected.expect_err(&path).code;
             assert!(matches!(code, Code::Internal | Code::Unknown | Code::Unimplemented), "{path}");
@@ -429,14 +430,14 @@ fn an_engine_error_closes_the_keepalive_stream() {
 #[test]
 fn unbounded_lists_wait_for_memory() {
     let mut world = World::new();
-    let memory = Memory::new(2 * ReadLimits::RANGE.bytes, 256 << 20, Duration::MAX);
+    let memory = TestMemory::new(2 * ReadLimits::RANGE.bytes, Duration::MAX);
     for path in [
         "etcdserverpb.Lease/LeaseLeases",
         "etcdserverpb.Auth/UserList",
         "etcdserverpb.Auth/RoleList",
     ] {
         let other = memory.account();
-        let held = futures_lite::future::block_on(other.reserve(ReadLimits::RANGE.bytes + 1, 0));
+        let held = futures_lite::future::block_on(other.reserve(ReadLimits::RANGE.bytes + 1));
         let caller = Caller { memory: memory.account(), ..Caller::default() };
         let call = world.start_as(caller, path, Bytes::new());
         assert_eq!(world.outcome(&call), None, "{path}");
@@ -536,20 +537,20 @@ fn a_detached_request_leaves_no_state_in_the_queue() {
     assert_eq!(world.queue.in_flight(), 0, "a detached request has no slot");
     world.queue.close(Error::Stopped);
     world.queue.send_detached(Request::ReadIndex);
-    assert!(world.queue.take().is_empty());
+    assert!(world.queue.take(true).is_empty());
 }
 
 #[test]
 fn received_watch_responses_request_a_turn_only_once_they_add_up() {
     let world = World::new();
-    let stream = world.queue.watch(0);
-    world.queue.take();
+    let stream = world.queue.watch(&crate::memory::Account::default());
+    world.queue.take(true);
     let wants_turn = || world.queue.poll_arrived(std::task::Waker::noop()).is_ready();
     for _ in 0..2 {
         stream.received(40 << 10);
         assert!(!wants_turn());
         stream.received(40 << 10);
         assert!(wants_turn());
-        assert_eq!(world.queue.take().watch.len(), 2);
+        assert_eq!(world.queue.take(true).watch.len(), 2);
     }
 }

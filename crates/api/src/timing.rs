@@ -17,14 +17,14 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use cored_metrics::progress::ProgressSample;
 use cored_metrics::slow_requests::{self, Parts, SlowRequest};
-use cored_proto::{METHODS, Method};
+use cored_proto::Method;
 use futures_lite::Stream;
 
-use super::guard::Credential;
+use super::gate::Call;
 use super::large_range::{LargeResponse, Response};
 use super::request_queue::RequestTrace;
 use super::status::Status;
-use super::{Api, Caller, wire};
+use super::{Api, wire};
 
 /// How much of a request is copied so that its keys can be reported later. Keeping the request
 /// itself would pin the connection's read buffer.
@@ -32,10 +32,6 @@ const HEAD_BYTES: usize = 256;
 
 /// Maximum slow requests logged per second and core.
 const LOG_LINES_PER_SECOND_MAX: u64 = 10;
-
-/// Methods that block by design, and so are not timed.
-const BLOCKING_METHODS: [(&str, &str); 2] =
-    [("v3lockpb.Lock", "Lock"), ("v3electionpb.Election", "Campaign")];
 
 /// The error recorded for a call that is dropped before it completes.
 const CANCELLED: &str = "the client has cancelled the request, or its deadline has passed";
@@ -60,8 +56,7 @@ impl Default for SlowFilter {
 
 pub(super) struct CallTimer<'a> {
     api: &'a Rc<Api>,
-    /// The method's index in [`METHODS`].
-    method: usize,
+    method: Method,
     arrived: Instant,
     client: Option<SocketAddr>,
     user: Option<Arc<str>>,
@@ -73,24 +68,16 @@ pub(super) struct CallTimer<'a> {
 }
 
 impl<'a> CallTimer<'a> {
-    pub(super) fn begin(
-        api: &'a Rc<Api>,
-        method: &'static Method,
-        caller: &Caller,
-        who: &Credential,
-        request: &Bytes,
-    ) -> CallTimer<'a> {
-        // This lookup is fast for KV methods, which come first in `METHODS`.
-        let index = cored_proto::index(method.service, method.name);
+    pub(super) fn begin(api: &'a Rc<Api>, call: &Call, request: &Bytes) -> CallTimer<'a> {
         let mut head = [0; HEAD_BYTES];
         let len = request.len().min(HEAD_BYTES);
         head[..len].copy_from_slice(&request[..len]);
         CallTimer {
             api,
-            method: index.expect("a method of the table"),
-            arrived: caller.arrived.unwrap_or_else(Instant::now),
-            client: caller.client,
-            user: who.user().cloned(),
+            method: call.method,
+            arrived: call.arrived.unwrap_or_else(Instant::now),
+            client: call.client,
+            user: call.who.user().cloned(),
             head,
             request_bytes: request.len(),
             trace: None,
@@ -98,10 +85,15 @@ impl<'a> CallTimer<'a> {
         }
     }
 
+    /// For a call that blocks by design.
+    pub(super) fn skip(mut self) {
+        self.is_responded = true;
+    }
+
     /// Drives `call` to completion and records its latency.
     pub(super) async fn run(
         &mut self,
-        mut call: Pin<&mut impl Future<Output = Result<Response, Status>>>,
+        mut call: Pin<&mut (impl Future<Output = Result<Response, Status>> + ?Sized)>,
     ) -> Result<Response, Status> {
         let queue = &self.api.queue;
         let response = poll_fn(|cx| {
@@ -117,16 +109,14 @@ impl<'a> CallTimer<'a> {
 
     fn finish(&mut self, response: Result<Response, Status>) -> Result<Response, Status> {
         self.is_responded = true;
-        let method = &METHODS[self.method];
-        if BLOCKING_METHODS.contains(&(method.service, method.name)) {
-            return response;
-        }
+        let method = self.method;
         // A KV response is ready when the engine's turn finishes, which saves reading the clock.
         // Other methods may do work after their last engine request, or make none.
-        let turn = self.api.queue.turn_ended().filter(|_| method.service == "etcdserverpb.KV");
+        let turn =
+            self.api.queue.turn_ended().filter(|_| method.service() == Method::Put.service());
         let ended = turn.unwrap_or_else(Instant::now).max(self.arrived);
         let took = ended - self.arrived;
-        self.api.metrics.durations.calls[self.method].latency.observe(took);
+        self.api.metrics.durations.calls[method as usize].latency.observe(took);
         match response {
             Ok(Response::Large(large)) => {
                 let noted = self.describe(ended, None, None);
@@ -155,7 +145,7 @@ impl<'a> CallTimer<'a> {
         response: Option<&Bytes>,
         error: Option<String>,
     ) -> SlowRequest {
-        let method = &METHODS[self.method];
+        let method = self.method;
         let head = &self.head[..self.request_bytes.min(HEAD_BYTES)];
         let (key, range_end) = keys(method, head).unwrap_or_default();
         let since = SystemTime::now() - self.arrived.elapsed();
@@ -193,8 +183,8 @@ impl<'a> CallTimer<'a> {
             let queue = taken.at.clamp(self.arrived, ended) - self.arrived;
             return Parts { queue, disk: took - queue, ..Parts::default() };
         }
-        let method = &METHODS[self.method];
-        let reads = matches!(method.name, "Range" | "Txn");
+        let method = self.method;
+        let reads = matches!(method, Method::Range | Method::Txn);
         let leads = settings.leader.id() == Some(queue.identity().member_id);
         // When the request was processed, became durable and became visible.
         let mut times = [taken.at; 3];
@@ -203,7 +193,7 @@ impl<'a> CallTimer<'a> {
                 // A write is processed when the revision counter reaches its revision. A range is
                 // processed when it is dequeued, and then waits for what it read to commit.
                 let is_processed = |sample: &ProgressSample| {
-                    method.name == "Range" || sample.counter >= revision.0
+                    method == Method::Range || sample.counter >= revision.0
                 };
                 let processed = own.first(taken.at, is_processed).map_or(ended, |sample| sample.at);
                 let visible = own.first(processed, |sample| sample.watermark >= revision.0);
@@ -213,7 +203,7 @@ impl<'a> CallTimer<'a> {
                     [processed, self.durable(processed).unwrap_or(visible).min(visible), visible];
             }
             // The write was forwarded to the leader.
-            Some(_) if method.service == "etcdserverpb.KV" && method.name != "Range" => {
+            Some(_) if method.service() == Method::Put.service() && method != Method::Range => {
                 times[2] = ended;
             }
             _ => {}
@@ -247,8 +237,7 @@ impl<'a> CallTimer<'a> {
 
 impl Drop for CallTimer<'_> {
     fn drop(&mut self) {
-        let method = &METHODS[self.method];
-        if self.is_responded || BLOCKING_METHODS.contains(&(method.service, method.name)) {
+        if self.is_responded {
             return;
         }
         let ended = Instant::now().max(self.arrived);
@@ -325,13 +314,13 @@ impl Drop for TimedChunks {
 }
 
 /// Extracts a request's first key and range end. `head` may be a truncated request.
-fn keys<'a>(method: &Method, head: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+fn keys(method: Method, head: &[u8]) -> Option<(&[u8], &[u8])> {
     let range =
         |message| Some((wire::bytes(message, 1)?, wire::bytes(message, 2).unwrap_or_default()));
-    match (method.service, method.name) {
-        ("etcdserverpb.KV", "Range" | "DeleteRange") => range(head),
-        ("etcdserverpb.KV", "Put") => Some((wire::bytes(head, 1)?, b"")),
-        ("etcdserverpb.KV", "Txn") => {
+    match method {
+        Method::Range | Method::DeleteRange => range(head),
+        Method::Put => Some((wire::bytes(head, 1)?, b"")),
+        Method::Txn => {
             // The first operation of the success branch: a range, put, delete or transaction.
             let operation = wire::bytes(head, 2).and_then(|operation| {
                 match wire::fields(operation).next()? {
@@ -348,11 +337,11 @@ fn keys<'a>(method: &Method, head: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
 }
 
 /// The number of keys read or deleted, or of operations in a transaction.
-fn count(method: &Method, response: &[u8]) -> Option<u64> {
-    match (method.service, method.name) {
-        ("etcdserverpb.KV", "Range") => Some(wire::number(response, 4)),
-        ("etcdserverpb.KV", "DeleteRange") => Some(wire::number(response, 2)),
-        ("etcdserverpb.KV", "Txn") => {
+fn count(method: Method, response: &[u8]) -> Option<u64> {
+    match method {
+        Method::Range => Some(wire::number(response, 4)),
+        Method::DeleteRange => Some(wire::number(response, 2)),
+        Method::Txn => {
             Some(wire::fields(response).filter(|(number, _)| *number == 3).count() as u64)
         }
         _ => None,

@@ -15,6 +15,10 @@ use super::status::Status;
 /// The cache is cleared when it exceeds this many tokens.
 const CACHED_MAX: usize = 100_000;
 
+/// How long a standby remembers that its source has accepted a token. That only allows large
+/// requests, which the source still authorizes.
+const AT_SOURCE_MS: u64 = 60_000;
+
 /// Issues and verifies tokens for all cores, as configured by `--auth-token`.
 pub enum Issuer {
     /// No tokens. Only certificates identify clients.
@@ -64,27 +68,34 @@ impl Issuer {
         }
     }
 
-    /// Returns the token's user and the time until which the core may cache it.
-    fn look_up(&self, token: &str, auth: &Store, now_ms: u64) -> Option<(Principal, u64)> {
-        match self {
-            Issuer::None => None,
-            Issuer::Simple(sessions) => {
-                let session = sessions.find(token, auth, now_ms)?;
-                let principal = Principal { user: session.user, revision: auth.revision() };
-                Some((principal, now_ms + sessions.grace_ms()))
-            }
-            Issuer::Jwt(jwt) => {
-                let (principal, left) = jwt.verify(token)?;
-                // A token from a later auth revision cannot be checked against this member's users
-                // yet, so only older tokens can be rejected here.
-                let Principal { user, revision } = &principal;
-                if *revision <= auth.revision() && !auth.is_token_valid(user, *revision) {
-                    return None;
-                }
-                let left_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-                Some((principal, now_ms.saturating_add(left_ms)))
-            }
-        }
+    /// Whether issuing or verifying a token must not run on a core.
+    pub fn is_slow(&self) -> bool {
+        matches!(self, Issuer::Jwt(jwt) if jwt.is_slow())
+    }
+
+    /// Checks a JWT's signature and expiry.
+    pub(super) fn verify(&self, token: &str, now_ms: u64) -> Option<SignedToken> {
+        let Issuer::Jwt(jwt) = self else { return None };
+        let (principal, left) = jwt.verify(token)?;
+        let left_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+        Some(SignedToken { principal, until_ms: now_ms.saturating_add(left_ms) })
+    }
+}
+
+/// The claims of a JWT whose signature is valid.
+#[derive(Clone, Debug)]
+pub struct SignedToken {
+    principal: Principal,
+    until_ms: u64,
+}
+
+impl SignedToken {
+    pub(super) fn principal(&self, auth: &Store, now_ms: u64) -> Option<Principal> {
+        // A token from a later auth revision cannot be checked against this member's users yet, so
+        // only older tokens can be rejected here.
+        let Principal { user, revision } = &self.principal;
+        let is_valid = *revision > auth.revision() || auth.is_token_valid(user, *revision);
+        (is_valid && now_ms < self.until_ms).then(|| self.principal.clone())
     }
 }
 
@@ -98,11 +109,15 @@ pub(super) struct TokenCache {
 struct CacheState {
     /// The auth revision at which `tokens` were looked up.
     revision: u64,
+    /// Simple tokens, each with the time until which it may be cached.
     tokens: HashMap<String, (Principal, u64)>,
+    signed: HashMap<String, SignedToken>,
     /// Hashes of signed tokens rejected in the current second. Verifying them again would be
     /// expensive.
     rejected: HashSet<u64>,
     second: u64,
+    /// Hashes of tokens that a standby's source has accepted, and when that must be checked again.
+    at_source: HashMap<u64, u64>,
 }
 
 impl TokenCache {
@@ -110,14 +125,16 @@ impl TokenCache {
         TokenCache { issuer, known: RefCell::default(), salts: RandomState::new() }
     }
 
-    pub(super) fn issuer(&self) -> &Issuer {
+    pub(super) fn issuer(&self) -> &Arc<Issuer> {
         &self.issuer
     }
 
+    /// Looks up a simple token.
     pub(super) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
+        let Issuer::Simple(sessions) = &*self.issuer else { return None };
         let mut known = self.known.borrow_mut();
         if known.revision != auth.revision() || known.tokens.len() > CACHED_MAX {
-            *known = CacheState { revision: auth.revision(), ..CacheState::default() };
+            (known.revision, known.tokens) = (auth.revision(), HashMap::new());
         }
         if let Some((principal, until_ms)) = known.tokens.get(token)
             && now_ms < *until_ms
@@ -125,22 +142,49 @@ impl TokenCache {
             return Some(principal.clone());
         }
         known.tokens.remove(token);
-        let (hash, second) = (self.salts.hash_one(token), now_ms / 1000);
-        if known.second != second {
-            known.second = second;
+        let user = sessions.find(token, auth, now_ms)?.user;
+        let principal = Principal { user, revision: auth.revision() };
+        known.tokens.insert(token.to_owned(), (principal.clone(), now_ms + sessions.grace_ms()));
+        Some(principal)
+    }
+
+    /// Returns the result of [`Issuer::verify`], or `None` if that must be called.
+    pub(super) fn verified(&self, token: &str, now_ms: u64) -> Option<Option<SignedToken>> {
+        if !matches!(*self.issuer, Issuer::Jwt(_)) {
+            return Some(None);
+        }
+        let mut known = self.known.borrow_mut();
+        if let Some(signed) = known.signed.get(token) {
+            return Some(Some(signed.clone()));
+        }
+        if std::mem::replace(&mut known.second, now_ms / 1000) != now_ms / 1000 {
             known.rejected.clear();
         }
-        if known.rejected.contains(&hash) {
-            return None;
+        known.rejected.contains(&self.salts.hash_one(token)).then_some(None)
+    }
+
+    pub(super) fn set_verified(&self, token: &str, signed: Option<SignedToken>) {
+        let mut known = self.known.borrow_mut();
+        if known.signed.len() > CACHED_MAX {
+            known.signed.clear();
         }
-        let Some((principal, until_ms)) = self.issuer.look_up(token, auth, now_ms) else {
-            if let Issuer::Jwt(_) = *self.issuer {
-                known.rejected.insert(hash);
-            }
-            return None;
-        };
-        known.tokens.insert(token.to_owned(), (principal.clone(), until_ms));
-        Some(principal)
+        match signed {
+            Some(signed) => drop(known.signed.insert(token.to_owned(), signed)),
+            None => drop(known.rejected.insert(self.salts.hash_one(token))),
+        }
+    }
+
+    pub(super) fn is_known_at_source(&self, token: &str, now_ms: u64) -> bool {
+        let until_ms = self.known.borrow().at_source.get(&self.salts.hash_one(token)).copied();
+        until_ms.is_some_and(|until_ms| now_ms < until_ms)
+    }
+
+    pub(super) fn set_known_at_source(&self, token: &str, now_ms: u64) {
+        let at_source = &mut self.known.borrow_mut().at_source;
+        if at_source.len() > CACHED_MAX {
+            at_source.clear();
+        }
+        at_source.insert(self.salts.hash_one(token), now_ms + AT_SOURCE_MS);
     }
 }
 

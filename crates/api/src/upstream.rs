@@ -18,7 +18,7 @@ pub trait Upstream: Debug + Send + Sync {
     /// retried. Fails with the source's status, or with one that lets the client retry.
     fn call(
         &self,
-        method: &'static Method,
+        method: Method,
         caller: &Caller,
         request: Bytes,
         is_read: bool,
@@ -29,7 +29,7 @@ pub trait Upstream: Debug + Send + Sync {
     /// the call.
     fn stream(
         &self,
-        method: &'static Method,
+        method: Method,
         caller: &Caller,
     ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Result<Bytes, Status>>);
 

@@ -22,7 +22,7 @@ impl Api {
         requests: &mut Requests,
         responses: &Responses,
     ) -> Result<(), Status> {
-        let stream = self.queue.watch(caller.memory.number());
+        let stream = self.queue.watch(&caller.memory);
         let (unread, unread_bytes) = (Reservation::default(), 0);
         let mut relay = Relay {
             api: self,
@@ -46,7 +46,11 @@ impl Api {
         let who = self.identify(caller);
         // An empty key means the smallest key.
         let key = if create.key.is_empty() { b"\0" } else { &create.key[..] };
-        self.permit(&who, |auth, by| auth.check(by, Access::Read, key, &create.range_end))?;
+        let permitted = self
+            .permit(&who, |auth, by| auth.check(by, Access::Read, key, &create.range_end))
+            .map(drop);
+        self.audit_keys("Watch", caller, &who, (key, &create.range_end), &permitted);
+        permitted?;
         Ok(who.principal()?.cloned())
     }
 }
@@ -88,6 +92,7 @@ impl Relay<'_> {
             if !self.accepts_requests || !self.stream.is_open() {
                 return Poll::Pending;
             }
+            ready!(self.stream.poll_ready(cx));
             match ready!(self.requests.poll_next()) {
                 Some(request) => self.forward(decode_streamed(request?)?),
                 None => self.accepts_requests = false,

@@ -2,7 +2,7 @@
 //! everything else.
 
 use bytes::Buf as _;
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Value<'a> {
@@ -39,6 +39,26 @@ pub(super) fn bytes(message: &[u8], number: u32) -> Option<&[u8]> {
         (found, Value::Bytes(bytes)) if found == number => Some(bytes),
         _ => None,
     })
+}
+
+/// Returns a length-delimited field as a decoder does: the last one with this number, after skipping
+/// fields of any wire type. It is empty if there is none.
+pub(super) fn last_bytes(mut message: &[u8], number: u32) -> &[u8] {
+    let mut found = &[][..];
+    while !message.is_empty() {
+        let mut rest = message;
+        match next(&mut rest) {
+            Some((at, Value::Bytes(bytes))) if at == number => (found, message) = (bytes, rest),
+            Some(_) => message = rest,
+            None => {
+                let Ok((at, kind)) = decode_key(&mut message) else { break };
+                if skip_field(kind, at, &mut message, DecodeContext::default()).is_err() {
+                    break;
+                }
+            }
+        }
+    }
+    found
 }
 
 /// Returns the first varint field with this number, or 0 (which protobuf omits).

@@ -84,6 +84,22 @@ pub(super) const fn follow(name: &'static str, help: &'static str) -> Flag {
     Flag { name, default: "", form: Form::Text, support: Support::Own, section: "Clustering", help }
 }
 
+pub(super) const AUDIT_LOG: Flag = Flag {
+    section: "Logging",
+    ..follow(
+        "audit-log",
+        "Path of a file for one JSON line per administrative call, failed authentication and denied\n\
+         permission. It is rotated at 100 MiB and 10 files are kept, unless --enable-log-rotation is set.",
+    )
+};
+
+pub(super) const AUDIT_PREFIXES: Flag = Flag {
+    form: Form::List,
+    name: "audit-prefixes",
+    help: "Key prefixes whose reads and writes are also written to --audit-log.",
+    ..AUDIT_LOG
+};
+
 pub(super) const FOLLOW_READS: Flag = Flag {
     default: "source",
     form: Form::OneOf(&["source", "local"]),

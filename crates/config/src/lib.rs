@@ -80,6 +80,10 @@ pub struct Config {
     pub follow: Option<Box<discovery::Service>>,
     /// `--follow-reads local`: a standby serves watches and serializable reads from its own data.
     pub follow_reads_locally: bool,
+    /// `--audit-log`.
+    pub audit_log: Option<String>,
+    /// `--audit-prefixes`.
+    pub audit_prefixes: Vec<String>,
     /// `--initial-cluster-state existing`.
     pub joins: bool,
     /// Removes all other members at startup.

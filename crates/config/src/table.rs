@@ -1,7 +1,7 @@
 //! The table of all etcd and cored flags. It drives the command line, environment, configuration
 //! file and `--help`; `validate` interprets the values.
 
-use super::flag::{FOLLOW_READS, etcd, follow, no_effect, own};
+use super::flag::{AUDIT_LOG, AUDIT_PREFIXES, FOLLOW_READS, etcd, follow, no_effect, own};
 pub use super::flag::{Flag, Form, Support, find};
 
 const MEMBER: &str = "Member";
@@ -416,6 +416,8 @@ pub const FLAGS: &[Flag] = &[
         Form::Count,
         "bcrypt cost for password hashes, from 4 to 31. Each step doubles the time to authenticate.",
     ),
+    AUDIT_LOG,
+    AUDIT_PREFIXES,
     etcd(LOGGING, "logger", "zap", Form::Text, "Only 'zap' is supported."),
     etcd(
         LOGGING,

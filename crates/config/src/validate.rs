@@ -138,6 +138,8 @@ pub(super) fn config(
         discovery: discovery::read(values, notices)?,
         follow: discovery::source(values)?,
         follow_reads_locally: values.text("follow-reads") == "local",
+        audit_log: Some(values.text("audit-log").to_owned()).filter(|path| !path.is_empty()),
+        audit_prefixes: values.list("audit-prefixes"),
         joins: values.text("initial-cluster-state") == "existing",
         force_new_cluster: flag(values, "force-new-cluster"),
         cluster_token: values.text("initial-cluster-token").to_owned(),

@@ -9,7 +9,7 @@
 //! print, readable    output in etcdctl's formats, and human-readable output
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
 //! lease, lock        commands that hold a lease
-//! member, endpoint, cluster, users, mirror, check
+//! member, endpoint, cluster, users, limit, mirror, check
 //! load, top, report  diagnostics
 //! space              storage use by key prefix
 //! follow             standby status and takeover
@@ -40,6 +40,7 @@ mod follow;
 mod history;
 mod kv;
 mod lease;
+mod limit;
 mod load;
 mod lock;
 mod member;
@@ -123,6 +124,8 @@ enum Command {
     User(users::User),
     #[command(subcommand)]
     Role(users::Role),
+    #[command(subcommand)]
+    Limit(limit::Limits),
     MakeMirror(Box<mirror::MakeMirror>),
     Archive(archive::Archive),
     #[command(subcommand)]
@@ -215,7 +218,9 @@ fn parse(name: Name) -> Result<Option<CommandLine>, Failure> {
     if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
         command = flags::with_values(command);
     }
-    let parsed = command.try_get_matches_from(std::env::args_os());
+    let mut words: Vec<_> = std::env::args_os().collect();
+    limit::rename_user_flag(&mut words);
+    let parsed = command.try_get_matches_from(words);
     match parsed.and_then(|matches| CommandLine::from_arg_matches(&matches)) {
         Ok(line) => Ok(Some(line)),
         Err(error) => match error.kind() {
@@ -260,6 +265,7 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
         Command::Auth(auth) => auth.run(context).await,
         Command::User(user) => user.run(context).await,
         Command::Role(role) => role.run(context).await,
+        Command::Limit(limit) => limit.run(context).await,
         Command::MakeMirror(mirror) => mirror.run(context).await,
         Command::Archive(archive) => archive.run(context).await,
         Command::Check(check) => check.run(context).await,

@@ -134,6 +134,36 @@ pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Sa
     let methods: Vec<_> = methods.iter().take(METHODS_MAX).map(row).collect();
     table(&MEMBER_COLUMNS, &rows)
         + &table(&["METHOD", "CALLS/S", "FAILED/S", "P50", "P99"], &methods)
+        + &limits(before, now)
+}
+
+/// The limits that are closest to their maximum on some member. Empty if there are none.
+fn limits(before: &Samples, now: &Samples) -> String {
+    let mut all = BTreeMap::<_, [f64; 3]>::new();
+    for (before, now) in before.iter().zip(now) {
+        let (Ok(before), Ok(now)) = (before, now) else { continue };
+        for (limit, &[max, used, rejected]) in &now.limits {
+            let [_, used_before, rejected_before] =
+                *before.limits.get(limit).unwrap_or(&[max, used, rejected]);
+            let is_rate = matches!(&*limit.1, "requests" | "write-bytes");
+            let used = if is_rate { now.per_second(before, used - used_before) } else { used };
+            let [_, most, sum] = *all.entry(limit).or_default();
+            all.insert(
+                limit,
+                [max, most.max(used), sum + now.per_second(before, rejected - rejected_before)],
+            );
+        }
+    }
+    let mut all: Vec<_> = all.into_iter().collect();
+    all.sort_by(|(_, a), (_, b)| (b[1] / b[0]).total_cmp(&(a[1] / a[0])));
+    let row = |((subject, name), [max, used, rejected]): &(&(String, String), [f64; 3])| {
+        let show =
+            |it: f64| if name.ends_with("bytes") { size(it as u64) } else { format!("{it:.0}") };
+        vec![subject.clone(), name.clone(), show(*max), show(*used), rate(*rejected)]
+    };
+    let rows: Vec<_> = all.iter().take(METHODS_MAX).map(row).collect();
+    let names = ["USER OR PREFIX", "LIMIT", "MAX", "USED", "REJECTED/S"];
+    if rows.is_empty() { String::new() } else { table(&names, &rows) }
 }
 
 const MEMBER_COLUMNS: [&str; 14] = [

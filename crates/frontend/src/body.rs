@@ -8,13 +8,11 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
 use cored_api::memory::{Account, Reservation};
-use cored_api::status::Status;
 use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
 use super::chunked::{AbortError, ChunkedBody};
 use super::frames::FramedRuns;
-use super::json;
 use super::relay::Relay;
 
 /// Size of a gRPC frame header: one byte of flags and four bytes of message length.
@@ -143,9 +141,6 @@ pub(super) enum Body {
 
 /// Reserves memory for a small response, such as an error, until the client has received it. A
 /// response that already has a reservation is left alone.
-///
-/// If too many requests are waiting for memory, the response is replaced by a timeout error, which
-/// does not claim that the request was not executed.
 pub(super) async fn with_reservation(
     mut response: Response<Body>,
     memory: &Account,
@@ -153,11 +148,7 @@ pub(super) async fn with_reservation(
     if let Body::Whole(bytes, held) = response.body_mut()
         && held.is_none()
     {
-        let len_bytes = bytes.len();
-        match memory.reserve(len_bytes, len_bytes).await {
-            Ok(reserved) => *held = reserved.start_sending(len_bytes),
-            Err(_) => return json::failed(&Status::TIMEOUT),
-        }
+        *held = memory.reserve(bytes.len()).await.start_sending(bytes.len());
     }
     response
 }
@@ -194,32 +185,5 @@ impl HttpBody for Body {
             // Like other gRPC servers, send no content-length.
             _ => SizeHint::default(),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::pin::pin;
-    use std::time::Duration;
-
-    use cored_api::memory::Memory;
-    use futures_lite::future::{block_on, poll_once};
-    use http::StatusCode;
-
-    use super::*;
-    use crate::endpoints;
-
-    #[test]
-    fn a_response_becomes_an_error_if_the_wait_queue_is_full() {
-        let memory = Memory::new(1, 256 << 20, Duration::MAX);
-        let (one, other) = (memory.account(), memory.account());
-        block_on(async {
-            let _all = one.reserve(1, 0).await.expect("nothing waits");
-            let mut waits = pin!(one.reserve(1, 256 << 20));
-            assert!(poll_once(&mut waits).await.is_none());
-            let response = poll_once(with_reservation(endpoints::not_found(), &other)).await;
-            let response = response.expect("it does not wait");
-            assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
-        });
     }
 }

@@ -127,7 +127,8 @@ mod tests {
         let chunks = ["ab", "c"].map(|chunk| Ok::<_, Status>(Bytes::from(chunk)));
         let chunks = Box::pin(stream::iter(chunks));
         let on_event = Rc::new(|_: FrontEvent| ());
-        let call = Call { on_event, method: 0, code: Code::Canceled, began: None };
+        let method = cored_proto::Method::Range;
+        let call = Call { on_event, method, code: Code::Canceled, began: None };
         let mut response = ChunkedBody::grpc(LargeResponse { len_bytes: 3, chunks }, call);
         let mut next = || match response.poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => Some(frame.expect("a frame").expect("it is all there")),

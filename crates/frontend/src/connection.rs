@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use cored_api::memory::Account;
+use cored_api::shares::{Charge, Pool};
 use cored_http2::PREFACE;
 use futures_lite::future::or;
 use hyper::body::Incoming;
@@ -29,6 +30,9 @@ use super::{ConnectionInfo, Front, FrontEvent, Service, http2, route, websocket}
 /// more by default, but no client needs it.
 pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 
+/// hyper's read buffer up to this size is covered by the limit on connections.
+const UNCHARGED_BUFFER_BYTES: usize = 16 << 10;
+
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<C> Owner for Front<C> {
@@ -46,11 +50,14 @@ impl<C> Owner for Front<C> {
     }
 }
 
-pub(super) async fn serve<C: Service>(front: Rc<Front<C>>, connection: Connection) {
+pub(super) async fn serve<C: Service>(
+    front: Rc<Front<C>>,
+    connection: Connection,
+    memory: Account,
+) {
     let Connection { stream, session, offer, admission } = connection;
     let mut ticket = front.stop.join();
     let common_name = session.as_ref().and_then(|session| session.common_name().cloned());
-    let memory = front.responses.account();
     let origin = Rc::new(ConnectionInfo {
         offer,
         is_secure: session.is_some(),
@@ -84,7 +91,8 @@ pub(super) async fn serve<C: Service>(front: Rc<Front<C>>, connection: Connectio
             )
         });
         let mut connection = http1_settings(&front).serve_connection(socket.clone(), service);
-        let driven = drive(Pin::new(&mut connection), &socket, &mut ticket);
+        let mut buffered = super::share(&memory).charge(Pool::Buffers);
+        let driven = drive(Pin::new(&mut connection), &socket, &mut ticket, &mut buffered);
         let served = or(driven, stalls).await;
         match origin.upgrade.take() {
             Some(upgrade) if served.is_ok() => {
@@ -158,6 +166,7 @@ async fn drive<S, C>(
     mut connection: Pin<&mut http1::Connection<Socket<Front<C>>, S>>,
     socket: &Socket<Front<C>>,
     ticket: &mut Ticket,
+    buffered: &mut Charge,
 ) -> Result<(), CloseReason>
 where
     S: HttpService<Incoming, ResBody = Body>,
@@ -176,6 +185,10 @@ where
         }
         socket.reset_read_budget();
         let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
+        // The buffer is up to twice the room in it, and a call copies its headers.
+        if !buffered.resize(3 * socket.offered_bytes().saturating_sub(UNCHARGED_BUFFER_BYTES)) {
+            return Poll::Ready(Err(CloseReason::Buffers));
+        }
         match socket.poll_send(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(CloseReason::Socket(error))),
             _ => polled,
@@ -190,6 +203,8 @@ pub(super) enum CloseReason {
     Shutdown,
     #[error("the client receives responses too slowly")]
     Stalled,
+    #[error("the connection buffers more than its share of memory")]
+    Buffers,
     #[error("keepalive ping timed out")]
     PingTimeout,
     #[error("HTTP/1.1 protocol error or client disconnect")]

@@ -76,10 +76,7 @@ pub(super) async fn respond<C: Service, B>(
     {
         return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }
-    let held = match origin.memory.reserve(expected_bytes(path), 0).await {
-        Ok(held) => held,
-        Err(status) => return text(StatusCode::SERVICE_UNAVAILABLE, status.message),
-    };
+    let held = origin.memory.reserve(expected_bytes(path)).await;
     let page = |content_type, body| Some(Page { status: 200, content_type, body });
     let page = match path {
         "/" => page(HTML, Bytes::from_static(INDEX_HTML.as_bytes())),

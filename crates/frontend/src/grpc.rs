@@ -8,24 +8,23 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use cored_http2::{End, Head};
-use cored_proto::{Kind, METHODS};
+use cored_proto::{Kind, Method};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as HttpBody;
 
 pub use super::body::Chunk;
+use cored_api::budget::PartialRequest;
 use cored_api::status::{Code, Status};
-use cored_api::stream::{self, Responses};
+use cored_api::stream;
 use cored_api::{Caller, Response as Message};
-use cored_net::runtime;
 
 use super::body::{Body, FRAME_HEAD_BYTES};
-use super::budget::{Budget, RequestShare};
 use super::chunked::ChunkedBody;
 use super::clock::Sleep;
 use super::deadline;
 use super::http2::{Exchange, fields};
 use super::relay::{Frames, Relay};
-use super::{Call, ConnectionInfo, Front, Service, gzip};
+use super::{Call, ConnectionInfo, Front, Service, gzip, receiving, spawn};
 
 const GRPC: &str = "application/grpc";
 
@@ -63,8 +62,7 @@ impl Default for Heads {
 
 #[derive(Clone)]
 pub(super) struct CallHeaders {
-    /// An index into [`METHODS`].
-    method: usize,
+    method: Method,
     caller: Caller,
     is_gzip: bool,
     timeout: Option<Duration>,
@@ -113,28 +111,32 @@ fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
     String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)])
 }
 
-pub(super) fn call<C: Service>(front: &Rc<Front<C>>, requested: CallHeaders, exchange: Exchange) {
+pub(super) fn call<C: Service>(
+    front: &Rc<Front<C>>,
+    mut requested: CallHeaders,
+    exchange: Exchange,
+) {
     let call = Call::begin(&front.config, requested.method);
     let timer = requested.timeout.map(|timeout| front.clock.sleep(timeout));
-    let front = Rc::clone(front);
+    let (front, memory) = (Rc::clone(front), requested.caller.memory.clone());
     let early = exchange.take_whole();
-    let is_unary = METHODS[requested.method].kind == Kind::Unary;
-    if is_unary
-        && let Some(message) = early.as_ref().and_then(only_message)
-        && message.len() <= front.config.limits.message_bytes_max
-    {
-        // Boxed, because the executors move a future several times before they poll it.
-        return runtime::spawn(Box::pin(unary(front, call, requested, message, timer, exchange)));
+    let is_unary = requested.method.kind() == Kind::Unary;
+    if is_unary && let Some(message) = early.as_ref().and_then(only_message) {
+        requested.caller.arrived = Some(front.received.get());
+        let receive = async move |len_max| check_size(message.len(), len_max).map(|()| message);
+        return spawn(&memory, || unary(front, call, requested, receive, timer, exchange));
     }
     let body = exchange.body(early.unwrap_or_default());
-    let bytes_max = front.config.limits.message_bytes_max;
-    let partial = front.partial.of(requested.caller.memory.number());
-    let mut messages = Messages::new(body, bytes_max, &partial);
+    let mut messages = Messages::new(body, memory.partial_request());
     messages.is_gzip = requested.is_gzip;
     if is_unary {
-        runtime::spawn(buffered_unary(front, call, requested, messages, timer, exchange));
+        let receive = async move |len_max| {
+            let mut messages = messages;
+            messages.next(len_max).await?.ok_or(Status::fixed(Code::Unknown, "EOF"))
+        };
+        spawn(&memory, || unary(front, call, requested, receive, timer, exchange));
     } else {
-        runtime::spawn(streaming(front, call, requested, messages, timer, exchange));
+        spawn(&memory, || streaming(front, call, requested, messages, timer, exchange));
     }
 }
 
@@ -145,49 +147,21 @@ fn only_message(body: &Bytes) -> Option<Bytes> {
     (head[0] == 0 && body.len() == FRAME_HEAD_BYTES + len).then(|| body.slice(FRAME_HEAD_BYTES..))
 }
 
-/// Serves a unary call whose message has not fully arrived yet.
-async fn buffered_unary<C, B>(
-    front: Rc<Front<C>>,
-    mut call: Call,
-    requested: CallHeaders,
-    mut messages: Messages<B>,
-    mut timer: Option<Sleep>,
-    exchange: Exchange,
-) where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin + 'static,
-{
-    let message = async {
-        match messages.next().await? {
-            Some(message) => Ok(message),
-            None => Err(Status::fixed(Code::Unknown, "EOF")),
-        }
-    };
-    match exchange.wait(&mut timer, pin!(message)).await {
-        None => {}
-        Some(Ok(message)) => {
-            Box::pin(unary(front, call, requested, message, timer, exchange)).await
-        }
-        Some(Err(status)) => {
-            call.finish(status.code);
-            exchange.reply(&failed(&requested.opening, &status).into(), None, End::Last);
-        }
-    }
-}
-
 async fn unary<C: Service>(
     front: Rc<Front<C>>,
     mut call: Call,
     requested: CallHeaders,
-    message: Bytes,
+    receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
     mut timer: Option<Sleep>,
     exchange: Exchange,
 ) {
-    call.message_received();
-    let CallHeaders { mut caller, is_gzip, opening, .. } = requested;
-    caller.arrived = Some(front.received.get());
-    let response = pin!(Rc::clone(&front.calls).unary(&METHODS[call.method], caller, message));
-    let Some(response) = exchange.wait(&mut timer, response).await else { return };
+    let CallHeaders { caller, is_gzip, opening, .. } = requested;
+    let response = {
+        let receive = async |len_max| receive(len_max).await.inspect(|_| call.message_received());
+        let response = pin!(Rc::clone(&front.calls).unary(call.method, caller, receive));
+        exchange.wait(&mut timer, response).await
+    };
+    let Some(response) = response else { return };
     match response {
         Ok(Message::Whole(message, held)) => {
             call.finish(Code::Ok);
@@ -217,42 +191,19 @@ async fn streaming<C, B>(
     front: Rc<Front<C>>,
     call: Call,
     requested: CallHeaders,
-    messages: Messages<B>,
+    mut messages: Messages<B>,
     timer: Option<Sleep>,
     exchange: Exchange,
 ) where
     C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
-    let method = &METHODS[call.method];
     let (responses, output) = stream::pair();
-    let (input, requests) = stream::pair();
-    let handler = Rc::clone(&front.calls).stream(method, requested.caller, requests, responses);
-    let pump = pump(messages, method.kind, input);
-    let (handler, pump, writing) = (Box::pin(handler), Box::pin(pump), Box::new(Frames));
-    let relay = Relay::new(call, handler, pump, output, writing, &front.stop, timer);
+    let receive =
+        async move |len_max| if len_max == 0 { Ok(None) } else { messages.next(len_max).await };
+    let handler = Rc::clone(&front.calls).stream(call.method, requested.caller, receive, responses);
+    let relay = Relay::new(call, Box::pin(handler), output, Box::new(Frames), &front.stop, timer);
     exchange.send(&requested.opening, Body::Stream(Box::new(relay))).await;
-}
-
-/// Forwards the client's messages to the handler, with backpressure. A server-streaming handler
-/// gets only the first.
-async fn pump<B>(mut messages: Messages<B>, kind: Kind, input: Responses)
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-{
-    loop {
-        match messages.next().await {
-            Ok(Some(message)) => input.push(message),
-            Ok(None) => return input.end(Ok(())),
-            Err(status) => return input.end(Err(status)),
-        }
-        if kind == Kind::ServerStream {
-            return input.end(Ok(()));
-        }
-        if !input.ready().await {
-            return;
-        }
-    }
 }
 
 pub(super) fn caller(headers: &HeaderMap, origin: &ConnectionInfo) -> Caller {
@@ -311,12 +262,21 @@ fn metadata<'a>(
     (caller, encoding)
 }
 
+/// Fails with grpc-go's status if a message is too large.
+pub(super) fn check_size(len: usize, len_max: usize) -> Result<(), Status> {
+    if len <= len_max {
+        return Ok(());
+    }
+    let text = format!("grpc: received message larger than max ({len} vs. {len_max})");
+    Err(Status { code: Code::ResourceExhausted, message: text.into() })
+}
+
 /// grpc-go's status for an unknown method path.
 fn unknown(path: &str) -> Status {
     let name = path.strip_prefix('/').unwrap_or(path);
     let text = match name.rsplit_once('/') {
         None => format!("malformed method name: {path:?}"),
-        Some((service, method)) if METHODS.iter().any(|known| known.service == service) => {
+        Some((service, method)) if Method::ALL.iter().any(|it| it.service() == service) => {
             format!("unknown method {method} for service {service}")
         }
         Some((service, _)) => format!("unknown service {service}"),
@@ -387,21 +347,22 @@ pub struct Messages<B> {
     /// The start of a message that spans chunks, including its frame header.
     partial: BytesMut,
     /// The budget share that covers `partial`.
-    held: RequestShare,
+    held: PartialRequest,
 }
 
 impl<B> Messages<B>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    pub fn new(body: B, len_max: usize, budget: &Budget) -> Messages<B> {
+    pub fn new(body: B, held: PartialRequest) -> Messages<B> {
         let (chunk, partial) = (Bytes::new(), BytesMut::new());
-        Messages { body, len_max, is_gzip: false, chunk, partial, held: budget.share() }
+        Messages { body, len_max: 0, is_gzip: false, chunk, partial, held }
     }
 
-    /// Returns the next message, or `None` at the end. A malformed, oversized or truncated frame
-    /// yields grpc-go's status.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    /// Returns the next message, or `None` at the end. A frame that is malformed, truncated or larger
+    /// than `len_max` yields grpc-go's status.
+    pub async fn next(&mut self, len_max: usize) -> Result<Option<Bytes>, Status> {
+        self.len_max = len_max;
         loop {
             if let Some((is_compressed, message)) = self.take()? {
                 if !is_compressed {
@@ -451,11 +412,7 @@ where
     fn check(&self, head: [u8; FRAME_HEAD_BYTES]) -> Result<usize, Status> {
         let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
         // Check the length first: grpc-go reads the message before it looks at the flag.
-        if len > self.len_max {
-            let max = self.len_max;
-            let text = format!("grpc: received message larger than max ({len} vs. {max})");
-            return Err(Status { code: Code::ResourceExhausted, message: text.into() });
-        }
+        check_size(len, self.len_max)?;
         match head[0] {
             0 => Ok(len),
             1 if self.is_gzip => Ok(len),
@@ -484,6 +441,6 @@ where
 
     async fn chunk(&mut self) -> Result<Option<Bytes>, Status> {
         let broken = Status::fixed(Code::Canceled, "context canceled");
-        self.held.next_chunk(&mut self.body, broken).await
+        receiving::next_chunk(&mut self.body, &self.held, broken).await
     }
 }

@@ -5,12 +5,11 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cored_api::budget::PartialRequest;
 use cored_api::status::{Code, Status};
 use cored_net::runtime;
 use flate2::Compression;
 use flate2::write::{GzDecoder, GzEncoder};
-
-use super::budget::RequestShare;
 
 pub(super) const NAME: &str = "gzip";
 
@@ -37,11 +36,11 @@ pub(super) async fn deflate(message: Bytes) -> Bytes {
 pub(super) async fn inflate(
     message: Bytes,
     len_max: usize,
-    held: &mut RequestShare,
+    held: &mut PartialRequest,
 ) -> Result<Bytes, Status> {
     let mut decoder = GzDecoder::new(Vec::new());
     let (mut slice_start, mut len) = (Instant::now(), 0);
-    for step in message.chunks(STEP_BYTES) {
+    for step in message.chunks(STEP_BYTES.min(1 + len_max / 128)) {
         if decoder.write_all(step).is_err() {
             return Err(corrupt(decoder.header().is_some()));
         }

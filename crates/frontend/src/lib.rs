@@ -20,13 +20,12 @@
 //! raw               single keys over plain HTTP      websocket   JSON streams for browsers
 //! json              the JSON gateway                 endpoints   /health /version /metrics …
 //! body              response bodies                  relay       the body of a streaming call
-//! chunked           the body of a large response     budget      bounds partially received requests
+//! chunked           the body of a large response     receiving   reads request bodies
 //! shutdown          closes connections on shutdown   frames      batches of gRPC frames
 //! ```
 
 mod access;
 mod body;
-pub mod budget;
 mod chunked;
 mod clock;
 mod connection;
@@ -42,6 +41,7 @@ mod json;
 mod listen;
 mod listener;
 mod raw;
+mod receiving;
 mod relay;
 mod route;
 mod shutdown;
@@ -62,11 +62,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 pub use cored_api::endpoints::Page;
 use cored_api::memory::{Account, Memory};
+use cored_api::methods::properties;
+use cored_api::shares::{Share, Shares};
 use cored_api::status::{Code, Status};
-use cored_api::stream::{Requests, Responses};
+use cored_api::stream::Responses;
 use cored_api::{Api, Caller, Response};
 use cored_net::runtime;
-use cored_proto::{METHODS, Method};
+use cored_proto::Method;
 
 pub use access::Access;
 pub use listen::{Acceptor, Connection, Incoming};
@@ -83,12 +85,11 @@ pub struct Limits {
     /// Open streams across all connections. No connection may have more than remain available to
     /// all others; its further calls fail.
     pub all_streams_max: usize,
-    /// Largest client message: `--max-request-bytes` plus 512 KiB, as in etcd.
-    pub message_bytes_max: usize,
-    /// Bytes of partially received requests per core. Requests waiting for memory have a separate
-    /// budget of the same size.
-    pub partial_bytes_max: usize,
-    /// At `partial_bytes_max`, a request that has stalled this long may be rejected to make room.
+    /// Bytes of requests per core, from their first byte until their call ends.
+    pub request_bytes_max: usize,
+    /// Bytes per core that connections have buffered because a call or the client does not read.
+    pub buffer_bytes_max: usize,
+    /// At `request_bytes_max`, a request that has stalled this long may be rejected to make room.
     pub partial_pause_max: Duration,
     /// Bytes of responses being built or sent, per core.
     pub response_bytes_max: usize,
@@ -120,8 +121,8 @@ impl Default for Limits {
             connections_max: 20_000,
             streams_max: u32::MAX,
             all_streams_max: 100_000,
-            message_bytes_max: (1_536 << 10) + (512 << 10),
-            partial_bytes_max: 256 << 20,
+            request_bytes_max: 256 << 20,
+            buffer_bytes_max: 256 << 20,
             partial_pause_max: Duration::from_secs(5),
             response_bytes_max: 64 << 20,
             response_timeout: Duration::from_secs(30),
@@ -137,26 +138,26 @@ impl Default for Limits {
     }
 }
 
-/// A metrics event. `method` is an index into [`cored_proto::METHODS`].
+/// A metrics event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrontEvent {
     Started {
-        method: usize,
+        method: Method,
     },
     Handled {
-        method: usize,
+        method: Method,
         code: Code,
     },
     /// A call's duration. Only reported with [`Config::measures_durations`].
     Took {
-        method: usize,
+        method: Method,
         took: Duration,
     },
     MessageReceived {
-        method: usize,
+        method: Method,
     },
     MessageSent {
-        method: usize,
+        method: Method,
     },
     BytesReceived {
         count: usize,
@@ -181,19 +182,19 @@ pub struct Config {
 
 /// The service behind the frontend: a core's [`Api`], or a stub in tests.
 pub trait Service: 'static {
-    /// Serves a unary call. The request and the response are encoded protobuf messages.
+    /// Serves a unary call; see [`Api::unary`].
     fn unary(
         self: Rc<Self>,
-        method: &'static Method,
+        method: Method,
         caller: Caller,
-        request: Bytes,
-    ) -> impl Future<Output = Result<Response, Status>> + 'static;
+        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
+    ) -> impl Future<Output = Result<Response, Status>>;
 
     fn stream(
         self: Rc<Self>,
-        method: &'static Method,
+        method: Method,
         caller: Caller,
-        requests: Requests,
+        receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
         responses: Responses,
     ) -> impl Future<Output = ()> + 'static;
 
@@ -209,21 +210,21 @@ pub trait Service: 'static {
 impl Service for Api {
     fn unary(
         self: Rc<Self>,
-        method: &'static Method,
+        method: Method,
         caller: Caller,
-        request: Bytes,
-    ) -> impl Future<Output = Result<Response, Status>> + 'static {
-        Api::unary(self, method, caller, request)
+        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
+    ) -> impl Future<Output = Result<Response, Status>> {
+        Api::unary(self, method, caller, receive)
     }
 
     fn stream(
         self: Rc<Self>,
-        method: &'static Method,
+        method: Method,
         caller: Caller,
-        requests: Requests,
+        receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
         responses: Responses,
     ) -> impl Future<Output = ()> + 'static {
-        Api::stream(self, method, caller, requests, responses)
+        Api::stream(self, method, caller, receive, responses)
     }
 
     fn page(
@@ -239,14 +240,13 @@ impl Service for Api {
 struct Front<C> {
     config: Config,
     calls: Rc<C>,
-    /// Maps a gRPC path to its index in [`METHODS`].
-    methods: HashMap<String, usize>,
+    /// By gRPC path.
+    methods: HashMap<&'static str, Method>,
     clock: clock::Clock,
     buffers: Rc<socket::Buffers>,
     stop: shutdown::Shutdown,
-    /// Maps a JSON path below `/v3/` to its index in [`METHODS`].
-    routes: HashMap<&'static str, usize>,
-    partial: budget::Budget,
+    /// By JSON path below `/v3/`.
+    routes: HashMap<&'static str, Method>,
     responses: Memory,
     streams: http2::Streams,
     incoming: Incoming,
@@ -280,24 +280,20 @@ impl<C> Front<C> {
 /// connections.
 pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
-    let Limits { partial_bytes_max, partial_pause_max, .. } = config.limits;
-    let partial = budget::Budget::new(partial_bytes_max, partial_pause_max);
-    let responses = Memory::new(
-        config.limits.response_bytes_max,
-        partial_bytes_max,
-        config.limits.response_timeout,
-    );
+    let Limits { response_bytes_max, request_bytes_max, buffer_bytes_max, .. } = config.limits;
+    let sizes = [response_bytes_max, request_bytes_max, buffer_bytes_max];
+    let shares = Shares::new(Arc::clone(&incoming.shares), sizes);
+    let Limits { response_timeout, partial_pause_max, .. } = config.limits;
+    let responses = Memory::new(Rc::clone(&shares), response_timeout, partial_pause_max);
     let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
-    let methods = METHODS.iter().enumerate();
     let front = Rc::new(Front {
         config,
         calls,
-        methods: methods.map(|(at, m)| (format!("/{}/{}", m.service, m.name), at)).collect(),
+        methods: Method::ALL.iter().map(|method| (method.path(), *method)).collect(),
         clock: clock::Clock::new(),
         buffers: Rc::default(),
         stop: shutdown::Shutdown::default(),
-        routes: json::table(),
-        partial,
+        routes: routes(),
         responses,
         streams,
         incoming,
@@ -307,8 +303,10 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     });
     let clock = front.clock.clone();
     runtime::spawn(async move { clock.run().await });
+    runtime::spawn(async move { shares.run(runtime::pause).await });
     while let Some(connection) = front.incoming.next().await {
-        runtime::spawn(connection::serve(Rc::clone(&front), connection));
+        let memory = front.responses.account(listen::remote_address(&connection.stream));
+        spawn(&memory.clone(), || connection::serve(Rc::clone(&front), connection, memory));
     }
     front.stop.drain();
     let mut grace_timer = front.clock.sleep(grace);
@@ -321,18 +319,38 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     poll_fn(|cx| front.stop.poll_empty(cx)).await;
 }
 
+/// Maps each path of the JSON gateway to its method. All use POST.
+fn routes() -> HashMap<&'static str, Method> {
+    let routes =
+        |method: &'static Method| properties(*method).routes.iter().map(|it| (*it, *method));
+    Method::ALL.iter().flat_map(routes).collect()
+}
+
+fn share(memory: &Account) -> &Rc<Share> {
+    memory.share().expect("a connection has an account")
+}
+
+/// Spawns a task of a connection, which runs on its owner's credit. It is boxed, because the
+/// executors move a future several times before they poll it. Allocating first lets the compiler
+/// build it in place, instead of copying kilobytes that are not initialized yet.
+#[inline(always)]
+fn spawn<F: Future<Output = ()> + 'static>(memory: &Account, task: impl FnOnce() -> F) {
+    let task = Box::into_pin(Box::write(Box::new_uninit(), task()));
+    runtime::spawn(share(memory).paced(task));
+}
+
 /// Tracks an in-flight call for the metrics, reporting its status on drop. If no status was set,
 /// the client must have cancelled it, so it reports `Canceled`.
 struct Call {
     on_event: Rc<dyn Fn(FrontEvent)>,
-    method: usize,
+    method: Method,
     code: Code,
     /// `None` if durations are not measured.
     began: Option<Instant>,
 }
 
 impl Call {
-    fn begin(config: &Config, method: usize) -> Call {
+    fn begin(config: &Config, method: Method) -> Call {
         (config.on_event)(FrontEvent::Started { method });
         let began = config.measures_durations.then(Instant::now);
         Call { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }

@@ -99,11 +99,12 @@ impl Acceptor {
             open: ConnectionTracker::new(limits.connections_max),
             visits: Mutex::default(),
         });
-        let streams = Arc::default();
+        let (streams, shares) = (Arc::default(), Arc::default());
         let incoming = |core| Incoming {
             core: Arc::clone(core),
             open: Arc::clone(&shared.open),
             streams: Arc::clone(&streams),
+            shares: Arc::clone(&shares),
         };
         let incoming = shared.cores.iter().map(incoming).collect();
         // Connections in a handshake are never evicted, so they must not take all the slots.
@@ -250,6 +251,7 @@ pub struct Incoming {
     open: Arc<ConnectionTracker>,
     /// Open streams across all cores.
     pub(super) streams: Arc<AtomicUsize>,
+    pub(super) shares: Arc<cored_api::shares::MemberShares>,
 }
 
 impl Incoming {

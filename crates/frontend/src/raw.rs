@@ -16,14 +16,12 @@
 //!
 //! This is the only frontend module that knows the API's messages.
 
-use std::future::poll_fn;
-use std::pin::Pin;
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use cored_api::status::{Code, Status};
 use cored_api::{LargeResponse, Response as Message, endpoints};
-use cored_proto::METHODS;
+use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request as Operation;
@@ -36,11 +34,12 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
-use http_body::{Body as HttpBody, Frame};
+use http_body::Body as HttpBody;
 use prost::Message as _;
 
 use super::body::Body;
 use super::chunked::ChunkedBody;
+use super::receiving::{self, UNEXPECTED_EOF};
 use super::{Call, ConnectionInfo, Front, Service, cross_site, grpc, json};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
@@ -110,7 +109,8 @@ async fn read<C: Service>(
 ) -> Result<Response<Body>, Status> {
     let range =
         pb::RangeRequest { key, revision: number(parts, "revision")?, ..Default::default() };
-    let (mut call, response) = invoke(front, origin, parts, "kv/range", &range).await?;
+    let receive = async |_| Ok(range.encode_to_vec().into());
+    let (mut call, response) = invoke(front, origin, parts, Method::Range, receive).await?;
     let (mut range, large) = match response {
         Message::Whole(message, held) => (decode(message)?, Ok(held)),
         Message::Large(mut large) => (first_row(&mut large).await?, Err(large)),
@@ -182,23 +182,30 @@ async fn write<C, B>(
     origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
-    body: B,
+    mut body: B,
 ) -> Result<Response<Body>, Status>
 where
     C: Service,
     B: HttpBody<Data = Bytes> + Unpin,
 {
     let compare = conditions(&parts.headers, &key)?;
-    let operation = if parts.method == Verb::PUT {
-        let lease = number(parts, "lease")?;
-        let value = whole(front, origin, body).await?;
-        Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
-    } else {
-        Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+    let lease = if parts.method == Verb::PUT { Some(number(parts, "lease")?) } else { None };
+    let receive = async |bytes_max| {
+        let operation = match lease {
+            Some(lease) => {
+                let value = whole(origin, &mut body, bytes_max).await?;
+                Operation::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
+            }
+            None => Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, ..<_>::default() }),
+        };
+        let success = vec![pb::RequestOp { request: Some(operation) }];
+        Ok(pb::TxnRequest { compare, success, failure: Vec::new() }.encode_to_vec().into())
     };
-    let success = vec![pb::RequestOp { request: Some(operation) }];
-    let txn = pb::TxnRequest { compare, success, failure: Vec::new() };
-    let (mut call, response) = invoke(front, origin, parts, "kv/txn", &txn).await?;
+    let invoked = invoke(front, origin, parts, Method::Txn, receive).await;
+    if invoked.is_err() {
+        receiving::discard(&mut body).await;
+    }
+    let (mut call, response) = invoked?;
     call.finish(Code::Ok);
     call.message_sent();
     let Message::Whole(response, _held) = response else { return Err(json::MALFORMED) };
@@ -256,49 +263,36 @@ fn revision(tag: &str) -> Option<i64> {
     tag.trim_matches('"').parse().ok()
 }
 
-async fn whole<C, B>(
-    front: &Front<C>,
-    origin: &ConnectionInfo,
-    mut body: B,
-) -> Result<Bytes, Status>
+async fn whole<B>(origin: &ConnectionInfo, body: &mut B, bytes_max: usize) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    let bytes_max = front.config.limits.message_bytes_max;
-    let mut held = front.partial.of(origin.memory.number()).share();
-    let mut buffer = BytesMut::new();
-    loop {
-        let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
-        match held.wait(frame).await?.map(|frame| frame.map(Frame::into_data)) {
-            None => return Ok(buffer.freeze()),
-            Some(Ok(Ok(chunk))) => {
-                held.add(chunk.len())?;
-                buffer.extend_from_slice(&chunk);
-            }
-            // Trailers.
-            Some(Ok(Err(_))) => {}
-            Some(Err(_)) => return Err(invalid("unexpected EOF")),
-        }
-        if buffer.len() > bytes_max {
-            return Err(json::too_large(buffer.len(), bytes_max));
-        }
+    let (mut held, mut buffer) = (origin.memory.partial_request(), BytesMut::new());
+    while let Some(chunk) = receiving::next_chunk(body, &held, UNEXPECTED_EOF).await? {
+        grpc::check_size(buffer.len() + chunk.len(), bytes_max)?;
+        held.add(chunk.len())?;
+        buffer.extend_from_slice(&chunk);
     }
+    Ok(buffer.freeze())
 }
 
-/// Calls the method behind a JSON route.
+/// Calls a method with the request that `receive` builds, which may have the given size.
 async fn invoke<C: Service>(
     front: &Front<C>,
     origin: &ConnectionInfo,
     parts: &Parts,
-    route: &str,
-    request: &impl prost::Message,
+    method: Method,
+    receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
 ) -> Result<(Call, Message), Status> {
-    let index = front.routes[route];
-    let mut call = Call::begin(&front.config, index);
-    call.message_received();
+    let mut call = Call::begin(&front.config, method);
+    let receive = async |bytes_max| {
+        let request = receive(bytes_max).await?;
+        call.message_received();
+        grpc::check_size(request.len(), bytes_max).map(|()| request)
+    };
     let caller = grpc::caller(&parts.headers, origin);
-    let request = request.encode_to_vec().into();
-    match Rc::clone(&front.calls).unary(&METHODS[index], caller, request).await {
+    let response = Rc::clone(&front.calls).unary(method, caller, receive).await;
+    match response {
         Ok(response) => Ok((call, response)),
         Err(status) => {
             call.finish(status.code);

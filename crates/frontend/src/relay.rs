@@ -1,7 +1,6 @@
-//! The response body of a streaming call. Polling the body also drives two futures: the service's
-//! *handler*, and the *pump*, which passes the client's messages to the handler. All three
-//! therefore stop together when the client resets the stream or the call times out.
-//! [`StreamEncoder`] encodes the messages as gRPC frames or JSON lines.
+//! The response body of a streaming call. Polling the body also drives the service's *handler*, so
+//! both stop together when the client resets the stream or the call times out. [`StreamEncoder`]
+//! encodes the messages as gRPC frames or JSON lines.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -10,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use cored_api::status::{Code, Status};
 use cored_api::stream::Requests;
-use cored_proto::{Kind, METHODS};
+use cored_proto::Kind;
 use http::HeaderMap;
 use http_body::Frame;
 
@@ -64,8 +63,6 @@ pub(super) type SubTask = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) struct Relay {
     /// The service's handler, which reads requests and writes responses.
     handler: Option<SubTask>,
-    /// Moves the client's messages into the handler's queue.
-    pump: Option<SubTask>,
     output: Requests,
     unsent: UnsentChunks,
     /// Whether `unsent` may include a large chunk.
@@ -82,20 +79,17 @@ impl Relay {
     pub(super) fn new(
         call: Call,
         handler: SubTask,
-        pump: SubTask,
         output: Requests,
         writing: Box<dyn StreamEncoder>,
         stop: &Shutdown,
         timer: Option<Sleep>,
     ) -> Relay {
-        let (handler, pump) = (Some(handler), Some(pump));
         // A bidirectional stream stays open as long as its client wants. All others finish on their
         // own.
-        let is_bidirectional = METHODS[call.method].kind == Kind::BidiStream;
+        let is_bidirectional = call.method.kind() == Kind::BidiStream;
         let stop = is_bidirectional.then(|| stop.join());
         Relay {
-            handler,
-            pump,
+            handler: Some(handler),
             output,
             unsent: UnsentChunks::default(),
             is_long_unsent: false,
@@ -124,8 +118,8 @@ impl Relay {
         }
     }
 
-    /// Returns the body's next chunk. For backpressure, the handler and the pump are polled only
-    /// when no message is queued and all large chunks have been sent.
+    /// Returns the body's next chunk. For backpressure, the handler is polled only when
+    /// no message is queued and all large chunks have been sent.
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Chunk>>> {
         let frame = ready!(self.next_frame(cx));
         Poll::Ready(frame.map(|frame| {
@@ -167,14 +161,7 @@ impl Relay {
             ready!(self.unsent.poll_none(cx));
             self.is_long_unsent = false;
         }
-        // Each side reads what the previous one has just written; the queues wake no reader.
-        for side in [&mut self.pump, &mut self.handler] {
-            if let Some(future) = side
-                && future.as_mut().poll(cx).is_ready()
-            {
-                *side = None;
-            }
-        }
+        self.handler.take_if(|handler| handler.as_mut().poll(cx).is_ready());
         let polled = self.output.peek();
         if polled.is_pending()
             && let Some(stop) = &mut self.stop
@@ -192,7 +179,6 @@ impl Relay {
         let trailers = self.writing.end(status, &mut out);
         self.ended = true;
         self.handler = None;
-        self.pump = None;
         if !out.is_empty() {
             return Some(Frame::data(Chunk::plain(out.freeze())));
         }

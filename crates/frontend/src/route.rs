@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use cored_http2::{End, Head};
-use cored_net::runtime;
 use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::{Method as Verb, Request, Response, StatusCode};
 use http_body::Body as HttpBody;
@@ -15,7 +14,7 @@ use super::body::{Body, with_reservation};
 use super::grpc::CallHeaders;
 use super::http2::Exchange;
 use super::listener::Protocols;
-use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, websocket};
+use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, spawn, websocket};
 
 /// Longer paths get a 404 instead of a redirect. A redirect echoes the path, so with HPACK a tiny
 /// request could otherwise cause a large response.
@@ -43,9 +42,9 @@ pub(super) fn of_http2<C: Service>(
         Protocols::Grpc => grpc::wrong_content_type(head),
         Protocols::All if is_method() => grpc::wrong_content_type(head),
         _ => {
-            let (front, origin) = (Rc::clone(front), Rc::clone(origin));
+            let (front, memory, origin) = (Rc::clone(front), &origin.memory, Rc::clone(origin));
             let response = async move |request| serve(&front, &origin, request).await;
-            runtime::spawn(exchange.respond(Rc::clone(head), response));
+            spawn(memory, || exchange.respond(Rc::clone(head), response));
             return None;
         }
     };

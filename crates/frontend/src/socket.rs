@@ -84,6 +84,8 @@ struct State {
     sent: usize,
     /// Bytes received in the current poll.
     read: usize,
+    /// The most room that hyper has offered for a read. Its buffer keeps that capacity.
+    offered_bytes: usize,
     closed: bool,
 }
 
@@ -114,6 +116,7 @@ impl<O: Owner> Socket<O> {
             out: Vec::new(),
             sent: 0,
             read: 0,
+            offered_bytes: 0,
             closed: false,
         };
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
@@ -219,6 +222,10 @@ impl<O: Owner> Socket<O> {
         write(self.state.borrow_mut().output_buffer(self.owner.buffers()));
     }
 
+    pub(super) fn offered_bytes(&self) -> usize {
+        self.state.borrow().offered_bytes
+    }
+
     pub(super) fn output_bytes(&self) -> usize {
         self.state.borrow().buffered_bytes()
     }
@@ -315,6 +322,7 @@ impl<O: Owner> hyper::rt::Read for Socket<O> {
         mut into: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
         let state = &mut *self.state.borrow_mut();
+        state.offered_bytes = state.offered_bytes.max(into.remaining());
         if state.unread.is_empty() && state.session.is_none() {
             let mut buffer = self.owner.buffers().read.borrow_mut();
             let limit = buffer.len().min(into.remaining());

@@ -295,6 +295,15 @@ impl Call {
         self.poll_send(&mut Context::from_waker(Waker::noop()));
     }
 
+    /// Ready once flow control has let all messages pass, or the stream was reset.
+    pub fn poll_flushed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_send(cx);
+        match self.unsent.is_empty() {
+            true => self.client.with(|it| it.poll_sent(self.stream, cx)).map(drop),
+            false => Poll::Pending,
+        }
+    }
+
     pub fn belongs_to(&self, client: &Client) -> bool {
         Rc::ptr_eq(&self.client.0, &client.0)
     }

@@ -27,6 +27,11 @@ pub(crate) enum HeadRole {
 pub(crate) struct MalformedHead;
 
 impl Head {
+    /// The memory for all fields.
+    pub fn len_bytes(&self) -> usize {
+        self.text.len() + size_of_val(&self.ends[..])
+    }
+
     /// Creates a header list that will be sent often enough to be worth indexing in the peer's
     /// HPACK table. It must not contain secrets: an attacker could infer the table's contents from
     /// the length of encrypted headers.

@@ -41,6 +41,11 @@ impl Credit {
         Credit { window, used: 0, read: 0 }
     }
 
+    /// The received bytes that the application has not read.
+    pub(crate) fn unread(&self) -> usize {
+        self.used.saturating_sub(self.read) as usize
+    }
+
     /// Records received bytes. Returns whether they fit in the window.
     pub(crate) fn receive(&mut self, count: usize) -> bool {
         // A frame is at most 16 KiB.

@@ -24,12 +24,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cored_proto::etcdserverpb::{AlarmMember, Member};
-use cored_proto::{CODE_NAMES, METHODS};
+use cored_proto::{CODE_NAMES, Method};
 
 pub use clients::Clients;
 pub use histogram::{Buckets, Histogram};
 pub use hot_keys::HotKeys;
-pub use page::{Facts, page};
+pub use page::{Facts, LimitUse, page};
 pub use peer::Peer;
 pub use process::{Process, count_descriptors};
 pub use progress::Progress;
@@ -120,7 +120,7 @@ impl Default for Calls {
 /// Duration histograms for calls and other work.
 #[derive(Debug)]
 pub struct Durations {
-    /// Calls by method, in the order of [`METHODS`].
+    /// Calls by method, in the order of [`Method::ALL`].
     pub calls: Box<[Calls]>,
     /// Time until a write is committed and applied, for a sample of writes.
     pub commit: Histogram,
@@ -137,7 +137,7 @@ pub struct Durations {
 impl Default for Durations {
     fn default() -> Durations {
         Durations {
-            calls: METHODS.iter().map(|_| Calls::default()).collect(),
+            calls: Method::ALL.iter().map(|_| Calls::default()).collect(),
             commit: Histogram::new(&histogram::DISK),
             hash: Histogram::new(&histogram::HASH),
             hash_kv: Histogram::new(&histogram::HASH),

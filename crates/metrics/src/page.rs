@@ -5,12 +5,24 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 
 use cored_config::Features;
-use cored_proto::{CODE_NAMES, Kind, METHODS, Method};
+use cored_proto::{CODE_NAMES, Kind, Method};
 
 use super::histogram::Histogram;
 use super::process::Process;
 use super::text::{Text, Type};
 use super::{CHECKS, CODES, Calls, CheckResults, Core, Number, unfinished_write_ms};
+
+/// A limit of a user or prefix, and its use on this member.
+#[derive(Clone, Debug)]
+pub struct LimitUse {
+    /// Such as `requests`.
+    pub name: &'static str,
+    /// The user or prefix.
+    pub subject: String,
+    pub max: i64,
+    pub used: i64,
+    pub rejected: i64,
+}
 
 /// Values read at scrape time rather than counted by the cores.
 #[derive(Clone, Debug, Default)]
@@ -24,6 +36,7 @@ pub struct Facts {
     pub auth_revision: u64,
     pub features: Features,
     pub quota_bytes: i64,
+    pub limits: Vec<LimitUse>,
     /// Whether to include the durations of calls (`--metrics extensive`).
     pub extensive: bool,
     /// The I/O backends for sockets and for the WAL.
@@ -65,6 +78,7 @@ impl Page<'_> {
         let (name, (sockets, logs)) = ("cored_io_info", facts.io);
         self.text.family(name, Type::Gauge, "The I/O backends, as labels.");
         self.text.sample(name, &[("logs", logs), ("sockets", sockets)], 1.0);
+        self.limits(&facts.limits);
         self.responses();
         let name = "cored_requests_in_flight";
         self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);
@@ -88,17 +102,40 @@ impl Page<'_> {
         );
     }
 
+    fn limits(&mut self, limits: &[LimitUse]) {
+        type Family = (&'static str, Type, &'static str, fn(&LimitUse) -> i64);
+        let families: [Family; 3] = [
+            ("cored_limit_max", Type::Gauge, "A limit of a user or prefix.", |it| it.max),
+            (
+                "cored_limit_rejected_total",
+                Type::Counter,
+                "Requests that a limit rejected.",
+                |it| it.rejected,
+            ),
+            ("cored_limit_used", Type::Gauge, "The use of a limit; for a rate, the total.", |it| {
+                it.used
+            }),
+        ];
+        for (name, kind, help, value) in families.into_iter().filter(|_| !limits.is_empty()) {
+            self.text.family(name, kind, help);
+            for limit in limits {
+                let labels = [("limit", limit.name), ("subject", &limit.subject)];
+                self.text.sample(name, &labels, value(limit) as f64);
+            }
+        }
+    }
+
     /// Writes latency histograms. To save space, omits methods that were never called.
     fn responses(&mut self) {
         let name = "cored_request_duration_seconds";
         let help = "Latency of unary requests from arrival to response, fine buckets.";
         self.text.family(name, Type::Histogram, help);
-        for (at, method) in METHODS.iter().enumerate() {
+        for (at, method) in Method::ALL.iter().enumerate() {
             let parts = self.cores.iter().map(|core| &core.durations.calls[at].latency);
             if let Some(summed) = Histogram::sum(parts)
                 && summed.counts.last().is_some_and(|count| *count > 0)
             {
-                let labels = [("grpc_method", method.name), ("grpc_service", method.service)];
+                let labels = [("grpc_method", method.name()), ("grpc_service", method.service())];
                 self.text.histogram(name, &labels, &summed);
             }
         }
@@ -275,8 +312,8 @@ impl Page<'_> {
     }
 
     fn grpc(&mut self, extensive: bool) {
-        let mut order: Vec<usize> = (0..METHODS.len()).collect();
-        order.sort_by_key(|at| (METHODS[*at].name, METHODS[*at].service));
+        let mut order: Vec<usize> = (0..Method::ALL.len()).collect();
+        order.sort_by_key(|at| (Method::ALL[*at].name(), Method::ALL[*at].service()));
         let mut codes: Vec<usize> = (0..CODES).collect();
         codes.sort_by_key(|code| CODE_NAMES[*code]);
         let name = "grpc_server_handled_total";
@@ -285,7 +322,7 @@ impl Page<'_> {
             for &at in &order {
                 let sum = self.calls(at, |calls| &calls.handled[code]);
                 let mut labels = vec![("grpc_code", CODE_NAMES[code])];
-                labels.extend(method_labels(&METHODS[at]));
+                labels.extend(method_labels(Method::ALL[at]));
                 self.text.sample(name, &labels, sum);
             }
         }
@@ -295,7 +332,7 @@ impl Page<'_> {
             for &at in &order {
                 let parts = self.cores.iter().map(|core| &core.durations.calls[at].took);
                 if let Some(summed) = Histogram::sum(parts) {
-                    self.text.histogram(name, &method_labels(&METHODS[at]), &summed);
+                    self.text.histogram(name, &method_labels(Method::ALL[at]), &summed);
                 }
             }
         }
@@ -309,7 +346,7 @@ impl Page<'_> {
             self.text.family(name, Type::Counter, help);
             for &at in &order {
                 let sum = self.calls(at, number);
-                self.text.sample(name, &method_labels(&METHODS[at]), sum);
+                self.text.sample(name, &method_labels(Method::ALL[at]), sum);
             }
         }
     }
@@ -366,12 +403,12 @@ impl Page<'_> {
     }
 }
 
-fn method_labels(method: &'static Method) -> [(&'static str, &'static str); 3] {
-    let kind = match method.kind {
+fn method_labels(method: Method) -> [(&'static str, &'static str); 3] {
+    let kind = match method.kind() {
         Kind::Unary => "unary",
         Kind::ServerStream => "server_stream",
         Kind::ClientStream => "client_stream",
         Kind::BidiStream => "bidi_stream",
     };
-    [("grpc_method", method.name), ("grpc_service", method.service), ("grpc_type", kind)]
+    [("grpc_method", method.name()), ("grpc_service", method.service()), ("grpc_type", kind)]
 }

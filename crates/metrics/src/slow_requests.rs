@@ -45,7 +45,7 @@ pub struct SlowRequest {
     pub since_1970_ms: u64,
     pub took: Duration,
     pub parts: Parts,
-    pub method: &'static Method,
+    pub method: Method,
     /// `None` for a Unix socket.
     pub client: Option<SocketAddr>,
     /// The user, if authentication is enabled.
@@ -120,7 +120,7 @@ mod tests {
             since_1970_ms: took_ms,
             took: Duration::from_millis(took_ms),
             parts: Parts::default(),
-            method: &cored_proto::METHODS[0],
+            method: Method::Range,
             client: None,
             user: None,
             key: Box::default(),

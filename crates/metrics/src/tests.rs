@@ -41,7 +41,7 @@ fn numbers_are_formatted_like_gos_client() {
 #[test]
 fn cores_are_summed_and_labels_match_etcd() {
     let cores = [Arc::new(Core::default()), Arc::new(Core::default())];
-    let put = METHODS.iter().position(|m| m.name == "Put").expect("KV has Put");
+    let put = Method::Put as usize;
     for core in &cores {
         core.puts.add(2);
         core.durations.calls[put].started.add(3);
@@ -96,9 +96,9 @@ fn cores_are_summed_and_labels_match_etcd() {
 fn every_method_is_exported_before_its_first_call() {
     let lines = lines(&Facts::default(), &[Arc::new(Core::default())]);
     let started = lines.iter().filter(|line| line.starts_with("grpc_server_started_total{"));
-    assert_eq!(started.count(), METHODS.len());
+    assert_eq!(started.count(), Method::ALL.len());
     let handled = lines.iter().filter(|line| line.starts_with("grpc_server_handled_total{"));
-    assert_eq!(handled.count(), METHODS.len() * CODES);
+    assert_eq!(handled.count(), Method::ALL.len() * CODES);
     assert!(!lines.iter().any(|line| line.contains("handling_seconds")));
 }
 
@@ -107,7 +107,7 @@ fn extensive_metrics_time_the_calls() {
     let cores = [Arc::new(Core::default())];
     cores[0].durations.calls[0].took.observe(Duration::from_millis(7));
     let lines = lines(&Facts { extensive: true, ..Facts::default() }, &cores);
-    let name = METHODS[0].name;
+    let name = Method::ALL[0].name();
     let find = |part: &str| {
         lines
             .iter()

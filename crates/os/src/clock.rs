@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use rustix::time::{ClockId, clock_gettime};
 use time::UtcDateTime;
 
 /// A monotonic clock that counts from `Clock::start`. Copies share the same start time.
@@ -16,6 +17,14 @@ impl Clock {
     pub fn now_ms(self) -> u64 {
         u64::try_from(self.0.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
+}
+
+/// The system's monotonic clock in nanoseconds. Unless `is_precise`, it is that of the kernel's last
+/// tick, up to 10 ms ago, which is several times faster to read.
+#[inline]
+pub fn monotonic_ns(is_precise: bool) -> i64 {
+    let now = clock_gettime(if is_precise { ClockId::Monotonic } else { ClockId::MonotonicCoarse });
+    now.tv_sec * 1_000_000_000 + now.tv_nsec
 }
 
 /// Formats a Unix time as RFC 3339 with microseconds, in UTC. Saturates at the end of the year

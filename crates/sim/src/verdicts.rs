@@ -114,7 +114,7 @@ impl Window<'_> {
         match self.request {
             Request::Range(range) => [stale, read_at(range.revision)],
             Request::HashKv { revision } => [None, read_at(*revision)],
-            Request::ReadIndex | Request::Watermark => [stale, None],
+            Request::ReadIndex | Request::Watermark | Request::Limits(_) => [stale, None],
             Request::Compact { revision, .. } if *revision <= control.compacted.0 => {
                 [None, rejected(TxnError::Compacted)]
             }

@@ -18,12 +18,6 @@ pub fn message_bytes(max_request_bytes: usize) -> usize {
     max_request_bytes + (512 << 10)
 }
 
-/// A core's memory budget for partially received requests, and separately for requests that are
-/// waiting for memory: 256 MiB or 16 maximum-size messages, whichever is more.
-pub fn pending_bytes(max_request_bytes: usize) -> usize {
-    (16 * message_bytes(max_request_bytes)).max(256 << 20)
-}
-
 /// The fairness rule for every pool that clients share. Returns how much must be free if a
 /// connection is to hold `connection`, and all connections of its user or address `owner`.
 ///

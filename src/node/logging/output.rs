@@ -37,6 +37,7 @@ struct Queue {
 struct Lines {
     queued: Vec<u8>,
     dropped: u64,
+    skipped: u64,
     is_writing: bool,
 }
 
@@ -66,6 +67,7 @@ impl Output {
             return;
         }
         let was_empty = lines.is_empty();
+        lines.dropped += std::mem::take(&mut lines.skipped);
         lines.queued.extend_from_slice(text.as_bytes());
         drop(lines);
         if was_empty {
@@ -73,9 +75,17 @@ impl Output {
         }
     }
 
+    /// Counts a line that the caller has dropped. The next line carries the notice, so that a flood
+    /// does not write one for each.
+    pub fn count_dropped(&self) {
+        self.0.lock().skipped += 1;
+    }
+
     /// Waits until all lines are written, or until `deadline`.
     pub fn finish(&self, deadline: Instant) {
         let mut lines = self.0.lock();
+        lines.dropped += std::mem::take(&mut lines.skipped);
+        self.0.changed.notify_all();
         while !lines.is_empty() || lines.is_writing {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -113,20 +123,21 @@ impl Queue {
     }
 }
 
-/// Writes all of `text`. Errors are ignored, because there is no other place to report them.
-pub fn write(mut file: &File, mut text: &[u8]) {
+/// Writes all of `text`. Returns false if that fails.
+pub fn write(mut file: &File, mut text: &[u8]) -> bool {
     while !text.is_empty() {
         match file.write(text) {
-            Ok(0) => return,
+            Ok(0) => return false,
             Ok(written) => text = &text[written..],
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             // Another process that shares this pipe or terminal can make it non-blocking.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let _ = poll(&mut [PollFd::new(file, PollFlags::OUT)], None);
             }
-            Err(_) => return,
+            Err(_) => return false,
         }
     }
+    true
 }
 
 #[cfg(test)]
@@ -142,8 +153,8 @@ mod tests {
         let (reader, writer) = io::pipe().expect("a pipe");
         let drop_notice: DropNotice = Box::new(|count| format!("{count} left out\n"));
         let file = File::from(OwnedFd::from(writer));
-        let output =
-            Output::start(Box::new(move |text| write(&file, text)), drop_notice).expect("a thread");
+        let output = Output::start(Box::new(move |text| _ = write(&file, text)), drop_notice)
+            .expect("a thread");
         let line = "x".repeat(1023) + "\n";
         // The thread takes at most one full queue before it blocks on the pipe.
         let lines = 3 * QUEUE_BYTES_MAX / line.len();

@@ -59,8 +59,9 @@ impl RotatingFile {
         Ok(RotatingFile { file, len_bytes, backups, rotated_at, clean_up })
     }
 
-    /// Appends lines. No line is split between two files.
-    pub fn write(&mut self, lines: &[u8]) {
+    /// Appends lines. No line is split between two files. Returns how many could not be written.
+    pub fn write(&mut self, lines: &[u8]) -> u64 {
+        let mut failed = 0;
         for line in lines.split_inclusive(|byte| *byte == b'\n') {
             let len_bytes = line.len() as u64;
             if self.len_bytes > 0
@@ -73,9 +74,10 @@ impl RotatingFile {
                     tracing::warn!(%error, "cannot rotate the log file");
                 }
             }
-            output::write(&self.file, line);
+            failed += u64::from(!output::write(&self.file, line));
             self.len_bytes += len_bytes;
         }
+        failed
     }
 
     fn rotate(&mut self) -> io::Result<()> {

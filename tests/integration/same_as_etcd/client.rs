@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cored_proto::{METHODS, Method, shape};
+use cored_proto::{Method, shape};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use serde_json::{Value, json};
@@ -49,20 +49,13 @@ pub fn route(name: &str) -> &'static str {
 }
 
 /// The method with a name such as `KV/Put`.
-pub fn method(name: &str) -> &'static Method {
-    let is =
-        |method: &&Method| method.service.ends_with(service(name)) && name.ends_with(method.name);
-    let mut found = METHODS.iter().filter(|method| method.service.starts_with("etcdserverpb."));
-    found.find(is).expect("a method of the API")
-}
-
-fn service(name: &str) -> &str {
-    name.split('/').next().expect("a service")
+pub fn method(name: &str) -> Method {
+    Method::at(&format!("/etcdserverpb.{name}")).expect("a method of the API")
 }
 
 /// A request as JSON.
 pub fn request_json(name: &str, message: &[u8]) -> Value {
-    json::of(message, shape::find(method(name).input).expect("a message of the API"))
+    json::of(message, shape::find(method(name).input()).expect("a message of the API"))
 }
 
 /// The JSON of a message as it is sent. For the gateway, this is one of several equivalent
@@ -73,7 +66,7 @@ pub fn sent_json(protocol: Protocol, name: &str, message: &[u8]) -> Value {
 }
 
 fn response_json(name: &str, message: &[u8]) -> Value {
-    json::of(message, shape::find(method(name).output).expect("a message of the API"))
+    json::of(message, shape::find(method(name).output()).expect("a message of the API"))
 }
 
 /// Connections to one server.
@@ -104,7 +97,7 @@ impl Client {
             return self.call_gateway(connection, name, message);
         }
         let method = method(name);
-        let path = format!("/{}/{}", method.service, method.name);
+        let path = format!("/{}/{}", method.service(), method.name());
         let send = self.connections[connection % CONNECTIONS].clone();
         let request = grpc::Request::new(&path, message);
         let reply = timeout(self.timeout, grpc::exchange_on(send, self.port, &request)).await;

@@ -7,8 +7,8 @@ use cored_engine::request::Error;
 
 use super::*;
 use crate::Caller;
-use crate::memory::Memory;
 use crate::tests::double::{Stream, World};
+use crate::tests::memory::TestMemory;
 
 const PATH: &str = "etcdserverpb.Maintenance/Snapshot";
 
@@ -106,7 +106,7 @@ fn a_slow_client_applies_backpressure_to_reads() {
 #[test]
 fn a_backup_is_being_sent_until_its_client_has_received_it() {
     let mut world = World::with_source(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));
-    let memory = Memory::new(1 << 20, 256 << 20, Duration::MAX).account();
+    let memory = TestMemory::new(1 << 20, Duration::MAX).account();
     let mut stream = world.open(PATH, Caller { memory: memory.clone(), ..Caller::default() });
     world.send(&stream, &pb::SnapshotRequest::default());
     assert!(memory.is_sending() && world.serves(&stream));

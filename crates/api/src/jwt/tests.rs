@@ -1,10 +1,14 @@
 use std::path::Path;
+use std::sync::Arc;
 
 use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::rsa::KeySize;
 use base64::prelude::BASE64_STANDARD;
 
 use super::*;
+use crate::tests::double::{World, settings};
+use crate::tokens::Issuer;
+use crate::{Caller, Settings};
 
 /// Writes a private key for the given method to `directory`, and its public key if it has one.
 fn write_keys(directory: &Path, name: &str) -> (PathBuf, Option<PathBuf>) {
@@ -79,6 +83,35 @@ fn every_method_signs_what_its_public_key_verifies() {
         assert!(public_only.verify(&token).is_some(), "{name}");
         assert!(public_only.sign("ann", 7).is_err(), "{name}");
     }
+}
+
+#[test]
+fn a_key_pair_is_used_only_off_the_core() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (private, _) = write_keys(directory.path(), "ES256");
+    let jwt = Jwt::open(&options("ES256", Some(&private), None)).expect("a key");
+    let token = Some(format!("{}A", jwt.sign("root", 1).expect("signed")));
+    let settings = Settings { issuer: Arc::new(Issuer::Jwt(jwt)), ..settings() };
+    let signatures = Arc::clone(&settings.signatures);
+    let mut world = World::with(settings);
+    let mut auth = cored_store::auth::Store::default();
+    auth.apply(&cored_store::redo::Auth {
+        enabled: true,
+        revision: 1,
+        users: vec![],
+        roles: vec![],
+    });
+    world.model.auth = Arc::new(auth);
+    world.queue.set_auth(&world.model.auth);
+    let caller = Caller { token, ..Caller::default() };
+    let call = world.start_as(caller, "etcdserverpb.Auth/UserList", Vec::new().into());
+    assert_eq!(world.outcome(&call), None, "no thread checks signatures yet");
+    std::thread::spawn(move || signatures.work());
+    while world.outcome(&call).is_none() {
+        std::thread::yield_now();
+        world.run();
+    }
+    assert_eq!(world.outcome(&call), Some(Err(Status::INVALID_AUTH_TOKEN)));
 }
 
 #[test]

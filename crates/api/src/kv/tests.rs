@@ -6,10 +6,11 @@ use pb::range_request::SortTarget;
 
 use super::*;
 use crate::Caller;
-use crate::memory::Memory;
+use crate::memory::Account;
 use crate::status::Code;
 use crate::tests::double::{Stream, World, settings};
 use crate::tests::header;
+use crate::tests::memory::TestMemory;
 
 fn put(world: &mut World, key: &str, value: &str) -> pb::PutResponse {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
@@ -510,7 +511,7 @@ fn a_streamed_range_has_backpressure_and_stops_on_disconnect() {
 fn a_small_streamed_range_holds_memory_until_it_is_received() {
     let mut world = World::new();
     put(&mut world, "a", "v");
-    let memory = Memory::new(4 << 20, 256 << 20, Duration::MAX).account();
+    let memory = TestMemory::new(4 << 20, Duration::MAX).account();
     let caller = Caller { memory: memory.clone(), ..Caller::default() };
     let mut stream = world.open("etcdserverpb.KV/RangeStream", caller);
     world.send(&stream, &all());
@@ -543,7 +544,7 @@ fn a_streamed_range_is_rejected_like_a_unary_one() {
 #[test]
 fn a_heavy_writer_does_not_starve_other_writers() {
     let mut world = World::new();
-    let memory = Memory::new(64 << 20, 256 << 20, Duration::MAX);
+    let memory = TestMemory::new(64 << 20, Duration::MAX);
     let (abusive, normal) = (memory.account(), memory.account());
     let write = |world: &mut World, memory: &Account, bytes: usize| {
         let (key, value) = ("a".into(), vec![0; bytes].into());

@@ -1,3 +1,4 @@
+use bytes::Bytes;
 use cored_engine::request::Error;
 
 use super::*;

@@ -2,37 +2,37 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use super::*;
+use crate::tests::memory::TestMemory;
 
-const WAITING_BYTES_MAX: usize = 256 << 20;
 const LONG: Duration = Duration::from_secs(3600);
 
-type PendingReservation = Pin<Box<dyn Future<Output = Result<Reservation, Status>>>>;
+type PendingReservation = Pin<Box<dyn Future<Output = Reservation>>>;
 
-fn hold(account: &Account, bytes: usize, request_bytes: usize) -> PendingReservation {
+fn hold(account: &Account, bytes: usize) -> PendingReservation {
     let account = account.clone();
-    Box::pin(async move { account.reserve(bytes, request_bytes).await })
+    Box::pin(async move { account.reserve(bytes).await })
 }
 
 fn must_wait(account: &Account, bytes: usize) -> PendingReservation {
-    let mut pending = hold(account, bytes, 0);
+    let mut pending = hold(account, bytes);
     assert!(poll(&mut pending).is_none(), "it waits");
     pending
 }
 
 fn must_reserve(account: &Account, bytes: usize) -> Reservation {
-    poll(&mut hold(account, bytes, 0)).expect("memory is available")
+    poll(&mut hold(account, bytes)).expect("memory is available")
 }
 
 fn poll(pending: &mut PendingReservation) -> Option<Reservation> {
     match pending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(held) => Some(held.expect("the queue has room")),
+        Poll::Ready(held) => Some(held),
         Poll::Pending => None,
     }
 }
 
 #[test]
 fn nobody_holds_more_than_is_left_for_others() {
-    let memory = Memory::new(100, WAITING_BYTES_MAX, LONG);
+    let memory = TestMemory::new(100, LONG);
     let (one, other) = (memory.account(), memory.account());
     let mut first: Vec<Reservation> = (0..4).map(|_| must_reserve(&one, 10)).collect();
     let mut more = must_wait(&one, 10);
@@ -42,10 +42,10 @@ fn nobody_holds_more_than_is_left_for_others() {
     assert!(poll(&mut more).is_none());
     first.truncate(2);
     let more = poll(&mut more).expect("granted");
-    assert_eq!(memory.0.used.get(), 55);
+    assert_eq!(memory.0.0.shares.held(Pool::Responses), 55);
     // The response is larger than expected.
     let more = more.start_sending(60);
-    assert_eq!(memory.0.used.get(), 105);
+    assert_eq!(memory.0.0.shares.held(Pool::Responses), 105);
     let mut third = must_wait(&memory.account(), 1);
     drop(more);
     assert!(poll(&mut third).is_some());
@@ -53,11 +53,11 @@ fn nobody_holds_more_than_is_left_for_others() {
 
 #[test]
 fn many_saturated_connections_leave_room_for_a_new_one() {
-    let memory = Memory::new(1000, WAITING_BYTES_MAX, LONG);
+    let memory = TestMemory::new(1000, LONG);
     let abusive: Vec<Account> = (0..50).map(|_| memory.account()).collect();
     let mut held = Vec::new();
     for account in &abusive {
-        while let Some(more) = poll(&mut hold(account, 1, 0)) {
+        while let Some(more) = poll(&mut hold(account, 1)) {
             held.push(more);
         }
     }
@@ -66,7 +66,7 @@ fn many_saturated_connections_leave_room_for_a_new_one() {
 
 #[test]
 fn requests_are_served_in_order_and_leave_nothing_behind() {
-    let memory = Memory::new(100, WAITING_BYTES_MAX, LONG);
+    let memory = TestMemory::new(100, LONG);
     let (one, other) = (memory.account(), memory.account());
     let all = must_reserve(&one, 100);
     let (mut first, gone, mut third) =
@@ -79,15 +79,15 @@ fn requests_are_served_in_order_and_leave_nothing_behind() {
     assert!(poll(&mut third).is_none());
     drop((held, all, first));
     drop(third);
-    assert_eq!(memory.0.used.get(), 0);
-    assert!(memory.0.queue.borrow().is_empty());
+    assert_eq!(memory.0.0.shares.held(Pool::Responses), 0);
+    assert!(memory.0.0.queue.borrow().is_empty());
     drop(must_reserve(&one, 100));
 }
 
 #[test]
 fn small_requests_overtake_a_large_one_but_do_not_starve_it() {
     for (timeout, overtakes) in [(LONG, true), (Duration::ZERO, false)] {
-        let memory = Memory::new(100, WAITING_BYTES_MAX, timeout);
+        let memory = TestMemory::new(100, timeout);
         let all = must_reserve(&memory.account(), 100);
         let mut large = must_wait(&memory.account(), 60);
         let mut small = must_wait(&memory.account(), 10);
@@ -99,28 +99,40 @@ fn small_requests_overtake_a_large_one_but_do_not_starve_it() {
 }
 
 #[test]
-fn one_connection_cannot_fill_the_wait_queue() {
-    let memory = Memory::new(100, WAITING_BYTES_MAX, LONG);
+fn one_connection_cannot_fill_the_memory_for_requests() {
+    const BYTES: usize = 256 << 20;
+    let memory = TestMemory::new(100, LONG);
     let (one, other) = (memory.account(), memory.account());
-    let _all = must_reserve(&one, 100);
-    let waits = |pending: &mut PendingReservation| match pending
-        .as_mut()
-        .poll(&mut Context::from_waker(Waker::noop()))
-    {
-        Poll::Ready(held) => held.expect_err("no memory") != Status::TOO_MANY_REQUESTS,
-        Poll::Pending => true,
-    };
-    let mut half = hold(&one, 1, WAITING_BYTES_MAX / 2);
-    assert!(waits(&mut half));
-    assert!(!waits(&mut hold(&one, 1, 1)));
-    assert!(waits(&mut hold(&other, 1, WAITING_BYTES_MAX / 4)));
+    let half = one.hold_request(BYTES / 2).expect("free");
+    assert!(one.hold_request(UNCHARGED_BYTES + 1).is_err() && one.hold_request(1).is_ok());
+    assert!(other.hold_request(BYTES / 4).is_ok());
     drop(half);
-    assert!(waits(&mut hold(&one, 1, 1)));
+    assert!(one.hold_request(UNCHARGED_BYTES + 1).is_ok());
+}
+
+#[test]
+fn the_waiting_connections_of_one_owner_delay_no_other_owner() {
+    let memory = TestMemory::new(1000, Duration::ZERO);
+    let (mut held, mut waiting) = (Vec::new(), Vec::new());
+    for _ in 0..3 * OVERTAKEN_MAX {
+        let mut pending = hold(&memory.0.account(None), 50);
+        match poll(&mut pending) {
+            Some(reserved) => held.push(reserved),
+            None => waiting.push(pending),
+        }
+    }
+    assert_eq!(held.len(), 15);
+    drop(held.pop());
+    let other = memory.account();
+    let first = must_reserve(&other, 200);
+    let mut second = must_wait(&other, 200);
+    drop(first);
+    assert!(poll(&mut second).is_some());
 }
 
 #[test]
 fn a_client_must_receive_each_quarter_of_a_response_in_time() {
-    let account = Memory::new(100, WAITING_BYTES_MAX, LONG).account();
+    let account = TestMemory::new(100, LONG).account();
     let times_out = |rounds| (0..rounds).any(|_| account.begin_round());
     let waits = must_reserve(&account, 1);
     assert!(!account.is_sending() && !times_out(2 * STALL_ROUNDS_MAX), "not being sent yet");
@@ -141,11 +153,11 @@ fn a_client_must_receive_each_quarter_of_a_response_in_time() {
 #[test]
 fn a_backup_client_may_stall_for_longer() {
     // With a zero timeout, every waiter has waited for a full round.
-    let memory = Memory::new(100, WAITING_BYTES_MAX, Duration::ZERO);
+    let memory = TestMemory::new(100, Duration::ZERO);
     let account = memory.account();
     let backup = must_reserve(&account, 1).start_sending_backup();
     assert!(account.is_sending());
-    assert_eq!(memory.0.used.get(), 0);
+    assert_eq!(memory.0.0.shares.held(Pool::Responses), 0);
     let _made = must_reserve(&account, 90);
     let _waits = must_wait(&memory.account(), 20);
     for _ in 0..3 {
@@ -159,7 +171,7 @@ fn a_backup_client_may_stall_for_longer() {
 #[test]
 fn a_slow_client_times_out_sooner_while_it_blocks_others() {
     // With a zero timeout, every waiter has waited for a full round.
-    let memory = Memory::new(100, WAITING_BYTES_MAX, Duration::ZERO);
+    let memory = TestMemory::new(100, Duration::ZERO);
     let (slow, other) = (memory.account(), memory.account());
     let held = must_reserve(&slow, 50).start_sending(50);
     let more = must_wait(&slow, 10);
@@ -177,7 +189,7 @@ fn a_slow_client_times_out_sooner_while_it_blocks_others() {
 #[test]
 fn a_waiter_with_a_large_reservation_does_not_evict_a_slow_client() {
     // With a zero timeout, every waiter has waited for a full round.
-    let memory = Memory::new(1000, WAITING_BYTES_MAX, Duration::ZERO);
+    let memory = TestMemory::new(1000, Duration::ZERO);
     let (slow, large, small) = (memory.account(), memory.account(), memory.account());
     let _held =
         [must_reserve(&slow, 400).start_sending(400), must_reserve(&large, 200).start_sending(200)];
@@ -189,7 +201,7 @@ fn a_waiter_with_a_large_reservation_does_not_evict_a_slow_client() {
 
 #[test]
 fn a_slow_client_gets_more_time_if_waiters_hold_as_much_memory() {
-    let memory = Memory::new(1000, WAITING_BYTES_MAX, Duration::ZERO);
+    let memory = TestMemory::new(1000, Duration::ZERO);
     let accounts: Vec<Account> = (0..18).map(|_| memory.account()).collect();
     let _held: Vec<Reservation> =
         accounts.iter().map(|account| must_reserve(account, 50).start_sending(50)).collect();
@@ -200,7 +212,7 @@ fn a_slow_client_gets_more_time_if_waiters_hold_as_much_memory() {
 
 #[test]
 fn small_responses_never_wait_on_an_idle_connection() {
-    let memory = Memory::new(SMALL_DIVISOR, WAITING_BYTES_MAX, LONG);
+    let memory = TestMemory::new(SMALL_DIVISOR, LONG);
     let _all = must_reserve(&memory.account(), SMALL_DIVISOR);
     let _waits = must_wait(&memory.account(), 2);
     let account = memory.account();
@@ -210,7 +222,7 @@ fn small_responses_never_wait_on_an_idle_connection() {
 
 #[test]
 fn a_request_that_needs_less_is_found_behind_many_that_need_more() {
-    let memory = Memory::new(1000, WAITING_BYTES_MAX, LONG);
+    let memory = TestMemory::new(1000, LONG);
     let held = must_reserve(&memory.account(), 1000);
     let enqueue = |bytes| must_wait(&memory.account(), bytes);
     let _large: Vec<PendingReservation> = (0..OVERTAKEN_MAX / 2).map(|_| enqueue(500)).collect();

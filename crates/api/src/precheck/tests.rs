@@ -229,9 +229,9 @@ fn huge_transactions_are_rejected_before_decoding() {
         out
     };
     let put = message(2, &message(2, b""));
-    assert_eq!(encoded_txn(&put.repeat(ENTRIES_MAX), 128), Ok(()));
+    assert_eq!(encoded_txn(&put.repeat(ENTRIES_MAX), 128), Ok(ENTRIES_MAX));
     assert_eq!(encoded_txn(&put.repeat(ENTRIES_MAX + 1), 128), Err(Status::TOO_MANY_OPS));
-    assert_eq!(encoded_txn(&put.repeat(ENTRIES_MAX + 1), ENTRIES_MAX), Ok(()));
+    assert_eq!(encoded_txn(&put.repeat(ENTRIES_MAX + 1), ENTRIES_MAX), Ok(ENTRIES_MAX + 1));
     let nested = message(3, &message(4, &put.repeat(100))).repeat(ENTRIES_MAX / 100);
     assert_eq!(encoded_txn(&nested, 128), Err(Status::TOO_MANY_OPS));
     // Neither unknown fields nor repeated `oneof` fields can hide operations.

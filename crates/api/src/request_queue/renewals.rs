@@ -102,7 +102,9 @@ impl RequestQueue {
         let batch = Rc::new(Batch { id, reply: OnceCell::new(), wakers: RefCell::default() });
         *open = (Rc::downgrade(&batch), self.inbox.borrow().requests.len());
         let state = State::Batched(Rc::downgrade(&batch));
-        self.slots.borrow_mut().insert(id, Slot { state, held: Reservation::default() });
+        self.slots
+            .borrow_mut()
+            .insert(id, Slot { state, held: Reservation::default(), _ticket: None });
         let request = Request::LeaseKeepAlive { ids: leases.to_vec() };
         self.push(|inbox| inbox.requests.push((id, request)));
         (batch, 0)

@@ -17,9 +17,9 @@ use cored_engine::request::{
     Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, StatusReply,
 };
 use cored_engine::shard::{Coverage, OutgoingEvents, RangeTooLarge, Shard};
+use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
-use cored_proto::{METHODS, Method};
 use cored_store::auth::Store;
 use cored_store::limits::Limits;
 use cored_store::redo::{Change, ChangeRef};
@@ -95,6 +95,8 @@ pub fn settings() -> Settings {
         min_lease_ttl_s: 2,
         issuer: Arc::new(Issuer::Simple(Sessions::new(Duration::from_secs(300)))),
         passwords: Arc::new(Passwords::new(4)),
+        signatures: Arc::default(),
+        audit: None,
         cores: Arc::default(),
         slow_request: Duration::MAX,
         log_slow: |_| {},
@@ -102,10 +104,8 @@ pub fn settings() -> Settings {
     }
 }
 
-pub fn method(path: &str) -> &'static Method {
-    let (service, name) = path.split_once('/').expect("service/method");
-    let index = cored_proto::index(service, name);
-    &METHODS[index.unwrap_or_else(|| panic!("{path} is in the API"))]
+pub fn method(path: &str) -> Method {
+    Method::at(&format!("/{path}")).unwrap_or_else(|| panic!("{path} is in the API"))
 }
 
 impl World {
@@ -158,7 +158,7 @@ impl World {
     pub fn start_as(&mut self, caller: Caller, path: &str, request: Bytes) -> Call {
         let outcome = Rc::new(RefCell::new(None));
         let set = Rc::clone(&outcome);
-        let response = Rc::clone(&self.api).unary(method(path), caller, request);
+        let response = Rc::clone(&self.api).unary(method(path), caller, async move |_| Ok(request));
         let task = self.spawn(async move {
             let response = match response.await {
                 Ok(response) => Ok(whole(response).await),
@@ -181,10 +181,10 @@ impl World {
     }
 
     pub fn open(&mut self, path: &str, caller: Caller) -> Stream {
-        let (requests, handler_requests) = pair();
+        let (requests, mut handler_requests) = pair();
+        let receive = async move |_| handler_requests.next().await.transpose();
         let (handler_responses, responses) = pair();
-        let serve =
-            Rc::clone(&self.api).stream(method(path), caller, handler_requests, handler_responses);
+        let serve = Rc::clone(&self.api).stream(method(path), caller, receive, handler_responses);
         let task = self.spawn(serve);
         self.run();
         Stream { task, requests: Some(requests), responses: Some(responses), end: None }
@@ -272,7 +272,7 @@ impl World {
                     *slot = None;
                 }
             }
-            let inbox = if self.model.is_paused { Inbox::default() } else { self.queue.take() };
+            let inbox = if self.model.is_paused { Inbox::default() } else { self.queue.take(true) };
             progressed |= !inbox.is_empty();
             for (id, request) in inbox.requests {
                 self.model.requests.push(request.clone());

@@ -64,11 +64,11 @@ fn an_error_closes_every_stream_of_the_batch() {
 fn a_batch_is_abandoned_with_its_last_stream() {
     let mut world = World::new();
     let mut streams = renew_in_one_turn(&mut world, 1..=2);
-    let [(id, _)] = world.queue.take().requests[..] else { panic!("one request") };
+    let [(id, _)] = world.queue.take(true).requests[..] else { panic!("one request") };
     for abandoned in [vec![], vec![id]] {
         streams.pop();
         world.run();
-        assert_eq!(world.queue.take().abandoned, abandoned);
+        assert_eq!(world.queue.take(true).abandoned, abandoned);
     }
     world.queue.deliver(id, Err(Error::NoLeader));
     assert_eq!(world.queue.in_flight(), 0);

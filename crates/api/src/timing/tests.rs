@@ -8,10 +8,6 @@ use super::*;
 use crate::tests::double::{World, settings};
 use crate::{Caller, Settings};
 
-fn method_of(name: &str) -> &'static Method {
-    METHODS.iter().find(|method| method.name == name).expect("a method")
-}
-
 #[test]
 fn the_first_key_is_found_in_a_truncated_request() {
     use pb::request_op::Request as Op;
@@ -30,27 +26,27 @@ fn the_first_key_is_found_in_a_truncated_request() {
     let compares = pb::TxnRequest { compare, ..Default::default() };
     let long = pb::PutRequest { key: long.into(), ..Default::default() };
     let rows = [
-        ("Put", put.encode_to_vec(), "k", ""),
-        ("Range", range.encode_to_vec(), "a", "b"),
-        ("DeleteRange", range.encode_to_vec(), "a", "b"),
-        ("Txn", writes.encode_to_vec(), "k", ""),
-        ("Txn", reads.encode_to_vec(), "a", "b"),
-        ("Txn", compares.encode_to_vec(), "c", ""),
+        (Method::Put, put.encode_to_vec(), "k", ""),
+        (Method::Range, range.encode_to_vec(), "a", "b"),
+        (Method::DeleteRange, range.encode_to_vec(), "a", "b"),
+        (Method::Txn, writes.encode_to_vec(), "k", ""),
+        (Method::Txn, reads.encode_to_vec(), "a", "b"),
+        (Method::Txn, compares.encode_to_vec(), "c", ""),
     ];
-    for (name, message, key, end) in &rows {
+    for (method, message, key, end) in &rows {
         let head = &message[..message.len().min(HEAD_BYTES)];
-        let found = keys(method_of(name), head).expect("a key");
-        assert_eq!(found, (key.as_bytes(), end.as_bytes()), "{name}");
+        let found = keys(*method, head).expect("a key");
+        assert_eq!(found, (key.as_bytes(), end.as_bytes()), "{method:?}");
     }
     let long = long.encode_to_vec();
-    let (key, _) = keys(method_of("Put"), &long[..HEAD_BYTES]).expect("a key");
+    let (key, _) = keys(Method::Put, &long[..HEAD_BYTES]).expect("a key");
     assert!(key.len() > 200 && key.iter().all(|byte| *byte == b'x'));
     // Arbitrary input must not cause a panic.
     for len in 0..64_u8 {
         let noise: Vec<u8> = (0..len).map(|at| at.wrapping_mul(len).wrapping_add(10)).collect();
-        METHODS
-            .iter()
-            .for_each(|method| assert!(keys(method, &noise).is_none_or(|(key, _)| key.len() < 64)));
+        Method::ALL.iter().for_each(|method| {
+            assert!(keys(*method, &noise).is_none_or(|(key, _)| key.len() < 64))
+        });
     }
 }
 
@@ -117,7 +113,7 @@ fn a_slow_writes_latency_is_broken_down_by_phase() {
         bench.put(55);
         let found = bench.slow();
         let [request] = &found[..] else { panic!("{found:?}") };
-        assert_eq!((&*request.key, request.method.name), (&b"k"[..], "Put"));
+        assert_eq!((&*request.key, request.method.name()), (&b"k"[..], "Put"));
         assert_eq!((request.took, request.request_bytes), (Duration::from_millis(45), 6));
         let ms = Duration::from_millis;
         let (queue, disk, replication) = (ms(20), ms(disk_ms), ms(replication_ms));
@@ -129,7 +125,7 @@ fn a_slow_writes_latency_is_broken_down_by_phase() {
 fn fast_requests_are_only_counted_and_very_slow_ones_are_logged() {
     LOGGED.take();
     let mut bench = Fixture::new(&[]);
-    let put = METHODS.iter().position(|method| method.name == "Put").expect("a method");
+    let put = Method::Put as usize;
     bench.put(10);
     assert_eq!((bench.slow().len(), bench.core.durations.calls[put].latency.count()), (0, 1));
     bench.put(300);
@@ -146,19 +142,22 @@ fn fast_requests_are_only_counted_and_very_slow_ones_are_logged() {
 #[test]
 fn a_cancelled_request_is_recorded() {
     let bench = Fixture::new(&[]);
-    let api = &bench.world.api;
-    let caller = Caller { arrived: Some(bench.began), ..Caller::default() };
-    for name in ["Put", "Lock"] {
-        let method = method_of(name);
-        let timed = CallTimer::begin(api, method, &caller, &Credential::Anonymous, &Bytes::new());
+    for method in [Method::Put, Method::Lock] {
+        let caller = Caller { arrived: Some(bench.began), ..Caller::default() };
+        let request = pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+        let receive = async |_| Ok(Bytes::from(request));
+        let call = Rc::clone(&bench.world.api).unary(method, caller, receive);
+        let mut call = std::pin::pin!(call);
+        assert!(
+            call.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())).is_pending()
+        );
         while bench.began.elapsed() <= slow_requests::DURATION_MIN {
             std::thread::yield_now();
         }
-        drop(timed);
     }
     let found = bench.slow();
     let [request] = &found[..] else { panic!("{found:?}") };
-    assert_eq!((request.method.name, request.error.as_deref()), ("Put", Some(CANCELLED)));
+    assert_eq!((request.method.name(), request.error.as_deref()), ("Put", Some(CANCELLED)));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use cored_config::JwtOptions;
 use cored_proto::authpb::User;
 use cored_proto::etcdserverpb::WatchResponse;
 use cored_proto::shape::{self, Kind, Shape};
-use cored_proto::{Kind as Calls, METHODS};
+use cored_proto::{Kind as Calls, Method};
 use cored_store::redo::Auth;
 use prost::encoding::encode_varint;
 
@@ -60,14 +60,14 @@ fn a_password_change_invalidates_signed_tokens_for_every_method() {
     assert!(world.outcome(&call).expect("a response").is_ok(), "the token is valid");
 
     set_password(&mut world, 5, "new");
-    for method in METHODS {
-        let path = format!("{}/{}", method.service, method.name);
-        let Some(shape) = shape::find(method.input) else { continue };
-        if method.name == "Authenticate" {
+    for method in Method::ALL {
+        let path = format!("{}/{}", method.service(), method.name());
+        let Some(shape) = shape::find(method.input()) else { continue };
+        if method.name() == "Authenticate" {
             continue;
         }
         let request = sample(shape).into();
-        let rejection = if method.kind == Calls::Unary {
+        let rejection = if method.kind() == Calls::Unary {
             let call = world.start_as(caller(), &path, request);
             world.outcome(&call).expect(&path).expect_err(&path).message.into_owned()
         } else {
@@ -77,7 +77,7 @@ fn a_password_change_invalidates_signed_tokens_for_every_method() {
             match response {
                 Some(response) => response.cancel_reason,
                 // As in etcd, this stream closes without an error.
-                None if method.name == "Observe" => continue,
+                None if method.name() == "Observe" => continue,
                 None => stream.end.expect(&path).message.into_owned(),
             }
         };

@@ -26,14 +26,16 @@ pub struct Sample {
     pub disk: Buckets,
     /// The member ID, in hexadecimal.
     pub id: String,
+    /// Each limit's maximum, use and rejections, by its subject and name.
+    pub limits: BTreeMap<(String, String), [f64; 3]>,
     /// All metrics without labels.
     plain: BTreeMap<String, f64>,
 }
 
 impl Sample {
     pub fn parse(page: &str, at: Instant) -> Sample {
-        let (methods, plain) = Default::default();
-        let mut sample = Sample { at, methods, disk: Vec::new(), id: String::new(), plain };
+        let (methods, plain, limits) = Default::default();
+        let mut sample = Sample { at, methods, disk: Vec::new(), id: String::new(), limits, plain };
         let mut coarse = Vec::new();
         for line in page.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else { continue };
@@ -61,6 +63,13 @@ impl Sample {
                 "cored_wal_commit_duration_seconds_bucket" => sample.disk.extend(bucket()),
                 "etcd_disk_wal_fsync_duration_seconds_bucket" if !page.contains("\ncored_") => {
                     sample.disk.extend(bucket());
+                }
+                "cored_limit_max" | "cored_limit_used" | "cored_limit_rejected_total" => {
+                    let limit =
+                        ["subject", "limit"].map(|it| label(it).unwrap_or_default().to_owned());
+                    let at = usize::from(name.ends_with("used"))
+                        + 2 * usize::from(name.ends_with("total"));
+                    sample.limits.entry(limit.into()).or_default()[at] = value;
                 }
                 "etcd_server_id" => sample.id = label("server_id").unwrap_or_default().to_owned(),
                 _ if labels.is_empty() => drop(sample.plain.insert(name.to_owned(), value)),

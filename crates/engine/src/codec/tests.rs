@@ -338,11 +338,13 @@ fn messages_round_trip() {
 #[test]
 fn every_error_round_trips() {
     for number in 1..=Release::OWN.latest(ERRORS) {
-        let reply = outcome::get(&mut Reader::new(&[number]));
+        // The zeros are for errors that have fields.
+        let input = [number, 0, 0, 0, 0, 0, 0];
+        let reply = outcome::get(&mut Reader::new(&input));
         let error = reply.expect("all numbers are used").expect_err("an error code");
         let mut bytes = Vec::new();
         outcome::put(&Err(error), &mut bytes);
-        assert_eq!(bytes, [number], "{error}");
+        assert_eq!(bytes, input[..bytes.len().max(1)], "{error}");
     }
 }
 

@@ -137,6 +137,18 @@ pub struct Import {
 }
 
 impl Request {
+    /// An estimate of the work for the cores and the disk, in small requests.
+    pub fn work(&self) -> usize {
+        match self {
+            Request::Put(put) => cost::put_work(put),
+            Request::Range(range) => cost::scan_work(&range.range_end),
+            Request::DeleteRange(delete) => cost::scan_work(&delete.range_end),
+            Request::Txn(txn) => cost::txn_work(txn).max(1),
+            Request::Slice(_) => cost::SCAN_WORK,
+            _ => 1,
+        }
+    }
+
     /// The approximate memory for the request and its reply.
     pub fn memory_bytes(&self) -> usize {
         /// The size of a request without keys and values.

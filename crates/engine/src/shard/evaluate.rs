@@ -7,7 +7,7 @@ use cored_store::lease;
 use cored_store::limits::Limits;
 use cored_store::mvcc::VersionRef;
 use cored_store::redo;
-use cored_store::tenants::Growth;
+use cored_store::txn::Growth;
 use cored_store::txn::reads::Budget;
 use cored_store::txn::{self, Footprint, State, TxnError, cost};
 use cored_store::types::{KeyRange, LeaseId, Position, Revision};

@@ -94,7 +94,11 @@ fn repeated_reads_in_a_transaction_are_limited() {
         current: Revision(1001),
     };
     let most = Limits::SMALL.txn_repeated_keys / 1000 + 1;
-    for of in made {
+    let target_union = Some(pb::compare::TargetUnion::Value(vec![0; 1024].into()));
+    let long = pb::Compare { target_union, ..compare.clone() };
+    let long = |count| pb::TxnRequest { compare: vec![long.clone(); count], ..txn(Vec::new()) };
+    let long = (&long as &dyn Fn(usize) -> _, Limits::SMALL.txn_repeated_keys / 2000 + 1);
+    for (of, most) in made.map(|of| (of, most)).into_iter().chain([long]) {
         for (count, expected) in [(most, Ok(None)), (most + 1, Err(TxnError::TooManyRepeatedReads))]
         {
             let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());

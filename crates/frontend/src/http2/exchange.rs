@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use cored_api::shares::Charge;
 use cored_api::status::Status;
 use cored_http2::{End, Head, Reason, StreamReset};
 use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
@@ -22,6 +23,8 @@ use crate::deadline;
 pub(crate) struct Exchange {
     wire: Rc<Wire>,
     id: u32,
+    /// Covers the request's headers, if they are large.
+    _held: Option<Rc<Charge>>,
 }
 
 pub(crate) struct RequestBody {
@@ -31,8 +34,8 @@ pub(crate) struct RequestBody {
 }
 
 impl Exchange {
-    pub(super) fn new(wire: &Rc<Wire>, id: u32) -> Exchange {
-        Exchange { wire: Rc::clone(wire), id }
+    pub(super) fn new(wire: &Rc<Wire>, id: u32, held: Option<Charge>) -> Exchange {
+        Exchange { wire: Rc::clone(wire), id, _held: held.map(Rc::new) }
     }
 
     /// Takes the whole request body, if it has arrived.
@@ -175,7 +178,7 @@ impl HttpBody for RequestBody {
             let first = std::mem::take(&mut self.first);
             return Poll::Ready(Some(Ok(Frame::data(first))));
         }
-        let Exchange { wire, id } = &self.exchange;
+        let Exchange { wire, id, .. } = &self.exchange;
         let data = ready!(wire.with(|connection| connection.poll_data(*id, cx)));
         Poll::Ready(data.transpose().map(|data| data.map(Frame::data)))
     }

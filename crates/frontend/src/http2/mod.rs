@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use cored_api::memory::Reservation;
+use cored_api::shares::{Charge, Pool};
 use cored_api::status::{Code, Status};
 use cored_http2::{Connection, End, Head, NewRequest};
 
@@ -21,7 +22,7 @@ use super::connection::{CloseReason, HEAD_BYTES_MAX};
 use super::grpc::{self, CallHeaders};
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Socket};
-use super::{ConnectionInfo, Front, Limits, Service, route};
+use super::{ConnectionInfo, Front, Limits, Service, route, share};
 
 pub(super) use exchange::{Exchange, fields};
 pub(super) use streams::Streams;
@@ -32,6 +33,9 @@ const CONNECTION_BYTES_MAX: u32 = 4 << 20;
 
 /// Stop reading from a client while this much output is pending for it.
 const WAITING_BYTES_MAX: usize = 1 << 20;
+
+/// Buffered bytes up to this size are covered by the limit on connections.
+const UNCHARGED_BUFFER_BYTES: usize = 32 << 10;
 
 const TOO_MANY_STREAMS: Status = Status::fixed(
     Code::ResourceExhausted,
@@ -98,6 +102,7 @@ pub(super) async fn serve<C: Service>(
         last: None,
         quiet,
         unread: None,
+        buffered: share(&origin.memory).charge(Pool::Buffers),
         streams: 0,
         spare_streams: 0,
         has_rejected: false,
@@ -115,6 +120,8 @@ struct Driver<'a, C> {
     quiet: Option<Keepalive>,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
+    /// Covers the data that no call has read, and the output that the client has not.
+    buffered: Charge,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
     /// How many more streams this connection may open before its limit is recomputed.
@@ -129,7 +136,7 @@ impl<C> Drop for Driver<'_, C> {
         let mut connection = self.wire.connection.borrow_mut();
         self.socket.add_output(connection.output());
         connection.lose();
-        self.front.streams.change(self.streams, 0);
+        self.front.streams.change(self.streams, 0, share(&self.origin.memory).set_streams(0));
     }
 }
 
@@ -155,7 +162,11 @@ impl<C: Service> Driver<'_, C> {
                 let mut connection = self.wire.connection.borrow_mut();
                 let waiting_bytes = connection.output().len() + self.socket.output_bytes();
                 let before = std::mem::replace(&mut self.streams, connection.open_streams());
-                let streams_max = self.front.streams.change(before, self.streams);
+                let streams_max = self.front.streams.change(
+                    before,
+                    self.streams,
+                    share(&self.origin.memory).set_streams(self.streams),
+                );
                 self.spare_streams = streams_max - self.streams;
                 (waiting_bytes, connection.is_shut_down())
             };
@@ -163,6 +174,16 @@ impl<C: Service> Driver<'_, C> {
                 return Poll::Ready(Ok(()));
             }
             self.track_backlog(waiting_bytes);
+            // The calls have had no chance to read what this poll has received.
+            let unread_bytes = self.wire.connection.borrow().unread_bytes();
+            let bytes = (unread_bytes + waiting_bytes).saturating_sub(UNCHARGED_BUFFER_BYTES);
+            if !has_received && !self.buffered.resize(bytes) {
+                tracing::warn!(
+                    remote_addr = self.origin.client.map(|client| client.to_string()),
+                    "closing a connection: its buffers exceed its share of memory"
+                );
+                return Poll::Ready(Err(CloseReason::Buffers));
+            }
             if waiting_bytes >= WAITING_BYTES_MAX {
                 break;
             }
@@ -225,8 +246,11 @@ impl<C: Service> Driver<'_, C> {
     }
 
     fn begin(&mut self, opened: NewRequest) {
-        let exchange = Exchange::new(self.wire, opened.stream);
-        if self.spare_streams == 0 {
+        // A call keeps its headers, and copies some of them.
+        let held = self.origin.memory.hold_request(2 * opened.head.len_bytes());
+        let is_rejected = held.is_err() || self.spare_streams == 0;
+        let exchange = Exchange::new(self.wire, opened.stream, held.ok().flatten());
+        if is_rejected {
             return self.reject(&opened.head, &exchange);
         }
         self.spare_streams -= 1;

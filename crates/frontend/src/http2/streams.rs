@@ -1,5 +1,6 @@
 //! Limits the member's total number of open streams, since even an idle stream needs memory. No
-//! connection may have more streams than remain available to all others.
+//! connection may have more streams than remain available to all others, and the connections
+//! of one owner are limited together; see `fair_share`.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -26,8 +27,9 @@ impl Streams {
         Streams { max, total, open: Cell::new(0), published: Cell::new(0) }
     }
 
-    /// Records that a connection went from `before` to `now` open streams. Returns its new limit.
-    pub(super) fn change(&self, before: usize, now: usize) -> usize {
+    /// Records that a connection went from `before` to `now` open streams, and its owner to `owned`.
+    /// Returns its new limit.
+    pub(super) fn change(&self, before: usize, now: usize, owned: usize) -> usize {
         let open = self.open.get() + now - before;
         self.open.set(open);
         if open.abs_diff(self.published.get()) >= PUBLISH_STEP {
@@ -36,7 +38,8 @@ impl Streams {
         }
         let elsewhere = self.total.load(Relaxed) - self.published.get();
         let free = self.max.saturating_sub(open + elsewhere);
-        (now + free.saturating_sub(now) / 2).max(STREAMS_MIN)
+        (now + (free.saturating_sub(now) / 2).min((3 * free).saturating_sub(owned) / 4))
+            .max(STREAMS_MIN)
     }
 }
 
@@ -47,23 +50,30 @@ mod tests {
     #[test]
     fn no_connection_takes_more_streams_than_it_leaves() {
         let streams = Streams::new(1000, Arc::default());
-        assert_eq!(streams.change(0, 0), 500);
-        assert_eq!(streams.change(0, 500), 500, "the first one has its share");
-        assert_eq!(streams.change(0, 0), 250);
-        assert_eq!(streams.change(0, 250), 250);
-        assert_eq!(streams.change(0, 250), 250);
-        assert_eq!(streams.change(0, 0), STREAMS_MIN, "none are left");
-        assert_eq!(streams.change(500, 0), 250, "the first one is closed");
-        assert_eq!(streams.change(250, 250), 375);
+        assert_eq!(streams.change(0, 0, 0), 500);
+        assert_eq!(streams.change(0, 500, 500), 500, "the first one has its share");
+        assert_eq!(streams.change(0, 0, 0), 250);
+        assert_eq!(streams.change(0, 250, 250), 250);
+        assert_eq!(streams.change(0, 250, 250), 250);
+        assert_eq!(streams.change(0, 0, 0), STREAMS_MIN, "none are left");
+        assert_eq!(streams.change(500, 0, 0), 250, "the first one is closed");
+        assert_eq!(streams.change(250, 250, 250), 375);
+    }
+
+    #[test]
+    fn an_owner_leaves_a_quarter_of_the_streams() {
+        let streams = Streams::new(1000, Arc::default());
+        assert_eq!((streams.change(0, 500, 500), streams.change(0, 250, 750)), (500, 250));
+        assert_eq!((streams.change(0, 0, 750), streams.change(0, 0, 0)), (STREAMS_MIN, 125));
     }
 
     #[test]
     fn the_cores_share_one_limit() {
         let total = Arc::default();
         let [first, second] = [0, 1].map(|_| Streams::new(100_000, Arc::clone(&total)));
-        assert_eq!(first.change(0, 50_000), 50_000);
-        assert_eq!(second.change(0, 0), 25_000);
-        first.change(50_000, 0);
-        assert_eq!(second.change(0, 0), 50_000);
+        assert_eq!(first.change(0, 50_000, 50_000), 50_000);
+        assert_eq!(second.change(0, 0, 0), 25_000);
+        first.change(50_000, 0, 0);
+        assert_eq!(second.change(0, 0, 0), 50_000);
     }
 }

@@ -5,7 +5,6 @@
 mod chunked;
 mod encoding;
 mod read;
-mod routes;
 mod split;
 mod write;
 
@@ -16,12 +15,13 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
+use cored_api::budget::PartialRequest;
 use cored_api::memory;
 use cored_api::status::{Code, Status};
-use cored_api::stream::{self, Responses};
+use cored_api::stream;
 use cored_api::{Caller, Response as Message};
+use cored_proto::Kind;
 use cored_proto::shape::{self, Shape};
-use cored_proto::{Kind, METHODS};
 use futures_lite::future::or;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
@@ -29,20 +29,23 @@ use http::{Method as Verb, Response, StatusCode};
 use http_body::Body as HttpBody;
 
 use super::body::{Body, Chunk};
-use super::budget::RequestShare;
 use super::chunked::ChunkedBody;
 use super::clock::Sleep;
+use super::receiving::{self, UNEXPECTED_EOF};
 use super::relay::{FirstEvent, Relay, StreamEncoder};
 use super::{Call, ConnectionInfo, Front, Service, deadline, grpc};
 use encoding::Encoding;
 use split::Splitter;
 
 pub(super) use chunked::ChunkedJson;
-pub(super) use routes::table;
 
 /// A request's JSON may be this many times the maximum message size. base64 adds a third; escapes
 /// and whitespace rarely double it.
 const JSON_PER_MESSAGE: usize = 2;
+
+/// If a request exceeds a limit up to this size, its client gets to finish sending it. It may merely
+/// have an expired token.
+const DISCARDED_AFTER_BYTES: usize = 64 << 10;
 
 /// Serves a request for `/v3/<path>`.
 pub(super) async fn respond<C, B>(
@@ -56,7 +59,7 @@ where
     C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
-    let Some(&index) = front.routes.get(path) else {
+    let Some(&method) = front.routes.get(path) else {
         return failed(&NOT_FOUND);
     };
     if parts.method != Verb::POST {
@@ -65,7 +68,6 @@ where
     if let Some(rejection) = check_access(front, origin, &parts) {
         return failed(&rejection);
     }
-    let method = &METHODS[index];
     let encoding = match Encoding::of(parts.uri.query()) {
         Ok(encoding) => encoding,
         Err(status) => return failed(&status),
@@ -74,12 +76,13 @@ where
         Ok(timeout) => timeout.map(|timeout| front.clock.sleep(timeout)),
         Err(status) => return failed(&status),
     };
-    let call = Call::begin(&front.config, index);
+    let call = Call::begin(&front.config, method);
     let shape = |name| shape::find(name).expect("messages of the API have shapes");
-    let forms = JsonSchema { input: shape(method.input), output: shape(method.output), encoding };
-    let values = ValueReader::new(body, front, origin);
+    let forms =
+        JsonSchema { input: shape(method.input()), output: shape(method.output()), encoding };
+    let values = ValueReader::new(body, origin);
     let caller = grpc::caller(&parts.headers, origin);
-    match method.kind {
+    match method.kind() {
         Kind::Unary => unary(front, call, caller, values, forms, due).await,
         _ => streaming(front, call, caller, values, forms, due).await,
     }
@@ -107,7 +110,7 @@ struct JsonSchema {
 async fn unary<C, B>(
     front: &Rc<Front<C>>,
     mut call: Call,
-    mut caller: Caller,
+    caller: Caller,
     mut values: ValueReader<B>,
     forms: JsonSchema,
     due: Option<Sleep>,
@@ -117,15 +120,17 @@ where
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
     let result = async {
-        let message = match values.next().await? {
-            Some(value) => encoded(&value, forms, values.message_bytes_max)?,
+        let receive = async |bytes_max| {
             // An empty body is an empty message.
-            None => Bytes::new(),
+            let message = values.message(forms, bytes_max).await?.unwrap_or_default();
+            call.message_received();
+            Ok(message)
         };
-        call.message_received();
-        caller.arrived = Some(front.received.get());
-        let method = &METHODS[call.method];
-        let (response, held) = match Rc::clone(&front.calls).unary(method, caller, message).await? {
+        let response = Rc::clone(&front.calls).unary(call.method, caller, receive).await;
+        if response.is_err() && values.is_unread {
+            values.skip_rest().await;
+        }
+        let (response, held) = match response? {
             Message::Whole(response, held) => (response, held),
             Message::Large(large) => return Ok(Err(large)),
         };
@@ -164,7 +169,7 @@ async fn streaming<C, B>(
     front: &Rc<Front<C>>,
     call: Call,
     caller: Caller,
-    values: ValueReader<B>,
+    mut values: ValueReader<B>,
     forms: JsonSchema,
     due: Option<Sleep>,
 ) -> Response<Body>
@@ -172,14 +177,21 @@ where
     C: Service,
     B: HttpBody<Data = Bytes> + Unpin + 'static,
 {
-    let method = &METHODS[call.method];
     let (responses, replies) = stream::pair();
-    let (sender, requests) = stream::pair();
-    let handler = Rc::clone(&front.calls).stream(method, caller, requests, responses);
-    let pump = pump(values, forms, method.kind, sender);
+    // Invalid JSON fails the stream.
+    let receive = async move |bytes_max| {
+        if bytes_max == 0 {
+            values.skip_rest().await;
+            return Ok(None);
+        }
+        values.message(forms, bytes_max).await.map_err(|status| Status {
+            message: format!("Failed to decode request: {}", status.message).into(),
+            ..status
+        })
+    };
+    let handler = Rc::clone(&front.calls).stream(call.method, caller, receive, responses);
     let lines = Box::new(Lines(forms));
-    let (handler, pump) = (Box::pin(handler), Box::pin(pump));
-    let mut relay = Relay::new(call, handler, pump, replies, lines, &front.stop, due);
+    let mut relay = Relay::new(call, Box::pin(handler), replies, lines, &front.stop, due);
     // Delay the status line until the first message, so that a stream that fails before then gets
     // an HTTP error status.
     match poll_fn(|cx| relay.poll_first(cx)).await {
@@ -195,51 +207,8 @@ where
     }
 }
 
-/// Forwards the client's messages to the handler. Invalid JSON fails the stream. A server-streaming
-/// handler gets only the first message.
-async fn pump<B>(mut values: ValueReader<B>, forms: JsonSchema, kind: Kind, sender: Responses)
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-{
-    loop {
-        let message = match values.next().await {
-            Ok(None) => return sender.end(Ok(())),
-            Ok(Some(value)) => encoded(&value, forms, values.message_bytes_max),
-            Err(status) => Err(status),
-        };
-        match message {
-            Ok(message) => sender.push(message),
-            Err(status) => {
-                let message = format!("Failed to decode request: {}", status.message).into();
-                return sender.end(Err(Status { code: status.code, message }));
-            }
-        }
-        if kind == Kind::ServerStream {
-            sender.end(Ok(()));
-            return values.skip_rest().await;
-        }
-        if !sender.ready().await {
-            return;
-        }
-    }
-}
-
-fn encoded(value: &[u8], forms: JsonSchema, bytes_max: usize) -> Result<Bytes, Status> {
-    let message = read::message(value, forms.input, forms.encoding).map_err(invalid)?;
-    let len = message.len();
-    if len > bytes_max {
-        return Err(too_large(len, bytes_max));
-    }
-    Ok(message.into())
-}
-
 fn invalid(text: String) -> Status {
     Status { code: Code::InvalidArgument, message: text.into() }
-}
-
-pub(super) fn too_large(len: usize, bytes_max: usize) -> Status {
-    let text = format!("grpc: received message larger than max ({len} vs. {bytes_max})");
-    Status { code: Code::ResourceExhausted, message: text.into() }
 }
 
 /// The status of a call whose response cannot be decoded.
@@ -265,60 +234,64 @@ struct ValueReader<B> {
     /// Received bytes not yet returned.
     have: BytesMut,
     splitter: Splitter,
-    held: RequestShare,
-    message_bytes_max: usize,
+    held: PartialRequest,
+    /// Whether the client may still be sending a value that is not malformed.
+    is_unread: bool,
 }
 
 impl<B> ValueReader<B>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    fn new<C>(body: B, front: &Front<C>, origin: &ConnectionInfo) -> ValueReader<B> {
-        ValueReader {
-            body,
-            have: BytesMut::new(),
-            splitter: Splitter::default(),
-            held: front.partial.of(origin.memory.number()).share(),
-            message_bytes_max: front.config.limits.message_bytes_max,
-        }
+    fn new(body: B, origin: &ConnectionInfo) -> ValueReader<B> {
+        let (have, splitter) = Default::default();
+        ValueReader { body, have, splitter, held: origin.memory.partial_request(), is_unread: true }
+    }
+
+    /// Returns the next value as an encoded message of at most `bytes_max`, or `None` at the end.
+    async fn message(
+        &mut self,
+        forms: JsonSchema,
+        bytes_max: usize,
+    ) -> Result<Option<Bytes>, Status> {
+        self.is_unread = false;
+        let Some(value) = self.next(bytes_max).await? else { return Ok(None) };
+        let message = read::message(&value, forms.input, forms.encoding).map_err(invalid)?;
+        grpc::check_size(message.len(), bytes_max).map(|()| Some(message.into()))
     }
 
     /// Returns the next value without surrounding whitespace, or `None` at the end.
-    async fn next(&mut self) -> Result<Option<BytesMut>, Status> {
+    async fn next(&mut self, bytes_max: usize) -> Result<Option<BytesMut>, Status> {
         loop {
             let value = self.splitter.next(&mut self.have).map_err(invalid)?;
             if self.have.is_empty() {
+                self.have = BytesMut::new();
                 self.held.release();
+            }
+            let len = value.as_ref().unwrap_or(&self.have).len();
+            if len > JSON_PER_MESSAGE * bytes_max {
+                split::validate_prefix(value.as_ref().unwrap_or(&self.have)).map_err(invalid)?;
+                self.is_unread = value.is_none() && bytes_max <= DISCARDED_AFTER_BYTES;
+                grpc::check_size(len, bytes_max)?;
             }
             if value.is_some() {
                 return Ok(value);
             }
-            if self.have.len() > JSON_PER_MESSAGE * self.message_bytes_max {
-                split::validate_prefix(&self.have).map_err(invalid)?;
-                return Err(too_large(self.have.len(), self.message_bytes_max));
-            }
-            match self.chunk().await? {
+            match receiving::next_chunk(&mut self.body, &self.held, UNEXPECTED_EOF).await? {
                 Some(chunk) => {
                     self.held.add(chunk.len())?;
                     self.have.extend_from_slice(&chunk);
                 }
                 None if self.have.is_empty() => return Ok(None),
-                None => return Err(invalid("unexpected EOF".into())),
+                None => return Err(UNEXPECTED_EOF),
             }
         }
     }
 
-    /// Discards the rest of the body. Otherwise hyper would close the connection after the
-    /// response.
     async fn skip_rest(&mut self) {
         self.have = BytesMut::new();
         self.held.release();
-        while let Ok(Some(_)) = self.chunk().await {}
-    }
-
-    async fn chunk(&mut self) -> Result<Option<Bytes>, Status> {
-        let broken = Status::fixed(Code::InvalidArgument, "unexpected EOF");
-        self.held.next_chunk(&mut self.body, broken).await
+        receiving::discard(&mut self.body).await;
     }
 }
 

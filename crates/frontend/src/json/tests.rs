@@ -6,7 +6,6 @@ use cored_random::Random;
 use prost::Message;
 
 use super::encoding::Encoding;
-use super::routes::{ROUTES, table};
 use super::split::Splitter;
 use super::{read, write};
 
@@ -404,7 +403,8 @@ fn corrupt_json_never_causes_a_panic() {
 
 #[test]
 fn every_route_has_a_method_and_a_unique_path() {
-    assert_eq!(table().len(), ROUTES.len());
+    let routes = cored_proto::Method::ALL.iter().map(|it| crate::properties(*it).routes.len());
+    assert_eq!(crate::routes().len(), routes.sum::<usize>());
 }
 
 #[test]

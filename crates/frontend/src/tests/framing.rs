@@ -7,12 +7,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use cored_api::memory::{Account, Memory};
+use cored_api::shares::Shares;
 use cored_api::status::Status;
 use futures_lite::future::block_on;
 use http_body::{Body, Frame};
 
 use crate::body::Chunk;
-use crate::budget::Budget;
 use crate::grpc::{Messages, is_grpc};
 
 /// A request body that arrives in the given chunks.
@@ -30,12 +31,25 @@ impl Body for ChunkedRequest {
     }
 }
 
-fn read(chunks: &[&[u8]], budget: &Budget) -> (Vec<Bytes>, Option<Status>) {
+fn memory(request_bytes: usize, pause_max: Duration) -> Memory {
+    Memory::new(Shares::new(Default::default(), [0, request_bytes, 0]), Duration::MAX, pause_max)
+}
+
+fn account(request_bytes: usize) -> Account {
+    memory(request_bytes, Duration::MAX).account(None)
+}
+
+/// Whether the connection holds nothing of a budget of this size.
+fn is_free(account: &Account, request_bytes: usize) -> bool {
+    account.partial_request().add(request_bytes).is_ok()
+}
+
+fn read(chunks: &[&[u8]], budget: &Account) -> (Vec<Bytes>, Option<Status>) {
     let chunks = chunks.iter().map(|chunk| Bytes::copy_from_slice(chunk)).collect();
-    let mut messages = Messages::new(ChunkedRequest(chunks), 1000, budget);
+    let mut messages = Messages::new(ChunkedRequest(chunks), budget.partial_request());
     let mut read = Vec::new();
     loop {
-        match block_on(messages.next()) {
+        match block_on(messages.next(1000)) {
             Ok(Some(message)) => read.push(message),
             Ok(None) => return (read, None),
             Err(status) => return (read, Some(status)),
@@ -52,7 +66,7 @@ fn frames(messages: &[&[u8]]) -> Vec<u8> {
 fn messages_are_the_same_wherever_the_body_is_split() {
     let messages: [&[u8]; 4] = [b"one", b"", b"and three", &[9; 300]];
     let bytes = frames(&messages);
-    let budget = Budget::new(10_000, Duration::MAX);
+    let budget = account(10_000);
     for first in 0..=bytes.len() {
         for second in first..=bytes.len().min(first + 12) {
             let chunks = [&bytes[..first], &bytes[first..second], &bytes[second..]];
@@ -61,24 +75,24 @@ fn messages_are_the_same_wherever_the_body_is_split() {
     }
     let single: Vec<&[u8]> = bytes.chunks(1).collect();
     assert_eq!(read(&single, &budget).0, messages);
-    assert_eq!(budget.used(), 0);
+    assert!(is_free(&budget, 10_000));
 }
 
 #[test]
 fn a_truncated_body_is_an_unexpected_eof() {
     let bytes = frames(&[b"whole", b"cut off"]);
-    let budget = Budget::new(10_000, Duration::MAX);
+    let budget = account(10_000);
     for end in 11..bytes.len() {
         let (read, status) = read(&[&bytes[..end]], &budget);
         assert_eq!(read, ["whole"]);
         assert_eq!(status.expect("cut").message, "unexpected EOF");
     }
-    assert_eq!(budget.used(), 0, "the bytes are freed");
+    assert!(is_free(&budget, 10_000), "the bytes are freed");
 }
 
 #[test]
 fn invalid_sizes_and_flags_get_grpc_gos_errors() {
-    let budget = Budget::new(10_000, Duration::MAX);
+    let budget = account(10_000);
     let rejection = |bytes: &[u8]| {
         let (read, status) = read(&[bytes], &budget);
         assert!(read.is_empty());
@@ -97,32 +111,33 @@ fn invalid_sizes_and_flags_get_grpc_gos_errors() {
 
 #[test]
 fn partial_requests_are_limited_by_the_budget() {
-    let budget = Budget::new(100, Duration::MAX);
+    let budget = account(100);
     let bytes = frames(&[&[0; 200]]);
     let (read, status) = read(&[&bytes[..80], &bytes[80..160], &bytes[160..]], &budget);
     assert!(read.is_empty());
     assert_eq!(status.expect("rejected").message, "etcdserver: too many requests");
-    assert_eq!(budget.used(), 0);
+    assert!(is_free(&budget, 100));
     // A message that arrives in one chunk needs no budget.
     assert_eq!(self::read(&[&bytes], &budget).0.len(), 1);
 }
 
 #[test]
 fn one_connection_leaves_half_of_the_budget_to_others() {
-    let budget = Budget::new(1000, Duration::MAX);
-    let mut parts: Vec<_> = (0..100).map(|_| budget.of(1).share()).collect();
+    let memory = memory(1000, Duration::MAX);
+    let one = memory.account(None);
+    let mut parts: Vec<_> = (0..100).map(|_| one.partial_request()).collect();
     let held = parts.iter_mut().filter_map(|part| part.add(20).ok()).count();
     assert_eq!(held, 25);
-    assert!(budget.of(2).share().add(500).is_ok());
+    assert!(memory.account(None).partial_request().add(500).is_ok());
     drop(parts);
-    assert!(budget.of(1).share().add(1000).is_ok(), "a single request may use all");
-    assert_eq!(budget.used(), 0);
+    assert!(one.partial_request().add(1000).is_ok(), "a single request may use all");
 }
 
 #[test]
 fn a_trickling_request_is_evicted_first() {
-    let budget = Budget::new(100_000, Duration::ZERO);
-    let [mut slow, mut other, mut new] = [1, 2, 3].map(|connection| budget.of(connection).share());
+    let memory = memory(100_000, Duration::ZERO);
+    let [mut slow, mut other, mut new] =
+        [1, 2, 3].map(|host| memory.account(Some(([10, 0, 0, host], 1).into())).partial_request());
     slow.add(40_000).expect("free");
     other.add(40_000).expect("free");
     slow.add(1).expect("free");

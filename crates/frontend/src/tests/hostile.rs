@@ -143,7 +143,7 @@ fn incomplete_headers_time_out() {
 #[test]
 fn unfinished_requests_do_not_block_others() {
     let limits = Limits {
-        partial_bytes_max: 300_000,
+        request_bytes_max: 300_000,
         partial_pause_max: Duration::from_millis(20),
         ..Limits::default()
     };
@@ -151,7 +151,7 @@ fn unfinished_requests_do_not_block_others() {
     let message = [&b"\0\0\x03\x0d\x40"[..], &[7; 200_000]].concat();
     client(&server, async |client| {
         let mut opened = client.clone().ready().await.expect("open");
-        // Start three requests that together exceed `partial_bytes_max`.
+        // Start three requests that together exceed `request_bytes_max`.
         let begun = [1, 2, 3].map(|_| {
             let head = request(PUT).body(()).expect("a request");
             let (response, mut sender) = opened.send_request(head, false).expect("open");
@@ -167,6 +167,23 @@ fn unfinished_requests_do_not_block_others() {
         }
         assert!(ended.contains(&"8".into()), "no request was rejected: {ended:?}");
     });
+}
+
+#[test]
+fn http1_connections_are_charged_for_large_headers() {
+    let server = TestServer::with(Limits { buffer_bytes_max: 1 << 20, ..Limits::default() });
+    let head = format!("POST /v3/watch HTTP/1.1\r\nauthorization: {}", "x".repeat(60_000));
+    let start = |_| {
+        let mut stream = server.connect();
+        // The server may have closed it already.
+        let _ = stream.write_all(head.as_bytes());
+        stream
+    };
+    let streams: Vec<_> = (0..60).map(start).collect();
+    // Connections are accepted in order.
+    still_serves(&server);
+    wait(|| (1..30).contains(&server.open_connections()));
+    drop(streams);
 }
 
 #[test]
@@ -235,7 +252,8 @@ fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
         }
         counts
     });
-    assert_eq!(counts, [20, 10, 5]);
+    // The address is at its share after two connections, so the third gets only the minimum.
+    assert_eq!(counts, [20, 10, 4]);
 }
 
 #[test]

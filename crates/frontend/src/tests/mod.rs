@@ -47,7 +47,7 @@ fn a_unary_call_returns_a_frame_and_a_status() {
     let calls = events
         .iter()
         .filter(|t| !matches!(t, FrontEvent::BytesReceived { .. } | FrontEvent::BytesSent { .. }));
-    let method = cored_proto::METHODS.iter().position(|m| m.name == "Put").expect("a method");
+    let method = cored_proto::Method::Put;
     let expected = [
         FrontEvent::Started { method },
         FrontEvent::MessageReceived { method },

@@ -1,8 +1,6 @@
 //! The web page at `/`. For tests in a real browser, see `tests/page`.
 
-use cored_proto::METHODS;
-
-use super::super::{endpoints::INDEX_HTML, json};
+use super::super::endpoints::INDEX_HTML;
 use super::test_server::TestServer;
 
 #[test]
@@ -30,13 +28,13 @@ fn the_page_is_self_contained_and_never_renders_data_as_html() {
 /// The page's `METHODS` table must list each route it calls, with the matching method name.
 #[test]
 fn the_page_calls_methods_that_exist() {
-    let routes = json::table();
+    let routes = crate::routes();
     let (_, rest) = INDEX_HTML.split_once("const METHODS = {").expect("the table");
     let (table, code) = rest.split_once("};").expect("its end");
     let words: Vec<&str> = table.split('\'').skip(1).step_by(2).collect();
     let named: Vec<(&str, &str)> = words.chunks(2).map(|pair| (pair[0], pair[1])).collect();
     for (path, name) in &named {
-        assert_eq!(METHODS[routes[path]].name, *name, "{path}");
+        assert_eq!(routes[path].name(), *name, "{path}");
     }
     let calls =
         ["call('", "post('", "readHead('"].into_iter().flat_map(|call| code.split(call).skip(1));

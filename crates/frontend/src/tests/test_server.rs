@@ -13,11 +13,11 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use cored_api::endpoints::Page;
 use cored_api::status::{Code, Status};
-use cored_api::stream::{Requests, Responses};
+use cored_api::stream::Responses;
 use cored_api::{Caller, LargeResponse, Response};
 use cored_net::runtime;
 use cored_net::tls;
-use cored_proto::Method;
+use cored_proto::{Kind, Method};
 use futures_lite::stream;
 use http::{HeaderMap, Request};
 
@@ -29,6 +29,8 @@ use crate::{
 
 /// A log of the calls that the service received, and of other test events.
 pub(super) type EventLog = Arc<Mutex<Vec<String>>>;
+
+const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
 /// A service that echoes requests. Some methods behave differently for specific tests.
 struct Echo {
@@ -47,19 +49,20 @@ impl Drop for DropRecorder {
 impl Service for Echo {
     async fn unary(
         self: Rc<Self>,
-        method: &'static Method,
+        method: Method,
         caller: Caller,
-        request: Bytes,
+        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
     ) -> Result<Response, Status> {
-        self.heard.lock().expect("not poisoned").push(format!("{} {caller:?}", method.name));
-        match method.name {
+        let request = receive(MESSAGE_BYTES_MAX).await?;
+        self.heard.lock().expect("not poisoned").push(format!("{} {caller:?}", method.name()));
+        match method.name() {
             "DeleteRange" => Err(Status::fixed(Code::NotFound, "no such k\u{e9}y: 100%")),
             "Compact" => {
                 let _dropped = DropRecorder(Arc::clone(&self.heard));
                 pending().await
             }
             "HashKV" => {
-                let held = caller.memory.reserve(1, 0).await?;
+                let held = caller.memory.reserve(1).await;
                 let chunks = stream::unfold(0, move |n| {
                     held.record_progress();
                     ready((n < 200).then(|| (Ok::<_, Status>(Bytes::from(vec![7; 10_000])), n + 1)))
@@ -84,13 +87,13 @@ impl Service for Echo {
 
     async fn stream(
         self: Rc<Self>,
-        method: &'static Method,
+        method: Method,
         _caller: Caller,
-        mut requests: Requests,
+        mut receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
         responses: Responses,
     ) {
         let _dropped = DropRecorder(Arc::clone(&self.heard));
-        match method.name {
+        match method.name() {
             "Snapshot" => {
                 for _ in 0..200 {
                     responses.push(Bytes::from(vec![7; 10_000]));
@@ -101,13 +104,16 @@ impl Service for Echo {
             }
             "Observe" => responses.end(Err(Status::fixed(Code::Unavailable, "not now"))),
             _ => {
-                while let Some(request) = requests.next().await {
+                while let Some(request) = receive(MESSAGE_BYTES_MAX).await.transpose() {
                     match request {
                         Ok(message) => responses.push(message),
                         Err(status) => return responses.end(Err(status)),
                     }
+                    if method.kind() == Kind::ServerStream || !responses.ready().await {
+                        break;
+                    }
                 }
-                if method.name == "RangeStream" {
+                if method.name() == "RangeStream" {
                     responses.drained().await;
                     self.heard.lock().expect("not poisoned").push("sent".into());
                 }

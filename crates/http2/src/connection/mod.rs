@@ -170,6 +170,11 @@ impl<D: Buf> Connection<D> {
         connection
     }
 
+    /// The data that has arrived on all streams, and has been neither taken nor discarded.
+    pub fn unread_bytes(&self) -> usize {
+        self.credit.unread()
+    }
+
     /// Processes bytes from the peer, which need not end on a frame boundary. `now` is their
     /// arrival time.
     ///

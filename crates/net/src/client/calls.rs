@@ -1,6 +1,9 @@
 //! Maps each request type to its gRPC method and response type.
 
-use cored_proto::METHODS;
+use cored_proto::Method;
+use cored_proto::coredpb::{
+    LimitListRequest, LimitListResponse, LimitSetRequest, LimitSetResponse,
+};
 use cored_proto::etcdserverpb::*;
 use cored_proto::shape::{self, Shape};
 use cored_proto::v3electionpb::{
@@ -85,14 +88,14 @@ calls! {
     v3electionpb "Election/Campaign" CampaignRequest => CampaignResponse;
     v3electionpb "Election/Observe" LeaderRequest => LeaderResponse read;
     v3electionpb "Election/Resign" ResignRequest => ResignResponse;
+    coredpb "Limits/LimitSet" LimitSetRequest => LimitSetResponse;
+    coredpb "Limits/LimitList" LimitListRequest => LimitListResponse read;
 }
 
 /// Returns the `Shape` (field descriptions) of the response of the method at `path`.
 fn output(path: &str) -> &'static Shape {
-    let names = path[1..].split_once('/');
-    let index = names.and_then(|(service, name)| cored_proto::index(service, name));
-    let method = &METHODS[index.expect("a method of the API")];
-    shape::find(method.output).expect("each response has a shape")
+    let method = Method::at(path).expect("a method of the API");
+    shape::find(method.output()).expect("each response has a shape")
 }
 
 /// The streaming range method. It shares `RangeRequest` with `Range`, so it cannot have its own

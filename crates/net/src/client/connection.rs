@@ -170,6 +170,11 @@ impl Stream {
         self.0.accept(bytes_max);
     }
 
+    /// Ready once flow control has let all messages pass.
+    pub fn poll_flushed(&mut self, cx: &mut std::task::Context<'_>) -> std::task::Poll<()> {
+        self.0.poll_flushed(cx)
+    }
+
     /// Closes the sending side.
     pub fn end(&mut self) {
         self.0.send(Bytes::new(), true);

@@ -21,6 +21,9 @@ pub(super) fn spend(steps: &mut usize, cost: usize) -> Option<()> {
     left.map(drop)
 }
 
+/// Prefetching or comparing this many bytes takes at most as long as visiting a key.
+pub const BYTES_PER_KEY: usize = 1024;
+
 impl Store {
     /// The number of keys in `range` that are live at `at` (`None` means latest).
     ///
@@ -53,13 +56,15 @@ impl Store {
     }
 
     /// Estimates how many keys [`Store::scan`] examines in `range`. At an old revision this
-    /// includes keys that were not live then.
+    /// includes keys that were not live then. Large blocks count as well, although they have few keys.
     ///
     /// O(log n) for the latest revision, O(keys in the range) for older ones.
     pub fn keys_read(&self, range: &KeyRange, at: Option<Revision>) -> usize {
-        let Some(at) = at else { return self.count(range, None) };
+        let base = self.base.get();
+        let blocks = base.map_or(0, |base| base.prefetched_bytes(range) / BYTES_PER_KEY);
+        let Some(at) = at else { return blocks + self.count(range, None) };
         let mut keys = LayerMerge::new(self, range, false);
-        std::iter::from_fn(|| keys.next(at)).count()
+        std::iter::from_fn(|| keys.next(at)).count() + blocks
     }
 
     pub fn keys(&self) -> usize {

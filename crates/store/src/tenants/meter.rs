@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{KINDS, Kind, rejection};
 
-/// After a pause, a user may use this much time's worth of a rate at once.
+/// After a pause, a user may use this much time's worth of a rate in one burst.
 const BURST_NS: u64 = 250_000_000;
 
 /// Finds the meters of a user or prefix. They exist while a limit or a watch stream refers to them.

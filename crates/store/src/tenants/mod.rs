@@ -7,10 +7,9 @@
 //! requests, write bytes   the API of the client's member
 //! watchers                the hub of the client's core
 //! leases                  the leader's coordinator
-//! bytes, keys             the leader's shard that evaluates the write; see `Growth`
+//! bytes, keys             the leader's shard that evaluates the write; see `txn::Growth`
 //! ```
 
-mod growth;
 mod meter;
 #[cfg(test)]
 mod tests;
@@ -23,7 +22,6 @@ use bytes::Bytes;
 pub use cored_proto::coredpb::Limit;
 pub use cored_proto::coredpb::limit::Kind;
 
-pub use growth::Growth;
 pub use meter::{Meter, MeterTable, Meters, WatcherQuota, WatcherSlot};
 
 const KINDS: [Kind; 6] =

@@ -10,22 +10,58 @@ const KEY_BYTES: u64 = 256;
 pub const LEASE_BYTES: u64 = 64;
 
 pub fn put(put: &pb::PutRequest) -> u64 {
-    KEY_BYTES + put.key.len() as u64 + put.value.len() as u64
+    KEY_BYTES + put_bytes(put)
 }
 
 /// Quota cost of a transaction, in bytes: the sum of all puts, nested ones included, on its more
 /// expensive branch.
 pub fn txn(txn: &pb::TxnRequest) -> u64 {
-    branch(&txn.success).max(branch(&txn.failure))
+    sum_of_puts(txn, put)
 }
 
-fn branch(ops: &[pb::RequestOp]) -> u64 {
+/// Like [`put`] and [`txn`], but only the bytes of keys and values.
+pub fn put_bytes(put: &pb::PutRequest) -> u64 {
+    put.key.len() as u64 + put.value.len() as u64
+}
+
+pub fn txn_bytes(txn: &pb::TxnRequest) -> u64 {
+    sum_of_puts(txn, put_bytes)
+}
+
+fn sum_of_puts(txn: &pb::TxnRequest, of_put: fn(&pb::PutRequest) -> u64) -> u64 {
     let cost = |op: &pb::RequestOp| match &op.request {
-        Some(Request::RequestPut(nested)) => put(nested),
-        Some(Request::RequestTxn(nested)) => txn(nested),
+        Some(Request::RequestPut(nested)) => of_put(nested),
+        Some(Request::RequestTxn(nested)) => sum_of_puts(nested, of_put),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => 0,
     };
-    ops.iter().map(cost).sum()
+    u64::max(txn.success.iter().map(cost).sum(), txn.failure.iter().map(cost).sum())
+}
+
+/// A scan of one step counts as the work of this many small requests.
+pub const SCAN_WORK: usize = 64;
+
+/// The work of a put for the core and the disk, in small requests.
+pub fn put_work(put: &pb::PutRequest) -> usize {
+    let kept_bytes = if put.ignore_value { KEPT_VALUE_BYTES } else { 0 };
+    1 + (put_bytes(put) as usize + kept_bytes) / 4096
+}
+
+/// The work of reading, comparing or deleting the keys up to `range_end`.
+pub fn scan_work(range_end: &[u8]) -> usize {
+    if range_end.is_empty() { 1 } else { SCAN_WORK }
+}
+
+/// The work of all compares and of both branches.
+pub fn txn_work(txn: &pb::TxnRequest) -> usize {
+    let work = |op: &pb::RequestOp| match &op.request {
+        Some(Request::RequestPut(put)) => put_work(put),
+        Some(Request::RequestRange(range)) => scan_work(&range.range_end),
+        Some(Request::RequestDeleteRange(delete)) => scan_work(&delete.range_end),
+        Some(Request::RequestTxn(nested)) => 1 + txn_work(nested),
+        None => 0,
+    };
+    let compares = txn.compare.iter().map(|compare| scan_work(&compare.range_end));
+    compares.chain(txn.success.iter().chain(&txn.failure).map(work)).sum()
 }
 
 /// The puts of a transaction that keep their value, in both branches.
@@ -72,6 +108,11 @@ pub fn write_reservation(request_bytes: usize) -> usize {
         ..=SHORT_BYTES => 0,
         large => (WEIGHT * large).min(WEIGHTED_BYTES_MAX).max(large).min(WRITTEN_BYTES_MAX),
     }
+}
+
+/// The memory to reserve for `puts` with `ignore_value`, as for values of unknown size.
+pub fn kept_reservation(puts: usize) -> usize {
+    write_reservation(puts * KEPT_VALUE_BYTES).min(WEIGHTED_BYTES_MAX)
 }
 
 pub fn put_response(put: &pb::PutRequest) -> usize {

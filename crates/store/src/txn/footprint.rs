@@ -7,7 +7,7 @@ use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use super::reads::within;
-use crate::mvcc::Store;
+use crate::mvcc::{BYTES_PER_KEY, Store};
 use crate::types::{KeyRange, LeaseId, Revision};
 
 /// The key ranges and leases used by all compares and branches. To run the transaction, either one
@@ -22,6 +22,8 @@ pub struct Footprint {
     /// Indexes of the `ranges` that are range deletions. `repeated_keys` skips them, because a
     /// deleted key is visited only once, however many deletions overlap.
     deleted: Vec<usize>,
+    /// The longest value that a range of keys is compared with.
+    operand_bytes: usize,
     /// Leases referenced by puts.
     pub leases: Vec<LeaseId>,
 }
@@ -54,7 +56,8 @@ impl Footprint {
 
     /// A lower bound on how many keys the transaction reads more than once within `owned`: the sum
     /// of the keys that each range reads there, minus the number of keys in `owned`. Single keys
-    /// and deletions are not counted. `owned` must be sorted and disjoint.
+    /// and deletions are not counted. Keys count several times if ranges are compared with long
+    /// values. `owned` must be sorted and disjoint.
     ///
     /// O(log n) per range, but O(n) for a range at an old revision. Stops counting above
     /// [`Limits::txn_repeated_keys`].
@@ -68,7 +71,7 @@ impl Footprint {
         let (mut read, mut repeated) = (0_usize, 0);
         for (range, at) in ranges.filter(|(range, _)| range.as_single().is_none()) {
             read += within(range, owned).map(|part| store.keys_read(&part, at)).sum::<usize>();
-            repeated = read.saturating_sub(*keys);
+            repeated = read.saturating_sub(*keys) * (1 + self.operand_bytes / BYTES_PER_KEY);
             if repeated > limits.txn_repeated_keys {
                 break;
             }
@@ -85,6 +88,11 @@ impl Footprint {
     fn add(&mut self, txn: &pb::TxnRequest) {
         for compare in &txn.compare {
             self.read(KeyRange::from_request(&compare.key, &compare.range_end));
+            if let Some(pb::compare::TargetUnion::Value(value)) = &compare.target_union
+                && !compare.range_end.is_empty()
+            {
+                self.operand_bytes = self.operand_bytes.max(value.len());
+            }
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {

@@ -10,12 +10,14 @@ pub mod cost;
 mod duplicates;
 mod footprint;
 pub mod gathered_state;
+mod growth;
 pub mod reads;
 mod select;
 
 pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
 pub use footprint::{Footprint, sole_key};
+pub use growth::Growth;
 pub use select::{RowOrder, Selection, row_bytes, version_of, visible_row};
 
 use std::collections::BTreeMap;

@@ -20,10 +20,9 @@ use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
 use super::gathered_state::{GatheredState, OwnedRow, version};
-use super::{Footprint, Plan, Selection, TxnError, Verdicts};
+use super::{Footprint, Growth, Plan, Selection, TxnError, Verdicts};
 use crate::mvcc::{Store, VersionRef};
 use crate::redo::{CHUNK_BYTES, Chunk};
-use crate::tenants::Growth;
 use crate::types::set::KeySet;
 use crate::types::{KeyRange, Revision};
 

@@ -176,13 +176,8 @@ impl Coordinator {
                 return self.leading.version.change(core, records, origin, to);
             }
             Request::Auth { by, command } => {
-                return self.leading.proposed.change_auth(
-                    core,
-                    records,
-                    origin,
-                    by.as_ref(),
-                    &command,
-                );
+                let proposed = &mut self.leading.proposed;
+                return proposed.change_auth(core, records, origin, by.as_ref(), &command);
             }
             Request::Limits(limits) => {
                 if let Err(error) = core.control.auth.admit(origin.id.permit) {

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::{Kind, PREFIX_KINDS, Tenant};
+use super::TxnError;
+use super::reads::within;
 use crate::limits::Limits;
 use crate::mvcc::Store;
-use crate::txn::TxnError;
-use crate::txn::reads::within;
+use crate::tenants::{Kind, PREFIX_KINDS, Tenant};
 use crate::types::set::KeySet;
 use crate::types::{KeyRange, Revision};
 

@@ -1,0 +1,132 @@
+//! Bounds the request bytes that all connections of a core hold, from a request's first byte until
+//! its call ends. A request that exceeds its connection's [share](crate::shares) is rejected.
+//!
+//! A partially received request that has made little progress for a while is *evicted* (rejected)
+//! to make room for another. Otherwise a client that starts requests and never finishes them could
+//! prevent others at its address from sending large ones.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use crate::shares::{Charge, Pool, Share};
+use crate::status::{Code, Status};
+
+/// A request that receives less than this within `pause_max` may be evicted.
+const PROGRESS_BYTES: usize = 64 << 10;
+
+/// A call's memory up to this size is covered by the limit on streams.
+pub const UNCHARGED_BYTES: usize = 4 << 10;
+
+const EXHAUSTED: Status = Status::fixed(Code::ResourceExhausted, "etcdserver: too many requests");
+
+/// A core's partially received requests.
+pub(crate) struct PartialRequests {
+    pause_max: Duration,
+    /// Ordered by last progress, oldest first.
+    entries: RefCell<BTreeMap<u64, Entry>>,
+    next: Cell<u64>,
+}
+
+struct Entry {
+    charge: Charge,
+    /// When the request last grew by [`PROGRESS_BYTES`], and its size at that point.
+    progress: (Instant, usize),
+    /// Wakes the task that waits for the rest of the request.
+    waker: Option<Waker>,
+}
+
+impl PartialRequests {
+    /// A request may be evicted if it grows by less than 64 KiB in `pause_max`.
+    pub(crate) fn new(pause_max: Duration) -> PartialRequests {
+        PartialRequests { pause_max, entries: RefCell::default(), next: Cell::new(0) }
+    }
+
+    /// Grows `charge` by `bytes`, evicting stalled requests as necessary. Empties it on failure.
+    pub(crate) fn grow(&self, charge: &mut Charge, bytes: usize) -> Result<(), Status> {
+        // A request gets the same share whether it arrives whole or in parts.
+        let bytes = charge.bytes() + bytes;
+        charge.resize(0);
+        while !charge.resize(bytes) {
+            let mut entries = self.entries.borrow_mut();
+            let oldest = entries.first_entry();
+            let stalled = oldest.filter(|it| it.get().progress.0.elapsed() >= self.pause_max);
+            stalled.ok_or(EXHAUSTED)?.remove().waker.into_iter().for_each(Waker::wake);
+        }
+        Ok(())
+    }
+}
+
+/// The charge for a request that is being received, released on drop. The default is unlimited.
+#[derive(Default)]
+pub struct PartialRequest {
+    of: Option<(Rc<PartialRequests>, Rc<Share>)>,
+    /// Key in `entries`; `None` while nothing is charged.
+    number: Option<u64>,
+}
+
+impl PartialRequest {
+    pub(crate) fn new(all: &Rc<PartialRequests>, share: &Rc<Share>) -> PartialRequest {
+        PartialRequest { of: Some((Rc::clone(all), Rc::clone(share))), number: None }
+    }
+
+    /// Charges `bytes` more. Fails if that exceeds the share, or this request was evicted.
+    pub fn add(&mut self, bytes: usize) -> Result<(), Status> {
+        let Some((all, share)) = self.of.as_ref().filter(|_| bytes > 0) else { return Ok(()) };
+        let own = self.number.take();
+        let mut entry = match own {
+            Some(number) => all.entries.borrow_mut().remove(&number).ok_or(EXHAUSTED)?,
+            None => Entry {
+                charge: share.charge(Pool::Requests),
+                progress: (Instant::now(), 0),
+                waker: None,
+            },
+        };
+        all.grow(&mut entry.charge, bytes)?;
+        // Keep the position in the eviction order unless the request has made progress.
+        let own = own.filter(|_| entry.charge.bytes() < entry.progress.1 + PROGRESS_BYTES);
+        let number = own.unwrap_or_else(|| {
+            entry.progress = (Instant::now(), entry.charge.bytes());
+            all.next.replace(all.next.get() + 1)
+        });
+        all.entries.borrow_mut().insert(number, entry);
+        self.number = Some(number);
+        Ok(())
+    }
+
+    /// Waits for `more`, the next part of the request. Fails if it is evicted in the meantime.
+    pub async fn wait<T>(&self, more: impl Future<Output = T>) -> Result<T, Status> {
+        let mut more = pin!(more);
+        poll_fn(|cx| {
+            if let Poll::Ready(more) = more.as_mut().poll(cx) {
+                return Poll::Ready(Ok(more));
+            }
+            let (Some((all, _)), Some(number)) = (&self.of, self.number) else {
+                return Poll::Pending;
+            };
+            match all.entries.borrow_mut().get_mut(&number) {
+                Some(entry) => entry.waker = Some(cx.waker().clone()),
+                None => return Poll::Ready(Err(EXHAUSTED)),
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Releases the charge of a complete message, which the gate then charges to its call.
+    pub fn release(&mut self) {
+        if let (Some((all, _)), Some(number)) = (&self.of, self.number.take()) {
+            all.entries.borrow_mut().remove(&number);
+        }
+    }
+}
+
+impl Drop for PartialRequest {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

@@ -1,0 +1,179 @@
+//! The Limits service, and the rates of users. See [`cored_store::tenants`] for the other limits.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use cored_engine::request::{Error, Request};
+use cored_proto::{coredpb, etcdserverpb as pb};
+use cored_store::auth::{AuthError, Permit};
+use cored_store::tenants::{self, Kind, PREFIX_KINDS, Tenant};
+use cored_store::txn::{TxnError, cost};
+use prost::Message as _;
+
+use crate::Api;
+use crate::gate::Call;
+use crate::guard::Credential;
+use crate::status::{Code, Status};
+
+/// A request waits at most this long for its user's rate, and is otherwise rejected.
+const DELAY_MAX: Duration = Duration::from_millis(250);
+
+/// A stream's message may wait longer, so that its user's calls cannot starve it.
+const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Every shard holds each limited prefix.
+const PREFIX_BYTES_MAX: usize = 1024;
+
+/// The origin of the meters' clock.
+static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+impl Api {
+    pub(crate) async fn limit_set(
+        &self,
+        call: &Call,
+        request: coredpb::LimitSetRequest,
+    ) -> Result<coredpb::LimitSetResponse, Status> {
+        self.read_index().await?;
+        let limits = request.limits.into_iter().map(|limit| self.validated(limit));
+        let limits = Request::Limits(limits.collect::<Result<_, _>>()?);
+        let header = Some(self.call_for_header(call.permit(), limits).await?);
+        // The limits stand even if this member fails to catch up with them.
+        drop(self.read_index().await);
+        Ok(coredpb::LimitSetResponse { header })
+    }
+
+    pub(crate) async fn limit_list(
+        &self,
+        _: &Call,
+        _: coredpb::LimitListRequest,
+    ) -> Result<coredpb::LimitListResponse, Status> {
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        Ok(coredpb::LimitListResponse { header, limits: self.queue.tenants().report() })
+    }
+
+    fn validated(&self, limit: coredpb::Limit) -> Result<coredpb::Limit, Status> {
+        let invalid = |message| Status::fixed(Code::InvalidArgument, message);
+        let kind = Kind::try_from(limit.kind).map_err(|_| invalid("unknown kind of limit"))?;
+        let is_user = |name| self.queue.auth().user(name).is_some();
+        if limit.max < -1 {
+            Err(invalid("a limit must not be negative"))
+        } else if PREFIX_KINDS.contains(&kind) && limit.subject.len() > PREFIX_BYTES_MAX {
+            Err(invalid("a limited prefix must not exceed 1024 bytes"))
+        } else if PREFIX_KINDS.contains(&kind)
+            || limit.max < 0
+            || std::str::from_utf8(&limit.subject).is_ok_and(is_user)
+        {
+            Ok(coredpb::Limit { used: 0, rejected: 0, ..limit })
+        } else {
+            Err(AuthError::UserNotFound.into())
+        }
+    }
+
+    /// The caller's limit of this kind, if it has one.
+    fn limit_of(&self, who: &Credential, kind: Kind) -> Option<(Tenant, i64)> {
+        let tenants = self.queue.tenants();
+        let tenant = tenants.get(who.user()?.as_bytes())?;
+        Some((tenant.clone(), tenant.max(kind)?))
+    }
+
+    /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails.
+    pub(crate) async fn limit_rate(
+        &self,
+        who: &Credential,
+        kind: Kind,
+        amount: u64,
+    ) -> Result<(), Status> {
+        match self.pace(who, kind, amount, DELAY_MAX) {
+            Some(wait) if wait < Duration::from_millis(1) => {}
+            Some(wait) => (self.settings.sleep)(wait).await,
+            None => return Err(self.exceeded_by(who, kind)),
+        }
+        Ok(())
+    }
+
+    /// Delays a stream's message until the caller's rate allows it. Rejecting it would close the
+    /// stream, with its watchers or the renewals of its leases.
+    pub(crate) async fn delay_message(&self, who: &Credential) {
+        loop {
+            match self.pace(who, Kind::Requests, 1, MESSAGE_DELAY_MAX) {
+                Some(wait) if wait < Duration::from_millis(1) => return,
+                Some(wait) => return (self.settings.sleep)(wait).await,
+                None => (self.settings.sleep)(DELAY_MAX).await,
+            }
+        }
+    }
+
+    /// Returns how long to wait, or `None` if that would exceed `wait_max`.
+    fn pace(
+        &self,
+        who: &Credential,
+        kind: Kind,
+        amount: u64,
+        wait_max: Duration,
+    ) -> Option<Duration> {
+        let Some((tenant, max)) = self.limit_of(who, kind) else { return Some(Duration::ZERO) };
+        let (now_ns, wait_ns_max) =
+            (STARTED.elapsed().as_nanos() as u64, wait_max.as_nanos() as u64);
+        tenant.meters[kind].pace(amount, max, now_ns, wait_ns_max).map(Duration::from_nanos)
+    }
+
+    /// Charges a write to the caller's rate of bytes: the keys and values that it would store.
+    pub(crate) async fn limit_write(
+        &self,
+        who: &Credential,
+        write: &Request,
+    ) -> Result<(), Status> {
+        if self.limit_of(who, Kind::WriteBytes).is_none() {
+            return Ok(());
+        }
+        Box::pin(async {
+            let (mut bytes, kept) = match write {
+                Request::Put(put) => {
+                    (cost::put_bytes(put), Vec::from_iter(put.ignore_value.then_some(put)))
+                }
+                Request::Txn(txn) => (cost::txn_bytes(txn), cost::kept_puts(txn)),
+                _ => (0, Vec::new()),
+            };
+            // A key is written once, however many branches put it.
+            for key in BTreeSet::from_iter(kept.into_iter().map(|put| &put.key)) {
+                let range =
+                    pb::RangeRequest { key: key.clone(), serializable: true, ..<_>::default() };
+                let rows = self.call_range(Permit::MEMBER, range).await?.1.kvs;
+                let found = pb::RangeResponse::decode(rows).expect("a valid message");
+                bytes += found.kvs.first().map_or(0, |kv| kv.value.len() as u64);
+            }
+            if bytes == 0 { Ok(()) } else { self.limit_rate(who, Kind::WriteBytes, bytes).await }
+        })
+        .await
+    }
+
+    /// Converts the engine's error for a write. It names and counts an exceeded limit, and raises
+    /// the alarm for an exceeded quota.
+    pub(crate) async fn write_error(&self, error: Error) -> Status {
+        match error {
+            Error::Rejected(TxnError::OverQuota) => Box::pin(self.raise_no_space()).await,
+            Error::Rejected(TxnError::PrefixFull { crc, of_keys }) => {
+                if let Some((prefix, tenant)) = self.queue.tenants().prefix_by_crc(crc) {
+                    return exceeded(PREFIX_KINDS[usize::from(of_keys)], prefix, tenant);
+                }
+            }
+            _ => {}
+        }
+        error.into()
+    }
+
+    /// Counts a rejection by a limit of the caller, and returns its error.
+    pub(crate) fn exceeded_by(&self, who: &Credential, kind: Kind) -> Status {
+        match (who.user(), self.limit_of(who, kind)) {
+            (Some(user), Some((tenant, _))) => exceeded(kind, user.as_bytes(), &tenant),
+            _ => TxnError::TooManyLeases.into(),
+        }
+    }
+}
+
+fn exceeded(kind: Kind, subject: &[u8], tenant: &Tenant) -> Status {
+    tenant.meters[kind].count_rejection();
+    let message = tenants::rejection(kind, subject, tenant.max(kind).unwrap_or(0));
+    Status { code: Code::ResourceExhausted, message: message.into() }
+}

@@ -1,0 +1,95 @@
+//! A watch stream's end of the request queue.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Principal;
+use cored_store::watch::{MessageRun, StreamId, WatchInput};
+
+use super::{RequestQueue, UNREPORTED_BYTES_MAX, WATCH_BATCH_MAX};
+use crate::stream::register;
+
+/// A client's watch stream. Dropping it cancels its watches.
+#[derive(Debug)]
+pub struct WatchStream {
+    pub(super) queue: Rc<RequestQueue>,
+    pub(super) id: StreamId,
+    /// The latest batch of watch inputs that has a request of this stream.
+    pub(super) sent_in: Cell<Option<u64>>,
+}
+
+impl WatchStream {
+    /// Ready if the stream may queue another request.
+    pub fn poll_ready(&self, cx: &Context<'_>) -> Poll<()> {
+        let is_full = self.queue.inbox.borrow().watch.len() >= WATCH_BATCH_MAX;
+        if !is_full || self.sent_in.get() != Some(self.queue.watch_batch.get()) {
+            return Poll::Ready(());
+        }
+        self.queue.blocked_streams.borrow_mut().insert(self.id, cx.waker().clone());
+        Poll::Pending
+    }
+
+    /// Whether the engine is ready for requests. If not, the last task to call
+    /// [`WatchStream::poll_next`] is woken when it is.
+    pub fn is_open(&self) -> bool {
+        self.queue.is_open.get()
+    }
+
+    /// Sets the user for the next request.
+    pub fn identify(&self, principal: Principal) {
+        let input = (self.id, WatchInput::Identified(principal));
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+
+    /// Rejects a create request. This goes through the engine to keep responses in request order.
+    pub fn reject(&self, reason: String) {
+        self.sent_in.set(Some(self.queue.watch_batch.get()));
+        let input = (self.id, WatchInput::Rejected(reason));
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+
+    pub fn send(&self, request: pb::WatchRequest) {
+        self.sent_in.set(Some(self.queue.watch_batch.get()));
+        let input = (self.id, WatchInput::Request(request));
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+
+    /// Returns the next encoded `WatchResponse`s, or `None` on shutdown.
+    pub async fn next(&self) -> Option<MessageRun> {
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<MessageRun>> {
+        let mut streams = self.queue.streams.borrow_mut();
+        let queue = streams.get_mut(&self.id).expect("open until it is dropped");
+        match queue.responses.pop_front() {
+            Some(response) => Poll::Ready(Some(response)),
+            None if self.queue.closed.get().is_some() => Poll::Ready(None),
+            None => {
+                register(&mut queue.waker, cx);
+                Poll::Pending
+            }
+        }
+    }
+
+    /// Reports to the engine that the client has received `bytes` of responses.
+    pub fn received(&self, bytes: usize) {
+        let input = (self.id, WatchInput::Sent { bytes });
+        self.queue.unreported_bytes.update(|unreported| unreported + bytes);
+        if self.queue.unreported_bytes.get() <= UNREPORTED_BYTES_MAX {
+            return self.queue.unreported.borrow_mut().push(input);
+        }
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.queue.streams.borrow_mut().remove(&self.id);
+        let input = (self.id, WatchInput::Close);
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+}

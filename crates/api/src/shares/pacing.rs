@@ -1,0 +1,186 @@
+//! Divides a core's time between the owners of its connections. Whatever a client makes the core
+//! do outside the engine, such as parsing, decompressing or encoding, runs in a
+//! [paced](Share::paced) task, which spends its owner's *credit*.
+//!
+//! An owner without credit waits for the next *round*. A round ends once the executor has polled
+//! for I/O, so every other owner and the engine get to run. Waiting costs no throughput, because
+//! rounds take no time on a core that has nothing else to do.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use cored_net::fair_queue::FairQueue;
+use cored_os::monotonic_ns;
+
+use super::{Owner, Share, Shares};
+
+/// An owner's credit per round, while others are active and while it is alone. The longer one lets
+/// requests form large batches, and is still far below the election timeout.
+const QUANTUM_NS: i64 = 300_000;
+const LONE_QUANTUM_NS: i64 = 10_000_000;
+
+/// An owner that has not run for this long has let others run, as in a round.
+const PAUSE_NS_MIN: i64 = 100_000;
+
+/// How many of an owner's tasks a round wakes.
+const WOKEN_MAX: usize = 64;
+
+/// How often an active owner reports to [`Contention`], and how long it then counts as active.
+const REPORT_INTERVAL_NS: i64 = 100_000_000;
+const ACTIVE_NS: i64 = 2_000_000_000;
+
+/// Whether several owners are active on the member.
+#[derive(Debug, Default)]
+pub(super) struct Contention {
+    /// The IDs of the two owners that have reported last, the latest first.
+    latest: Mutex<[Option<(u64, i64)>; 2]>,
+    is_contended: AtomicBool,
+}
+
+impl Contention {
+    pub(super) fn is_contended(&self) -> bool {
+        self.is_contended.load(Relaxed)
+    }
+
+    fn report(&self, owner: u64, now_ns: i64) {
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let other = latest.iter().flatten().find(|(id, _)| *id != owner).copied();
+        *latest = [Some((owner, now_ns)), other];
+        self.is_contended.store(other.is_some_and(|(_, at)| now_ns < at + ACTIVE_NS), Relaxed);
+    }
+}
+
+/// An owner's time on one core.
+pub(super) struct Credit {
+    /// Negative after a long step.
+    left_ns: Cell<i64>,
+    ran_ns: Cell<i64>,
+    report_due_ns: Cell<i64>,
+    /// The waiting tasks, by connection.
+    waiting: RefCell<FairQueue<u64, u64, Waker>>,
+    is_in_rounds: Cell<bool>,
+}
+
+impl Credit {
+    pub(super) fn new() -> Credit {
+        let (ran_ns, report_due_ns, waiting, is_in_rounds) = Default::default();
+        Credit { left_ns: QUANTUM_NS.into(), ran_ns, report_due_ns, waiting, is_in_rounds }
+    }
+
+    fn add(&self, more_ns: i64, quantum_ns: i64) {
+        self.left_ns.update(|left_ns| left_ns.saturating_add(more_ns).min(quantum_ns));
+    }
+}
+
+/// The owners that have waiting tasks.
+#[derive(Default)]
+pub(super) struct Rounds {
+    owners: RefCell<Vec<Rc<Owner>>>,
+    waker: Cell<Option<Waker>>,
+}
+
+impl Shares {
+    /// Runs the rounds, forever. `pause` must yield until the executor has polled for I/O.
+    pub async fn run(&self, pause: impl AsyncFn()) {
+        loop {
+            poll_fn(|cx| {
+                self.rounds.waker.set(Some(cx.waker().clone()));
+                if self.rounds.owners.borrow().is_empty() { Poll::Pending } else { Poll::Ready(()) }
+            })
+            .await;
+            pause().await;
+            self.begin_round();
+        }
+    }
+
+    pub(super) fn begin_round(&self) {
+        let quantum_ns = self.quantum_ns();
+        self.rounds.owners.borrow_mut().retain(|owner| {
+            let Credit { left_ns, waiting, is_in_rounds, .. } = &owner.credit;
+            owner.credit.add(quantum_ns, quantum_ns);
+            let mut waiting = waiting.borrow_mut();
+            let woken = if left_ns.get() > 0 { WOKEN_MAX } else { 0 };
+            std::iter::from_fn(|| waiting.take_next())
+                .take(woken)
+                .for_each(|(_, task)| task.wake());
+            is_in_rounds.set(!waiting.is_empty());
+            is_in_rounds.get()
+        });
+    }
+
+    fn quantum_ns(&self) -> i64 {
+        if self.member.contention.is_contended() { QUANTUM_NS } else { LONE_QUANTUM_NS }
+    }
+}
+
+impl Share {
+    /// Runs a task of this connection on its owner's credit.
+    pub fn paced<F: Future + Unpin>(
+        self: &Rc<Share>,
+        task: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        PacedTask { share: Rc::clone(self), task, place: None }
+    }
+}
+
+struct PacedTask<F> {
+    share: Rc<Share>,
+    task: F,
+    /// The owner in whose queue the task may be, and its key there.
+    place: Option<(Rc<Owner>, u64)>,
+}
+
+impl<F> PacedTask<F> {
+    /// Returns the task's key, if it was waiting.
+    fn leave_queue(&mut self) -> Option<u64> {
+        let (owner, key) = self.place.take()?;
+        owner.credit.waiting.borrow_mut().remove(&[self.share.number], key);
+        Some(key)
+    }
+}
+
+impl<F: Future + Unpin> Future for PacedTask<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let key = self.leave_queue();
+        let PacedTask { share, task, place } = &mut *self;
+        let (owner, shares) = (share.owner(), &share.shares);
+        // A lone owner's quantum is long enough for the coarse clock.
+        let is_precise = shares.member.contention.is_contended();
+        let (credit, now_ns) = (&owner.credit, monotonic_ns(is_precise));
+        if now_ns >= credit.report_due_ns.get() {
+            credit.report_due_ns.set(now_ns + REPORT_INTERVAL_NS);
+            shares.member.contention.report(owner.id, now_ns);
+        }
+        let paused_ns = now_ns - credit.ran_ns.replace(now_ns);
+        if paused_ns >= PAUSE_NS_MIN && !credit.is_in_rounds.get() {
+            credit.add(paused_ns + shares.quantum_ns(), shares.quantum_ns());
+        }
+        if credit.left_ns.get() <= 0 {
+            let key = key.unwrap_or_else(|| shares.number());
+            credit.waiting.borrow_mut().add(&[share.number], key, cx.waker().clone());
+            if !credit.is_in_rounds.replace(true) {
+                shares.rounds.owners.borrow_mut().push(Rc::clone(&owner));
+                shares.rounds.waker.take().into_iter().for_each(Waker::wake);
+            }
+            *place = Some((owner, key));
+            return Poll::Pending;
+        }
+        let polled = Pin::new(task).poll(cx);
+        credit.ran_ns.set(monotonic_ns(is_precise));
+        credit.left_ns.update(|left_ns| left_ns - (credit.ran_ns.get() - now_ns));
+        polled
+    }
+}
+
+impl<F> Drop for PacedTask<F> {
+    fn drop(&mut self) {
+        self.leave_queue();
+    }
+}

@@ -1,0 +1,88 @@
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use super::*;
+
+fn shares() -> Rc<Shares> {
+    Shares::new(Arc::default(), [1000; 3])
+}
+
+fn from(shares: &Rc<Shares>, host: u8) -> Rc<Share> {
+    shares.connect(Some(([10, 0, 0, host], 1).into()))
+}
+
+/// Charges as much as the connection may hold.
+fn fill(share: &Rc<Share>) -> Charge {
+    let mut charge = share.charge(Pool::Requests);
+    while charge.resize(charge.bytes + 1) {}
+    charge
+}
+
+fn is_ready(future: Pin<&mut impl Future>) -> bool {
+    future.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+}
+
+#[test]
+fn a_user_leaves_a_quarter_however_many_connections_and_addresses_it_has() {
+    let shares = shares();
+    let of_user = |host| {
+        let share = from(&shares, host);
+        share.identify(&"ann".into());
+        fill(&share)
+    };
+    let charges: Vec<_> = (1..50).map(of_user).collect();
+    assert_eq!((charges[0].bytes, shares.held(Pool::Requests)), (500, 751));
+    assert_eq!(fill(&from(&shares, 1)).bytes, 125, "the address holds nothing");
+}
+
+#[test]
+fn a_connection_takes_what_it_holds_to_its_first_user_only() {
+    let shares = shares();
+    let share = from(&shares, 1);
+    let charge = fill(&share);
+    share.set_streams(7);
+    ["ann", "bob"].into_iter().for_each(|user| share.identify(&user.into()));
+    let others = ["ann", "bob"].map(|user| {
+        let other = from(&shares, 1);
+        assert_eq!((other.held(Pool::Requests), other.set_streams(0)), ((0, 0), 0));
+        other.identify(&user.into());
+        (other.held(Pool::Requests).1, other.set_streams(0))
+    });
+    assert_eq!(others, [(500, 7), (0, 0)]);
+    drop(charge);
+    assert_eq!(shares.held(Pool::Requests), 0);
+}
+
+#[test]
+fn after_a_long_step_only_its_owner_waits_for_rounds() {
+    let shares = shares();
+    let (hog, same, other) = (from(&shares, 1), from(&shares, 1), from(&shares, 2));
+    let long_step = std::future::poll_fn(|_| {
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_millis(300) {}
+        Poll::Ready(())
+    });
+    assert!(is_ready(pin!(hog.paced(long_step))));
+    let mut next = pin!(same.paced(std::future::ready(())));
+    assert!(!is_ready(next.as_mut()) && is_ready(pin!(other.paced(std::future::ready(())))));
+    let rounds = (1..).find(|_| {
+        shares.begin_round();
+        is_ready(next.as_mut())
+    });
+    assert!(rounds > Some(10), "{rounds:?}");
+}
+
+#[test]
+fn the_window_applies_only_while_several_owners_are_active() {
+    let shares = shares();
+    let (ann, bob) = (from(&shares, 1), from(&shares, 2));
+    let enter = |share: &Share| futures_lite::future::block_on(share.enter(|| usize::MAX));
+    assert!(is_ready(pin!(ann.paced(std::future::ready(())))) && enter(&ann).is_none());
+    assert!(is_ready(pin!(bob.paced(std::future::ready(())))));
+    let all = enter(&ann);
+    let mut waits = pin!(ann.enter(|| 1));
+    assert!(all.is_some() && !is_ready(waits.as_mut()) && enter(&bob).is_some());
+    drop(all);
+    assert!(is_ready(waits));
+}

@@ -1,0 +1,22 @@
+//! Memory budgets for tests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::memory::{Account, Memory};
+use crate::shares::Shares;
+
+/// A core's memory, whose connections all come from different addresses.
+pub struct TestMemory(pub Memory, std::cell::Cell<u32>);
+
+impl TestMemory {
+    pub fn new(response_bytes: usize, timeout: Duration) -> TestMemory {
+        let shares = Shares::new(Arc::default(), [response_bytes, 256 << 20, 0]);
+        TestMemory(Memory::new(shares, timeout, Duration::MAX), 0.into())
+    }
+
+    pub fn account(&self) -> Account {
+        let host = std::net::Ipv4Addr::from_bits(self.1.replace(self.1.get() + 1));
+        self.0.account(Some((host, 1).into()))
+    }
+}

@@ -1,0 +1,63 @@
+//! A queue of slow jobs, from the cores to dedicated threads. It is round-robin by address, then by
+//! user, then by connection, so a client that floods it delays only itself.
+
+use std::net::SocketAddr;
+use std::sync::{Condvar, Mutex, MutexGuard};
+
+use cored_net::fair_queue::{FairQueue, Source};
+
+/// User names are truncated to this length, because the client chooses them.
+const USER_BYTES_MAX: usize = 64;
+
+/// On overflow, one job of the client with the most queued jobs is rejected.
+pub(crate) const WAITING_MAX: usize = 10_000;
+
+pub(crate) struct WorkQueue<J> {
+    /// The jobs, keyed by arrival order, and the last key.
+    waiting: Mutex<(FairQueue<String, u64, J>, u64)>,
+    arrived: Condvar,
+}
+
+impl<J> Default for WorkQueue<J> {
+    fn default() -> WorkQueue<J> {
+        WorkQueue { waiting: Mutex::default(), arrived: Condvar::new() }
+    }
+}
+
+impl<J> WorkQueue<J> {
+    /// Queues a job. Returns one that is rejected to make room for it, possibly the same.
+    pub(crate) fn add(&self, user: &str, client: Option<SocketAddr>, job: J) -> Option<J> {
+        let owners = [
+            Source::from(client).to_string(),
+            user[..user.floor_char_boundary(USER_BYTES_MAX)].to_owned(),
+            client.map(|client| client.port().to_string()).unwrap_or_default(),
+        ];
+        let (jobs, last) = &mut *self.lock();
+        *last += 1;
+        jobs.add(&owners, *last, job);
+        self.arrived.notify_one();
+        if jobs.len() > WAITING_MAX { jobs.take_excess().map(|(_, job)| job) } else { None }
+    }
+
+    /// Blocks until there is a job.
+    pub(crate) fn take(&self) -> J {
+        let mut waiting = self.lock();
+        loop {
+            match waiting.0.take_next() {
+                Some((_, job)) => return job,
+                None => waiting = self.arrived.wait(waiting).expect("panics abort the process"),
+            }
+        }
+    }
+
+    /// Removes the jobs that match, in linear time.
+    pub(crate) fn extract(&self, is_wanted: impl Fn(&J) -> bool) -> Vec<J> {
+        let mut found = Vec::new();
+        self.lock().0.extract(&is_wanted, &mut found);
+        found
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (FairQueue<String, u64, J>, u64)> {
+        self.waiting.lock().expect("panics abort the process")
+    }
+}

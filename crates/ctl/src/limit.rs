@@ -1,0 +1,179 @@
+//! `limit`: limits per user and per key prefix.
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use cored_proto::coredpb::{LimitListRequest, LimitSetRequest};
+use cored_store::tenants::{self, Kind, Limit, PREFIX_KINDS};
+
+use crate::failure::Failure;
+use crate::flags::Context;
+use crate::print::{Format, Outcome, size};
+use crate::readable;
+
+const USER_KINDS: [Kind; 4] = [Kind::Requests, Kind::WriteBytes, Kind::Watchers, Kind::Leases];
+
+/// Manages limits per user and per key prefix.
+#[derive(Subcommand, Debug)]
+pub enum Limits {
+    /// Sets limits of a user or prefix, and leaves its others alone. `none` removes a limit.
+    ///
+    /// Here, --user names the limited user. Authenticate with ETCDCTL_USER, a certificate, or
+    /// --user before the word `limit`.
+    Set(Set),
+    /// Lists all limits, with their use and rejections on the member that responds.
+    List,
+    /// Removes all limits of a user or prefix.
+    Remove(Subject),
+}
+
+#[derive(Args, Debug)]
+#[group(required = true, multiple = false)]
+pub struct Subject {
+    /// The limited user. Also spelled --user.
+    #[arg(long = "of-user", value_name = "NAME")]
+    of_user: Option<String>,
+    /// The limited key prefix.
+    #[arg(long)]
+    prefix: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct Set {
+    #[command(flatten)]
+    subject: Subject,
+    /// A user's calls and stream messages per second on each member, such as 1000/s.
+    #[arg(long, value_name = "N/s", value_parser = rate, conflicts_with = "prefix")]
+    requests: Option<i64>,
+    /// The keys and values that a user puts per second on each member, such as 10MB/s.
+    #[arg(long, value_name = "SIZE/s", value_parser = rate, conflicts_with = "prefix")]
+    write_bytes: Option<i64>,
+    /// A user's watchers on each member.
+    #[arg(long, value_name = "N", value_parser = amount, conflicts_with = "prefix")]
+    watchers: Option<i64>,
+    /// A user's leases.
+    #[arg(long, value_name = "N", value_parser = amount, conflicts_with = "prefix")]
+    leases: Option<i64>,
+    /// The current keys and values under a prefix, such as 1GB or 512MiB.
+    #[arg(long, value_name = "SIZE", value_parser = amount, conflicts_with = "of_user")]
+    bytes: Option<i64>,
+    /// The keys under a prefix.
+    #[arg(long, value_name = "N", value_parser = amount, conflicts_with = "of_user")]
+    keys: Option<i64>,
+}
+
+impl Limits {
+    pub async fn run(self, context: Context) -> Outcome {
+        let (client, out) = (context.client()?, &context.out);
+        let (subject, changes, done): (_, Vec<_>, _) = match self {
+            Limits::List => {
+                let response = client.call(&LimitListRequest {}).await?;
+                if !matches!(out.format(), Format::Simple | Format::Table) {
+                    return out.message(&response);
+                }
+                let rows: Vec<_> = response.limits.iter().map(row).collect();
+                return out.table(&["OF", "NAME", "LIMIT", "MAX", "USED", "REJECTED"], &rows);
+            }
+            Limits::Set(Set { subject, requests, write_bytes, watchers, leases, bytes, keys }) => {
+                let kinds = USER_KINDS.into_iter().chain(PREFIX_KINDS);
+                let given = kinds.zip([requests, write_bytes, watchers, leases, bytes, keys]);
+                (subject, given.filter_map(|(kind, max)| Some((kind, max?))).collect(), "set")
+            }
+            Limits::Remove(subject) => {
+                let kinds = if subject.prefix.is_some() { &PREFIX_KINDS[..] } else { &USER_KINDS };
+                (subject, kinds.iter().map(|kind| (*kind, -1)).collect(), "removed")
+            }
+        };
+        if changes.is_empty() {
+            return Err(Failure::bad_args(
+                "limit set needs a limit, such as --requests or --bytes",
+            ));
+        }
+        let name = Bytes::from(subject.of_user.or(subject.prefix).unwrap_or_default());
+        let limit = |(kind, max): (Kind, i64)| Limit {
+            kind: kind.into(),
+            subject: name.clone(),
+            max,
+            ..Limit::default()
+        };
+        let response = client
+            .call(&LimitSetRequest { limits: changes.into_iter().map(limit).collect() })
+            .await?;
+        match out.format() {
+            Format::Simple => out.line(format_args!("Limits of {} {done}", readable::key(&name))),
+            _ => out.message(&response),
+        }
+    }
+}
+
+/// Renames `--user` after `limit set` or `limit remove`, where it names the limited user. Anywhere
+/// else, and with a password, it is the global flag for credentials.
+pub fn rename_user_flag(words: &mut [std::ffi::OsString]) {
+    let is_command = |pair: &[std::ffi::OsString]| {
+        pair[0] == "limit" && (pair[1] == "set" || pair[1] == "remove")
+    };
+    let Some(command) = words.windows(2).position(is_command) else { return };
+    for at in command + 2..words.len() {
+        let text = |at: usize| words.get(at).and_then(|word| word.to_str()).unwrap_or_default();
+        let renamed = match text(at).strip_prefix("--user") {
+            Some("") if !text(at + 1).contains(':') => "--of-user".to_owned(),
+            Some(value) if value.starts_with('=') && !value.contains(':') => {
+                format!("--of-user{value}")
+            }
+            _ => continue,
+        };
+        return words[at] = renamed.into();
+    }
+}
+
+fn row(limit: &Limit) -> Vec<String> {
+    let kind = limit.kind();
+    let is_rate = matches!(kind, Kind::Requests | Kind::WriteBytes);
+    let (max, used) = (show(kind, limit.max as f64), show(kind, limit.used as f64));
+    vec![
+        if PREFIX_KINDS.contains(&kind) { "prefix" } else { "user" }.to_owned(),
+        readable::key(&limit.subject),
+        tenants::name(kind).to_owned(),
+        if is_rate { max + "/s" } else { max },
+        if is_rate { used + " in total" } else { used },
+        limit.rejected.to_string(),
+    ]
+}
+
+fn show(kind: Kind, amount: f64) -> String {
+    match kind {
+        Kind::Bytes | Kind::WriteBytes => size(amount as u64),
+        _ => format!("{amount:.0}"),
+    }
+}
+
+fn rate(text: &str) -> Result<i64, String> {
+    amount(text.strip_suffix("/s").unwrap_or(text))
+}
+
+/// Parses a number with an optional unit of bytes. `none` is -1.
+fn amount(text: &str) -> Result<i64, String> {
+    if text == "none" {
+        return Ok(-1);
+    }
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let unit = unit.to_ascii_lowercase();
+    let unit = unit.strip_suffix('b').unwrap_or(&unit);
+    let (unit, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |unit| (unit, 1024.0));
+    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == unit);
+    match (number.trim().parse::<f64>(), power) {
+        (Ok(number @ 0.0..), Some(power)) => Ok((number * base.powi(power as i32)) as i64),
+        _ => Err("expected a number such as 1000, 10MB or 1.5GiB, or none".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn amounts_have_decimal_and_binary_units() {
+        let parsed = ["0", "10MB/s", "1.5KiB", "2k/s", "none"].map(rate);
+        assert_eq!(parsed, [0, 10_000_000, 1536, 2000, -1].map(Ok));
+        assert!(["", "-1", "1/min", "1XB", "MB"].map(rate).iter().all(Result::is_err));
+    }
+}
