@@ -5,7 +5,8 @@
 use std::path::Path;
 
 use crate::common;
-use crate::common::grpc::{self, Request, frame, runtime};
+use crate::common::auth::{add_role, add_user, error_of, log_in};
+use crate::common::grpc::{self, frame, runtime};
 use crate::common::{Server, http::b64};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
@@ -23,65 +24,8 @@ const DENIED_WATCH: &str =
     "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const FAILED: (i32, &str) = (3, "etcdserver: authentication failed, invalid user ID or password");
 
-/// Makes a call, with `token` unless it is empty. Returns the response, or the error code and
-/// message.
-fn call_with_token<A: Message + Default>(
-    server: &Server,
-    token: &str,
-    path: &str,
-    request: &impl Message,
-) -> Result<A, (i32, String)> {
-    let path = format!("/etcdserverpb.{path}");
-    let mut call = Request::new(&path, &request.encode_to_vec());
-    if !token.is_empty() {
-        call.headers.push(("token", token));
-    }
-    let reply = grpc::call(server.place.client, &call);
-    match reply.code {
-        0 => Ok(A::decode(reply.messages[0].clone()).expect("a response of this type")),
-        code => Err((code, reply.text)),
-    }
-}
-
-/// The error of a call, or `None` for success.
-fn error_of(
-    server: &Server,
-    token: &str,
-    path: &str,
-    request: &impl Message,
-) -> Option<(i32, String)> {
-    // `AuthEnableRequest` has no fields, so any response can be decoded as that type.
-    call_with_token::<pb::AuthEnableRequest>(server, token, path, request).err()
-}
-
 fn is_error(rejection: Option<(i32, String)>, expected: (i32, &str)) -> bool {
     rejection.is_some_and(|(code, text)| (code, text.as_str()) == expected)
-}
-
-fn log_in(server: &Server, name: &str, password: &str) -> Result<String, (i32, String)> {
-    let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
-    call_with_token::<pb::AuthenticateResponse>(server, "", "Auth/Authenticate", &request)
-        .map(|it| it.token)
-}
-
-fn add_user(server: &Server, token: &str, name: &str, password: &str, role: &str) {
-    let add = pb::AuthUserAddRequest {
-        name: name.into(),
-        password: password.into(),
-        ..Default::default()
-    };
-    assert_eq!(error_of(server, token, "Auth/UserAdd", &add), None);
-    let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: role.into() };
-    assert_eq!(error_of(server, token, "Auth/UserGrantRole", &grant), None);
-}
-
-fn add_role(server: &Server, token: &str, name: &str, kind: Type, key: &str, range_end: &str) {
-    let add = pb::AuthRoleAddRequest { name: name.into() };
-    assert_eq!(error_of(server, token, "Auth/RoleAdd", &add), None);
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
-    let perm = Some(Permission { perm_type: kind as i32, key, range_end });
-    let grant = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm };
-    assert_eq!(error_of(server, token, "Auth/RoleGrantPermission", &grant), None);
 }
 
 /// A server with authentication enabled: `root`, and `ann`, who may read `a/…` and write `w/…`.
@@ -89,13 +33,13 @@ fn server_with_auth() -> Server {
     let server = Server::start_with(|command| {
         command.args(["--bcrypt-cost", "4", "--enable-pprof"]);
     });
-    add_user(&server, "", "root", "root's", "root");
-    add_role(&server, "", "reader", Type::Read, "a/", "a0");
-    add_role(&server, "", "writer", Type::Write, "w/", "w0");
-    add_user(&server, "", "ann", "ann's", "reader");
+    add_user(server.port(), "", "root", "root's", "root");
+    add_role(server.port(), "", "reader", Type::Read, "a/", "a0");
+    add_role(server.port(), "", "writer", Type::Write, "w/", "w0");
+    add_user(server.port(), "", "ann", "ann's", "reader");
     let grant = pb::AuthUserGrantRoleRequest { user: "ann".into(), role: "writer".into() };
-    assert_eq!(error_of(&server, "", "Auth/UserGrantRole", &grant), None);
-    assert_eq!(error_of(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    assert_eq!(error_of(server.port(), "", "Auth/UserGrantRole", &grant), None);
+    assert_eq!(error_of(server.port(), "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
     server
 }
 
@@ -116,30 +60,31 @@ fn get(key: &str) -> pb::RangeRequest {
 #[test]
 fn known_security_holes_are_closed() {
     let server = server_with_auth();
-    let (root, ann) = (log_in(&server, "root", "root's"), log_in(&server, "ann", "ann's"));
+    let (root, ann) =
+        (log_in(server.port(), "root", "root's"), log_in(server.port(), "ann", "ann's"));
     let (root, ann) = (&*root.expect("logged in"), &*ann.expect("logged in"));
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
-    assert_eq!(error_of(&server, root, "Lease/LeaseGrant", &grant), None);
+    assert_eq!(error_of(server.port(), root, "Lease/LeaseGrant", &grant), None);
     let leased = pb::PutRequest { lease: 7, ..put("secret") };
-    assert_eq!(error_of(&server, root, "KV/Put", &leased), None);
+    assert_eq!(error_of(server.port(), root, "KV/Put", &leased), None);
 
     // CVE-2026-33413: some calls did not check permissions at all.
     let member_list = pb::MemberListRequest::default();
-    assert!(is_error(error_of(&server, "", "Cluster/MemberList", &member_list), EMPTY));
+    assert!(is_error(error_of(server.port(), "", "Cluster/MemberList", &member_list), EMPTY));
     let alarm = pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 };
     assert!(is_error(
-        error_of(&server, "", "Maintenance/Alarm", &pb::AlarmRequest::default()),
+        error_of(server.port(), "", "Maintenance/Alarm", &pb::AlarmRequest::default()),
         EMPTY
     ));
-    assert!(is_error(error_of(&server, ann, "Maintenance/Alarm", &alarm), DENIED));
+    assert!(is_error(error_of(server.port(), ann, "Maintenance/Alarm", &alarm), DENIED));
     assert!(is_error(
-        error_of(&server, "", "Lease/LeaseGrant", &pb::LeaseGrantRequest::default()),
+        error_of(server.port(), "", "Lease/LeaseGrant", &pb::LeaseGrantRequest::default()),
         EMPTY
     ));
     let revoke = pb::LeaseRevokeRequest { id: 7 };
-    assert!(is_error(error_of(&server, ann, "Lease/LeaseRevoke", &revoke), DENIED));
+    assert!(is_error(error_of(server.port(), ann, "Lease/LeaseRevoke", &revoke), DENIED));
     assert!(is_error(
-        error_of(&server, ann, "KV/Compact", &pb::CompactionRequest::default()),
+        error_of(server.port(), ann, "KV/Compact", &pb::CompactionRequest::default()),
         DENIED
     ));
 
@@ -153,7 +98,7 @@ fn known_security_holes_are_closed() {
         }),
     ] {
         let nested = txn(Op::RequestTxn(txn(op)));
-        assert!(is_error(error_of(&server, ann, "KV/Txn", &nested), DENIED), "{nested:?}");
+        assert!(is_error(error_of(server.port(), ann, "KV/Txn", &nested), DENIED), "{nested:?}");
     }
 
     // CVE-2026-44283: in a transaction, a put could return a previous value that the user may not
@@ -161,28 +106,28 @@ fn known_security_holes_are_closed() {
     for forbidden in
         [pb::PutRequest { prev_kv: true, ..put("w/1") }, pb::PutRequest { lease: 7, ..put("w/1") }]
     {
-        assert!(is_error(error_of(&server, ann, "KV/Put", &forbidden), DENIED));
+        assert!(is_error(error_of(server.port(), ann, "KV/Put", &forbidden), DENIED));
         assert!(is_error(
-            error_of(&server, ann, "KV/Txn", &txn(Op::RequestPut(forbidden))),
+            error_of(server.port(), ann, "KV/Txn", &txn(Op::RequestPut(forbidden))),
             DENIED
         ));
     }
-    assert_eq!(error_of(&server, ann, "KV/Txn", &txn(Op::RequestPut(put("w/1")))), None);
+    assert_eq!(error_of(server.port(), ann, "KV/Txn", &txn(Op::RequestPut(put("w/1")))), None);
 
     // LeaseTimeToLive listed keys that the user may not read.
     let time = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-    assert!(is_error(error_of(&server, ann, "Lease/LeaseTimeToLive", &time), DENIED));
+    assert!(is_error(error_of(server.port(), ann, "Lease/LeaseTimeToLive", &time), DENIED));
 
     // A permission for an empty range was treated as unbounded.
     let perm = Permission { perm_type: 0, key: "b".into(), range_end: "b".into() };
     let grant = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(perm) };
     let expected = (3, "etcdserver: invalid auth management");
-    assert!(is_error(error_of(&server, root, "Auth/RoleGrantPermission", &grant), expected));
+    assert!(is_error(error_of(server.port(), root, "Auth/RoleGrantPermission", &grant), expected));
 
     // GHSA-xg4h-6gfc-h4m8: a user with permission for one key could watch all keys after it.
-    add_role(&server, root, "one", Type::Read, "k", "");
-    add_user(&server, root, "bob", "bob's", "one");
-    let bob = log_in(&server, "bob", "bob's").expect("logged in");
+    add_role(server.port(), root, "one", Type::Read, "k", "");
+    add_user(server.port(), root, "bob", "bob's", "one");
+    let bob = log_in(server.port(), "bob", "bob's").expect("logged in");
     let mut stream = WatchStream::open(&server, &bob);
     let ranges = [("k", "\0"), ("k", "l"), ("", "\0"), ("k", "")];
     let reasons = ranges.map(|(key, end)| stream.create(key, end).cancel_reason);
@@ -252,20 +197,20 @@ impl WatchStream {
 #[test]
 fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
     let server = server_with_auth();
-    let root = &*log_in(&server, "root", "root's").expect("logged in");
-    add_role(&server, root, "more", Type::Read, "m/", "m0");
-    add_user(&server, root, "bob", "bob's", "more");
+    let root = &*log_in(server.port(), "root", "root's").expect("logged in");
+    add_role(server.port(), root, "more", Type::Read, "m/", "m0");
+    add_user(server.port(), root, "bob", "bob's", "more");
     let grant = pb::AuthUserGrantRoleRequest { user: "bob".into(), role: "reader".into() };
-    assert_eq!(error_of(&server, root, "Auth/UserGrantRole", &grant), None);
+    assert_eq!(error_of(server.port(), root, "Auth/UserGrantRole", &grant), None);
 
     let mut stream =
-        WatchStream::open(&server, &log_in(&server, "bob", "bob's").expect("logged in"));
+        WatchStream::open(&server, &log_in(server.port(), "bob", "bob's").expect("logged in"));
     let (more, a) = (stream.create("m/", "m0"), stream.create("a/", "a0"));
     assert!(!more.canceled && !a.canceled);
     let revoke = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "more".into() };
-    assert_eq!(error_of(&server, root, "Auth/UserRevokeRole", &revoke), None);
-    assert_eq!(error_of(&server, root, "KV/Put", &put("m/1")), None);
-    assert_eq!(error_of(&server, root, "KV/Put", &put("a/1")), None);
+    assert_eq!(error_of(server.port(), root, "Auth/UserRevokeRole", &revoke), None);
+    assert_eq!(error_of(server.port(), root, "KV/Put", &put("m/1")), None);
+    assert_eq!(error_of(server.port(), root, "KV/Put", &put("a/1")), None);
     let ended = stream.receive();
     assert!(ended.canceled && ended.watch_id == more.watch_id && ended.events.is_empty());
     assert_eq!(ended.cancel_reason, DENIED_WATCH);
@@ -278,7 +223,7 @@ fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
         password: "new".into(),
         ..Default::default()
     };
-    assert_eq!(error_of(&server, root, "Auth/UserChangePassword", &change), None);
+    assert_eq!(error_of(server.port(), root, "Auth/UserChangePassword", &change), None);
     assert!(stream.receive().canceled);
 }
 
@@ -307,7 +252,7 @@ fn the_json_gateway_accepts_tokens() {
     }
 
     // These pages expose other users' keys and addresses, so only root may read them.
-    let root = log_in(&server, "root", "root's").expect("logged in");
+    let root = log_in(server.port(), "root", "root's").expect("logged in");
     for path in ["/debug/hot", "/debug/slow", "/debug/pprof/profile?seconds=1"] {
         for (authorization, expected) in
             [("", 400), ("wrong", 401), (token, 403), (&format!("Bearer {root}"), 200)]
@@ -338,32 +283,35 @@ fn secrets_never_appear_in_files_or_logs() {
         command.args(["--bcrypt-cost", "4", "--log-level", "debug", "--log-outputs", &outputs]);
     };
     let mut server = Server::start_with(options);
-    add_user(&server, "", "root", secrets[0], "root");
-    assert_eq!(error_of(&server, "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
-    let root = &*log_in(&server, "root", secrets[0]).expect("logged in");
-    add_user(&server, root, "ann", secrets[1], "root");
-    let ann = log_in(&server, "ann", secrets[1]).expect("logged in");
+    add_user(server.port(), "", "root", secrets[0], "root");
+    assert_eq!(error_of(server.port(), "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    let root = &*log_in(server.port(), "root", secrets[0]).expect("logged in");
+    add_user(server.port(), root, "ann", secrets[1], "root");
+    let ann = log_in(server.port(), "ann", secrets[1]).expect("logged in");
     let change = pb::AuthUserChangePasswordRequest {
         name: "ann".into(),
         password: secrets[2].into(),
         ..Default::default()
     };
-    assert_eq!(error_of(&server, root, "Auth/UserChangePassword", &change), None);
-    assert!(is_error(log_in(&server, "ann", secrets[3]).err(), FAILED));
-    assert!(is_error(log_in(&server, secrets[3], secrets[3]).err(), FAILED));
+    assert_eq!(error_of(server.port(), root, "Auth/UserChangePassword", &change), None);
+    assert!(is_error(log_in(server.port(), "ann", secrets[3]).err(), FAILED));
+    assert!(is_error(log_in(server.port(), secrets[3], secrets[3]).err(), FAILED));
     // Users are stored in the WAL at first, and in a checkpoint after the defragmentation.
     assert_no_secrets(&server, &log, &secrets, &[root, &ann]);
-    assert_eq!(error_of(&server, root, "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
+    assert_eq!(
+        error_of(server.port(), root, "Maintenance/Defragment", &pb::DefragmentRequest {}),
+        None
+    );
     assert_no_secrets(&server, &log, &secrets, &[root, &ann]);
 
     // After a crash, users and passwords still exist, but tokens do not.
     server.process.kill();
     server.restart_with(options);
     let invalid = (16, "etcdserver: invalid auth token");
-    assert!(is_error(error_of(&server, root, "KV/Put", &put("a")), invalid));
-    assert!(is_error(log_in(&server, "ann", secrets[1]).err(), FAILED));
-    let ann = log_in(&server, "ann", secrets[2]).expect("logged in");
-    assert_eq!(error_of(&server, &ann, "KV/Put", &put("a")), None);
+    assert!(is_error(error_of(server.port(), root, "KV/Put", &put("a")), invalid));
+    assert!(is_error(log_in(server.port(), "ann", secrets[1]).err(), FAILED));
+    let ann = log_in(server.port(), "ann", secrets[2]).expect("logged in");
+    assert_eq!(error_of(server.port(), &ann, "KV/Put", &put("a")), None);
     assert_no_secrets(&server, &log, &secrets, &[root, &ann]);
     server.stop();
     assert_no_secrets(&server, &log, &secrets, &[root, &ann]);

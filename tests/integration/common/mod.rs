@@ -9,6 +9,7 @@
 //! `CORED_TEST_IO=uring` or `threads` selects one backend for all.
 
 pub mod attack;
+pub mod auth;
 pub mod certificates;
 pub mod cgroup;
 pub mod client;
@@ -340,6 +341,10 @@ impl Server {
     /// Like [`Server::restart`], with a modified command.
     pub fn restart_with(&mut self, change: impl FnOnce(&mut Command)) {
         self.process = launch(&self.place, change);
+    }
+
+    pub fn port(&self) -> u16 {
+        self.place.client
     }
 
     pub fn address(&self) -> (&'static str, u16) {

@@ -1,0 +1,75 @@
+//! Small requests with a large effect are charged for the effect.
+
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request as Op;
+use prost::Message;
+
+use crate::common::attack::{Attack, MIB};
+use crate::common::auth::error_of;
+use crate::common::{Server, grpc};
+
+const LARGE_BYTES: usize = 1_400_000;
+
+fn attack() -> Attack {
+    Attack::on(Server::start_with(|command| _ = command.arg("--cores=1")))
+}
+
+fn put(port: u16, key: String, value_bytes: usize, lease: i64) {
+    let (key, value) = (key.into(), vec![1; value_bytes].into());
+    let put = pb::PutRequest { key, value, lease, ..Default::default() };
+    assert_eq!(error_of(port, "", "KV/Put", &put), None);
+}
+
+/// Starts `count` calls on one connection and never reads their responses. Returns once as many
+/// have begun to respond as will.
+fn unread_calls(port: u16, path: &str, request: &impl Message, count: usize) -> impl Sized {
+    let runtime = grpc::runtime();
+    let calls = runtime.block_on(async {
+        let mut connection = grpc::connect_with_window(port, 0).await.expect("connected");
+        let mut calls = Vec::new();
+        for _ in 0..count {
+            connection = connection.ready().await.expect("open");
+            let head = http::Request::post(format!("http://localhost{path}"));
+            let head = head.header("content-type", "application/grpc").body(()).expect("valid");
+            let (response, mut body) = connection.send_request(head, false).expect("sent");
+            body.send_data(grpc::frame(0, &request.encode_to_vec()), true).expect("sent");
+            calls.push(tokio::spawn(response));
+        }
+        let mut responded = usize::MAX;
+        while std::mem::replace(&mut responded, calls.iter().filter(|it| it.is_finished()).count())
+            != responded
+        {
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        }
+        calls
+    });
+    (calls, runtime)
+}
+
+#[test]
+fn repeated_compares_over_large_values_are_rejected() {
+    let attack = attack();
+    let port = attack.port();
+    (0..10).for_each(|n| put(port, format!("a/{n}"), LARGE_BYTES, 0));
+    assert_eq!(error_of(port, "", "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
+    let compare = pb::Compare { key: "a/".into(), range_end: "a0".into(), ..Default::default() };
+    let inner = pb::TxnRequest { compare: vec![compare; 60], ..Default::default() };
+    let txn = |count| {
+        let success = vec![pb::RequestOp { request: Some(Op::RequestTxn(inner.clone())) }; count];
+        error_of(port, "", "KV/Txn", &pb::TxnRequest { success, ..Default::default() })
+    };
+    assert_eq!(txn(1), None);
+    assert!(txn(60).is_some());
+}
+
+#[test]
+fn the_keys_of_a_lease_are_not_copied_for_every_waiting_call() {
+    let attack = attack();
+    let port = attack.port();
+    let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
+    assert_eq!(error_of(port, "", "Lease/LeaseGrant", &grant), None);
+    (0..10).for_each(|n| put(port, format!("{n}") + &"k".repeat(LARGE_BYTES), 0, 7));
+    let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+    let _calls = unread_calls(port, "/etcdserverpb.Lease/LeaseTimeToLive", &request, 30);
+    attack.assert_never_grew_by(300 * MIB, "30 unread lists of 14 MB");
+}
