@@ -1,4 +1,4 @@
-//! The table of all methods. The [gate](crate::gate) admits each call by its row, and a method of
+//! The table of all methods. The gate admits each call by its row, and a method of
 //! the `.proto` files does not compile without one.
 
 use std::rc::Rc;
