@@ -65,6 +65,7 @@ impl Store {
         // whose versions exist only in the checkpoint.
         self.highest = self.highest.max(at);
         let before = self.base.set(base, self.collected.upto());
+        self.tally_new_base();
         let referenced = parts.into_iter().map(|part| part.layer).collect();
         ReplacedLayers { layer, referenced, base: before }
     }
@@ -74,6 +75,7 @@ impl Store {
         let empty = self.active.versions() == 0 && self.frozen.is_none();
         assert!(empty, "the store has versions already");
         self.highest = self.highest.max(base.at());
+        self.restart_tallies();
         self.base.set(base, self.collected.upto());
     }
 

@@ -18,6 +18,8 @@ pub(super) struct Tallies {
     by_prefix: BTreeMap<Bytes, Tally>,
     /// The prefixes whose scan may not have ended.
     scanning: Vec<Bytes>,
+    /// Whether the scans were restarted since the last checkpoint.
+    was_restarted: bool,
 }
 
 struct Tally {
@@ -58,7 +60,7 @@ impl Drop for Tally {
 impl Store {
     /// Sets the prefixes to count. Call [`Store::count_prefixes`] until it returns false.
     pub fn set_tenants(&mut self, tenants: &Tenants) {
-        let Tallies { by_prefix, scanning } = &mut self.tallies;
+        let Tallies { by_prefix, scanning, .. } = &mut self.tallies;
         let mut before = std::mem::take(by_prefix);
         for (prefix, tenant) in tenants.prefixes() {
             let mut tally = before.remove(prefix).unwrap_or_else(|| {
@@ -127,8 +129,18 @@ impl Store {
         }
     }
 
+    /// A new base normally has the same keys. During a range move, it also has those whose
+    /// versions are in another store, or on their way there.
+    pub(super) fn tally_new_base(&mut self) {
+        if self.tallies.was_restarted {
+            self.restart_tallies();
+            self.tallies.was_restarted = false;
+        }
+    }
+
     pub(super) fn restart_tallies(&mut self) {
-        let Tallies { by_prefix, scanning } = &mut self.tallies;
+        let Tallies { by_prefix, scanning, was_restarted } = &mut self.tallies;
+        *was_restarted = true;
         *scanning = by_prefix.keys().cloned().collect();
         for (prefix, tally) in by_prefix {
             tally.set_next(Some(prefix.to_vec()));

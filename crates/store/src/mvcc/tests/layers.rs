@@ -7,6 +7,7 @@ use super::super::{HashWalk, Store};
 use super::Images;
 use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
 use crate::redo::Change;
+use crate::tenants::{Kind, Limit, MeterTable, Table, Tenants};
 use crate::types::{KeyRange, LeaseId, Revision};
 
 /// A store frozen at revision 5. `a` is written on both sides of the freeze, `b` is deleted after
@@ -172,6 +173,21 @@ fn a_store_reads_only_owned_keys_from_the_base() {
     store.own(Vec::new());
     assert_eq!(scan(&store, &KeyRange::all(), None), "");
     assert_eq!(store.bytes_in_use(), 0);
+}
+
+#[test]
+fn a_prefix_is_recounted_after_a_checkpoint_during_a_range_move() {
+    let (from, mut to) = (frozen_at_5(), empty_frozen_at(5));
+    let mut table = Table::default();
+    table.apply(&[Limit { kind: Kind::Keys.into(), max: 10, ..Limit::default() }]);
+    let tenants = Tenants::new(&table, &MeterTable::default());
+    to.set_tenants(&tenants);
+    to.own(vec![range("b", "c")]);
+    assert!(!to.count_prefixes(usize::MAX));
+    let base = Images::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
+    drop(to.swap(base));
+    assert!(!to.count_prefixes(usize::MAX));
+    assert_eq!(tenants.report()[0].used, 1);
 }
 
 #[test]
