@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::gate::Call;
 use crate::guard::Credential;
+use crate::key_queue::KeyQueue;
 use crate::methods::{Effect, properties};
 use crate::status::{Code, Status};
 use crate::{Api, Caller, Response, precheck, wire};
@@ -124,7 +125,6 @@ impl AuditEntry {
     /// encoding can hide a key. Fails only for a transaction that is too large to decode.
     pub(crate) fn describe(&mut self, call: &Call, request: &Bytes) -> Result<(), Status> {
         let bytes = |number| wire::last_bytes(request, number);
-        let queue = |name: &[u8]| [name, b"/"].concat();
         match call.method {
             Method::Range | Method::RangeStream | Method::DeleteRange => {
                 self.add_keys(bytes(1), bytes(2))
@@ -135,7 +135,8 @@ impl AuditEntry {
                 pb::TxnRequest::decode(request.clone()).iter().for_each(|txn| self.add_txn(txn));
             }
             Method::Lock | Method::Campaign | Method::Leader | Method::Observe => {
-                self.add_keys(&queue(bytes(1)), &prefix_end(&queue(bytes(1))));
+                let (key, range_end) = KeyQueue::new(bytes(1)).range();
+                self.add_keys(&key, &range_end);
             }
             Method::Proclaim | Method::Resign => {
                 let request = cored_proto::v3electionpb::ResignRequest::decode(request.clone());
@@ -299,14 +300,7 @@ impl Drop for AuditEntry {
             Code::Ok if self.is_admin => Priority::Admin,
             _ => Priority::Access,
         };
-        (self.log.write)(
-            &format!(
-                "{}
-",
-                Value::Object(line)
-            ),
-            priority,
-        );
+        (self.log.write)(&format!("{}\n", Value::Object(line)), priority);
     }
 }
 

@@ -18,7 +18,7 @@ use super::stream::{Requests, Responses};
 use super::{Api, Caller, Response, decode, decode_streamed, encode, precheck};
 
 /// Reserved for the keys of a lease, whose size is known only once they are copied. A core thus
-/// copies at most two leases' keys at a time.
+/// copies only two or three leases' keys at a time.
 const LEASE_KEYS_BYTES: usize = 24 << 20;
 
 impl Api {
