@@ -18,7 +18,7 @@ use crate::common::grpc::{self, Request};
 use crate::common::http::b64;
 use crate::common::{Http, Server, TIMEOUT};
 
-/// One connection watches the whole history thousands of times, and reads nothing.
+/// One connection watches the whole history thousands of times, 2 GiB in all, and stops reading.
 #[test]
 fn unread_watches_do_not_starve_other_clients() {
     const WATCHES: u64 = 2000;
@@ -34,7 +34,11 @@ fn unread_watches_do_not_starve_other_clients() {
     let mut stalled = UnreadWatches::connect(&attack.server);
     stalled.open(WATCHES as usize - 100, 1);
     stalled.open(1, 100);
-    wait_until("all watchers exist", || watchers(&mut attack.other_client) == WATCHES);
+    // The server pauses the requests of a client that does not read, so read until all are served.
+    wait_until("all watchers exist", || {
+        stalled.read_some();
+        watchers(&mut attack.other_client) == WATCHES
+    });
 
     let create = json!({"key": b64("history/"), "range_end": b64("history0"), "start_revision": 1});
     let watch = attack.server.http().stream("/v3/watch", &json!({ "create_request": create }));

@@ -102,7 +102,7 @@ impl Attack {
     }
 }
 
-/// An HTTP/2 client that opens watch streams and never reads. Each watcher covers all keys from
+/// An HTTP/2 client that opens watch streams and stops reading. Each watcher covers all keys from
 /// revision 1, and flow control does not limit the server.
 pub struct UnreadWatches {
     socket: TcpStream,
@@ -141,6 +141,13 @@ impl UnreadWatches {
             self.next_stream += 2;
             self.socket.write_all(&frames).expect("sent");
         }
+    }
+
+    /// Discards up to 1 MiB of what has arrived.
+    pub fn read_some(&mut self) {
+        self.socket.set_nonblocking(true).expect("a socket");
+        let read = std::io::copy(&mut std::io::Read::take(&self.socket, MIB), &mut std::io::sink());
+        assert!(read.err().is_none_or(|e| e.kind() == std::io::ErrorKind::WouldBlock));
     }
 }
 
