@@ -15,7 +15,6 @@ use bytes::Bytes;
 use cored_proto::{Kind, Method};
 use cored_store::auth::{Permit, Store};
 use cored_store::sizes;
-use cored_store::tenants;
 use futures_lite::future;
 
 use crate::audit::AuditEntry;
@@ -165,7 +164,7 @@ impl Api {
         }
         // An administrator can always lift a limit.
         if call.who.user().is_some() && properties(call.method).access != Access::Root {
-            self.limit_rate(&call.who, tenants::Kind::Requests, 1).await?;
+            self.limit_call(call).await?;
         }
         Ok(())
     }

@@ -1,8 +1,7 @@
 //! The Limits service, and the rates of users. See [`cored_store::tenants`] for the other limits.
 
 use std::collections::BTreeSet;
-use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cored_engine::request::{Error, Request};
 use cored_proto::{coredpb, etcdserverpb as pb};
@@ -25,8 +24,12 @@ const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Every shard holds each limited prefix.
 const PREFIX_BYTES_MAX: usize = 1024;
 
-/// The origin of the meters' clock.
-static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
+/// A user whose requests wait this long for a rate is [throttled](crate::shares::Share::throttle).
+const THROTTLED_WAIT_NS: u64 = 10_000_000;
+
+fn now_ns() -> u64 {
+    cored_os::monotonic_ns(true) as u64
+}
 
 impl Api {
     pub(crate) async fn limit_set(
@@ -77,19 +80,39 @@ impl Api {
         Some((tenant.clone(), tenant.max(kind)?))
     }
 
-    /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails.
-    pub(crate) async fn limit_rate(
-        &self,
-        who: &Credential,
-        kind: Kind,
-        amount: u64,
-    ) -> Result<(), Status> {
-        match self.pace(who, kind, amount, DELAY_MAX) {
-            Some(wait) if wait < Duration::from_millis(1) => {}
-            Some(wait) => (self.settings.sleep)(wait).await,
-            None => return Err(self.exceeded_by(who, kind)),
+    /// Charges a call to its user's rate of requests. Waits briefly, or fails.
+    pub(crate) async fn limit_call(&self, call: &Call) -> Result<(), Status> {
+        let is_exceeded = |tenant: &Tenant| {
+            let waits = |kind| tenant.meters[kind].wait_ns(now_ns()) >= THROTTLED_WAIT_NS;
+            waits(Kind::Requests) || waits(Kind::WriteBytes)
+        };
+        if let (Some(user), Some(share)) = (call.who.user(), call.memory.share())
+            && self.queue.tenants().get(user.as_bytes()).is_some_and(is_exceeded)
+        {
+            share.throttle();
         }
-        Ok(())
+        self.limit_rate(&call.who, Kind::Requests, 1).await
+    }
+
+    /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails.
+    async fn limit_rate(&self, who: &Credential, kind: Kind, amount: u64) -> Result<(), Status> {
+        let wait = self.pace(who, kind, amount, DELAY_MAX);
+        // A rejection waits too, or a client that retries at once would keep the core busy.
+        self.delay(wait.unwrap_or(DELAY_MAX)).await;
+        wait.map(drop).ok_or_else(|| self.exceeded_by(who, kind))
+    }
+
+    /// Long waits end together, so that their responses share a system call.
+    async fn delay(&self, wait: Duration) {
+        let wait_ns = match wait.as_nanos() as u64 {
+            ..1_000_000 => return,
+            short @ ..THROTTLED_WAIT_NS => short,
+            long => {
+                let now_ns = now_ns();
+                (now_ns + long).next_multiple_of(THROTTLED_WAIT_NS) - now_ns
+            }
+        };
+        (self.settings.sleep)(Duration::from_nanos(wait_ns)).await;
     }
 
     /// Delays a stream's message until the caller's rate allows it. Rejecting it would close the
@@ -97,9 +120,8 @@ impl Api {
     pub(crate) async fn delay_message(&self, who: &Credential) {
         loop {
             match self.pace(who, Kind::Requests, 1, MESSAGE_DELAY_MAX) {
-                Some(wait) if wait < Duration::from_millis(1) => return,
-                Some(wait) => return (self.settings.sleep)(wait).await,
-                None => (self.settings.sleep)(DELAY_MAX).await,
+                Some(wait) => return self.delay(wait).await,
+                None => self.delay(DELAY_MAX).await,
             }
         }
     }
@@ -113,9 +135,8 @@ impl Api {
         wait_max: Duration,
     ) -> Option<Duration> {
         let Some((tenant, max)) = self.limit_of(who, kind) else { return Some(Duration::ZERO) };
-        let (now_ns, wait_ns_max) =
-            (STARTED.elapsed().as_nanos() as u64, wait_max.as_nanos() as u64);
-        tenant.meters[kind].pace(amount, max, now_ns, wait_ns_max).map(Duration::from_nanos)
+        let wait_ns_max = wait_max.as_nanos() as u64;
+        tenant.meters[kind].pace(amount, max, now_ns(), wait_ns_max).map(Duration::from_nanos)
     }
 
     /// Charges a write to the caller's rate of bytes: the keys and values that it would store.

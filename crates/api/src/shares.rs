@@ -211,7 +211,7 @@ impl Share {
 
     /// Waits until the owner's window has room for `work`, which is counted in small requests.
     pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
-        if !self.shares.member.contention.is_contended() {
+        if !self.shares.must_yield(&self.owner.borrow()) {
             return None;
         }
         let (window, work) = (self.owner().window.clone(), work().min(WINDOW as usize) as u32);

@@ -5,6 +5,9 @@
 //! An owner without credit waits for the next *round*. A round ends once the executor has polled
 //! for I/O, so every other owner and the engine get to run. Waiting costs no throughput, because
 //! rounds take no time on a core that has nothing else to do.
+//!
+//! Short turns make for small batches, which cost throughput. So an owner takes them only for the
+//! sake of others who could notice: not while it is alone, or all others are *throttled*.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -34,7 +37,10 @@ const WOKEN_MAX: usize = 64;
 const REPORT_INTERVAL_NS: i64 = 100_000_000;
 const ACTIVE_NS: i64 = 2_000_000_000;
 
-/// Whether several owners are active on the member.
+/// How long an owner counts as throttled.
+const THROTTLED_NS: i64 = 1_000_000_000;
+
+/// Whether several owners are active on the member, not counting the throttled ones.
 #[derive(Debug, Default)]
 pub(super) struct Contention {
     /// The IDs of the two owners that have reported last, the latest first.
@@ -43,15 +49,16 @@ pub(super) struct Contention {
 }
 
 impl Contention {
-    pub(super) fn is_contended(&self) -> bool {
+    fn is_contended(&self) -> bool {
         self.is_contended.load(Relaxed)
     }
 
-    fn report(&self, owner: u64, now_ns: i64) {
+    fn report(&self, owner: u64, is_throttled: bool, now_ns: i64) {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let other = latest.iter().flatten().find(|(id, _)| *id != owner).copied();
-        *latest = [Some((owner, now_ns)), other];
-        self.is_contended.store(other.is_some_and(|(_, at)| now_ns < at + ACTIVE_NS), Relaxed);
+        let others = latest.iter().flatten().filter(|(id, _)| *id != owner).copied();
+        let mut active = (!is_throttled).then_some((owner, now_ns)).into_iter().chain(others);
+        *latest = [active.next(), active.next()];
+        self.is_contended.store(latest[1].is_some_and(|(_, at)| now_ns < at + ACTIVE_NS), Relaxed);
     }
 }
 
@@ -61,6 +68,7 @@ pub(super) struct Credit {
     left_ns: Cell<i64>,
     ran_ns: Cell<i64>,
     report_due_ns: Cell<i64>,
+    throttled_until_ns: Cell<i64>,
     /// The waiting tasks, by connection.
     waiting: RefCell<FairQueue<u64, u64, Waker>>,
     is_in_rounds: Cell<bool>,
@@ -69,7 +77,20 @@ pub(super) struct Credit {
 impl Credit {
     pub(super) fn new() -> Credit {
         let (ran_ns, report_due_ns, waiting, is_in_rounds) = Default::default();
-        Credit { left_ns: QUANTUM_NS.into(), ran_ns, report_due_ns, waiting, is_in_rounds }
+        let (left_ns, throttled_until_ns) = (QUANTUM_NS.into(), 0.into());
+        Credit { left_ns, ran_ns, report_due_ns, throttled_until_ns, waiting, is_in_rounds }
+    }
+
+    pub(super) fn throttle_until(&self, until_ns: i64) {
+        if !self.is_throttled() {
+            self.report_due_ns.set(0);
+        }
+        self.throttled_until_ns.set(until_ns);
+    }
+
+    /// As of when it last ran.
+    fn is_throttled(&self) -> bool {
+        self.ran_ns.get() < self.throttled_until_ns.get()
     }
 
     fn add(&self, more_ns: i64, quantum_ns: i64) {
@@ -99,8 +120,8 @@ impl Shares {
     }
 
     pub(super) fn begin_round(&self) {
-        let quantum_ns = self.quantum_ns();
         self.rounds.owners.borrow_mut().retain(|owner| {
+            let quantum_ns = self.quantum_ns(owner);
             let Credit { left_ns, waiting, is_in_rounds, .. } = &owner.credit;
             owner.credit.add(quantum_ns, quantum_ns);
             let mut waiting = waiting.borrow_mut();
@@ -113,12 +134,24 @@ impl Shares {
         });
     }
 
-    fn quantum_ns(&self) -> i64 {
-        if self.member.contention.is_contended() { QUANTUM_NS } else { LONE_QUANTUM_NS }
+    /// Whether the owner must take short turns, and keep within its window.
+    pub(super) fn must_yield(&self, owner: &Owner) -> bool {
+        self.member.contention.is_contended() || owner.credit.is_throttled()
+    }
+
+    fn quantum_ns(&self, owner: &Owner) -> i64 {
+        if self.must_yield(owner) { QUANTUM_NS } else { LONE_QUANTUM_NS }
     }
 }
 
 impl Share {
+    /// Notes that the owner exceeds a rate. Its requests are delayed anyway, so others need not take
+    /// short turns for its sake, while it must still take them for theirs.
+    pub(crate) fn throttle(&self) {
+        let credit = &self.owner.borrow().credit;
+        credit.throttle_until(credit.ran_ns.get() + THROTTLED_NS);
+    }
+
     /// Runs a task of this connection on its owner's credit.
     pub fn paced<F: Future + Unpin>(
         self: &Rc<Share>,
@@ -152,15 +185,15 @@ impl<F: Future + Unpin> Future for PacedTask<F> {
         let PacedTask { share, task, place } = &mut *self;
         let (owner, shares) = (share.owner(), &share.shares);
         // A lone owner's quantum is long enough for the coarse clock.
-        let is_precise = shares.member.contention.is_contended();
+        let is_precise = shares.must_yield(&owner);
         let (credit, now_ns) = (&owner.credit, monotonic_ns(is_precise));
+        let paused_ns = now_ns - credit.ran_ns.replace(now_ns);
         if now_ns >= credit.report_due_ns.get() {
             credit.report_due_ns.set(now_ns + REPORT_INTERVAL_NS);
-            shares.member.contention.report(owner.id, now_ns);
+            shares.member.contention.report(owner.id, credit.is_throttled(), now_ns);
         }
-        let paused_ns = now_ns - credit.ran_ns.replace(now_ns);
         if paused_ns >= PAUSE_NS_MIN && !credit.is_in_rounds.get() {
-            credit.add(paused_ns + shares.quantum_ns(), shares.quantum_ns());
+            credit.add(paused_ns + shares.quantum_ns(&owner), shares.quantum_ns(&owner));
         }
         if credit.left_ns.get() <= 0 {
             let key = key.unwrap_or_else(|| shares.number());

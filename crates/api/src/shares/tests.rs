@@ -86,3 +86,20 @@ fn the_window_applies_only_while_several_owners_are_active() {
     drop(all);
     assert!(is_ready(waits));
 }
+
+#[test]
+fn only_a_throttled_owner_keeps_within_its_window() {
+    let shares = shares();
+    let (ann, bob) = (from(&shares, 1), from(&shares, 2));
+    let run = |share: &Rc<Share>| {
+        let mut task = pin!(share.paced(std::future::ready(())));
+        while !is_ready(task.as_mut()) {
+            shares.begin_round();
+        }
+    };
+    let has_window = |share: &Share| futures_lite::future::block_on(share.enter(|| 1)).is_some();
+    [&ann, &bob].into_iter().for_each(run);
+    bob.owner().credit.throttle_until(i64::MAX);
+    run(&bob);
+    assert_eq!((has_window(&ann), has_window(&bob)), (false, true));
+}

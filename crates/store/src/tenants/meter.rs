@@ -97,6 +97,11 @@ impl Meter {
         Some(wait_ns(due_ns))
     }
 
+    /// How many nanoseconds a request would have to wait for this rate.
+    pub fn wait_ns(&self, now_ns: u64) -> u64 {
+        self.due_ns.load(Relaxed).saturating_sub(now_ns + BURST_NS)
+    }
+
     /// Forgets the use of a rate so far, which a new limit must not judge by the old one.
     pub fn reset_rate(&self) {
         self.due_ns.store(0, Relaxed);
