@@ -15,13 +15,14 @@ mod catch_up;
 mod pins;
 mod release;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use cored_proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 
 use super::response::{EncodedHeader, ResponseMemory};
+use super::round_robin::RoundRobin;
 use super::shares::Shares;
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
@@ -163,7 +164,7 @@ pub struct Hub {
     /// The large revision currently being read for a watcher.
     assembly: Option<Assembly>,
     /// `Queued` watchers that reached a large revision while another was being read.
-    awaiting_assembly: VecDeque<u64>,
+    awaiting_assembly: RoundRobin,
     pins: HistoryPins,
     /// Watchers in phase `Compacted`.
     awaiting_compaction: Vec<u64>,
@@ -198,7 +199,7 @@ impl Hub {
             reads: BTreeSet::new(),
             assembly: None,
             pins: HistoryPins::default(),
-            awaiting_assembly: VecDeque::new(),
+            awaiting_assembly: RoundRobin::default(),
             awaiting_compaction: Vec::new(),
             awaiting_watermark: Vec::new(),
             progress_requests: BTreeSet::new(),

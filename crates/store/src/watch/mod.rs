@@ -11,6 +11,7 @@ mod event;
 mod hub;
 mod registry;
 mod response;
+mod round_robin;
 mod run;
 mod shares;
 mod slots;

@@ -4,27 +4,23 @@
 //! **No client may have more unread bytes than remain free for the others.** A client that does not
 //! read therefore gets at most half of the memory, and only its own watchers wait. An eighth is
 //! reserved for clients with almost no unread bytes, so they make progress even if many others do
-//! not read. Watchers that need history queue here until their client is within its share, and
-//! clients are served round-robin.
+//! not read. Watchers that need history queue here until their client is within its share.
 //!
 //! All clients of one *owner*, a user or else an address, are limited together as well; see
 //! [`fair_share`](crate::sizes::fair_share).
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound::{Excluded, Unbounded};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use super::response::ResponseMemory;
+use super::round_robin::RoundRobin;
 use crate::sizes::fair_share;
 use crate::types::KeyRange;
 
 /// A client may always use `1 / SMALL_PARTS` of the memory (16 KiB by default), so small events
 /// never wait for other clients.
 const SMALL_PARTS: usize = 1 << 13;
-
-/// How many clients one call to [`Shares::next`] examines.
-const EXAMINED_MAX: usize = 64;
 
 /// Unread response bytes and watchers, each of which counts by its [`weight`].
 #[derive(Debug, Default)]
@@ -51,6 +47,11 @@ fn weight(keys: &KeyRange) -> usize {
 }
 
 impl ClientAccount {
+    /// The IDs of the owner and the client.
+    pub(super) fn id(&self) -> (u64, u64) {
+        (self.owner_id, self.client)
+    }
+
     pub(super) fn add(&self, bytes: usize) {
         self.levels().iter().for_each(|usage| usage.bytes.update(|unread| unread + bytes));
     }
@@ -89,10 +90,7 @@ pub(super) struct Shares {
     all: Rc<Usage>,
     owners: BTreeMap<u64, Weak<Usage>>,
     clients: BTreeMap<u64, Rc<ClientAccount>>,
-    /// Waiting watcher numbers, by client.
-    waiting: BTreeMap<u64, VecDeque<u64>>,
-    /// The client served last.
-    last: u64,
+    waiting: RoundRobin,
 }
 
 impl Shares {
@@ -104,8 +102,7 @@ impl Shares {
             all: Rc::default(),
             owners: BTreeMap::new(),
             clients: BTreeMap::new(),
-            waiting: BTreeMap::new(),
-            last: 0,
+            waiting: RoundRobin::default(),
         }
     }
 
@@ -133,7 +130,6 @@ impl Shares {
         drop(account);
         if self.clients.get(&client).is_some_and(|account| Rc::strong_count(account) == 1) {
             self.clients.remove(&client);
-            self.waiting.remove(&client);
         }
         if self.owners.get(&owner_id).is_some_and(|owner| owner.strong_count() == 0) {
             self.owners.remove(&owner_id);
@@ -158,25 +154,19 @@ impl Shares {
 
     /// Queues a watcher until its client has room.
     pub(super) fn wait(&mut self, account: &ClientAccount, watcher: u64) {
-        self.waiting.entry(account.client).or_default().push_back(watcher);
+        self.waiting.push(account.id(), watcher);
     }
 
-    /// Dequeues the next watcher whose client has room for `more` bytes.
+    /// Dequeues the next watcher whose client has room for `more` bytes, or is gone.
     pub(super) fn next(&mut self, more: usize) -> Option<u64> {
         let used = self.used();
         if used > 0 && used + more > self.bytes_max {
             return None;
         }
-        let later = self.waiting.range((Excluded(self.last), Unbounded));
-        let clients = later.chain(self.waiting.range(..=self.last)).map(|(client, _)| *client);
-        let clients: Vec<u64> = clients.take(EXAMINED_MAX).collect();
-        let client = clients.iter().find(|client| self.has_room(&self.clients[client], more));
-        self.last = *client.or(clients.last())?;
-        let watchers = self.waiting.get_mut(client?).expect("the client is waiting");
-        let next = watchers.pop_front();
-        if watchers.is_empty() {
-            self.waiting.remove(client?);
-        }
+        let mut waiting = std::mem::take(&mut self.waiting);
+        let next =
+            waiting.next(|id| self.clients.get(&id).is_none_or(|it| self.has_room(it, more)));
+        self.waiting = waiting;
         next
     }
 }

@@ -31,7 +31,8 @@ impl Hub {
     ) {
         if self.assembly.is_some() {
             self.watchers.at(index).phase = Phase::Queued;
-            return self.awaiting_assembly.push_back(self.watchers.renumber(index));
+            let client = self.streams[&self.watchers.get(index).stream].unread.id();
+            return self.awaiting_assembly.push(client, self.watchers.renumber(index));
         }
         let mut assembly = assembly.unwrap_or_else(|| {
             let entry = self.watchers.get(index);
@@ -83,7 +84,7 @@ impl Hub {
     /// Queues the next waiting watcher, unless a large revision is being read.
     pub(super) fn queue_next_assembly(&mut self) {
         while self.assembly.is_none()
-            && let Some(number) = self.awaiting_assembly.pop_front()
+            && let Some(number) = self.awaiting_assembly.next(|_| true)
         {
             if let Some(index) = self.watchers.find(number) {
                 let stream = &self.streams[&self.watchers.get(index).stream];

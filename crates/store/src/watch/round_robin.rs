@@ -1,0 +1,86 @@
+//! A queue of watchers in which owners take turns, and within an owner its clients.
+
+use std::collections::{BTreeMap, VecDeque};
+
+/// How many clients one call to [`RoundRobin::next`] examines.
+const EXAMINED_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub(super) struct RoundRobin {
+    /// The owners that have waiting watchers, the next one first.
+    owners: VecDeque<u64>,
+    /// The same for each owner's clients.
+    clients: BTreeMap<u64, VecDeque<u64>>,
+    /// Watcher numbers by owner and client.
+    watchers: BTreeMap<(u64, u64), VecDeque<u64>>,
+}
+
+impl RoundRobin {
+    pub(super) fn push(&mut self, (owner, client): (u64, u64), watcher: u64) {
+        let watchers = self.watchers.entry((owner, client)).or_default();
+        if watchers.is_empty() {
+            let clients = self.clients.entry(owner).or_default();
+            if clients.is_empty() {
+                self.owners.push_back(owner);
+            }
+            clients.push_back(client);
+        }
+        watchers.push_back(watcher);
+    }
+
+    /// Dequeues a watcher of the next client that `is_ready`. The others lose their turn.
+    pub(super) fn next(&mut self, is_ready: impl Fn(u64) -> bool) -> Option<u64> {
+        let mut examined = 0;
+        for _ in 0..self.owners.len() {
+            let owner = self.owners[0];
+            self.owners.rotate_left(1);
+            let clients = self.clients.get_mut(&owner).expect("the owner is waiting");
+            for _ in 0..clients.len().min(EXAMINED_MAX) {
+                let client = clients[0];
+                clients.rotate_left(1);
+                if is_ready(client) {
+                    return self.take(owner, client);
+                }
+                examined += 1;
+            }
+            if examined > EXAMINED_MAX {
+                break;
+            }
+        }
+        None
+    }
+
+    /// Dequeues a watcher of the last client of the last owner.
+    fn take(&mut self, owner: u64, client: u64) -> Option<u64> {
+        let watchers = self.watchers.get_mut(&(owner, client))?;
+        let watcher = watchers.pop_front();
+        if watchers.is_empty() {
+            self.watchers.remove(&(owner, client));
+            let clients = self.clients.get_mut(&owner)?;
+            clients.pop_back();
+            if clients.is_empty() {
+                self.clients.remove(&owner);
+                self.owners.pop_back();
+            }
+        }
+        watcher
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_clients_and_watchers_do_not_get_an_owner_more_turns() {
+        let mut queue = RoundRobin::default();
+        for (owner, client, watcher) in [(1, 1, 10), (1, 1, 11), (1, 2, 20), (1, 3, 30)] {
+            queue.push((owner, client), watcher);
+        }
+        [40, 41].into_iter().for_each(|watcher| queue.push((2, 4), watcher));
+        let order = Vec::from_iter(std::iter::from_fn(|| queue.next(|client| client != 3)));
+        assert_eq!(order, [10, 40, 20, 41, 11]);
+        assert_eq!([queue.next(|_| true), queue.next(|_| true)], [Some(30), None]);
+        assert!(queue.owners.is_empty() && queue.clients.is_empty() && queue.watchers.is_empty());
+    }
+}
