@@ -21,6 +21,9 @@ const SAMPLES: u64 = 1000;
 
 const SAMPLE_INTERVAL_MAX: u32 = 1 << 20;
 
+/// Only this many operations of one transaction are counted by key.
+const TXN_SAMPLES_MAX: u64 = 256;
+
 /// How often the sampling interval is recomputed.
 const ADAPT_MS: u64 = 1000;
 
@@ -145,31 +148,30 @@ fn count_keys(hot: &mut HotKeys, request: &Request, weight: f64) -> u64 {
         }
         // Count the success branch: the outcome is not known yet, and the failure branch is usually
         // empty or read-only.
-        Request::Txn(txn) => return count_operations(hot, &txn.success, weight),
+        Request::Txn(txn) => return count_operations(hot, &txn.success, weight, 0),
         _ => return 0,
     }
     1
 }
 
-fn count_operations(hot: &mut HotKeys, operations: &[pb::RequestOp], weight: f64) -> u64 {
-    let mut count = 0;
-    for operation in operations {
-        count += match &operation.request {
-            Some(Op::RequestPut(put)) => {
-                hot.count(&put.key, b"", Access::Write, weight);
-                1
-            }
-            Some(Op::RequestRange(range)) => {
+/// Returns `count` plus the number of operations that it has counted.
+fn count_operations(hot: &mut HotKeys, ops: &[pb::RequestOp], weight: f64, mut count: u64) -> u64 {
+    for operation in ops.iter().filter_map(|op| op.request.as_ref()) {
+        match operation {
+            _ if count >= TXN_SAMPLES_MAX => break,
+            Op::RequestPut(put) => hot.count(&put.key, b"", Access::Write, weight),
+            Op::RequestRange(range) => {
                 hot.count(&range.key, &range.range_end, Access::Read, weight);
-                1
             }
-            Some(Op::RequestDeleteRange(delete)) => {
+            Op::RequestDeleteRange(delete) => {
                 hot.count(&delete.key, &delete.range_end, Access::Write, weight);
-                1
             }
-            Some(Op::RequestTxn(nested)) => count_operations(hot, &nested.success, weight),
-            None => 0,
-        };
+            Op::RequestTxn(nested) => {
+                count = count_operations(hot, &nested.success, weight, count);
+                continue;
+            }
+        }
+        count += 1;
     }
     count
 }

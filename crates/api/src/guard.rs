@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use cored_engine::request::Request;
 use cored_store::auth::{Access, AuthError, ForbiddenKeys, Permit, Principal, Store};
-use cored_store::txn::Footprint;
 use cored_store::types::LeaseId;
 use futures_lite::future;
 
@@ -200,7 +199,7 @@ impl Api {
         let permitted = self.permit_latest(who, check).await;
         let permit = match permitted {
             Ok(permit) if matches!(who, Credential::Anonymous) => return Ok(permit),
-            Ok(permit) if !may_attach_lease(request) => permit,
+            Ok(permit) if request.attached_leases().is_empty() => permit,
             permitted => Box::pin(self.permit_leases(who, request, permitted)).await?,
         };
         self.limit_write(who, request).await.map(|()| permit)
@@ -214,11 +213,7 @@ impl Api {
         request: &Request,
         permitted: Result<Permit, Status>,
     ) -> Result<Permit, Status> {
-        let leases = match request {
-            Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
-            Request::Txn(txn) => Footprint::of(txn).leases,
-            _ => Vec::new(),
-        };
+        let leases = request.attached_leases();
         let permitted = match permitted {
             Ok(permit) if !leases.is_empty() => {
                 self.check_lease_keys(who, Access::Write, Some(leases)).await.map(|_| permit)
@@ -263,12 +258,5 @@ impl Api {
         let principal = who.principal()?;
         let auth = self.queue.auth();
         Ok((auth.permit(), Arc::new(auth.forbidden(principal, access))))
-    }
-}
-
-fn may_attach_lease(request: &Request) -> bool {
-    match request {
-        Request::Put(put) => put.lease != 0,
-        _ => matches!(request, Request::Txn(_)),
     }
 }

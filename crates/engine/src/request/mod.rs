@@ -137,6 +137,15 @@ pub struct Import {
 }
 
 impl Request {
+    /// The leases to which a write may attach keys.
+    pub fn attached_leases(&self) -> Vec<LeaseId> {
+        match self {
+            Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
+            Request::Txn(txn) => cored_store::txn::leases_of(txn),
+            _ => Vec::new(),
+        }
+    }
+
     /// An estimate of the work for the cores and the disk, in small requests.
     pub fn work(&self) -> usize {
         match self {

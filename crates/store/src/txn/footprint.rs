@@ -43,13 +43,26 @@ pub fn sole_key(txn: &pb::TxnRequest) -> Option<&[u8]> {
     keys.all(|key| key == Some(first)).then_some(first)
 }
 
+/// The leases of the puts in all branches.
+pub fn leases_of(txn: &pb::TxnRequest) -> Vec<LeaseId> {
+    let mut leases = Vec::new();
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(Request::RequestPut(put)) if put.lease != 0 => leases.push(LeaseId(put.lease)),
+            Some(Request::RequestTxn(nested)) => leases.append(&mut leases_of(nested)),
+            _ => {}
+        }
+    }
+    leases
+}
+
 fn single<'a>(key: &'a [u8], range_end: &[u8]) -> Option<&'a [u8]> {
     range_end.is_empty().then_some(key)
 }
 
 impl Footprint {
     pub fn of(txn: &pb::TxnRequest) -> Footprint {
-        let mut footprint = Footprint::default();
+        let mut footprint = Footprint { leases: leases_of(txn), ..Footprint::default() };
         footprint.add(txn);
         footprint
     }
@@ -104,12 +117,7 @@ impl Footprint {
                         at => self.past.push((keys, Revision(at))),
                     }
                 }
-                Some(Request::RequestPut(put)) => {
-                    self.read(KeyRange::single(&put.key));
-                    if put.lease != 0 {
-                        self.leases.push(LeaseId(put.lease));
-                    }
-                }
+                Some(Request::RequestPut(put)) => self.read(KeyRange::single(&put.key)),
                 Some(Request::RequestDeleteRange(delete)) => {
                     let keys = KeyRange::from_request(&delete.key, &delete.range_end);
                     if !delete.range_end.is_empty() && !keys.is_empty() {

@@ -16,7 +16,7 @@ mod select;
 
 pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
-pub use footprint::{Footprint, sole_key};
+pub use footprint::{Footprint, leases_of, sole_key};
 pub use growth::Growth;
 pub use select::{RowOrder, Selection, row_bytes, version_of, visible_row};
 
@@ -297,9 +297,12 @@ pub fn check_revision(state: &impl State, revision: i64) -> Result<(), TxnError>
 
 /// Checks the response size before the response is built.
 fn check_response(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), TxnError> {
-    let has_no_rows =
-        |op: &pb::RequestOp| matches!(&op.request, Some(Request::RequestPut(put)) if !put.prev_kv);
-    if branch(txn, path[0]).iter().all(has_no_rows) {
+    let mut has_rows = false;
+    for_each_operation(txn, &mut path.iter(), &mut |request| {
+        has_rows |= !matches!(request, Request::RequestPut(put) if !put.prev_kv);
+        Ok(())
+    })?;
+    if !has_rows {
         return Ok(());
     }
     let (mut bytes, mut written) = (0, KeySet::default());

@@ -10,7 +10,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 
-use super::writes::{KeyLocation, leases_of, ranges_of};
+use super::writes::{KeyLocation, ranges_of};
 use crate::engine::core::lane::LatchWaiter;
 use crate::engine::message::Origin;
 use crate::engine::message::reads::{self, PartRead, ShardRead, ShardReadReply};
@@ -144,7 +144,7 @@ impl ShardRequests {
         if let Some(reply) = reply {
             return core.respond(origin, reply, fx);
         }
-        let claim = Claim { ranges, binds: leases_of(&request), ..Claim::default() };
+        let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
         let latches = &mut core.lanes[index].latches;
         if !latches.may_pass(&claim) {
             return latches.wait(claim, LatchWaiter::Request(origin, request));

@@ -3,7 +3,7 @@
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::txn::{self, Footprint};
-use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::types::{KeyRange, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
 
@@ -161,14 +161,6 @@ pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
             let past = footprint.past.into_iter().map(|(range, _)| range);
             footprint.ranges.into_iter().chain(past).collect()
         }
-        _ => Vec::new(),
-    }
-}
-
-pub fn leases_of(request: &Request) -> Vec<LeaseId> {
-    match request {
-        Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
-        Request::Txn(txn) => Footprint::of(txn).leases,
         _ => Vec::new(),
     }
 }
