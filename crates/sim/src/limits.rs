@@ -172,6 +172,7 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         chunk_writes: tiny.chunk_writes, 4;
         parts_window_bytes: tiny.parts_window_bytes, 2000;
         applying_ms: tiny.applying_ms, 1000;
+        history_events: tiny.history_events, 6;
         lease_keys: tiny.lease_keys, 5;
         lease_key_bytes: 2, tiny.lease_key_bytes;
         lease_batch_keys: tiny.lease_batch_keys, 4;

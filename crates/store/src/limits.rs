@@ -19,6 +19,9 @@ pub struct Limits {
     /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
     /// because a sorted range may gather rows that a later shard's rows push out of the result.
     pub txn_read_bytes: usize,
+    /// Events in one read of a watcher's history, which takes about a millisecond. A revision is
+    /// split only if it alone has that many.
+    pub history_events: usize,
     /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
     /// turn took 2.5 s, which caused an election.
     pub lease_keys: usize,
@@ -67,6 +70,7 @@ impl Limits {
         applying_ms: 10_000,
         txn_repeated_keys: 1_000_000,
         txn_read_bytes: 64 << 20,
+        history_events: 2048,
         lease_keys: 100_000,
         lease_key_bytes: 16 << 20,
         lease_batch_keys: 512,
@@ -91,6 +95,7 @@ impl Limits {
         applying_ms: 200,
         txn_repeated_keys: 10_000,
         txn_read_bytes: 1 << 20,
+        history_events: 2,
         lease_keys: 3,
         lease_key_bytes: 128 << 10,
         lease_batch_keys: 2,

@@ -262,15 +262,15 @@ impl Shard {
         SliceReply { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
     }
 
-    /// Returns about `max_bytes` of the events in `range`, from version `from` through revision
-    /// `through`. Splits a revision only if it is large.
+    /// Returns the events in `range` from version `from` through revision `through`, up to about
+    /// `limits`. Splits a revision only if it is large.
     pub fn history(
         &self,
         range: &KeyRange,
         from: VersionId,
         through: Revision,
         previous: bool,
-        max_bytes: usize,
+        limits: ReadLimits,
     ) -> HistoryReply {
         let mut events: Vec<Event> = Vec::new();
         let (mut bytes, mut of_revision) = (0, 0);
@@ -278,9 +278,9 @@ impl Shard {
             if events.last().is_some_and(|last| last.revision != version.modified) {
                 of_revision = 0;
             }
-            let is_large =
-                of_revision >= self.limits.chunk_writes || bytes > max_bytes + 4 * CHUNK_BYTES;
-            if bytes > max_bytes && (of_revision == 0 || is_large) {
+            let is_large = of_revision >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
+            let is_full = events.len() >= limits.keys || bytes > limits.bytes;
+            if is_large || is_full && of_revision == 0 {
                 return false;
             }
             let event = self.event(version, previous);

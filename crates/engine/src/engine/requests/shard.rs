@@ -1,6 +1,6 @@
 //! Executes requests and reads on this core's shards.
 //!
-//! Range and history reads are queued. Each turn processes a bounded amount of them in arrival
+//! Range reads and the reads of watchers are queued. Each turn processes a bounded amount of them in arrival
 //! order, so that turns stay short.
 
 use std::collections::VecDeque;
@@ -78,10 +78,11 @@ impl ShardRequests {
         part: PartRead,
         fx: &mut Effects,
     ) {
-        if let ShardRead::Range { .. } | ShardRead::History { .. } = part.read {
-            self.waiting.push_back(WaitingRead::Part(from, part));
-        } else {
+        // A registration is usually cheap, and should not wait until its revision is compacted.
+        if matches!(part.read, ShardRead::Register { .. }) && self.spent < ReadLimits::RANGE.keys {
             self.process_read(core, from, part, fx);
+        } else {
+            self.waiting.push_back(WaitingRead::Part(from, part));
         }
     }
 
@@ -217,7 +218,7 @@ impl ShardRequests {
         let is_gone = |from: Revision, pin: &Option<Pin>| {
             from < compacted && pin.as_ref().is_none_or(|pin| from < **pin)
         };
-        let shard = &mut core.lanes[index].shard;
+        let (shard, events_max) = (&mut core.lanes[index].shard, core.limits.history_events);
         match read {
             ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
             ShardRead::Range { request, at, rows_max, limits } => {
@@ -229,7 +230,8 @@ impl ShardRequests {
                 ShardReadReply::Compacted(compacted)
             }
             ShardRead::History { from, through, previous, max_bytes, .. } => {
-                let history = shard.history(range, from, through, previous, max_bytes);
+                let limits = ReadLimits { keys: events_max, bytes: max_bytes };
+                let history = shard.history(range, from, through, previous, limits);
                 // A read that stops early has used the turn's whole budget, even if it only skipped
                 // versions.
                 let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
@@ -241,7 +243,10 @@ impl ShardRequests {
             }
             ShardRead::Register { watcher, from, previous, .. } => {
                 let (from, through) = ((from, 0), shard.highest());
-                let history = shard.history(range, from, through, previous, REGISTER_BYTES_MAX);
+                // It must cover all writes in flight, or the watcher would never become live.
+                let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
+                let history = shard.history(range, from, through, previous, limits);
+                self.spend(history.events.len(), 0);
                 if history.next.0 <= through {
                     return ShardReadReply::TooFar;
                 }

@@ -17,7 +17,7 @@ const HELD_BYTES_MAX: usize = 1 << 20;
 
 /// No further read starts in a turn whose reads have returned this many events. The reads of
 /// watchers that filter out all events cause no responses, so nothing else would slow them down.
-const TURN_EVENTS_MAX: usize = 8192;
+const TURN_EVENTS_MAX: usize = 2048;
 
 /// A read takes as long as this many events, even if it returns none.
 const READ_EVENTS: usize = 8;
