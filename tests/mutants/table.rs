@@ -191,10 +191,10 @@ pub const MUTANTS: &[Mutant] = &[
         name: "lease bindings do not move with their keys",
         rule: "R10",
         file: "crates/engine/src/shard/mod.rs",
-        replace: "self.attached.bind(key, *lease);
+        replace: "self.attached.insert(binding);
         }
         self.store.import",
-        with: "let _ = (key, lease);
+        with: "drop(binding);
         }
         self.store.import",
     },

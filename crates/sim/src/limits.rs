@@ -173,6 +173,7 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         parts_window_bytes: tiny.parts_window_bytes, 2000;
         applying_ms: tiny.applying_ms, 1000;
         history_events: tiny.history_events, 6;
+        copied_key_bytes: tiny.copied_key_bytes, 1;
         lease_keys: tiny.lease_keys, 5;
         lease_key_bytes: 2, tiny.lease_key_bytes;
         lease_batch_keys: tiny.lease_batch_keys, 4;

@@ -22,6 +22,8 @@ pub struct Limits {
     /// Events in one read of a watcher's history, which takes about a millisecond. A revision is
     /// split only if it alone has that many.
     pub history_events: usize,
+    /// The lease index keeps its own copy of a key only up to this length.
+    pub copied_key_bytes: usize,
     /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
     /// turn took 2.5 s, which caused an election.
     pub lease_keys: usize,
@@ -71,6 +73,7 @@ impl Limits {
         txn_repeated_keys: 1_000_000,
         txn_read_bytes: 64 << 20,
         history_events: 2048,
+        copied_key_bytes: 256,
         lease_keys: 100_000,
         lease_key_bytes: 16 << 20,
         lease_batch_keys: 512,
@@ -96,6 +99,7 @@ impl Limits {
         txn_repeated_keys: 10_000,
         txn_read_bytes: 1 << 20,
         history_events: 2,
+        copied_key_bytes: 0,
         lease_keys: 3,
         lease_key_bytes: 128 << 10,
         lease_batch_keys: 2,

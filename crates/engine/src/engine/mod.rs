@@ -490,6 +490,7 @@ impl Engine {
         self.core.send_chunk(self.chunk_bytes, fx);
         self.requests.process_waiting(&mut self.core, fx);
         checkpoint::steps::evict_entries(&mut self.core);
+        checkpoint::steps::share_leased_keys(&mut self.core);
         members::report_caught_up(&mut self.core, fx);
         self.start_throttled(fx);
         self.transactions.proceed(&mut self.core, fx);

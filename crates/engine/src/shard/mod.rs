@@ -90,7 +90,7 @@ impl Shard {
 
     /// This shard's keys attached to `lease`, in order.
     pub fn keys_of(&self, lease: LeaseId) -> Vec<bytes::Bytes> {
-        self.attached.keys(lease).map(bytes::Bytes::copy_from_slice).collect()
+        self.attached.keys(lease).cloned().collect()
     }
 
     /// Whether a key in `range` is attached to one of `leases`, or to any lease if `None`.
@@ -145,8 +145,8 @@ impl Shard {
 
     /// Adds a chunk exported by another shard.
     pub fn import(&mut self, moving: MoveChunk) {
-        for (key, lease) in &moving.leases {
-            self.attached.bind(key, *lease);
+        for binding in moving.leases {
+            self.attached.insert(binding);
         }
         self.store.import(moving.chunk);
         self.registry.import(moving.watchers);
@@ -168,7 +168,18 @@ impl Shard {
     /// leave some of its keys behind, so none may be revoked until a restart can read all blocks,
     /// even if the `CORRUPT` alarm is cleared.
     pub fn load_leases(&mut self) -> Result<(), CorruptBlock> {
-        self.store.leased(&mut |key, lease| self.attached.bind(key, lease))
+        self.store.leased(&mut |key, lease| {
+            let base = self.store.base().filter(|_| key.len() > self.limits.copied_key_bytes);
+            match base.and_then(|base| base.held_key(key)) {
+                Some(key) => self.attached.insert((key, lease)),
+                None => self.attached.bind(key, lease),
+            }
+        })
+    }
+
+    /// Has some long leased keys use the checkpoint's bytes; see [`lease::AttachedKeys::share`].
+    pub fn share_leased_keys(&mut self) {
+        self.attached.share(self.limits.copied_key_bytes, |key| self.store.base()?.held_key(key));
     }
 
     /// Sets the key ranges that this shard owns under the latest range map.
@@ -183,6 +194,7 @@ impl Shard {
 
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, base: Arc<Base>) -> ReplacedLayers {
+        self.attached.restart_sharing();
         self.store.swap(base)
     }
 }

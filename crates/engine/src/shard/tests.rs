@@ -190,14 +190,20 @@ fn checkpoint() -> Arc<Base> {
     for (at, key) in (2..).zip(["a", "b", "c", "d", "e", "f"]) {
         put(&mut shard, at, key, 1, at % 2 * 9);
     }
-    shard.freeze(Revision(7));
+    let base = take_checkpoint(&mut shard, 7);
+    assert_eq!(shard.keys_of(LeaseId(9)), ["b", "d", "f"], "a checkpoint keeps leases attached");
+    base
+}
+
+fn take_checkpoint(shard: &mut Shard, at: i64) -> Arc<Base> {
+    shard.freeze(Revision(at));
     let frozen = shard.store().frozen().expect("just frozen").clone();
     let mut file = MemorySink::new(1);
-    let blocks = image(&mut file, None, &[&*frozen], Revision::ZERO).expect("one block");
+    let base = shard.store().base().map(|base| &**base);
+    let blocks = image(&mut file, base, &[&*frozen], Revision::ZERO).expect("one block");
     let files: BTreeMap<u64, MappedBlocks> = [(1, Arc::new(file.bytes) as MappedBlocks)].into();
-    let base = Arc::new(Base::open(Revision(7), blocks, files).expect("what was just built"));
+    let base = Arc::new(Base::open(Revision(at), blocks, files).expect("what was just built"));
     shard.swap(base.clone());
-    assert_eq!(shard.keys_of(LeaseId(9)), ["b", "d", "f"], "a checkpoint keeps leases attached");
     base
 }
 
@@ -226,6 +232,27 @@ fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
     let outgoing = &mut OutgoingEvents::default();
     high.apply_ref((Revision(11), 0), b"e", ChangeRef::Delete, outgoing);
     assert!(high.keys_of(LeaseId(9)).is_empty());
+}
+
+#[test]
+fn long_leased_keys_use_the_bytes_of_the_latest_checkpoint() {
+    let old = checkpoint();
+    let mut shard = Shard::new(Limits::SMALL);
+    shard.begin(vec![KeyRange::all()], Some(&old));
+    shard.load_leases().expect("not corrupt");
+    let shared = |shard: &Shard, base: &Base| {
+        let block = base.bytes_of(0).as_ptr_range();
+        shard.keys_of(LeaseId(9)).iter().filter(|key| block.contains(&key.as_ptr())).count()
+    };
+    (8..58).for_each(|at| put(&mut shard, at, &format!("k{at}"), 1, 9));
+    assert_eq!(shared(&shard, &old), 3);
+    let new = take_checkpoint(&mut shard, 57);
+    put(&mut shard, 58, "later", 1, 9);
+    while shard.attached().has_unshared() {
+        shard.share_leased_keys();
+    }
+    assert_eq!((shared(&shard, &new), shard.keys_of(LeaseId(9)).len()), (53, 54));
+    assert_eq!(Arc::strong_count(&old), 1, "its disk space can be freed");
 }
 
 #[test]

@@ -2,21 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::Arc;
+
+use bytes::Bytes;
 
 use crate::types::{KeyRange, LeaseId};
 
+/// One call to [`AttachedKeys::share`] visits this many short keys, or 16 long ones, or 1 MiB.
+const SHARE_STEPS: usize = 4096;
+
 /// A key and its lease.
-pub type Binding = (Arc<[u8]>, LeaseId);
+pub type Binding = (Bytes, LeaseId);
 
 /// A two-way map between leases and a shard's keys.
 ///
 /// The key-to-lease map exists because looking the lease up in the [store](crate::mvcc::Store)
-/// could make a write read from disk. Both maps share the key bytes.
+/// could make a write read from disk. Both maps share the key bytes, which for a long key are
+/// [those in the checkpoint](AttachedKeys::share), once it has the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachedKeys {
-    keys: BTreeMap<LeaseId, BTreeSet<Arc<[u8]>>>,
-    leases: BTreeMap<Arc<[u8]>, LeaseId>,
+    keys: BTreeMap<LeaseId, BTreeSet<Bytes>>,
+    leases: BTreeMap<Bytes, LeaseId>,
+    /// The key at which [`AttachedKeys::share`] continues, until it has visited all.
+    unshared: Option<Bytes>,
 }
 
 impl AttachedKeys {
@@ -31,10 +38,43 @@ impl AttachedKeys {
             self.detach(before, key);
         }
         if lease.is_some() {
-            let key: Arc<[u8]> = key.into();
-            self.keys.entry(lease).or_default().insert(key.clone());
-            self.leases.insert(key, lease);
+            self.insert((Bytes::copy_from_slice(key), lease));
         }
+    }
+
+    /// Like [`AttachedKeys::bind`], but keeps the given bytes instead of a copy.
+    pub fn insert(&mut self, (key, lease): Binding) {
+        self.bind(&key, LeaseId::NONE);
+        self.keys.entry(lease).or_default().insert(key.clone());
+        self.leases.insert(key, lease);
+    }
+
+    /// Makes [`AttachedKeys::share`] start over, because there is a new checkpoint.
+    pub fn restart_sharing(&mut self) {
+        self.unshared = (!self.is_empty()).then(Bytes::new);
+    }
+
+    pub fn has_unshared(&self) -> bool {
+        self.unshared.is_some()
+    }
+
+    /// Replaces the next few keys longer than `copied_bytes_max` with the equal bytes that `find`
+    /// returns, if any. That frees their copy, or their previous checkpoint.
+    pub fn share(&mut self, copied_bytes_max: usize, find: impl Fn(&[u8]) -> Option<Bytes>) {
+        let Some(from) = self.unshared.take() else { return };
+        let (mut steps, mut shared) = (0, Vec::new());
+        for (key, &lease) in self.leases.range(from..) {
+            if steps >= SHARE_STEPS {
+                self.unshared = Some(key.clone());
+                break;
+            }
+            steps += 1;
+            if key.len() > copied_bytes_max {
+                steps += 256.max(key.len() / 256);
+                shared.extend(find(key).map(|key| (key, lease)));
+            }
+        }
+        shared.into_iter().for_each(|binding| self.insert(binding));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -46,8 +86,8 @@ impl AttachedKeys {
     }
 
     /// The keys attached to `lease`, in key order.
-    pub fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &[u8]> + '_ {
-        self.keys.get(&lease).into_iter().flatten().map(AsRef::as_ref)
+    pub fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
+        self.keys.get(&lease).into_iter().flatten()
     }
 
     /// Whether any key in `range` is attached to `lease` (to any lease if `None`). O(log keys).
@@ -117,9 +157,9 @@ mod tests {
         let (one, two) = (LeaseId(1), LeaseId(-2));
         let mut index = AttachedKeys::default();
         ["b", "a", "c", "a"].iter().for_each(|key| index.bind(key.as_bytes(), one));
-        assert_eq!(index.keys(one).collect::<Vec<_>>(), [b"a", b"b", b"c"]);
+        assert_eq!(index.keys(one).collect::<Vec<_>>(), ["a", "b", "c"]);
         index.bind(b"b", two);
-        assert_eq!(index.keys(one).collect::<Vec<_>>(), [b"a", b"c"], "a key has one lease");
+        assert_eq!(index.keys(one).collect::<Vec<_>>(), ["a", "c"], "a key has one lease");
         assert_eq!([b"a", b"b", b"z"].map(|key| index.lease(key)), [one, two, LeaseId::NONE]);
 
         ["a", "c", "b", "never bound"]
@@ -142,7 +182,7 @@ mod tests {
         assert_eq!((taken.len(), all), (1, true));
         assert_eq!(index.take(&range, 2), (Vec::new(), true));
         assert_eq!(index.take(&KeyRange::from_request(b"e", b"b"), 2), (Vec::new(), true));
-        assert_eq!(index.keys(LeaseId(1)).collect::<Vec<_>>(), [b"a", b"e"]);
+        assert_eq!(index.keys(LeaseId(1)).collect::<Vec<_>>(), ["a", "e"]);
         assert_eq!(index.keys(LeaseId(2)).count(), 0);
     }
 }

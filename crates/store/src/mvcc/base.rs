@@ -69,6 +69,15 @@ impl AsRef<[u8]> for MappedPart {
     }
 }
 
+/// A block of an image. It keeps the image alive, and so the block on disk.
+struct HeldBlock(Arc<Base>, usize);
+
+impl AsRef<[u8]> for HeldBlock {
+    fn as_ref(&self) -> &[u8] {
+        self.0.bytes_of(self.1)
+    }
+}
+
 /// A block's verification state. Values from [`BAD`] up encode a [`CorruptionKind`].
 const UNTOUCHED: u8 = 0;
 const GOOD: u8 = 1;
@@ -314,6 +323,15 @@ impl Base {
         let Some(number) = self.block_of(key) else { return Ok(None) };
         let view = self.view(number)?;
         Ok(view.find(key).ok().and_then(|k| view.latest(k)))
+    }
+
+    /// The image's own bytes of `key`, which keep the image alive. `None` if it lacks the key, or
+    /// the block is corrupt.
+    pub fn held_key(self: &Arc<Base>, key: &[u8]) -> Option<Bytes> {
+        let number = self.block_of(key)?;
+        let view = self.view(number).ok()?;
+        let own = view.key(view.find(key).ok()?);
+        Some(Bytes::from_owner(HeldBlock(Arc::clone(self), number)).slice_ref(own))
     }
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.

@@ -52,6 +52,15 @@ pub fn swap(
     core.send(from, Message::Swapped { dropped }, fx);
 }
 
+/// Continues to point a shard's long leased keys into the latest checkpoint.
+pub fn share_leased_keys(core: &mut Core) {
+    let Some(state) = core.lanes.active_mut().find(|it| it.shard.attached().has_unshared()) else {
+        return;
+    };
+    state.shard.share_leased_keys();
+    core.want_turn();
+}
+
 /// Evicts entries up to the cuts of this core's position from memory, once all members have them or
 /// they are in the second-latest checkpoint (or an older one that is being copied) (R16).
 pub fn evict_entries(core: &mut Core) {

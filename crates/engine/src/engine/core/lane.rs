@@ -153,6 +153,7 @@ impl LaneState {
             && self.lost().is_none()
             && !self.is_sending()
             && !self.group.has_output()
+            && !self.shard.attached().has_unshared()
     }
 
     /// Whether the lane needs every Raft tick. Lane 0 does, for elections (R5). Other lanes do only

@@ -69,7 +69,7 @@ impl Core {
         let ranges = &claim.ranges;
         let held = |key: &[u8]| ranges.is_empty() || ranges.iter().any(|r| r.contains(key));
         let end = ranges.last().and_then(|last| last.end.as_deref());
-        let is_before_end = |key: &&[u8]| end.is_none_or(|end| *key < end);
+        let is_before_end = |key: &&Bytes| end.is_none_or(|end| key[..] < *end);
         let attached = self.lanes[index].shard.attached();
         let (mut count, mut found) = (0, Vec::new());
         for &lease in leases {
@@ -79,8 +79,9 @@ impl Core {
             // Skip keys outside this claim. They are not latched yet, so clients can still delete
             // them or attach them to another lease.
             let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
-            let keys_max = first_keys(keys(), &self.limits).unwrap_or(usize::MAX);
-            let keys: Vec<Bytes> = keys().take(keys_max).map(Bytes::copy_from_slice).collect();
+            let keys_max =
+                first_keys(keys().map(AsRef::as_ref), &self.limits).unwrap_or(usize::MAX);
+            let keys: Vec<Bytes> = keys().take(keys_max).cloned().collect();
             count += keys.len();
             found.push(keys);
         }
