@@ -246,14 +246,15 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             history_bytes: WATCH_HISTORY_BYTES,
         },
         auto_compaction: shared.config.auto_compaction,
-        limits: engine_limits(),
+        limits: engine_limits(shared.memory_bytes),
     }
 }
 
-fn engine_limits() -> cored_store::limits::Limits {
+fn engine_limits(memory_bytes: u64) -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
     // A debug build fills a core with a fraction of the load.
     limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
+    limits.deleted_key_bytes = (memory_bytes / 4) as usize;
     limits
 }
 

@@ -3,10 +3,13 @@
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use prost::Message;
+use serde_json::json;
 
 use crate::common::attack::{Attack, MIB};
 use crate::common::auth::error_of;
-use crate::common::{Server, grpc};
+use crate::common::cgroup::Cgroup;
+use crate::common::http::{b64, number};
+use crate::common::{self, Server, grpc};
 
 const LARGE_BYTES: usize = 1_400_000;
 
@@ -60,6 +63,40 @@ fn repeated_compares_over_large_values_are_rejected() {
     };
     assert_eq!(txn(1), None);
     assert!(txn(60).is_some());
+}
+
+#[test]
+fn long_keys_with_a_lease_leave_memory_with_a_checkpoint() {
+    let mut server = Server::start();
+    let port = server.place.client;
+    let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
+    assert_eq!(error_of(port, "", "Lease/LeaseGrant", &grant), None);
+    (0..70).for_each(|n| put(port, format!("{n}") + &"k".repeat(LARGE_BYTES), 0, 7));
+    assert_eq!(error_of(port, "", "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
+    server.process.kill();
+    server.restart();
+    let allocated_bytes = server.allocated_bytes();
+    assert!(allocated_bytes < 70 * LARGE_BYTES as u64, "{allocated_bytes}");
+    assert_eq!(error_of(port, "", "Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 7 }), None);
+    let all = json!({ "key": b64("\0"), "range_end": b64("\0"), "count_only": true });
+    assert_eq!(number(&server.call("/v3/kv/range", &all).1["count"]), 0);
+}
+
+#[test]
+fn a_deletion_that_would_not_fit_in_memory_is_rejected() {
+    let Some(cgroup) = Cgroup::with_memory("deletion", 256 << 20) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let port = server.place.client;
+    (0..55).for_each(|n| put(port, format!("{}/{n}", n % 5) + &"k".repeat(LARGE_BYTES), 0, 0));
+    let delete = |key: &'static str, end: &'static str| {
+        let (key, range_end) = (key.into(), end.into());
+        let request = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
+        error_of(port, "", "KV/DeleteRange", &request).map(|(_, message)| message)
+    };
+    assert_eq!(delete("0", "9").as_deref(), Some("etcdserver: request is too large"));
+    assert_eq!(delete("0", "1"), None);
 }
 
 #[test]

@@ -19,6 +19,9 @@ pub struct Limits {
     /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
     /// because a sorted range may gather rows that a later shard's rows push out of the result.
     pub txn_read_bytes: usize,
+    /// Bytes of keys that one request may delete. They are in memory about twice until it is
+    /// applied, so a member derives this from its memory limit.
+    pub deleted_key_bytes: usize,
     /// Events in one read of a watcher's history, which takes about a millisecond. A revision is
     /// split only if it alone has that many.
     pub history_events: usize,
@@ -72,6 +75,7 @@ impl Limits {
         applying_ms: 10_000,
         txn_repeated_keys: 1_000_000,
         txn_read_bytes: 64 << 20,
+        deleted_key_bytes: usize::MAX,
         history_events: 2048,
         copied_key_bytes: 256,
         lease_keys: 100_000,

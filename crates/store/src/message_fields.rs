@@ -28,7 +28,7 @@ variants! { TxnError {
     3 Compacted,
     4 FutureRevision,
     35 ResponseTooLarge,
-    36 KeptValuesTooLarge,
+    36 RecordTooLarge,
     37 TooManyRepeatedReads,
     38 OverQuota,
     39 PrefixFull { crc, of_keys },

@@ -37,9 +37,9 @@ pub struct GatheredState {
     /// For each range operation, in execution order: how many keys to add to its `count` because
     /// they were neither gathered (due to a limit, say) nor written by an earlier operation.
     pub omitted: VecDeque<i64>,
-    /// Tombstones for the keys in `listed_ranges`, in chunks indexed by their first key. A chunk
-    /// belongs to one delete operation, and no earlier operation writes a key in the chunk's span.
-    pub listed: BTreeMap<Vec<u8>, Chunk>,
+    /// For each delete operation, in execution order: the tombstones for its keys in
+    /// `listed_ranges`, in key order. No earlier operation writes a key in a chunk's span.
+    pub listed: VecDeque<Vec<Chunk>>,
     /// Ranges that are deleted without reading their rows.
     pub listed_ranges: KeySet,
     pub leases: BTreeSet<LeaseId>,
@@ -160,15 +160,15 @@ impl State for GatheredState {
 
     fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
         let keys: Vec<Bytes> = self.within(range, None).map(|(key, _)| key.clone()).collect();
-        let listed = self.listed.range(range.start.clone()..).map(|(first, _)| first);
-        let listed: Vec<_> = listed.take_while(|first| range.contains(first)).cloned().collect();
-        let mut listed = listed.into_iter().peekable();
+        let mut listed = self.listed.pop_front().unwrap_or_default().into_iter().peekable();
         let mut deleted = 0;
         // Merge rows and chunks in key order. `None` sorts after all keys.
         for key in keys.into_iter().map(Some).chain([None]) {
-            let is_before = |first: &Vec<u8>| key.as_ref().is_none_or(|key| first[..] < key[..]);
-            while let Some(first) = listed.next_if(is_before) {
-                let chunk = self.listed.remove(&first).expect("the chunk was just listed");
+            let is_before = |chunk: &Chunk| {
+                let first = chunk.writes().next().map(|(first, _)| first);
+                key.as_deref().is_none_or(|key| first < Some(key))
+            };
+            while let Some(chunk) = listed.next_if(is_before) {
                 deleted += chunk.count();
                 self.writes.append(chunk, &self.limits);
             }

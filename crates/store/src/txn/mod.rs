@@ -91,9 +91,9 @@ pub enum TxnError {
     /// The transaction reads the same keys too often; see [`Limits::txn_repeated_keys`].
     #[error("too many operations in txn request")]
     TooManyRepeatedReads,
-    /// The values preserved with `ignore_value` are too large for one record.
+    /// The values preserved with `ignore_value`, or the deleted keys, are too large for one revision.
     #[error("request is too large")]
-    KeptValuesTooLarge,
+    RecordTooLarge,
     /// The values preserved with `ignore_value` would exceed the quota.
     #[error("database space exceeded")]
     OverQuota,
@@ -264,7 +264,7 @@ fn check_operations(
                 let bytes = state.get(&put.key).map_or(0, |row| row.value.len());
                 (kept_bytes, largest_bytes) = (kept_bytes + bytes, largest_bytes.max(bytes));
                 if kept_bytes - largest_bytes > KEPT_BYTES_MAX {
-                    return Err(TxnError::KeptValuesTooLarge);
+                    return Err(TxnError::RecordTooLarge);
                 }
             }
             // As in etcd, the duplicate check ignores a delete whose `range_end` is "\0". A put can

@@ -39,8 +39,9 @@ pub struct TxnReads {
     pub footprint: Footprint,
     /// Keys read more than once in the shards visited so far.
     repeated_keys: usize,
-    /// Deleted ranges whose keys the current shard has yet to list.
-    unlisted: VecDeque<KeyRange>,
+    /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
+    unlisted: VecDeque<(usize, KeyRange)>,
+    listed_bytes: usize,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
     pub growth: Growth,
@@ -56,6 +57,8 @@ struct OperationRead {
     writes: bool,
     /// Whether it deletes a range without `prev_kv`, and so needs only the keys.
     is_listed: bool,
+    /// The tombstones of the listed keys. `None` unless the operation is a delete.
+    listed: Option<Vec<Chunk>>,
     /// The number of keys in the range that no earlier operation writes. Counted only for reads.
     count: i64,
     rows: Vec<(Bytes, OwnedRow)>,
@@ -158,7 +161,7 @@ impl TxnReads {
     fn read(&mut self, store: &Store, owned: &[KeyRange]) {
         let mut written = KeySet::default();
         self.bytes = 0;
-        for read in &mut self.reads {
+        for (index, read) in self.reads.iter_mut().enumerate() {
             let (keys, at) = super::read_by(&read.request);
             // Skip compacted revisions. The transaction will be rejected.
             if at.is_none_or(|at| at >= self.state.compacted) {
@@ -166,7 +169,7 @@ impl TxnReads {
                 let parts: Vec<_> = parts.iter().flat_map(|part| within(part, owned)).collect();
                 if read.is_listed {
                     parts.iter().for_each(|part| self.state.listed_ranges.add(part.clone()));
-                    self.unlisted.extend(parts);
+                    self.unlisted.extend(parts.into_iter().map(|part| (index, part)));
                 } else {
                     read.add(
                         store,
@@ -187,14 +190,15 @@ impl TxnReads {
     /// Lists the next chunk of keys in deleted ranges.
     fn list(&mut self, store: &Store) {
         let mut budget = Budget::new(&self.state.limits);
-        while let Some(range) = self.unlisted.pop_front() {
+        while let Some((index, range)) = self.unlisted.pop_front() {
             let mut chunk = Chunk::default();
             let next = budget.list(store, &range, &mut |key| chunk.delete(key));
-            if let Some((first, _)) = chunk.writes().next() {
-                self.state.listed.insert(first.to_vec(), chunk);
+            self.listed_bytes += chunk.bytes().len();
+            if chunk.count() > 0 {
+                self.reads[index].listed.get_or_insert_default().push(chunk);
             }
             if let Some(start) = next {
-                return self.unlisted.push_front(KeyRange { start, end: range.end });
+                return self.unlisted.push_front((index, KeyRange { start, end: range.end }));
             }
         }
     }
@@ -209,6 +213,9 @@ impl TxnReads {
         if self.repeated_keys > self.state.limits.txn_repeated_keys {
             return Some(TxnError::TooManyRepeatedReads);
         }
+        if self.listed_bytes > self.state.limits.deleted_key_bytes {
+            return Some(TxnError::RecordTooLarge);
+        }
         (self.bytes > self.state.limits.txn_read_bytes).then_some(TxnError::ResponseTooLarge)
     }
 
@@ -219,9 +226,10 @@ impl TxnReads {
     pub fn finish(self) -> (Arc<pb::TxnRequest>, Plan, GatheredState) {
         let TxnReads { txn, plan, reads, mut state, .. } = self;
         let (mut counts, mut written) = (Vec::new(), KeySet::default());
-        for OperationRead { request, writes, count, rows, .. } in reads {
+        for OperationRead { request, writes, count, rows, listed, .. } in reads {
             let (keys, at) = super::read_by(&request);
             state.add(at, rows);
+            state.listed.extend(listed);
             if writes {
                 written.add(keys);
             } else {
@@ -253,7 +261,8 @@ impl OperationRead {
             Request::RequestTxn(_) => unreachable!("nested transactions are flattened"),
         };
         let is_listed = writes && request.keys_only && !request.range_end.is_empty();
-        OperationRead { request, writes, is_listed, count: 0, rows: Vec::new(), bytes: 0 }
+        let listed = matches!(operation, Request::RequestDeleteRange(_)).then(Vec::new);
+        OperationRead { request, writes, is_listed, listed, count: 0, rows: Vec::new(), bytes: 0 }
     }
 
     /// Adds the next shard's rows. `parts` is its share of the range, minus the keys that earlier

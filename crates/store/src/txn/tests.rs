@@ -76,10 +76,7 @@ fn values_kept_by_ignore_value_are_limited() {
     let txn = |success| pb::TxnRequest { success, ..Default::default() };
     let nested = op(Request::RequestTxn(txn(vec![keep("c"), keep("d")])));
     let too_much = txn(vec![put("e", "1"), keep("a"), keep("b"), nested]);
-    assert_eq!(
-        run(&mut state, &too_much).expect_err("one byte more"),
-        TxnError::KeptValuesTooLarge
-    );
+    assert_eq!(run(&mut state, &too_much).expect_err("one byte more"), TxnError::RecordTooLarge);
     assert_eq!(state.writes.writes().count(), 0);
     let mut fits = txn(vec![keep("a"), keep("b"), keep("c")]);
     fits.failure = too_much.success;
