@@ -145,8 +145,8 @@ impl Shares {
 }
 
 impl Share {
-    /// Notes that the owner exceeds a rate. Its requests are delayed anyway, so others need not take
-    /// short turns for its sake, while it must still take them for theirs.
+    /// Notes that the owner exceeds a rate. Its requests are delayed anyway, so others need not
+    /// take short turns for its sake, while it must still take them for theirs.
     pub(crate) fn throttle(&self) {
         let credit = &self.owner.borrow().credit;
         credit.throttle_until(credit.ran_ns.get() + THROTTLED_NS);

@@ -91,7 +91,7 @@ pub enum TxnError {
     /// The transaction reads the same keys too often; see [`Limits::txn_repeated_keys`].
     #[error("too many operations in txn request")]
     TooManyRepeatedReads,
-    /// The values preserved with `ignore_value`, or the deleted keys, are too large for one revision.
+    /// The deleted keys, or the values preserved with `ignore_value`, are too large for a revision.
     #[error("request is too large")]
     RecordTooLarge,
     /// The values preserved with `ignore_value` would exceed the quota.

@@ -1,7 +1,7 @@
 //! Executes requests and reads on this core's shards.
 //!
-//! Range reads and the reads of watchers are queued. Each turn processes a bounded amount of them in arrival
-//! order, so that turns stay short.
+//! Range reads and the reads of watchers are queued. Each turn processes a bounded amount of them
+//! in arrival order, so that turns stay short.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
