@@ -149,7 +149,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a key is attached to a lease that is being revoked",
         rule: "R9",
         file: "crates/engine/src/engine/requests/shard.rs",
-        replace: "binds: leases_of(&request), ..",
+        replace: "binds: request.attached_leases(), ..",
         with: "binds: Vec::new(), ..",
     },
     Mutant {
@@ -216,8 +216,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a new watcher misses the events before its registration",
         rule: "R11",
         file: "crates/engine/src/engine/requests/shard.rs",
-        replace: "let history = shard.history(range, from, through, previous, REGISTER_BYTES_MAX);",
-        with: "let mut history = shard.history(range, from, through, previous, REGISTER_BYTES_MAX);
+        replace: "self.spend(history.events.len(), 0);",
+        with: "let mut history = history;
                 history.events.clear();",
     },
     Mutant {
