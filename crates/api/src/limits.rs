@@ -97,7 +97,7 @@ impl Api {
     /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails.
     async fn limit_rate(&self, who: &Credential, kind: Kind, amount: u64) -> Result<(), Status> {
         let wait = self.pace(who, kind, amount, DELAY_MAX);
-        // A rejection waits too, or a client that retries at once would keep the core busy.
+        // A rejection waits too, or a client that retries immediately would keep the core busy.
         self.delay(wait.unwrap_or(DELAY_MAX)).await;
         wait.map(drop).ok_or_else(|| self.exceeded_by(who, kind))
     }

@@ -195,6 +195,9 @@ fn many_watchers_of_many_keys_read_their_events_over_several_turns() {
     const WATCHERS: usize = 300;
     const PUTS: usize = 2000;
     let mut node = Node::new(2, 2);
+    for engine in &mut node.engines {
+        engine.core.limits.history_events = Limits::SERVER.history_events;
+    }
     let pb::RangeRequest { key: from, range_end, .. } = everything();
     let all = pb::WatchCreateRequest { key: from, range_end, ..<_>::default() };
     let filters = vec![pb::watch_create_request::FilterType::Noput as i32];
