@@ -82,8 +82,10 @@ impl Api {
             Handler::Unary(bytes, _) => bytes,
             _ => 0,
         };
-        let held = caller.memory.reserve(bytes).await;
         let waits = matches!(row.handler, Handler::Waits(_)) && method != Method::Authenticate;
+        // A large request is copied on its way to the source, and what it writes on the way back.
+        let copies_bytes = if waits { 0 } else { cost::write_reservation(request.len()) };
+        let held = caller.memory.reserve(bytes + copies_bytes).await;
         let is_read_txn = method == Method::Txn && self.is_txn(request, cost::is_read_only);
         let is_read = row.effect == Effect::Read || is_read_txn;
         for _ in 0..ATTEMPTS_MAX {
