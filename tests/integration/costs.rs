@@ -75,7 +75,7 @@ fn long_keys_with_a_lease_leave_memory_with_a_checkpoint() {
     assert_eq!(error_of(port, "", "Maintenance/Defragment", &pb::DefragmentRequest {}), None);
     server.process.kill();
     server.restart();
-    let allocated_bytes = server.allocated_bytes();
+    let allocated_bytes = server.process.anonymous_bytes();
     assert!(allocated_bytes < 70 * LARGE_BYTES as u64, "{allocated_bytes}");
     assert_eq!(error_of(port, "", "Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 7 }), None);
     let all = json!({ "key": b64("\0"), "range_end": b64("\0"), "count_only": true });

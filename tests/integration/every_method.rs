@@ -12,6 +12,7 @@ use prost::encoding::encode_varint;
 use tokio::task::JoinSet;
 
 use crate::common::auth::{PASSWORD, call_with_token, enable_for_tenants, error_of, token_of};
+use crate::common::cgroup::Cgroup;
 use crate::common::cluster::{Cluster, Member, wait_until};
 use crate::common::{Http, TIMEOUT, attack::MIB, grpc};
 
@@ -20,9 +21,14 @@ const LARGE_BYTES: usize = 1_400_000;
 const LEASE: u64 = 7;
 const CONNECTIONS: usize = 4;
 
-/// A single core's pools add up to less than this, and the compressed calls of one attack alone to
-/// more than a gigabyte.
+/// A member's pools grow with its memory. With this much, shared by the members, those that an
+/// attack fills add up to less than `GROWTH_BYTES_MAX`. The compressed calls of one attack alone add
+/// up to more than a gigabyte.
+const MEMORY_BYTES: u64 = 1536 * MIB;
 const GROWTH_BYTES_MAX: u64 = 400 * MIB;
+
+/// How much larger these pools can be if the test may not limit the memory.
+const UNLIMITED_POOLS_BYTES: u64 = 256 * MIB;
 
 /// Far above a turn's budget, so that a busy machine passes, and below the election timeout.
 const TURN_MAX: Duration = Duration::from_secs(3);
@@ -190,13 +196,14 @@ fn metric(port: u16, name: &str) -> f64 {
 }
 
 /// Runs all attacks against the leader of `cluster`, where user `b` must be served throughout.
-fn withstands_all_attacks(cluster: &Cluster, leader: usize) {
+fn withstands_all_attacks(cluster: &Cluster, leader: usize, cgroup: Option<&Cgroup>) {
     let (member, port) = (&cluster.members[leader], cluster.ports()[leader]);
     let (attacker, bystander) = (token_of(port, "a"), token_of(port, "b"));
     let grant = pb::LeaseGrantRequest { ttl: 3600, id: LEASE as i64 };
     assert_eq!(error_of(port, &attacker, "Lease/LeaseGrant", &grant), None);
     let elections = || metric(port, "etcd_server_leader_changes_seen_total");
     let (elections_before, bytes_before) = (elections(), member.process.anonymous_bytes());
+    let growth_bytes_max = GROWTH_BYTES_MAX + cgroup.map_or(UNLIMITED_POOLS_BYTES, |_| 0);
     for (who, token) in [("no credentials", ""), ("a user", &*attacker)] {
         for attack in Attack::ALL {
             let serves_bystander = || {
@@ -217,36 +224,39 @@ fn withstands_all_attacks(cluster: &Cluster, leader: usize) {
             let outcome = format!("{who}, {attack:?}: +{} MiB, turn {turn:?}", grown / MIB);
             println!("{outcome}, in {took:?}");
             // Without credentials, a call holds a few KiB at most.
-            let bytes_max = if token.is_empty() { 128 * MIB } else { GROWTH_BYTES_MAX };
+            let bytes_max = if token.is_empty() { 128 * MIB } else { growth_bytes_max };
             assert!(grown < bytes_max && turn < TURN_MAX, "{outcome}");
             assert_eq!(elections(), elections_before, "{outcome}");
         }
     }
 }
 
-fn start(count: usize, flags: &[&str]) -> Cluster {
-    Cluster::start_many(count, |_| FLAGS.iter().chain(flags).map(ToString::to_string).collect())
+fn start(count: usize, flags: &[&str], cgroup: Option<&Cgroup>) -> Cluster {
+    let flags = |_| FLAGS.iter().chain(flags).map(ToString::to_string).collect();
+    Cluster::start_many_with(count, flags, |command| cgroup.iter().for_each(|it| it.add(command)))
 }
 
 #[test]
 fn no_method_lets_a_client_harm_a_member() {
-    let cluster = start(3, &[]);
+    let cgroup = Cgroup::with_memory("member", MEMORY_BYTES);
+    let cluster = start(3, &[], cgroup.as_ref());
     let leader = cluster.leader(&[0, 1, 2]);
     enable_for_tenants(cluster.ports()[leader]);
-    withstands_all_attacks(&cluster, leader);
+    withstands_all_attacks(&cluster, leader, cgroup.as_ref());
 }
 
 #[test]
 fn no_method_lets_a_client_harm_a_standby() {
-    let source = start(1, &[]);
+    let cgroup = Cgroup::with_memory("standby", MEMORY_BYTES);
+    let source = start(1, &[], None);
     enable_for_tenants(source.ports()[0]);
     let follow = format!("--follow=http://127.0.0.1:{}", source.ports()[0]);
-    let standby = start(3, &[&follow, &format!("--follow-user=root:{PASSWORD}")]);
+    let standby = start(3, &[&follow, &format!("--follow-user=root:{PASSWORD}")], cgroup.as_ref());
     let mut leader = None;
     wait_until("the standby has a leader", || {
         leader =
             standby.ports().iter().position(|port| metric(*port, "etcd_server_is_leader") > 0.0);
         leader.is_some()
     });
-    withstands_all_attacks(&standby, leader.expect("found"));
+    withstands_all_attacks(&standby, leader.expect("found"), cgroup.as_ref());
 }

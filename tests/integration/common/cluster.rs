@@ -36,21 +36,30 @@ impl Cluster {
         let peers = places.iter().map(|place| place.peer).collect();
         let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let member_flags = |at| if at == 0 { flags.clone() } else { Vec::new() };
-        Cluster::launch(places, peers, "http", member_flags)
+        Cluster::launch(places, peers, "http", member_flags, |_| ())
     }
 
     /// Like [`Cluster::start`], with this peer URL scheme and extra flags for each member.
     pub fn start_with(scheme: &str, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
         let places: Vec<ServerSetup> = (0..3).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| place.peer).collect();
-        Cluster::launch(places, peers, scheme, flags)
+        Cluster::launch(places, peers, scheme, flags, |_| ())
     }
 
     /// Starts `count` members with these flags.
     pub fn start_many(count: usize, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
+        Cluster::start_many_with(count, flags, |_| ())
+    }
+
+    /// The same, but lets `change` modify each member's first command.
+    pub fn start_many_with(
+        count: usize,
+        flags: impl Fn(usize) -> Vec<String>,
+        change: impl Fn(&mut Command),
+    ) -> Cluster {
         let places: Vec<ServerSetup> = (0..count).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| place.peer).collect();
-        Cluster::launch(places, peers, "http", flags)
+        Cluster::launch(places, peers, "http", flags, change)
     }
 
     /// Starts `count` members whose connections go through a network that the test controls. They
@@ -61,7 +70,7 @@ impl Cluster {
         let peers = places.iter().map(|place| network.before(place.peer)).collect();
         let cores = |at: usize| vec![format!("--cores={}", [2, 4, 1][at % 3])];
         let flags = |at| if super::is_other_server() { Vec::new() } else { cores(at) };
-        let cluster = Cluster::launch(places, peers, "http", flags);
+        let cluster = Cluster::launch(places, peers, "http", flags, |_| ());
         network.set_ids((0..count).map(|at| cluster.id(at)).collect());
         (cluster, network)
     }
@@ -72,6 +81,7 @@ impl Cluster {
         peers: Vec<u16>,
         scheme: &str,
         flags: impl Fn(usize) -> Vec<String>,
+        change: impl Fn(&mut Command),
     ) -> Cluster {
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
         let named = peers.iter().enumerate();
@@ -82,7 +92,7 @@ impl Cluster {
             let mut flags = flags(at);
             flags.push(format!("--listen-peer-urls={}", url(place.peer)));
             flags.push(format!("--initial-advertise-peer-urls={}", url(peers[at])));
-            let process = launch(&place, at, &list, &flags, |_| ());
+            let process = launch(&place, at, &list, &flags, &change);
             Member { place, flags, process, before: String::new() }
         });
         let cluster = Cluster { members: members.collect(), list };

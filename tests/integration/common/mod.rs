@@ -392,11 +392,6 @@ impl Server {
     pub fn memory_bytes(&self) -> u64 {
         status_bytes(self.process.child.id(), "VmRSS")
     }
-
-    /// The same without mapped files, which the kernel can evict.
-    pub fn allocated_bytes(&self) -> u64 {
-        status_bytes(self.process.child.id(), "RssAnon")
-    }
 }
 
 /// A value in kilobytes from `/proc/PID/status`, as bytes.
