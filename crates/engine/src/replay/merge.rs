@@ -95,7 +95,8 @@ impl Merge {
     ///
     /// # Errors
     /// If they record an epoch that would void known positions, which clients may have seen, or
-    /// that differs from the one with the same number and so belongs to another history.
+    /// that differs from the one with the same number and so belongs to another history. The
+    /// merge is then unusable.
     pub fn push(&mut self, lane: LaneId, entries: &[CommittedEntry]) -> Result<(), OutOfOrder> {
         for entry in entries {
             let last = &mut self.lanes[usize::from(lane.0)].last;

@@ -53,6 +53,9 @@ pub struct Follower {
     /// The epoch and position that this member may have exposed before the restart, until a
     /// frontier has covered them.
     exposed: Option<(u64, Position)>,
+    /// Whether the leader's entries belong to another history. The member is then about to exit,
+    /// and merges nothing in its remaining turns.
+    has_diverged: bool,
 }
 
 impl Follower {
@@ -69,6 +72,7 @@ impl Follower {
             awaited: None,
             expected: at,
             exposed: Some(recovered.exposed),
+            has_diverged: false,
         }
     }
 
@@ -84,6 +88,9 @@ impl Follower {
         fx: &mut Effects,
     ) {
         assert!(core.follows(), "only followers merge committed entries");
+        if self.has_diverged {
+            return;
+        }
         if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
             core.order.note_part(core.now_ms());
         }
@@ -91,6 +98,7 @@ impl Follower {
         let known = self.merge.last_epoch().number;
         if let Err(OutOfOrder { epoch, last }) = self.merge.push(lane, chunk) {
             fx.contradiction = Some(Contradiction::Epoch { epoch, last });
+            self.has_diverged = true;
         }
         let epoch = self.merge.last_epoch();
         if epoch.number > known {
@@ -143,6 +151,9 @@ impl Follower {
     /// another shard.
     pub fn dispatch(&mut self, core: &mut Core, has_move: bool, fx: &mut Effects) {
         self.has_new_entries = false;
+        if self.has_diverged {
+            return;
+        }
         let Follower { merge, moved, batches, .. } = self;
         if let Some((frontier, _)) = self.awaited.take_if(|(it, _)| merge.has_received(&it.commits))
         {

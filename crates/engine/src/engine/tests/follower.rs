@@ -76,6 +76,36 @@ fn clear_commit_indexes(log: &mut [Vec<(u8, Bytes)>]) {
 }
 
 #[test]
+fn a_member_that_has_diverged_applies_nothing_until_it_exits() {
+    let mut node = following(None);
+    let before = node.order.position();
+    let epoch = |index, barrier| {
+        let epoch = redo::Epoch { number: 5, resume: before, barriers: vec![barrier] };
+        let (mut data, control) = (Vec::new(), redo::Control::Epoch(epoch));
+        redo::encode_control(&mut data, before.next_control(), &control, Release::OWN);
+        Entry { index, term: 5, data: data.into(), ..Entry::default() }
+    };
+    let empty = |index| Entry { index, term: 5, ..Entry::default() };
+    for entries in [vec![empty(1), epoch(2, 1), epoch(3, 2), empty(4)], vec![empty(5)]] {
+        let (index, commit) = (entries[0].index - 1, entries[entries.len() - 1].index);
+        let append = RaftMessage {
+            msg_type: MessageType::MsgAppend,
+            from: LEADER,
+            to: 1,
+            term: 5,
+            index,
+            log_term: if index == 0 { 0 } else { 5 },
+            commit,
+            entries: entries.into(),
+            ..RaftMessage::default()
+        };
+        node.hear(LEADER, PeerMessage::Raft(LaneId(0), append));
+    }
+    assert_eq!(node.engines[0].core.lanes[0].group.commit_index(), 5);
+    assert_eq!(node.order.position(), before);
+}
+
+#[test]
 fn a_serializable_read_completes_as_soon_as_a_starting_member_can_serve() {
     let read = pb::RangeRequest { serializable: true, ..everything() };
     for request in [Request::Range(read), Request::Watermark] {
