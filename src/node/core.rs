@@ -211,6 +211,7 @@ impl<D: Disk> DriveLoop<D> {
             self.counting.tick(engine, metrics, now_ms);
             reserve.set_store_bytes(metrics.allocated_bytes.get());
             links.tick();
+            metrics.foreign_handshakes.set(links.foreign_handshakes());
             *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
         }
         queue.set_now(now_ms);

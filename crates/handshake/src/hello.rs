@@ -31,7 +31,8 @@ use cored_store::redo::Configuration;
 
 pub const HELLO_BYTES: usize = 72;
 
-/// Values of [`Hello::core`] below this identify a core.
+/// A value of [`Hello::core`] below this identifies a core's data connection. The core's control
+/// connection has that value plus this.
 pub const CORES_MAX: u16 = 1024;
 
 /// The value of [`Hello::core`] for a process that asks for the membership in order to join.

@@ -195,6 +195,8 @@ pub struct Core {
     pub db_in_use_bytes: Number,
     /// This core's connections to the other members.
     pub peers: Mutex<Vec<Arc<Peer>>>,
+    /// Handshakes with members of another incarnation of this cluster. The same on all cores.
+    pub foreign_handshakes: Number,
     /// Core 0 only: the alarms of all members.
     pub alarms: Mutex<Vec<AlarmMember>>,
     /// Core 0 only.

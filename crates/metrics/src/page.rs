@@ -75,10 +75,15 @@ impl Page<'_> {
         self.summed_gauge("cored_disk_full", "1 while the disk of this member is full.", |core| {
             &core.is_disk_full
         });
+        let name = "cored_foreign_handshakes_total";
+        self.text.family(name, Type::Counter, "Handshakes with a copy of this cluster that has other data.");
+        let handshakes = self.cores.first().map_or(0, |core| core.foreign_handshakes.get());
+        self.text.sample(name, &[], handshakes as f64);
         let (name, (sockets, logs)) = ("cored_io_info", facts.io);
         self.text.family(name, Type::Gauge, "The I/O backends, as labels.");
         self.text.sample(name, &[("logs", logs), ("sockets", sockets)], 1.0);
         self.limits(&facts.limits);
+        self.links();
         self.responses();
         let name = "cored_requests_in_flight";
         self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);

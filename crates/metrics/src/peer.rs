@@ -25,6 +25,19 @@ pub struct Peer {
     /// Connections closed because of corrupt or unknown messages.
     pub received_failures: Number,
     pub round_trip: Histogram,
+    /// Core 0 only: the lowest of the latest round-trip times, or 0 before the first.
+    pub round_trip_us: Number,
+    /// Core 0 only: the time since the peer's last ping or pong, or else since startup.
+    pub silent_ms: Number,
+    /// Core 0 only: 1 while the peer copies this member's checkpoint.
+    pub is_copying_checkpoint: Number,
+    /// For how long data has waited longer than a tick for the link or the peer.
+    pub saturated_ms: Number,
+    /// For how long large packets did not arrive.
+    pub stalled_ms: Number,
+    /// TCP segments with data, and those of them that were sent again.
+    pub sent_segments: Number,
+    pub retransmitted_segments: Number,
 }
 
 impl Peer {
@@ -41,6 +54,13 @@ impl Peer {
             received_bytes: Number::default(),
             received_failures: Number::default(),
             round_trip: Histogram::new(&histogram::ROUND_TRIP),
+            round_trip_us: Number::default(),
+            silent_ms: Number::default(),
+            is_copying_checkpoint: Number::default(),
+            saturated_ms: Number::default(),
+            stalled_ms: Number::default(),
+            sent_segments: Number::default(),
+            retransmitted_segments: Number::default(),
         }
     }
 }
@@ -58,14 +78,43 @@ fn values(peers: &BTreeMap<u64, Vec<Arc<Peer>>>, all: bool, of: fn(&Peer) -> &Nu
 }
 
 impl Page<'_> {
-    /// Writes the `etcd_network_*` metrics, with etcd's labels.
-    pub(super) fn network(&mut self, own_id: u64) {
+    /// Writes the `cored_peer_*` metrics, which describe the link to each peer.
+    pub(super) fn links(&mut self) {
+        /// Name, type, units per second or 1, help, and field.
+        type Family = (&'static str, Type, f64, &'static str, fn(&Peer) -> &Number);
+        let families: [Family; 7] = [
+            ("copying_checkpoint", Type::Gauge, 1.0, "1 while a member copies this one's checkpoint.", |it| &it.is_copying_checkpoint),
+            ("retransmitted_segments_total", Type::Counter, 1.0, "TCP segments sent again to a member.", |it| &it.retransmitted_segments),
+            ("round_trip_seconds", Type::Gauge, 1e6, "The current round-trip time to a member.", |it| &it.round_trip_us),
+            ("saturated_seconds_total", Type::Counter, 1e3, "Time in which data queued for a member.", |it| &it.saturated_ms),
+            ("sent_segments_total", Type::Counter, 1.0, "TCP segments sent to a member.", |it| &it.sent_segments),
+            ("silent_seconds", Type::Gauge, 1e3, "Time since a member's last ping or pong.", |it| &it.silent_ms),
+            ("stalled_seconds_total", Type::Counter, 1e3, "Time in which large packets did not reach a member.", |it| &it.stalled_ms),
+        ];
+        let mut peers = self.peers();
+        peers.retain(|_, counts| counts[0].is_known.get() == 1);
+        for (name, kind, per_unit, help, of) in families {
+            let name = format!("cored_peer_{name}");
+            self.text.family(&name, kind, help);
+            for (member, value) in values(&peers, kind == Type::Counter, of) {
+                self.text.sample(&name, &[("member", &member)], value as f64 / per_unit);
+            }
+        }
+    }
+
+    fn peers(&self) -> BTreeMap<u64, Vec<Arc<Peer>>> {
         let mut peers = BTreeMap::<u64, Vec<Arc<Peer>>>::new();
         for core in self.cores {
             for peer in &*core.peers.lock().unwrap_or_else(PoisonError::into_inner) {
                 peers.entry(peer.member).or_default().push(Arc::clone(peer));
             }
         }
+        peers
+    }
+
+    /// Writes the `etcd_network_*` metrics, with etcd's labels.
+    pub(super) fn network(&mut self, own_id: u64) {
+        let peers = self.peers();
         let first = |of| values(&peers, false, of);
         let sum = |of| values(&peers, true, of);
         let local = format!("{own_id:x}");

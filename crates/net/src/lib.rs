@@ -10,6 +10,7 @@ pub mod client;
 pub mod dns;
 pub mod fair_queue;
 pub mod runtime;
+pub mod tcp;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod tls;

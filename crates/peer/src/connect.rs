@@ -1,17 +1,17 @@
-//! Dials the other members. One thread per peer opens a connection for each local core, and
+//! Dials the other members. One thread per peer opens the connections of each local core, and
 //! reconnects when one closes.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
-use cored_handshake::{Hello, Rejection};
+use cored_handshake::{CORES_MAX, Hello, Rejection};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 
@@ -33,11 +33,13 @@ pub(super) struct Peer {
     pub(super) id: u64,
     pub(super) noticed: Sender<ConnectorEvent>,
     addresses: Arc<Addresses>,
+    /// Until when, by the monotonic clock, some core's data connection counts as stalled.
+    pub(super) stalled_until_ms: Arc<AtomicU64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ConnectorEvent {
-    /// This core's connection has closed.
+    /// The connection with this value of `Hello::core` has closed.
     Ended(u16),
     /// The peer has connected to us, so it is reachable.
     Reachable,
@@ -72,7 +74,7 @@ impl Peer {
             noticed,
             last_error: None,
         };
-        (Peer { id, noticed: sender, addresses }, connector)
+        (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
     }
 
     /// Updates the peer's name and URLs, or marks it as removed if `None`.
@@ -127,7 +129,8 @@ impl Connector {
 
     /// Runs until all cores have stopped, or the peer is both removed and unreachable.
     fn run(mut self) {
-        let mut missing: BTreeSet<u16> = (0..self.events.cores()).collect();
+        let cores = 0..self.events.cores();
+        let mut missing: BTreeSet<u16> = cores.flat_map(|core| [core, CORES_MAX + core]).collect();
         let (mut next, mut wait) = (Instant::now(), WAIT_MIN);
         loop {
             let left = next.saturating_duration_since(Instant::now());
@@ -162,6 +165,9 @@ impl Connector {
                         return (0..self.events.cores()).for_each(removed);
                     }
                     self.log_error(&error);
+                    if let Error::Rejected(rejection) | Error::Rejects(rejection) = error {
+                        self.list.note_rejection(rejection);
+                    }
                     if let Error::Rejected(Rejection::Replaced) = error {
                         self.events.push(0, Event::Replaced(self.to));
                     }
@@ -193,7 +199,7 @@ impl Connector {
             greeting.checked.map_err(Error::Rejects)?;
             exchanged?;
             connection.prepare_for_core()?;
-            self.events.push(core, Event::Connected(self.to, connection));
+            self.events.push(core % CORES_MAX, Event::Connected(self.to, core, connection));
             missing.remove(&core);
         }
         Ok(())

@@ -3,6 +3,7 @@
 //! others.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,6 +21,8 @@ pub(super) struct ConnectionLimit<S> {
 struct ConnectionTable<S> {
     next: u64,
     connections: FairQueue<S, Reverse<u64>, TcpStream>,
+    /// The source of each slot, by its number.
+    sources: BTreeMap<u64, S>,
 }
 
 /// A connection counts toward the limit until this guard is dropped.
@@ -32,7 +35,8 @@ pub(super) struct ConnectionSlot<S: Copy + Ord> {
 
 impl<S: Copy + Ord> ConnectionLimit<S> {
     pub(super) fn new(max: usize) -> Arc<ConnectionLimit<S>> {
-        let open = Mutex::new(ConnectionTable { next: 0, connections: FairQueue::default() });
+        let (connections, sources) = (FairQueue::default(), BTreeMap::new());
+        let open = Mutex::new(ConnectionTable { next: 0, connections, sources });
         Arc::new(ConnectionLimit { max, open })
     }
 
@@ -46,6 +50,7 @@ impl<S: Copy + Ord> ConnectionLimit<S> {
         let mut open = self.open();
         let number = open.next;
         open.next += 1;
+        open.sources.insert(number, of);
         open.connections.add(&[of], Reverse(number), socket);
         if open.connections.len() > self.max
             && let Some((_, socket)) = open.connections.take_excess()
@@ -56,6 +61,10 @@ impl<S: Copy + Ord> ConnectionLimit<S> {
         Ok(ConnectionSlot { served: Arc::clone(self), of, number })
     }
 
+    pub(super) fn contains(&self, source: S) -> bool {
+        self.open().sources.values().any(|of| *of == source)
+    }
+
     fn open(&self) -> MutexGuard<'_, ConnectionTable<S>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -63,7 +72,9 @@ impl<S: Copy + Ord> ConnectionLimit<S> {
 
 impl<S: Copy + Ord> Drop for ConnectionSlot<S> {
     fn drop(&mut self) {
-        self.served.open().connections.remove(&[self.of], Reverse(self.number));
+        let mut open = self.served.open();
+        open.connections.remove(&[self.of], Reverse(self.number));
+        open.sources.remove(&self.number);
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 
 use atomic_waker::AtomicWaker;
+use cored_handshake::CORES_MAX;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
@@ -18,9 +19,9 @@ use super::socket::Connection;
 pub(super) enum Event {
     /// A member was added, and is about to be dialed.
     Joined(Peer),
-    /// An outgoing connection to the member.
-    Connected(u64, Connection),
-    /// An incoming connection from the given core of the member.
+    /// An outgoing connection to the member, with the value of `Hello::core` that identifies it.
+    Connected(u64, u16, Connection),
+    /// An incoming connection from the member, likewise.
     Accepted(u64, u16, Connection),
     /// The membership, as reported by the member.
     Members(u64, Arc<Configuration>),
@@ -38,7 +39,7 @@ impl Event {
     /// Whether this event opens or closes a connection with `member`.
     fn is_connection_of(&self, member: u64) -> bool {
         match self {
-            Event::Connected(of, _) | Event::Accepted(of, ..) | Event::Disconnected(of) => {
+            Event::Connected(of, ..) | Event::Accepted(of, ..) | Event::Disconnected(of) => {
                 *of == member
             }
             Event::Joined(_)
@@ -100,7 +101,7 @@ impl EventQueues {
     /// Hands a connection from the peer's core `from` to a local core. If both members have the
     /// same core count, that core owns the same lanes.
     pub(super) fn accepted(&self, member: u64, from: u16, connection: Connection) {
-        let core = from % self.cores();
+        let core = from % CORES_MAX % self.cores();
         let mut events =
             self.0[usize::from(core)].events.lock().unwrap_or_else(PoisonError::into_inner);
         let count = events.len();

@@ -20,13 +20,14 @@
 //! events               events from these threads to the cores
 //! error                why a connection could not be established
 //! links                all connections of a core
+//! link                 a core's two connections to one peer, and which message takes which
 //! outgoing, incoming   one connection of a core
 //! ```
 //!
-//! Each core has its own connection to each other member, and is the only sender on it. Messages
-//! arrive whole, in order and at most once. When a connection closes, every core is notified,
-//! because any of them may be waiting for a lost response. Message contents are opaque to this
-//! module.
+//! Each core has its own connections to each other member, and is the only sender on them. Messages
+//! arrive whole and at most once. They keep their order, except that urgent ones overtake a backlog.
+//! When a connection closes, every core is notified, because any of them may be waiting for a lost
+//! response.
 
 #![forbid(unsafe_code)]
 
@@ -38,6 +39,7 @@ mod events;
 mod frame;
 mod incoming;
 mod join;
+mod link;
 mod links;
 mod listen;
 mod member_list;
@@ -64,9 +66,10 @@ pub use join::fetch_cluster_info;
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 
-/// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each.
+/// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each:
+/// per core and peer, two incoming connections, and two outgoing ones with two descriptors each.
 pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
-    listen::files_max(listeners) + 2 * usize::from(cores) * others
+    listen::files_max(listeners) + 6 * usize::from(cores) * others
 }
 
 /// Starts the threads that dial the other members and accept connections on `listeners`. Returns

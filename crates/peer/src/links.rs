@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::{Input, PeerMessage};
@@ -15,12 +14,10 @@ use cored_store::redo::Configuration;
 use super::connect::Peer;
 use super::events::{Event, EventQueues};
 use super::incoming::Incoming;
+use super::link::Link;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
 use super::outgoing::{Outgoing, UnsentRequest};
-
-/// Interval between pings, which measure the round-trip time to each peer.
-const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Everything a core needs to create its [`Links`] on its own thread.
 pub struct LinksSetup {
@@ -37,14 +34,13 @@ pub struct LinksSetup {
 #[derive(Default)]
 pub struct Links {
     setup: Option<LinksSetup>,
-    pub(super) to: Vec<Outgoing>,
+    pub(super) to: Vec<Link>,
     from: Vec<Incoming>,
     /// Requests that could not be sent, with their destination.
     unsent: Vec<(u64, UnsentRequest)>,
     version: Release,
     /// The membership version last passed to [`Links::note_durable`].
     durable_version: u64,
-    pinged: Option<Instant>,
     rejected_by: Option<u64>,
 }
 
@@ -52,7 +48,7 @@ impl Links {
     /// Must be called on the core's own thread. Connections are established in the background.
     pub fn new(setup: LinksSetup) -> Links {
         let mut links = Links::default();
-        let to = setup.peers.iter().map(|peer| Outgoing::new(peer, links.version)).collect();
+        let to = setup.peers.iter().map(|peer| Link::new(peer, setup.core, links.version)).collect();
         (links.setup, links.to) = (Some(setup), to);
         links
     }
@@ -72,17 +68,25 @@ impl Links {
         self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
     }
 
-    /// Called at every tick. On core 0, forwards any newer membership to the engine and
+    /// The handshakes that failed because the other side has data from another incarnation of this
+    /// cluster.
+    pub fn foreign_handshakes(&self) -> u64 {
+        self.setup.as_ref().map_or(0, |setup| setup.list.foreign_handshakes())
+    }
+
+    /// Called at every tick. On core 0, also forwards any newer membership to the engine and
     /// periodically pings the peers.
     pub fn tick(&mut self) {
+        self.to.iter_mut().for_each(Link::tick);
         let Some(setup) = self.setup.as_ref().filter(|setup| setup.core == 0) else { return };
         let offered = setup.list.greeter().offer_received();
         if let Some((from, list)) = offered {
             setup.events.push(0, Event::Members(from, list));
         }
-        if self.pinged.is_none_or(|last| last.elapsed() >= PING_INTERVAL) {
-            self.pinged = Some(Instant::now());
-            self.to.iter_mut().for_each(Outgoing::ping);
+        for to in &mut self.to {
+            to.ping();
+            let is_copying = setup.listening.is_sending_checkpoint(to.member);
+            to.counts.is_copying_checkpoint.set(is_copying.into());
         }
     }
 
@@ -104,7 +108,7 @@ impl Links {
     pub fn set_version(&mut self, version: Release) {
         if self.version != version {
             self.version = version;
-            self.to.iter_mut().for_each(|to| to.version = version);
+            self.to.iter_mut().for_each(|to| to.set_version(version));
             self.setup.iter().for_each(|setup| setup.list.greeter().set_version(version));
         }
     }
@@ -147,9 +151,7 @@ impl Links {
             }
         }
         for to in &mut self.to {
-            if let Err(error) = to.flush() {
-                setup.end(to, &error);
-            }
+            setup.drive(to, Outgoing::flush);
         }
     }
 
@@ -167,9 +169,7 @@ impl Links {
     pub fn poll_arrived(&mut self, cx: &mut Context<'_>, reads: bool) -> Poll<()> {
         let Some(setup) = &self.setup else { return Poll::Pending };
         for to in &mut self.to {
-            if let Err(error) = to.poll(cx) {
-                setup.end(to, &error);
-            }
+            setup.drive(to, |connection| connection.poll(cx));
         }
         let mut arrived = self.wants_turn();
         for from in self.from.iter_mut().filter(|_| reads) {
@@ -195,7 +195,7 @@ impl Links {
             let taken = from.take(&setup.own, |message| match message {
                 PeerMessage::Ping(number) => {
                     let to = to.iter_mut().find(|to| to.member == member);
-                    to.map(|to| to.push(PeerMessage::Pong(number)));
+                    to.into_iter().for_each(|to| to.on_ping(number));
                 }
                 PeerMessage::Pong(number) => {
                     let to = to.iter_mut().find(|to| to.member == member);
@@ -214,13 +214,13 @@ impl Links {
         });
         for event in setup.events.take(setup.core) {
             match event {
-                Event::Joined(peer) => self.to.push(Outgoing::new(&peer, self.version)),
-                Event::Connected(member, connection) => {
+                Event::Joined(peer) => self.to.push(Link::new(&peer, setup.core, self.version)),
+                Event::Connected(member, number, connection) => {
                     let to = self.to.iter_mut().find(|to| to.member == member);
                     let to = to.expect("a member is known before it is connected");
-                    match to.connect(connection) {
-                        Ok(()) => setup.log_connected(member),
-                        Err(error) => setup.end(to, &error),
+                    match to.connect(number, connection) {
+                        Ok(()) => setup.log_connected(member, number),
+                        Err(error) => setup.end(to, number, &error),
                     }
                 }
                 Event::Accepted(member, core, connection) => {
@@ -235,7 +235,7 @@ impl Links {
                     });
                     // A member that has just joined can connect before `Event::Joined`.
                     let to = self.to.iter().find(|to| to.member == member);
-                    to.into_iter().for_each(Outgoing::notify_reachable);
+                    to.into_iter().for_each(|to| to.data.notify_reachable());
                     let counts = to.map(|to| Arc::clone(&to.counts));
                     let counts =
                         counts.unwrap_or_else(|| Arc::new(cored_metrics::Peer::new(member)));
@@ -258,7 +258,7 @@ impl Links {
                 Event::Disconnected(member) => {
                     let to = self.to.iter_mut().filter(|to| to.member == member);
                     let unsent =
-                        to.flat_map(Outgoing::take_waiting_requests).map(|unsent| (member, unsent));
+                        to.flat_map(|to| to.data.take_waiting_requests()).map(|unsent| (member, unsent));
                     // These requests were definitely not executed. They must precede `PeerGone`,
                     // after which the engine assumes that any outstanding request may have been
                     // executed.
@@ -276,10 +276,10 @@ fn rejected((member, (requester, error)): (u64, UnsentRequest)) -> Input {
 }
 
 impl LinksSetup {
-    /// Logs a new outgoing connection. All cores connect together, so only core 0 logs connects and
-    /// disconnects.
-    fn log_connected(&self, member: u64) {
-        if self.core == 0 {
+    /// Logs a new outgoing connection. All connections open and close together, so only core 0's
+    /// data connection is logged.
+    fn log_connected(&self, member: u64, number: u16) {
+        if number == 0 {
             tracing::info!(member = self.named(member), "connected to a member");
         }
     }
@@ -289,12 +289,22 @@ impl LinksSetup {
         peer.map_or_else(|| format!("{member:016x}"), Peer::name)
     }
 
-    fn end(&self, to: &mut Outgoing, error: &io::Error) {
-        if self.core == 0 {
+    /// Calls `work` on both connections of a link, and closes those for which it fails.
+    fn drive(&self, to: &mut Link, mut work: impl FnMut(&mut Outgoing) -> io::Result<()>) {
+        if let Err(error) = work(&mut to.control) {
+            self.end(to, to.control.number, &error);
+        }
+        if let Err(error) = work(&mut to.data) {
+            self.end(to, to.data.number, &error);
+        }
+    }
+
+    fn end(&self, to: &mut Link, number: u16, error: &io::Error) {
+        if number == 0 {
             let member = self.named(to.member);
             tracing::warn!(member, %error, "lost the connection to a member");
         }
-        to.disconnect(self.core);
+        to.disconnect(number);
         self.lost(to.member, error);
     }
 

@@ -10,7 +10,7 @@
 //! TLS handshake   5 s    HANDSHAKES_MAX; beyond that, evicts one from the busiest address
 //! hellos          2 s    GREETING_MAX; likewise
 //! checkpoint      20 s without progress    COPIES_MAX; likewise, from the busiest member
-//! messages        one connection per peer core, up to CORES_MAX; a new one replaces the old
+//! messages        two connections per peer core, up to CORES_MAX; a new one replaces the old
 //! ```
 
 use std::collections::HashMap;
@@ -125,6 +125,10 @@ impl Acceptor {
         }
     }
 
+    pub(super) fn is_sending_checkpoint(&self, member: u64) -> bool {
+        self.copies.contains(member)
+    }
+
     /// Accepts connections until the socket is closed, which also aborts pending handshakes.
     fn accept(self: &Arc<Acceptor>, number: usize, handshakes: Option<&Handshakes>) {
         loop {
@@ -203,7 +207,7 @@ impl Acceptor {
         let greeting = self.list.greeter().accept(theirs);
         connection.send_hello(&greeting.own)?;
         let exchanged = self.list.follow_up(&mut connection, &greeting, &self.events);
-        greeting.checked?;
+        greeting.checked.inspect_err(|rejection| self.list.note_rejection(*rejection))?;
         exchanged?;
         if theirs.core == CHECKPOINT {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
@@ -211,7 +215,7 @@ impl Acceptor {
             let release = Release::from_number(theirs.latest);
             return Ok((self.checkpoints)(CheckpointStream::new(connection)?, release)?);
         }
-        if theirs.core >= CORES_MAX {
+        if theirs.core >= 2 * CORES_MAX {
             return Err(Error::NotAHello);
         }
         connection.prepare_for_core()?;

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cored_handshake::{Exchange, Greeter, Greeting};
+use cored_handshake::{Exchange, Greeter, Greeting, Rejection};
 
 use super::events::{Event, EventQueues};
 use super::join;
@@ -17,13 +18,25 @@ pub(super) struct MemberList {
     greeter: Mutex<Greeter>,
     /// The addresses that each peer's URLs resolved to, most recent last.
     addresses: Mutex<BTreeMap<u64, Vec<IpAddr>>>,
+    foreign_handshakes: AtomicU64,
 }
 
 const ADDRESSES_MAX: usize = 16;
 
 impl MemberList {
     pub(super) fn new(greeter: Greeter) -> Arc<MemberList> {
-        Arc::new(MemberList { greeter: Mutex::new(greeter), addresses: Mutex::default() })
+        let (addresses, foreign_handshakes) = Default::default();
+        Arc::new(MemberList { greeter: Mutex::new(greeter), addresses, foreign_handshakes })
+    }
+
+    /// Counts a failed handshake, in either direction, if the other side is the same cluster with
+    /// other data.
+    pub(super) fn note_rejection(&self, rejection: Rejection) {
+        self.foreign_handshakes.fetch_add((rejection == Rejection::OtherIncarnation).into(), Relaxed);
+    }
+
+    pub(super) fn foreign_handshakes(&self) -> u64 {
+        self.foreign_handshakes.load(Relaxed)
     }
 
     /// Must not be held during I/O, because the cores use it too.

@@ -1,4 +1,4 @@
-//! The sending side of a core's connection to one peer. Messages are batched into frames and
+//! The sending side of one connection to a peer. Messages are batched into frames and
 //! buffered until the socket accepts them.
 //!
 //! To bound memory, messages to a slow, stalled or unreachable peer are shed:
@@ -25,7 +25,6 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
 
 use bytes::BytesMut;
 use cored_engine::codec;
@@ -33,6 +32,7 @@ use cored_engine::lane::{CommittedEntry, Cut};
 use cored_engine::request::Error;
 use cored_engine::{PeerMessage, RemoteOrigin};
 use cored_net::runtime::Stream;
+use cored_net::tcp;
 use cored_net::tls::Session;
 use cored_store::format_version::Release;
 use cored_store::txn::TxnError;
@@ -72,9 +72,10 @@ const QUEUED_OVERHEAD_BYTES: usize = 64;
 const SPARE_BYTES_MAX: usize = 2 * FRAME_BYTES;
 
 pub(super) struct Outgoing {
-    pub(super) member: u64,
+    /// The connection's value of `Hello::core`.
+    pub(super) number: u16,
     pub(super) version: Release,
-    pub(super) counts: Arc<cored_metrics::Peer>,
+    counts: Arc<cored_metrics::Peer>,
     noticed: Sender<ConnectorEvent>,
     socket: Option<Socket>,
     /// Requests and responses queued until there is a connection.
@@ -90,8 +91,9 @@ pub(super) struct Outgoing {
     largest_bytes: usize,
     /// The offset of the last frame, while it still accepts messages.
     open: Option<usize>,
-    /// The latest ping's number and, until its pong arrives, its send time.
-    ping: (u64, Option<Instant>),
+    /// The bytes written to the socket, and how many of them the peer is known to have received.
+    written: u64,
+    delivered: u64,
 }
 
 struct QueuedMessage {
@@ -112,11 +114,11 @@ struct Socket {
 pub(super) type UnsentRequest = (RemoteOrigin, Error);
 
 impl Outgoing {
-    pub(super) fn new(peer: &Peer, version: Release) -> Outgoing {
+    pub(super) fn new(peer: &Peer, number: u16, version: Release, counts: &Arc<cored_metrics::Peer>) -> Outgoing {
         Outgoing {
-            member: peer.id,
+            number,
             version,
-            counts: Arc::new(cored_metrics::Peer::new(peer.id)),
+            counts: Arc::clone(counts),
             noticed: peer.noticed.clone(),
             socket: None,
             waiting: Vec::new(),
@@ -126,7 +128,8 @@ impl Outgoing {
             sent: 0,
             largest_bytes: 0,
             open: None,
-            ping: (0, None),
+            written: 0,
+            delivered: 0,
         }
     }
 
@@ -138,13 +141,35 @@ impl Outgoing {
         self.out.len() - self.sent
     }
 
+    /// The offset in the connection's stream after the last message.
+    pub(super) fn end_offset(&self) -> u64 {
+        self.written + self.unsent_bytes() as u64
+    }
+
+    /// The offset up to which the peer had received the stream at the last [`Outgoing::measure`].
+    pub(super) fn delivered_offset(&self) -> u64 {
+        self.delivered
+    }
+
+    /// Asks the kernel how much the peer has received. An error is left to the next write.
+    pub(super) fn measure(&mut self) {
+        if let Some(Socket { direct, .. }) = self.socket.as_ref().filter(|_| self.delivered < self.written)
+            && let Ok(bytes) = tcp::unacknowledged_bytes(direct)
+        {
+            self.delivered = self.written.saturating_sub(bytes as u64);
+        }
+    }
+
+    pub(super) fn retransmissions(&self) -> Option<tcp::Retransmissions> {
+        tcp::retransmissions(&self.socket.as_ref()?.direct).ok()
+    }
+
     /// Switches to a new connection and sends the queued messages.
     pub(super) fn connect(&mut self, connection: Connection) -> io::Result<()> {
         let Connection { tcp, session, .. } = connection;
         let direct = tcp.try_clone()?;
         self.clear_buffer();
         self.socket = Some(Socket { stream: Stream::new(tcp)?, direct, session });
-        self.counts.is_connected.set(1);
         for QueuedMessage { message, .. } in std::mem::take(&mut self.waiting) {
             self.append(|out| {
                 out.extend_from_slice(&message);
@@ -157,15 +182,12 @@ impl Outgoing {
 
     /// Drops the closed connection and requests a new one. Messages already written may have
     /// arrived, so they are never resent.
-    pub(super) fn disconnect(&mut self, core: u16) {
-        if self.socket.take().is_some() {
-            self.counts.disconnected.add(1);
-        }
-        self.counts.is_connected.set(0);
+    pub(super) fn disconnect(&mut self) {
+        self.socket = None;
         self.clear_buffer();
         // This fails only if the connector thread has stopped, because the peer was removed or the
         // process is exiting.
-        let _ = self.noticed.send(ConnectorEvent::Ended(core));
+        let _ = self.noticed.send(ConnectorEvent::Ended(self.number));
     }
 
     /// Called when the peer has connected to us. If we are disconnected, dials it immediately.
@@ -178,8 +200,7 @@ impl Outgoing {
 
     fn clear_buffer(&mut self) {
         (self.out, self.sealed, self.sent, self.open) = (Vec::new(), 0, 0, None);
-        self.largest_bytes = 0;
-        self.ping.1 = None;
+        (self.largest_bytes, self.written, self.delivered) = (0, 0, 0);
     }
 
     /// Removes and returns the queued requests, after a connection closed or could not be opened.
@@ -271,23 +292,6 @@ impl Outgoing {
         can_be_sent
     }
 
-    /// Starts a round-trip time measurement.
-    pub(super) fn ping(&mut self) {
-        if self.is_connected() {
-            let number = self.ping.0 + 1;
-            self.ping = (number, Some(Instant::now()));
-            self.push(PeerMessage::Ping(number));
-        }
-    }
-
-    pub(super) fn on_pong(&mut self, number: u64) {
-        if number == self.ping.0
-            && let Some(sent) = self.ping.1.take()
-        {
-            self.counts.round_trip.observe(sent.elapsed());
-        }
-    }
-
     /// Appends a message to the open frame. `encode` returns whether it can be sent.
     fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
         let open = *self.open.get_or_insert_with(|| frame::begin(&mut self.out));
@@ -326,6 +330,7 @@ impl Outgoing {
             match direct.write(&self.out[self.sent..]) {
                 Ok(count) => {
                     self.sent += count;
+                    self.written += count as u64;
                     self.counts.sent_bytes.add(count as u64);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -366,6 +371,7 @@ impl Outgoing {
                 Poll::Ready(count) => {
                     let count = count?;
                     self.sent += count;
+                    self.written += count as u64;
                     self.counts.sent_bytes.add(count as u64);
                 }
                 Poll::Pending => break,

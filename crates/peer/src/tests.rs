@@ -1,5 +1,6 @@
 //! Tests of members talking over loopback sockets, including peers that violate the protocol.
 
+mod backlog;
 mod tls;
 
 use std::future::poll_fn;
@@ -21,7 +22,7 @@ use cored_store::redo::Configuration;
 use cored_store::txn;
 use cored_store::types::{CoreId, LaneId, Revision};
 
-use super::outgoing::{Outgoing, RESPONSE_BYTES_MAX};
+use super::outgoing::RESPONSE_BYTES_MAX;
 use super::*;
 
 const LANES: u16 = 4;
@@ -56,11 +57,12 @@ impl TestMember {
 
     /// Whether all its cores can send to all other members.
     fn is_connected(&self) -> bool {
-        self.links.iter().flat_map(|links| &links.to).all(Outgoing::is_connected)
+        self.links.iter().flat_map(|links| &links.to).all(|to| to.data.is_connected())
     }
 
     fn unsent_bytes(&self) -> usize {
-        self.links.iter().flat_map(|links| &links.to).map(Outgoing::unsent_bytes).sum()
+        let links = self.links.iter().flat_map(|links| &links.to);
+        links.map(|to| to.data.unsent_bytes() + to.control.unsent_bytes()).sum()
     }
 
     fn messages(&self, core: usize) -> Vec<String> {
@@ -160,7 +162,11 @@ fn responded(id: u64, bytes: usize) -> PeerMessage {
 
 /// Waits until both members can send to each other from every core.
 async fn connected(one: &mut TestMember, two: &mut TestMember) {
-    until([one, two], |[one, two]| one.is_connected() && two.is_connected()).await;
+    let has_both = |member: &&mut TestMember| {
+        let mut links = member.links.iter().flat_map(|links| &links.to);
+        member.is_connected() && links.all(|to| to.control.is_connected())
+    };
+    until([one, two], |members| members.iter().all(has_both)).await;
 }
 
 /// Two connected members: the first with `cores` cores, the second with one.
@@ -258,7 +264,7 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
         let mut two = TestMember::start(&members(2, &urls), 2, 12, listener_2);
         connected(&mut one, &mut two).await;
         drop(two);
-        let is_closed = |links: &Links| !links.to[0].is_connected();
+        let is_closed = |links: &Links| !links.to[0].data.is_connected();
         until([&mut one], |[one]| one.has_lost(2) && one.links.iter().all(is_closed)).await;
         // Without a connection, the request fails and the other message is dropped.
         one.send(0, 2, [fetch_entries(1), forward(1)]);

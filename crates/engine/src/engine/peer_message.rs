@@ -1,5 +1,5 @@
-//! Messages between members. They can be lost, delayed or duplicated, except that forwarded
-//! requests and their responses are never duplicated.
+//! Messages between members. They can be lost, delayed, reordered or duplicated, except that
+//! forwarded requests and their responses are never duplicated.
 
 mod validate;
 
@@ -9,12 +9,16 @@ use cored_store::auth::IssuedToken;
 use cored_store::mvcc;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
+use raft::eraftpb::MessageType;
 
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
-use crate::request::{Error, Reply, Request, RequestId};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 use crate::route::load::Load;
 
 pub use validate::InvalidMessage;
+
+/// The bit in a request ID that marks a core's own request for a confirmed revision.
+pub(super) const READ_INDEX: u64 = 1 << 62;
 
 #[derive(Clone, Debug)]
 pub enum PeerMessage {
@@ -73,6 +77,31 @@ pub enum PeerMessage {
 }
 
 impl PeerMessage {
+    /// Whether this is a small message that must not wait behind entries or large requests:
+    /// heartbeats, votes, acknowledgements, frontiers, read confirmations and lease renewals.
+    pub fn is_urgent(&self) -> bool {
+        use MessageType::{MsgAppend, MsgTimeoutNow};
+        match self {
+            // These two refer to the entries before them.
+            PeerMessage::Raft(_, message) => !matches!(message.msg_type, MsgAppend | MsgTimeoutNow),
+            PeerMessage::Forward { request: Request::LeaseKeepAlive { .. }, .. }
+            | PeerMessage::Reply { reply: Ok(Reply { body: ReplyBody::Ttls(_), .. }), .. }
+            | PeerMessage::Frontier(_)
+            | PeerMessage::Token(_) => true,
+            PeerMessage::Forward { requester, .. } | PeerMessage::Reply { requester, .. } => {
+                requester.id.number & READ_INDEX != 0
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether this is one of the heartbeats or responses that keep the leader in place.
+    pub fn is_heartbeat(&self) -> bool {
+        use MessageType::{MsgHeartbeat, MsgHeartbeatResponse};
+        matches!(self, PeerMessage::Raft(LaneId(0), message)
+            if matches!(message.msg_type, MsgHeartbeat | MsgHeartbeatResponse))
+    }
+
     pub(super) fn entry_bytes(&self) -> usize {
         self.sum_of_entries(<[u8]>::len)
     }

@@ -14,13 +14,11 @@ use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
 use crate::engine::turn::Effects;
 use crate::request::{Error, Reply, Request, RequestId};
 
-// The top bits of a request ID identify its source. Client requests have none of them set.
+// The top bits of a request ID identify its source. Client requests have none of them set. See also
+// `peer_message::READ_INDEX`.
 
 /// Marks requests forwarded by other members.
 const FORWARDED: u64 = 1 << 63;
-
-/// Marks this core's own requests for a confirmed revision.
-pub const READ_INDEX: u64 = 1 << 62;
 
 /// Marks stop notices.
 pub const STOP_NOTICE: u64 = 1 << 61;

@@ -19,11 +19,11 @@ use std::collections::BTreeSet;
 use cored_store::types::{CoreId, Position};
 
 use crate::engine::core::replies::{
-    FollowerRequest, Intake, READ_INDEX, RequestStage, is_forwarded,
+    FollowerRequest, Intake, RequestStage, is_forwarded,
 };
 use crate::engine::core::{Core, WaitAction};
 use crate::engine::message::{epoch, forwarding::Message};
-use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
+use crate::engine::peer_message::{PeerMessage, READ_INDEX, RemoteOrigin};
 use crate::engine::turn::Effects;
 use crate::order::Role;
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder, responder};
