@@ -1,4 +1,4 @@
-//! Raises and clears this member's own alarms, through the leader.
+//! Clears this member's `CORRUPT` alarm after a repair, through the leader.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,16 +12,6 @@ use cored_proto::etcdserverpb::AlarmType;
 use crate::storage::background::{Background, Job};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Raises an alarm in the background. Failures are ignored: the engine requests it again if it is
-/// still needed.
-pub(super) fn raise(queue: &Rc<RequestQueue>, kind: AlarmType) {
-    let queue = Rc::clone(queue);
-    runtime::spawn(async move {
-        let member = queue.identity().member_id;
-        let _ = alarm::change(&queue, member, kind, AlarmAction::Activate).await;
-    });
-}
 
 /// Clears the `CORRUPT` alarm after the corrupt checkpoint has been replaced.
 pub(super) async fn clear_after_repair(queue: Rc<RequestQueue>, background: Background) {

@@ -21,11 +21,9 @@ use cored_engine::{CoreMessage, Effects, Engine, Input, PeerMessage};
 use cored_net::runtime::{self, EventFd, Timer};
 use cored_os::Clock;
 use cored_peer::Links;
-use cored_proto::etcdserverpb::AlarmType;
 use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::{Disk, Stats};
 
-use super::alarms;
 use super::barrier::{Barrier, Closed};
 use super::disk_watch::DiskWatch;
 use super::event_log;
@@ -261,9 +259,6 @@ impl<D: Disk> DriveLoop<D> {
         let Parts { queue, links, background, serves, .. } = &mut self.parts;
         let fx = &mut self.effects;
         fx.log_events.drain(..).for_each(event_log::log);
-        if std::mem::take(&mut fx.raise_corrupt) {
-            alarms::raise(queue, AlarmType::Corrupt);
-        }
         if let Some(background) = background {
             background.carry_out(fx, links);
         }

@@ -78,6 +78,7 @@ fn note_stats(metrics: &cored_metrics::Core, stats: &CoreStats) {
     metrics.events.set(stats.events);
     metrics.leases_expired.set(stats.leases_expired);
     metrics.is_disk_full.set(stats.is_disk_full.into());
+    metrics.is_corrupt.set(stats.is_corrupt.into());
     metrics.raft_committed.set(stats.raft_index);
     metrics.raft_applied.set(stats.raft_applied);
     metrics.late_heartbeats.set(stats.late_heartbeats);

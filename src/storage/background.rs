@@ -28,13 +28,13 @@ use cored_store::types::Revision;
 
 use crate::node::logging;
 
-/// Interval between scrubs of the latest checkpoint. Scrubbing only runs while there are no jobs.
-const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(600);
+
+/// After a job, the scrub catches up with at most this many blocks before it looks for the next.
+const SCRUB_BURST_BLOCKS: usize = 64;
 
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Pause between scrubbed blocks, which gives about 2.5 MB/s.
-const SCRUB_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) enum Job {
@@ -80,16 +80,13 @@ impl Background {
             yield_to_cores();
             // Remove files left by an earlier process.
             checkpoints.tidy_up();
-            let mut scrub = Scrub { block: 0, due: Instant::now() + SCRUB_INTERVAL };
+            let mut scrub = Scrub { block: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
             loop {
-                // A job does not postpone the next scrub.
+                scrub.catch_up(&checkpoints);
                 let wait = scrub.due.saturating_duration_since(Instant::now());
                 let job = match received.recv_timeout(wait) {
                     Ok(job) => job,
-                    Err(RecvTimeoutError::Timeout) => {
-                        scrub.step(&checkpoints);
-                        continue;
-                    }
+                    Err(RecvTimeoutError::Timeout) => continue,
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
                 match job {
@@ -180,22 +177,26 @@ pub(super) fn yield_to_cores() {
 }
 
 struct Scrub {
-    /// Index of the next block in the latest image.
+    /// Index of the last verified block in the latest image.
     block: usize,
     due: Instant,
 }
 
 impl Scrub {
-    fn step(&mut self, checkpoints: &Checkpoints) {
-        let more = checkpoints.scrub(self.block).unwrap_or_else(|error| {
-            tracing::error!(error = %error, "cannot read the checkpoint");
-            true
-        });
-        (self.block, self.due) = if more {
-            (self.block + 1, Instant::now() + SCRUB_PAUSE)
-        } else {
-            (0, Instant::now() + SCRUB_INTERVAL)
-        };
+    /// Verifies the blocks that are due. Jobs therefore delay the scrub, but do not slow it down.
+    fn catch_up(&mut self, checkpoints: &Checkpoints) {
+        let blocks = checkpoints.latest().map_or(0, |latest| latest.base.blocks().len());
+        for _ in 0..SCRUB_BURST_BLOCKS {
+            if Instant::now() < self.due {
+                return;
+            }
+            self.block = if self.block + 1 < blocks { self.block + 1 } else { 0 };
+            if let Err(error) = checkpoints.scrub(self.block) {
+                tracing::error!(error = %error, "cannot read the checkpoint");
+            }
+            // A checkpoint that is small now may soon be large.
+            self.due += SCRUB_INTERVAL / blocks.max(10) as u32;
+        }
     }
 }
 

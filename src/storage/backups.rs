@@ -92,6 +92,7 @@ impl NativeBackup {
             }
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => {
+                self.found.base.report_corrupt(self.next - 1);
                 let what = format!("the block at {} of file {} is corrupt", row.offset, row.file);
                 Err(io::Error::new(io::ErrorKind::InvalidData, what))
             }

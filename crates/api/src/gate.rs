@@ -225,10 +225,19 @@ impl Api {
         self.admit_again(call).await?;
         let mut timed = CallTimer::begin(self, call, &request);
         match (call.method, handler) {
-            // These are not boxed, because they are the most frequent by far.
-            (Method::Put, _) => timed.run(pin!(self.put(call, request))).await,
-            (Method::Range, _) => timed.run(pin!(self.range(call, request))).await,
-            (_, Handler::Keys(serve)) => timed.run(serve(self, call, request).as_mut()).await,
+            (method, Handler::Keys(serve)) => {
+                let served = match method {
+                    // These are not boxed, because they are the most frequent by far.
+                    Method::Put => timed.run(pin!(self.put(call, request.clone()))).await,
+                    Method::Range => timed.run(pin!(self.range(call, request.clone()))).await,
+                    _ => timed.run(serve(self, call, request.clone()).as_mut()).await,
+                };
+                if !served.as_ref().is_err_and(|status| *status == Status::CORRUPT) {
+                    return served;
+                }
+                drop(served);
+                Box::pin(self.serve_elsewhere(call, request)).await
+            }
             (_, Handler::Waits(serve)) if call.method != Method::Authenticate => {
                 timed.skip();
                 serve(self, call, request).await.map(Response::from)

@@ -109,7 +109,7 @@ impl Api {
             Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
             Err(status) if status == Status::RESPONSE_TOO_LARGE => {
                 let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
-                Box::pin(self.txn_deferred(who, decode(request)?, held)).await
+                Box::pin(self.txn_deferred(who, decode(request)?, held)).await.map_err(after_write)
             }
             Err(status) => Err(status),
         }
@@ -131,7 +131,7 @@ impl Api {
             Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
             Err(status) if status == Status::RESPONSE_TOO_LARGE => {
                 let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
-                Box::pin(self.delete_range_deferred(who, decode(request)?, held)).await
+                Box::pin(self.delete_range_deferred(who, decode(request)?, held)).await.map_err(after_write)
             }
             Err(status) => Err(status),
         }
@@ -276,6 +276,11 @@ impl Api {
         response.header = Some(self.queue.header(revision.0));
         Ok((response, held))
     }
+}
+
+/// Deferred rows are read after their write, so a corrupt one must not suggest that nothing changed.
+fn after_write(status: Status) -> Status {
+    if status == Status::CORRUPT { Status::TIMEOUT } else { status }
 }
 
 pub(super) fn range_response(header: Option<pb::ResponseHeader>, reply: RangeReply) -> Bytes {

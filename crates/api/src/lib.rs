@@ -70,6 +70,7 @@ mod lock;
 mod maintenance;
 mod proxy;
 mod read_txn;
+mod repair;
 mod timing;
 mod watch;
 mod work_queue;

@@ -416,8 +416,10 @@ impl Checkpoints {
                 bytes.will_read(row.part());
                 let block = &bytes.bytes()[row.part()];
                 if crc32c::crc32c(block) != row.crc {
-                    // Reading through the image reports the corrupt block in more detail.
-                    base.touch(&cored_store::types::KeyRange::all())?;
+                    // Checking the image's block records the fault.
+                    let is_same = |old: &BlockRef| (old.file, old.offset) == (file, row.offset);
+                    let number = base.blocks().iter().position(is_same);
+                    number.map_or(Ok(()), |number| base.check_block(number))?;
                     return Err(BuildError::ReadBack {
                         path: self.name(file, BLOCKS),
                         offset: row.offset,

@@ -203,6 +203,8 @@ pub struct Core {
     pub is_learner: Number,
     /// Core 0 only.
     pub is_disk_full: Number,
+    /// Core 0 only: whether the checkpoint has a corrupt block.
+    pub is_corrupt: Number,
     /// Entries committed in this core's lanes.
     pub raft_committed: Number,
     /// Entries applied in this core's lanes.

@@ -63,6 +63,8 @@ impl Page<'_> {
         let name = "cored_build_info";
         self.text.family(name, Type::Gauge, "The release of cored, as a label.");
         self.text.sample(name, &[("version", cored_config::VERSION)], 1.0);
+        let help = "1 while this member's checkpoint has a corrupt block.";
+        self.summed_gauge("cored_checkpoint_corrupt", help, |core| &core.is_corrupt);
         let longest = self.cores.iter().map(|core| core.turn_longest.get()).max().unwrap_or(0);
         self.total("cored_core_slow_turns_total", "Turns longer than 1 ms.", |c| &c.slow_turns);
         self.gauge(

@@ -97,7 +97,9 @@ fn convert(
     })?;
     measured.send(layout.len_bytes()).map_err(|_| cancelled())?;
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, Chunks(chunks));
-    layout.write(&mut out, |file| etcd::write(file, &backup, versions(base)))
+    layout.write(&mut out, |file| etcd::write(file, &backup, versions(base)))?;
+    // Without the checksum that follows, the client rejects the file.
+    base.fault().map_or(Ok(()), |fault| Err(io::Error::other(fault)))
 }
 
 /// Iterates over all versions in revision order.

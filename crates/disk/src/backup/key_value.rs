@@ -16,7 +16,7 @@ pub fn key(mut message: &[u8]) -> &[u8] {
 pub fn decode(mut message: &[u8]) -> Option<VersionRef<'_>> {
     let (create, modified, lease) = (Revision::ZERO, Revision::ZERO, LeaseId::NONE);
     let mut found =
-        VersionRef { key: &[], value: &[], create, modified, sub: 0, version: 0, lease };
+        VersionRef { key: &[], value: &[], create, modified, sub: 0, version: 0, lease, checksum: cored_store::mvcc::Checksum::NONE };
     while !message.is_empty() {
         match take_varint(&mut message)? {
             KEY => found.key = take_bytes(&mut message)?,

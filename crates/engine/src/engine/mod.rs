@@ -525,6 +525,7 @@ impl Engine {
             collected: self.garbage.collected,
             leases_expired: coordinator.map_or(0, |it| it.leases.ends.expired),
             is_disk_full: coordinator.is_some_and(|it| it.disk.is_full),
+            is_corrupt: coordinator.is_some_and(|it| it.corruption.is_corrupt),
             events: self.watches.sent_events(),
             has_newer_formats: coordinator
                 .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core)),

@@ -29,6 +29,8 @@ pub struct CoreStats {
     pub raft_applied: u64,
     /// Set only on lane 0's core.
     pub is_disk_full: bool,
+    /// Whether a corrupt block was found since startup. Set only on lane 0's core.
+    pub is_corrupt: bool,
     /// During a downgrade, whether this member still has data that the older release cannot read.
     /// Set only on lane 0's core.
     pub has_newer_formats: bool,

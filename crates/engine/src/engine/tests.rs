@@ -59,8 +59,6 @@ struct Node {
     /// How often the engine asked to speed up a build.
     speedups: usize,
     /// How often the engine asked to raise `CORRUPT`, and the members whose checkpoints it
-    /// requested.
-    corrupt: usize,
     repairs: Vec<u64>,
     /// Whether the member has learned that it was removed.
     is_removed: bool,
@@ -135,7 +133,6 @@ impl Node {
             build: None,
             builds: 0,
             speedups: 0,
-            corrupt: 0,
             repairs: Vec::new(),
             is_removed: false,
             sent: Vec::new(),
@@ -195,7 +192,6 @@ impl Node {
         self.log_events.extend(fx.log_events);
         self.builds += usize::from(fx.build.is_some());
         self.speedups += usize::from(fx.build_percent > 0);
-        self.corrupt += usize::from(fx.raise_corrupt);
         self.repairs.extend(fx.repair_from);
         self.is_removed |= fx.removed;
         let is_seen = |message: &PeerMessage| {

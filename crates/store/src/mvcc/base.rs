@@ -3,15 +3,18 @@
 //! The base, also called an *image*, consists of sorted, immutable blocks shared by all shards;
 //! each shard reads only the keys it owns. A *descriptor* (`BlockRef`) locates and summarizes each
 //! block. The caller maps the files. A block is verified on first access. If it is corrupt, every
-//! read of it fails, and the base records the first such error as its *fault*.
+//! read of it fails, and the base records the first such error as its *fault*. Corruption after
+//! that is detected by each version's [`Checksum`].
 
 mod block;
+mod checksum;
 mod cursor;
 mod history;
 mod row;
 #[cfg(test)]
 mod tests;
 
+pub use checksum::Checksum;
 pub use cursor::{Cursor, KeyRef};
 pub use history::{History, HistoryMerge, ReadAhead};
 pub use row::{BlockRef, CorruptBlock, CorruptionKind, LongKey};
@@ -21,7 +24,7 @@ pub(super) use block::{
 };
 pub(super) use row::BlockStats;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -34,6 +37,7 @@ use super::index::{common_prefix_len, hint};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 use block::BlockView;
+use checksum::Sums;
 
 /// A mapped file of blocks.
 pub type MappedBlocks = Arc<dyn Image>;
@@ -81,7 +85,10 @@ impl AsRef<[u8]> for HeldBlock {
 /// A block's verification state. Values from [`BAD`] up encode a [`CorruptionKind`].
 const UNTOUCHED: u8 = 0;
 const GOOD: u8 = 1;
-const BAD: u8 = 2;
+/// It was good, and has become corrupt. Reading it is a bad read, but its keys do not vanish,
+/// because a write that has [checked](Base::touch) the block may still be reading it.
+const DECAYED: u8 = 2;
+const BAD: u8 = 3;
 
 /// What opening a block, and verifying one, costs in the steps of a count.
 const BLOCK_STEPS: usize = 4;
@@ -90,8 +97,8 @@ const VERIFY_STEPS: usize = 512;
 /// An immutable image of all keys with their versions up to one revision.
 ///
 /// Besides the page cache, it needs about 200 bytes plus the first key, up to 1 KiB, per 256 KiB
-/// block. Methods are O(log blocks + log keys per block) unless stated otherwise. Verifying a block
-/// on first access takes about 50 µs.
+/// block, and 4 bytes per version of a verified block. Methods are O(log blocks + log keys per
+/// block) unless stated otherwise. Verifying a block on first access takes about 50 µs.
 ///
 /// Any method that reads a corrupt block returns [`CorruptBlock`].
 pub struct Base {
@@ -102,6 +109,8 @@ pub struct Base {
     file_of: Vec<u32>,
     files: Vec<MappedBlocks>,
     states: Vec<AtomicU8>,
+    /// For each verified block, the checksums of its versions.
+    sums: Vec<OnceLock<Arc<[Sums]>>>,
     /// The number of live keys before each block, followed by the total.
     live_before: Vec<u64>,
     keys: u64,
@@ -164,6 +173,7 @@ impl Base {
             first_keys: FirstKeys::of(&blocks),
             file_of: Vec::with_capacity(blocks.len()),
             states: blocks.iter().map(|_| AtomicU8::new(UNTOUCHED)).collect(),
+            sums: vec![OnceLock::new(); blocks.len()],
             live_before: Vec::with_capacity(blocks.len() + 1),
             keys: 0,
             versions: 0,
@@ -214,9 +224,10 @@ impl Base {
         let checked = |number: &usize| before.states[*number].load(Ordering::Relaxed) == GOOD;
         // Files are mapped once, so a reused block is at the same address.
         let checked = (0..before.blocks.len()).filter(checked);
-        let checked: HashSet<_> = checked.map(|n| before.bytes_of(n).as_ptr_range()).collect();
+        let checked: HashMap<_, _> = checked.map(|n| (before.bytes_of(n).as_ptr_range(), n)).collect();
         for number in 0..self.blocks.len() {
-            if checked.contains(&self.bytes_of(number).as_ptr_range()) {
+            if let Some(old) = checked.get(&self.bytes_of(number).as_ptr_range()) {
+                self.sums[number] = before.sums[*old].clone();
                 *self.states[number].get_mut() = GOOD;
             }
         }
@@ -230,8 +241,28 @@ impl Base {
         let row = &self.blocks[number];
         let view = BlockView::check(bytes, row, self.end_of(number), self.at)
             .map_err(|why| corrupt(number, row, why))?;
-        self.states[number].store(GOOD, Ordering::Relaxed);
+        self.note_good(number, view);
         Ok(view.heap_bytes())
+    }
+
+    fn note_good(&self, number: usize, view: BlockView<'_>) {
+        self.sums[number].get_or_init(|| view.sums());
+        // A block once found corrupt stays corrupt, since reads of it have already failed.
+        let relaxed = Ordering::Relaxed;
+        let _ = self.states[number].compare_exchange(UNTOUCHED, GOOD, relaxed, relaxed);
+    }
+
+    fn note_bad(&self, number: usize, why: CorruptionKind) -> CorruptBlock {
+        let next = |state| match state {
+            UNTOUCHED => Some(why.state()),
+            GOOD => Some(DECAYED),
+            _ => None,
+        };
+        let _ = self.states[number].fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let corrupt = corrupt(number, &self.blocks[number], why);
+        let _ = self.fault.set(corrupt.clone());
+        self.bad_reads.fetch_add(1, Ordering::Relaxed);
+        corrupt
     }
 
     /// The exclusive upper bound of a block's keys.
@@ -284,11 +315,10 @@ impl Base {
         self.bad_reads.load(Ordering::Relaxed)
     }
 
-    /// Records that block `number` is corrupt on disk. The block stays readable as long as its
-    /// mapped pages are intact.
+    /// Records that block `number` does not match a checksum. It is never served again.
+    #[cold]
     pub fn report_corrupt(&self, number: usize) {
-        let _ = self.fault.set(corrupt(number, &self.blocks[number], CorruptionKind::Checksum));
-        self.bad_reads.fetch_add(1, Ordering::Relaxed);
+        self.note_bad(number, CorruptionKind::Checksum);
     }
 
     /// Records that the disk cannot read `file` at `offset`. The containing block is treated as
@@ -296,10 +326,7 @@ impl Base {
     pub fn mark_unreadable(&self, file: u64, offset: usize) {
         let holds = |row: &BlockRef| row.file == file && row.part().contains(&offset);
         if let Some(number) = self.blocks.iter().position(holds) {
-            let why = CorruptionKind::Unreadable;
-            self.states[number].store(why.state(), Ordering::Relaxed);
-            let _ = self.fault.set(corrupt(number, &self.blocks[number], why));
-            self.bad_reads.fetch_add(1, Ordering::Relaxed);
+            self.note_bad(number, CorruptionKind::Unreadable);
         }
     }
 
@@ -310,12 +337,25 @@ impl Base {
 
     /// Verifies every unverified block that may hold a key in `range`.
     pub fn touch(&self, range: &KeyRange) -> Result<(), CorruptBlock> {
-        self.blocks_of(range).try_for_each(|number| self.view(number).map(|_| ()))
+        self.blocks_of(range).try_for_each(|number| self.touch_block(number))
     }
 
-    /// Verifies the block that holds the latest version of `key`, unless it is already verified.
-    pub fn touch_key(&self, key: &[u8]) -> Result<(), CorruptBlock> {
-        self.block_of(key).map_or(Ok(()), |number| self.view(number).map(|_| ()))
+    /// Verifies the latest version of `key` and, unless it is already verified, its block.
+    pub fn touch_key(&self, key: &[u8], with_value: bool) -> Result<(), CorruptBlock> {
+        let Some(number) = self.block_of(key) else { return Ok(()) };
+        let view = self.view(number)?;
+        if let Some(latest) = view.find(key).ok().and_then(|k| view.latest(k)) {
+            VersionRef { value: if with_value { latest.value } else { &[] }, ..latest }.verify();
+        }
+        self.touch_block(number)
+    }
+
+    fn touch_block(&self, number: usize) -> Result<(), CorruptBlock> {
+        self.view(number)?;
+        match self.states[number].load(Ordering::Relaxed) {
+            DECAYED => Err(corrupt(number, &self.blocks[number], CorruptionKind::Checksum)),
+            _ => Ok(()),
+        }
     }
 
     /// The latest version of `key`; it may be a tombstone.
@@ -448,7 +488,12 @@ impl Base {
         // Relaxed is enough: no other data depends on the state, and a core that loads a stale one
         // just verifies the block again.
         match self.states[number].load(Ordering::Relaxed) {
-            GOOD => Ok(BlockView::trusted(self.bytes_of(number), &self.blocks[number])),
+            state @ (GOOD | DECAYED) => {
+                if state == DECAYED {
+                    self.bad_reads.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(BlockView::trusted(self.bytes_of(number), &self.blocks[number]).of(self, number))
+            }
             UNTOUCHED => self.check(number),
             bad => {
                 self.bad_reads.fetch_add(1, Ordering::Relaxed);
@@ -462,25 +507,10 @@ impl Base {
     fn check(&self, number: usize) -> Result<BlockView<'_>, CorruptBlock> {
         let row = &self.blocks[number];
         self.will_read(number, 0);
-        match BlockView::check(self.bytes_of(number), row, self.end_of(number), self.at) {
-            Ok(view) => {
-                // A block once found corrupt stays corrupt, since reads of it have already failed.
-                let _ = self.states[number].compare_exchange(
-                    UNTOUCHED,
-                    GOOD,
-                    Ordering::Relaxed,
-                    Ordering::Relaxed,
-                );
-                Ok(view)
-            }
-            Err(why) => {
-                self.states[number].store(why.state(), Ordering::Relaxed);
-                self.bad_reads.fetch_add(1, Ordering::Relaxed);
-                let corrupt = corrupt(number, row, why);
-                let _ = self.fault.set(corrupt.clone());
-                Err(corrupt)
-            }
-        }
+        let view = BlockView::check(self.bytes_of(number), row, self.end_of(number), self.at);
+        let view = view.map_err(|why| self.note_bad(number, why))?;
+        self.note_good(number, view);
+        Ok(view.of(self, number))
     }
 
     /// Prefetches a block from offset `from` to its end.

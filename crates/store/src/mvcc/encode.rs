@@ -5,7 +5,7 @@ use bytes::BufMut;
 use cored_proto::mvccpb::KeyValue;
 use prost::encoding::encoded_len_varint;
 
-use super::VersionRef;
+use super::{Checksum, VersionRef};
 use crate::types::Revision;
 
 /// Field tags of `mvccpb.KeyValue`. As usual in protobuf, zero and empty fields are omitted.
@@ -18,6 +18,7 @@ const LEASE: u8 = 6 << 3;
 
 impl VersionRef<'_> {
     pub fn to_kv(&self) -> KeyValue {
+        self.verify();
         KeyValue {
             key: self.key.to_vec().into(),
             create_revision: self.create.0,
@@ -58,6 +59,7 @@ impl VersionRef<'_> {
 
     #[inline]
     fn put_after(&self, mut fields: FieldBuffer, out: &mut impl BufMut) {
+        self.verify();
         fields.put_bytes(KEY, self.key, out);
         fields.number(CREATE, self.create.0);
         fields.number(MODIFIED, self.modified.0);
@@ -70,6 +72,7 @@ impl VersionRef<'_> {
     /// Writes the `KeyValue` that etcd's backend stores for this version. For a tombstone, it
     /// contains only the key.
     pub fn put_value(&self, out: &mut impl BufMut) {
+        self.verify();
         self.as_stored().put_kv(out);
     }
 
@@ -79,7 +82,7 @@ impl VersionRef<'_> {
 
     fn as_stored(&self) -> Self {
         let modified = if self.is_tombstone() { Revision::ZERO } else { self.modified };
-        VersionRef { modified, ..*self }
+        VersionRef { modified, checksum: Checksum::NONE, ..*self }
     }
 }
 
@@ -163,7 +166,7 @@ mod tests {
                 let (create, modified) = (Revision(n), Revision(n));
                 let lease = LeaseId(n);
                 let version =
-                    VersionRef { key, value, create, modified, sub: 0, version: n, lease };
+                    VersionRef { key, value, create, modified, sub: 0, version: n, lease, checksum: Checksum::NONE };
                 let message = cored_proto::mvccpb::KeyValue {
                     key: Bytes::from_static(key),
                     value: Bytes::from_static(value),

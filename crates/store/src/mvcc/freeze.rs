@@ -104,7 +104,8 @@ impl Store {
     pub fn touch(&self, range: &KeyRange) -> Result<(), CorruptBlock> {
         match range.as_single() {
             Some(key) if self.active.find(key).is_some() => Ok(()),
-            _ => self.base.touch(range),
+            Some(key) => self.touch_key(key, false).and_then(|()| self.base.touch(range)),
+            None => self.base.touch(range),
         }
     }
 
@@ -114,10 +115,10 @@ impl Store {
         self.base.get()?.fault()
     }
 
-    /// Checks that the latest version of `key` is not in a corrupt block.
-    pub fn touch_key(&self, key: &[u8]) -> Result<(), CorruptBlock> {
+    /// Checks that the latest version of `key` is intact. Its value is read only `with_value`.
+    pub fn touch_key(&self, key: &[u8], with_value: bool) -> Result<(), CorruptBlock> {
         match self.base.get() {
-            Some(base) if self.active.find(key).is_none() => base.touch_key(key),
+            Some(base) if self.active.find(key).is_none() => base.touch_key(key, with_value),
             _ => Ok(()),
         }
     }

@@ -45,6 +45,7 @@ mod tests;
 mod thin_bytes;
 mod version;
 
+pub use base::Checksum;
 pub use count::BYTES_PER_KEY;
 pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};

@@ -1,5 +1,6 @@
 //! A single version of a key: its packed in-memory form, and the [`VersionRef`] that readers get.
 
+use super::base::Checksum;
 use super::thin_bytes::{LENGTH_BYTES, ThinBytes};
 use crate::types::{LeaseId, Revision};
 
@@ -169,7 +170,7 @@ impl<'a> PackedVersion<'a> {
             _ => (Revision::ZERO, 0),
         };
         let value = &self.0[self.value_at()..];
-        VersionRef { key, value, create, modified, sub, version, lease: self.lease() }
+        VersionRef { key, value, create, modified, sub, version, lease: self.lease(), checksum: Checksum::NONE }
     }
 
     fn value_at(&self) -> usize {
@@ -203,6 +204,8 @@ pub struct VersionRef<'a> {
     /// Number of puts since the key was created, including this one; zero for a tombstone.
     pub version: i64,
     pub lease: LeaseId,
+    /// For [`VersionRef::verify`], which whoever copies the version must call.
+    pub checksum: Checksum<'a>,
 }
 
 impl VersionRef<'_> {

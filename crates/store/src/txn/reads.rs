@@ -338,6 +338,7 @@ pub(crate) fn within<'a>(
 }
 
 fn owned_row(row: &VersionRef<'_>) -> (Bytes, OwnedRow) {
+    row.verify();
     let owned = OwnedRow {
         value: Bytes::copy_from_slice(row.value),
         create: row.create,

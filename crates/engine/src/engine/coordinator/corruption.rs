@@ -1,25 +1,26 @@
 //! The coordinator's reaction to reading a corrupt checkpoint block.
 //!
 //! ```text
-//! on the leader          raise the `CORRUPT` alarm for this member
-//! on a follower          the drive loop asks the leader to raise it
 //! if there are peers     the drive loop copies a peer's checkpoint and restarts this member
+//! on the leader          transfer the leadership, so that an intact member serves the block
+//! if nobody takes it     raise the `CORRUPT` alarm for this member
 //! ```
 //!
-//! Until that restart, requests that need the block are rejected. The logs are left untouched, so
-//! the member loses neither acknowledged entries nor its votes (R16).
+//! Until that restart, the engine rejects requests that need the block, and the API retries them at
+//! the leader. The logs are left untouched, so the member loses neither acknowledged entries nor
+//! its votes (R16).
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::mvcc::base::CorruptBlock;
 use pb::AlarmType;
 
 use super::{Coordinator, Leadership};
 use crate::engine::core::Core;
 use crate::engine::turn::{Effects, LogEvent};
 
-/// Retry interval for asking the leader to raise the alarm. The request itself waits a few seconds
-/// for a leader.
-const ALARM_RETRY_MS: u64 = 10_000;
+/// How often, and at what interval, this member tries to transfer its leadership before it raises
+/// the alarm. If a majority is intact, one of the attempts reaches an intact member, which keeps it.
+const TRANSFERS_MAX: usize = 5;
+const TRANSFER_RETRY_MS: u64 = 1500;
 
 /// How often a peer is asked for its checkpoint before moving on to the next peer. It may have to
 /// create a newer one first.
@@ -35,54 +36,52 @@ const FAST_RETRIES_MAX: usize = 30;
 
 #[derive(Default)]
 pub struct CorruptionHandler {
-    /// The latest fault for which no alarm has been raised yet.
-    unreported: Option<CorruptBlock>,
-    /// When the leader may be asked again to raise the alarm.
-    alarm_due_ms: u64,
+    /// Whether a corrupt block was read since the alarm was last raised.
+    needs_alarm: bool,
+    /// The number of attempts to transfer the leadership, and when the next one is due.
+    transfers: usize,
+    transfer_due_ms: u64,
     /// Whether the checkpoint is corrupt. Stays set until a restart, because the next checkpoint
     /// may reuse the same block.
-    is_corrupt: bool,
+    pub is_corrupt: bool,
     /// The number of checkpoint requests sent to peers, and when the next one is due.
     repair_requests: usize,
     request_due_ms: u64,
 }
 
 impl Coordinator {
-    /// Raises the `CORRUPT` alarm and requests a repair if a corrupt checkpoint block was read
-    /// since the last call. Clients cannot write until the alarm is cleared, and another corrupt
-    /// read raises it again.
+    /// Applies the policy in the module documentation. Called on every tick. If the alarm is
+    /// cleared, another corrupt read raises it again.
     pub fn check_corruption(&mut self, core: &mut Core, fx: &mut Effects) {
-        let fault = self.checkpoint.new_fault(core);
-        self.corruption.is_corrupt |= fault.is_some();
-        self.corruption.unreported = fault.or(self.corruption.unreported.take());
+        if let Some(fault) = self.checkpoint.new_fault(core) {
+            self.corruption.needs_alarm = true;
+            if !std::mem::replace(&mut self.corruption.is_corrupt, true) {
+                fx.log_events.push(LogEvent::Corrupt { fault });
+            }
+        }
         if !self.corruption.is_corrupt {
             return;
         }
-        self.report_corruption(core, fx);
+        if core.is_leading() {
+            self.give_way(core);
+        }
         self.corruption.request_repair(core, fx);
     }
 
-    fn report_corruption(&mut self, core: &mut Core, fx: &mut Effects) {
-        let is_own = |alarm: pb::AlarmMember| alarm.member_id == self.member_id;
-        if core.control.alarms.of(AlarmType::Corrupt as i32).any(is_own) {
-            self.corruption.unreported = None;
+    fn give_way(&mut self, core: &mut Core) {
+        let CorruptionHandler { needs_alarm, transfers, transfer_due_ms, .. } = &mut self.corruption;
+        if core.now_ms() < *transfer_due_ms {
+            return;
         }
-        let Some(fault) = self.corruption.unreported.clone() else { return };
-        let is_new = if core.is_leading() {
-            self.corruption.unreported = None;
+        let others: Vec<u64> = core.members.others().filter(|it| core.members.is_voter(*it)).collect();
+        if !others.is_empty() && *transfers < TRANSFERS_MAX {
+            // The best successor may be corrupt too, and pass the leadership back.
+            let to = Some(others[*transfers % others.len()]).filter(|_| *transfers > 0);
+            core.order.leader().hand_to(to.filter(|to| core.lanes[0].has_responded(*to)));
+            (*transfers, *transfer_due_ms) = (*transfers + 1, core.now_ms() + TRANSFER_RETRY_MS);
+        } else if std::mem::take(needs_alarm) {
             let Leadership { proposed, records, .. } = &mut self.leading;
-            proposed.raise(core, records, self.member_id, AlarmType::Corrupt as i32)
-        } else {
-            // The request can fail, so the fault is kept until the alarm is in effect.
-            let is_due = !core.members.is_alone && self.corruption.alarm_due_ms <= core.now_ms();
-            if is_due {
-                self.corruption.alarm_due_ms = core.now_ms() + ALARM_RETRY_MS;
-                fx.raise_corrupt = true;
-            }
-            is_due
-        };
-        if is_new {
-            fx.log_events.push(LogEvent::Corrupt { fault });
+            proposed.raise(core, records, self.member_id, AlarmType::Corrupt as i32);
         }
     }
 }

@@ -386,7 +386,8 @@ impl Coordinator {
         self.moves.tick(core, fx);
         // Let other members win an election first.
         let lags = self.follower.is_lagging(core);
-        let should_follow = lags || self.disk.is_full || self.silent_cores.has_stalled_core();
+        let is_unfit = self.disk.is_full || self.corruption.is_corrupt;
+        let should_follow = lags || is_unfit || self.silent_cores.has_stalled_core();
         core.lanes[0].group.set_campaigns_late(should_follow);
         self.check_corruption(core, fx);
         self.check_disks(core, fx);

@@ -2,7 +2,7 @@
 //! allows sending them (R1). Requests for keys that have moved are deferred or sent back.
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::txn::{self, Footprint};
+use cored_store::txn::{self, Footprint, cost};
 use cored_store::types::{KeyRange, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
@@ -82,7 +82,7 @@ impl Core {
         if self.lanes[index].shard.has_large_delete(&request) {
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
-        let position = self.position();
+        let (position, bad_reads) = (self.position(), self.bad_reads());
         let state = &mut self.lanes[index];
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
         let context = Core::context(&self.control, &self.order, position, shard.highest());
@@ -110,24 +110,31 @@ impl Core {
             outcome.map_err(Error::from)
         };
         let outcome = evaluate();
-        self.respond_to_write(index, origin, outcome, current);
+        let is_suspect = self.bad_reads() != bad_reads;
+        self.respond_to_write(index, origin, outcome, current, is_suspect);
     }
 
     /// Queues the reply until the watermark reaches the write's revision (R1). If nothing was
-    /// written, it waits for `seen`, the highest revision that the result may depend on.
+    /// written, it waits for `seen`, the highest revision that the result may depend on. Rows
+    /// are withheld if `is_suspect`: a corrupt block was read meanwhile.
     fn respond_to_write(
         &mut self,
         index: usize,
         origin: Origin,
         outcome: Result<Outcome, Error>,
         seen: Revision,
+        is_suspect: bool,
     ) {
         let (gate, response) = match outcome {
             Ok(Outcome { body, at: Some(at), kept_bytes }) => {
                 self.charge_kept(index, kept_bytes);
                 self.lanes[index].add_write(at, true);
-                (at.revision, Ok(Reply { revision: at.revision, body }))
+                // The write stands, so the error must be one that leaves its outcome open.
+                let is_withheld = is_suspect && has_rows(&body);
+                let reply = Reply { revision: at.revision, body };
+                (at.revision, if is_withheld { Err(Error::Timeout) } else { Ok(reply) })
             }
+            Ok(_) if is_suspect => (seen, Err(Error::Corrupt)),
             Ok(Outcome { body, at: None, .. }) => (seen, Ok(Reply { revision: seen, body })),
             Err(error) => (seen, Err(error)),
         };
@@ -138,10 +145,30 @@ impl Core {
 /// Whether all checkpoint blocks that a write needs are readable. Must be checked before the write
 /// takes a revision.
 fn is_readable(shard: &Shard, request: &Request) -> bool {
+    let store = shard.store();
+    let has_value = |put: &&pb::PutRequest| store.touch_key(&put.key, true).is_ok();
     match request {
-        Request::Put(put) => shard.store().touch_key(&put.key).is_ok(),
-        _ if shard.store().base().is_none() => true,
-        other => ranges_of(other).iter().all(|range| shard.store().touch(range).is_ok()),
+        Request::Put(put) => store.touch_key(&put.key, put.prev_kv || put.ignore_value).is_ok(),
+        _ if store.base().is_none() => true,
+        Request::Txn(txn) if !cost::kept_puts(txn).iter().all(has_value) => false,
+        other => ranges_of(other).iter().all(|range| store.touch(range).is_ok()),
+    }
+}
+
+/// Whether a write's reply has rows that were not verified before the write.
+fn has_rows(body: &ReplyBody) -> bool {
+    fn in_txn(txn: &pb::TxnResponse) -> bool {
+        txn.responses.iter().filter_map(|op| op.response.as_ref()).any(|response| match response {
+            Response::ResponseRange(_) => true,
+            Response::ResponsePut(put) => put.prev_kv.is_some(),
+            Response::ResponseDeleteRange(delete) => !delete.prev_kvs.is_empty(),
+            Response::ResponseTxn(nested) => in_txn(nested),
+        })
+    }
+    match body {
+        ReplyBody::Txn(txn) => in_txn(txn),
+        ReplyBody::DeleteRange(delete) => !delete.prev_kvs.is_empty(),
+        _ => false,
     }
 }
 

@@ -367,7 +367,7 @@ fn a_follower_retries_a_request_that_the_leader_rejected() {
 }
 
 #[test]
-fn a_follower_with_a_corrupt_block_requests_the_alarm_and_a_peers_checkpoint() {
+fn a_follower_with_a_corrupt_block_requests_a_peers_checkpoint() {
     let mut before = Node::new(1, 1);
     before.put(0, "a", "value");
     before.send(0, Request::Checkpoint);
@@ -375,19 +375,18 @@ fn a_follower_with_a_corrupt_block_requests_the_alarm_and_a_peers_checkpoint() {
     let base = build_corrupt_checkpoint(&mut before);
     let mut node = following(Some(base));
     node.tick(100);
-    assert_eq!((node.corrupt, &node.repairs[..]), (0, &[][..]), "the block was not read yet");
+    assert!(node.repairs.is_empty(), "the block was not read yet");
 
     let read = pb::RangeRequest { serializable: true, ..everything() };
     assert_eq!(node.range(0, read).err(), Some(Error::Corrupt));
     node.tick(100);
-    assert_eq!((node.corrupt, &node.repairs[..]), (1, &[LEADER][..]));
+    assert_eq!(node.repairs, [LEADER]);
     assert!(node.log_events.iter().any(|event| matches!(event, LogEvent::Corrupt { .. })));
     node.tick(100);
-    assert_eq!((node.corrupt, node.repairs.len()), (1, 1), "not in every turn");
+    assert_eq!(node.repairs.len(), 1, "not in every turn");
     for _ in 0..200 {
         node.tick(100);
     }
-    assert_eq!(node.corrupt, 3, "the alarm is still not raised");
     assert!(node.repairs.contains(&3), "the leader's checkpoint may be corrupt too");
 }
 

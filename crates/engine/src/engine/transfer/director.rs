@@ -107,7 +107,7 @@ impl LeaderTransfer {
         }
         let reason = match to {
             Some(_) => "it was asked to transfer leadership",
-            None => "it is stopping, being removed or out of disk space",
+            None => "it is stopping, being removed, out of disk space or corrupt",
         };
         core.step_down_as_leader(successor.map(|(member, _)| member), reason, fx);
         self.progress = None;

@@ -126,9 +126,6 @@ pub struct Effects {
     /// This member is missing entries that a peer has only in its checkpoint. The drive loop must
     /// copy that checkpoint and restart the member (R16). Set repeatedly, on the coordinator.
     pub needs_checkpoint: Option<NeedsCheckpoint>,
-    /// A corrupt checkpoint block was read. The drive loop must ask the leader to raise the
-    /// `CORRUPT` alarm for this member. Set on the coordinator.
-    pub raise_corrupt: bool,
     /// The checkpoint is corrupt. The drive loop must replace it with this peer's latest one and
     /// restart the member. Set repeatedly, on the coordinator.
     pub repair_from: Option<u64>,

@@ -4,6 +4,7 @@
 
 use std::cmp::Ordering;
 use std::ops::Range;
+use std::sync::Arc;
 
 use rkyv::primitive::ArchivedU32;
 use rkyv::rancor::Failure;
@@ -11,6 +12,8 @@ use rkyv::{Archive, Serialize};
 
 use super::super::index::{common_prefix_len, hint};
 use super::super::version::{VersionId, VersionRef};
+use super::Base;
+use super::checksum::{self, Checksum, Sums};
 use super::row::{BlockRef, BlockStats, CorruptionKind};
 use crate::types::{LeaseId, Revision};
 
@@ -116,6 +119,8 @@ pub(in crate::mvcc) struct BlockView<'a> {
     /// The first key, used for the common prefix. It comes from the descriptor, which is more
     /// likely to be in the CPU cache than the block.
     first_key: &'a [u8],
+    /// That of its first version.
+    checksum: Checksum<'a>,
 }
 
 impl<'a> BlockView<'a> {
@@ -125,7 +130,7 @@ impl<'a> BlockView<'a> {
         // validation of the archive, and a mapped checkpoint is never modified.
         #[allow(unsafe_code)]
         let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(bytes) };
-        BlockView { block, first_key: &row.first_key }
+        BlockView { block, first_key: &row.first_key, checksum: Checksum::NONE }
     }
 
     /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
@@ -142,7 +147,7 @@ impl<'a> BlockView<'a> {
         }
         let block = rkyv::access::<ArchivedBlock, Failure>(bytes)
             .map_err(|Failure| CorruptionKind::Archive)?;
-        let view = BlockView { block, first_key: &row.first_key };
+        let view = BlockView { block, first_key: &row.first_key, checksum: Checksum::NONE };
         let tally = view.tally().ok_or(CorruptionKind::Content)?;
         let inside = until.is_none_or(|until| block.has_next_part || view.last_key() < until);
         if !inside
@@ -152,6 +157,22 @@ impl<'a> BlockView<'a> {
             return Err(CorruptionKind::Row);
         }
         Ok(view)
+    }
+
+    /// Identifies this as block `number` of `base`, so that its versions can be verified.
+    #[inline]
+    pub(super) fn of(self, base: &'a Base, number: usize) -> BlockView<'a> {
+        BlockView { checksum: Checksum { base: Some(base), block: number as u32, version: 0 }, ..self }
+    }
+
+    /// The checksums of all versions. The block must just have been verified.
+    pub(super) fn sums(&self) -> Arc<[Sums]> {
+        let mut k = 0;
+        let sums = |v| {
+            k += usize::from(v == self.first(k + 1));
+            self.version(k, v).map_or([0; 2], |version| checksum::sums(&version))
+        };
+        (0..self.versions()).map(sums).collect()
     }
 
     pub(in crate::mvcc) fn keys(&self) -> usize {
@@ -284,7 +305,8 @@ impl<'a> BlockView<'a> {
                 (LeaseId(i64::from_le_bytes(*lease)), value)
             }
         };
-        Some(VersionRef { key, value, create, modified, sub, version, lease })
+        let checksum = Checksum { version: v as u32, ..self.checksum };
+        Some(VersionRef { key, value, create, modified, sub, version, lease, checksum })
     }
 
     #[inline]

@@ -29,6 +29,7 @@ pub(super) fn version<'a>(key: &'a str, revision: i64, value: &'a str) -> Versio
         sub: 0,
         version: 1,
         lease: LeaseId::NONE,
+checksum: crate::mvcc::Checksum::NONE,
     }
 }
 

@@ -1,7 +1,9 @@
 //! On a corrupt image, every read must return the correct result or an error, and must not panic.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use super::*;
-use crate::mvcc::base::CorruptionKind;
+use crate::mvcc::base::{CorruptionKind, Image};
 
 const SIZES: BlockSizes = BlockSizes { block: 3_000, part: 1_000 };
 
@@ -315,4 +317,44 @@ fn the_first_fault_is_retained() {
     cursor.advance();
     let next = cursor.peek().expect("intact").expect("a key");
     assert_eq!(next.key(), rows[1].first_key);
+}
+
+/// A file whose contents change once, as when the disk returns an evicted page with an error.
+struct Decaying {
+    before: Vec<u8>,
+    after: Vec<u8>,
+    has_decayed: AtomicBool,
+}
+
+impl Image for Decaying {
+    fn bytes(&self) -> &[u8] {
+        if self.has_decayed.load(Relaxed) { &self.after } else { &self.before }
+    }
+}
+
+#[test]
+fn no_version_is_copied_unnoticed_with_a_bit_that_flipped_after_verification() {
+    let (rows, before, at) = without_parts();
+    let read = |base: &Base| -> Vec<_> {
+        let versions = base.history(&[KeyRange::all()], Revision::ZERO, at);
+        versions.flatten().map(|version| version.to_kv()).collect()
+    };
+    let intact = read(&open(at, rows.clone(), before.clone()).expect("intact"));
+    // The root, at the end of the block, is not read through bounds checks.
+    let part = rows[0].part();
+    let mut detected = 0;
+    for byte in part.start..part.end - 62 {
+        let mut after = before.clone();
+        after[byte] ^= 1 << (byte % 8);
+        let file = Arc::new(Decaying { before: before.clone(), after, has_decayed: false.into() });
+        let files = [(rows[0].file, Arc::clone(&file) as MappedBlocks)].into();
+        let base = Base::open(at, rows.clone(), files).expect("intact");
+        base.touch(&KeyRange::all()).expect("intact");
+        file.has_decayed.store(true, Relaxed);
+        let is_wrong = read(&base).iter().any(|kv| !intact.contains(kv));
+        assert!(!is_wrong || base.bad_reads() > 0, "byte {byte}");
+        assert_eq!(base.touch(&KeyRange::all()).is_err(), base.fault().is_some());
+        detected += usize::from(is_wrong);
+    }
+    assert!(detected > part.len() / 2, "{detected}");
 }
