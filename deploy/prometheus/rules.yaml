@@ -141,6 +141,26 @@ groups:
         annotations:
           summary: "Member {{ $labels.server_id }} has corrupt data, and writes are rejected. Its log names the file and offset."
 
+      - alert: CoredRepairIsSlow
+        expr: cored_checkpoint_corrupt{job="cored"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a corrupt block, and has not repaired it. Its log says why."
+
+      - alert: CoredStandbyLags
+        expr: cored_standby_lag_revisions{job="cored"} > 10000
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby {{ $labels.instance }} is {{ $value }} revisions behind its source. Run coredctl follow status."
+
+      - alert: CoredStandbyLostSource
+        expr: cored_standby_last_contact_seconds{job="cored"} > 30
+        labels: { severity: critical }
+        annotations:
+          summary: "The standby {{ $labels.instance }} has not reached a quorum of its source for {{ $value | humanizeDuration }}."
+
       - alert: CoredFilesAlmostUsedUp
         expr: process_open_fds{job="cored"} / process_max_fds{job="cored"} > 0.8
         for: 10m

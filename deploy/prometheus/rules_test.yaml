@@ -124,3 +124,21 @@ tests:
           - exp_labels: { severity: critical, job: cored, server_id: cd }
             exp_annotations:
               summary: Member cd is out of space, and writes are rejected. Free up space. If it exceeded the quota, also disarm the alarm.
+
+  - name: one standby lags, and another has lost its source
+    interval: 1m
+    input_series:
+      - { series: 'cored_standby_lag_revisions{job="cored", instance="a"}', values: "20000x5" }
+      - { series: 'cored_standby_last_contact_seconds{job="cored", instance="a"}', values: "0x5" }
+      - { series: 'cored_standby_last_contact_seconds{job="cored", instance="b"}', values: "0+60x5" }
+    alert_rule_test:
+      - alertname: CoredStandbyLags
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cored, instance: a }
+            exp_annotations: { summary: The standby a is 20000 revisions behind its source. Run coredctl follow status. }
+      - alertname: CoredStandbyLostSource
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: cored, instance: b }
+            exp_annotations: { summary: The standby b has not reached a quorum of its source for 2m 0s. }

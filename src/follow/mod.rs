@@ -2,11 +2,10 @@
 //! over from it.
 //!
 //! ```text
-//! seed       on first startup, seed the data directory from a snapshot of the source
-//! follow     the leader watches all source keys and imports each revision under the same number;
-//!            users and roles are copied again when they change
-//! proxy      every member proxies client calls to the source
-//! take over  stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
+//! seed          on first startup, seed the data directory from a snapshot of the source
+//! environment   runs `cored_follow`, which replicates and takes over
+//! proxy         every member proxies client calls to the source
+//! connections   the proxy's connections, one for each client
 //! ```
 //!
 //! All of this runs on one dedicated thread, using [`cored_net::client`]. The thread has no access
@@ -15,41 +14,43 @@
 //! ([`FOLLOWS`](cored_store::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
 //! control the thread through [`Source::command`].
 
+mod connections;
+mod environment;
 mod error;
-mod leases;
 mod proxy;
-mod replicator;
 mod seed;
-mod takeover;
-mod users;
 
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cored_api::backup::BoxFuture;
-use cored_api::upstream::{Command, Upstream};
+use cored_api::upstream::{Command, StreamEvent, Upstream};
+use cored_follow::{EngineReply, OperatorRequest, Options, SourceState};
 use cored_proto::Method;
 use serde_json::Value;
 use tokio::runtime::{Builder, LocalOptions};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
+pub use connections::FILES_MAX;
 pub use error::Error;
 pub use seed::copy;
 
 use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
-use cored_engine::request::{self, Reply, Request};
+use cored_engine::request::Request;
 use cored_net::client::{Client, Settings};
 use cored_net::runtime as executor;
-use cored_store::auth::{Permit, Store};
+use cored_store::auth::Permit;
 
-use proxy::{Body, MESSAGES_MAX, ProxiedCall};
-use replicator::Replicator;
+use environment::Network;
+use proxy::{Body, ProxiedCall};
 
 const COMMANDS_MAX: usize = 8;
 
@@ -57,7 +58,19 @@ const COMMANDS_MAX: usize = 8;
 #[derive(Debug)]
 pub struct Source {
     calls: mpsc::UnboundedSender<ProxiedCall>,
-    commands: mpsc::Sender<(Command, oneshot::Sender<Value>)>,
+    commands: Mutex<futures_channel::mpsc::Sender<OperatorRequest>>,
+    /// Its times count from `began`.
+    state: watch::Receiver<SourceState>,
+    began: Instant,
+}
+
+impl Source {
+    /// The source's revision, if its quorum has confirmed it recently, and the time since the last
+    /// confirmation or else since startup.
+    pub fn contact(&self) -> (Option<i64>, Duration) {
+        let (state, now) = (self.state.borrow(), self.began.elapsed());
+        (state.revision(now), now.saturating_sub(state.confirmed.unwrap_or_default().0))
+    }
 }
 
 impl Upstream for Source {
@@ -82,31 +95,32 @@ impl Upstream for Source {
         &self,
         method: Method,
         caller: &Caller,
-    ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Result<Bytes, Status>>) {
+    ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<StreamEvent>) {
         let (input, requests) = mpsc::channel(1);
-        let (responses, output) = mpsc::channel(MESSAGES_MAX);
+        let (responses, output) = mpsc::channel(1);
         // If the thread has exited, the stream closes without a response.
         let _ =
             self.calls.send(ProxiedCall::new(method, caller, Body::Stream { requests, responses }));
         (input, output)
     }
 
+    fn lost(&self) -> BoxFuture<'static, ()> {
+        let mut state = self.state.clone();
+        // Waiting fails only if the thread has exited.
+        Box::pin(async move { _ = state.wait_for(|state| state.is_lost).await })
+    }
+
     fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>> {
         Box::pin(async move {
-            let (sender, response) = oneshot::channel();
-            self.commands.try_send((command, sender)).ok()?;
+            let (sender, response) = futures_channel::oneshot::channel();
+            self.commands
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .try_send((command, sender))
+                .ok()?;
             response.await.ok()
         })
     }
-}
-
-#[derive(Debug)]
-struct EngineReply {
-    reply: Result<Reply, request::Error>,
-    follows: bool,
-    /// The epoch, if this member leads.
-    epoch: u64,
-    users: Arc<Store>,
 }
 
 /// A request from the standby thread to the engine.
@@ -116,15 +130,15 @@ type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 #[derive(Debug)]
 pub struct EngineRequests(mpsc::Receiver<EngineRequest>);
 
-/// Spawns the standby thread. `cluster_id` is this cluster's ID. Unnamed temporary files are
-/// created in `directory`.
+/// Spawns the standby thread. Unnamed temporary files are created in `directory`.
 pub fn start(
     settings: Settings,
-    cluster_id: u64,
+    options: Options,
     directory: PathBuf,
 ) -> io::Result<(Arc<Source>, EngineRequests)> {
     let (calls, passed) = mpsc::unbounded_channel();
-    let (commands, command_receiver) = mpsc::channel(COMMANDS_MAX);
+    let (commands, command_receiver) = futures_channel::mpsc::channel(COMMANDS_MAX);
+    let (began, (published, state)) = (Instant::now(), watch::channel(SourceState::default()));
     let (requests, receiver) = mpsc::channel(1);
     let run = move || {
         let mut runtime = Builder::new_current_thread();
@@ -134,18 +148,25 @@ pub fn start(
             Err(error) => return tracing::error!(%error, "cannot follow the source"),
         };
         runtime.block_on(async move {
-            let follower = Replicator::new(
-                Rc::new(Client::new(settings.clone())),
-                requests,
-                cluster_id,
+            let (avoid, avoided) = watch::channel(Vec::new());
+            let network = Network {
+                began,
+                source: Rc::new(Client::new(settings.clone()).avoiding(avoided.clone())),
+                idle: Default::default(),
+                engine: requests,
+                avoided: avoid,
+                state: published,
                 directory,
-            );
-            tokio::task::spawn_local(follower.run(command_receiver));
-            proxy::run(settings, passed).await;
+            };
+            tokio::task::spawn_local(cored_follow::run(network, options, command_receiver));
+            proxy::run(settings, avoided, passed).await;
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
-    Ok((Arc::new(Source { calls, commands }), EngineRequests(receiver)))
+    Ok((
+        Arc::new(Source { calls, commands: commands.into(), state, began }),
+        EngineRequests(receiver),
+    ))
 }
 
 /// Forwards the standby thread's requests to the engine. Runs on core 0.

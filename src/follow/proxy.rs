@@ -7,25 +7,24 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use cored_api::Caller;
 use cored_api::status::{Code, Status};
-use cored_net::client::{Call as _, Client, Error, Settings, Stream, UNAVAILABLE};
+use cored_api::upstream::{STREAM_MESSAGE_BYTES, StreamEvent};
+use cored_net::client::{Avoided, Call as _, Client, Error, Settings, Stream};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::future::or;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::timeout;
 
-/// Responses buffered for a streaming call.
-pub(super) const MESSAGES_MAX: usize = 16;
+use super::connections::Connections;
 
 /// Write responses up to this size are accepted without a memory reservation. Unlike a read, a
 /// write cannot be cancelled and retried once memory is available.
@@ -37,10 +36,6 @@ const SMALL_RESPONSE_BYTES: usize = 1 << 20;
 /// Memory budget shared by all larger responses. A single response may take all of it while the
 /// others wait, even if it exceeds the budget.
 const LARGE_RESPONSE_BUDGET_BYTES: usize = 256 << 20;
-
-/// A stream is closed if its client leaves pending messages unread for this long. Unread messages
-/// consume the flow-control window of the shared connection to the source.
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A token that no server accepts.
 const INVALID_TOKEN: &str = "anonymous";
@@ -71,6 +66,7 @@ enum Anonymization {
 #[derive(Debug)]
 pub(super) struct ProxiedCall {
     path: &'static str,
+    client: Option<SocketAddr>,
     metadata: Vec<(&'static str, String)>,
     has_token: bool,
     /// The error for a client without a token, if the source requires a user.
@@ -88,7 +84,7 @@ pub(super) enum Body {
     },
     Stream {
         requests: mpsc::Receiver<Bytes>,
-        responses: mpsc::Sender<Result<Bytes, Status>>,
+        responses: mpsc::Sender<StreamEvent>,
     },
 }
 
@@ -113,6 +109,7 @@ impl ProxiedCall {
         let no_user = if is_named { CERTIFICATE_USER } else { Status::USER_EMPTY };
         ProxiedCall {
             path,
+            client: caller.client,
             metadata: metadata.collect(),
             has_token: token.is_some(),
             no_user,
@@ -121,12 +118,13 @@ impl ProxiedCall {
     }
 
     async fn run(self, proxy: &Proxy) {
-        let ProxiedCall { path, metadata, has_token, no_user, body } = self;
+        let ProxiedCall { path, client, metadata, has_token, no_user, body } = self;
+        let lease = proxy.connections.lease(client);
         let metadata = async {
             let mut metadata: Vec<_> =
                 metadata.iter().map(|(name, value)| (*name, value.as_str())).collect();
             if !has_token {
-                metadata.extend(proxy.anonymous().await?.metadata());
+                metadata.extend(proxy.anonymous(lease.unary()).await?.metadata());
             }
             Ok::<_, Error>(metadata)
         };
@@ -138,10 +136,12 @@ impl ProxiedCall {
             Body::Unary { request, is_read, mut response } => {
                 let work = async {
                     let metadata = metadata.await?;
-                    call_unary(&proxy.short, path, &metadata, &request, is_read, &proxy.large).await
+                    call_unary(lease.unary(), path, &metadata, &request, is_read, &proxy.large)
+                        .await
                 };
                 let gone = async {
                     response.closed().await;
+                    lease.note_canceled();
                     None
                 };
                 if let Some(responded) = or(gone, async { Some(work.await) }).await {
@@ -152,16 +152,16 @@ impl ProxiedCall {
             Body::Stream { mut requests, responses } => {
                 let gone = async {
                     responses.closed().await;
+                    lease.note_canceled();
                     Ok(())
                 };
-                let is_short = path == Method::LeaseKeepAlive.path();
-                let source = if is_short { &proxy.short } else { &proxy.streams };
+                let source = lease.streams();
                 let work = async {
                     let mut stream = source.open_with(path, &metadata.await?).await?;
                     exchange(source, &mut stream, &mut requests, &responses).await
                 };
                 if let Err(error) = or(gone, work).await {
-                    let _ = responses.send(Err(status(error))).await;
+                    let _ = responses.send(StreamEvent::Failed(status(error))).await;
                 }
             }
         }
@@ -184,10 +184,7 @@ fn requires_user(message: &str) -> bool {
 }
 
 struct Proxy {
-    short: Client,
-    /// Streams whose clients may read slowly use a separate connection, so they cannot delay other
-    /// calls.
-    streams: Client,
+    connections: Rc<Connections>,
     large: Arc<Semaphore>,
     /// `None` until the source has been probed.
     anonymous: Cell<Option<Anonymization>>,
@@ -195,13 +192,13 @@ struct Proxy {
 
 impl Proxy {
     /// Returns how to tag an anonymous call. The first use probes the source with an invalid token.
-    async fn anonymous(&self) -> Result<Anonymization, Error> {
+    async fn anonymous(&self, source: &Client) -> Result<Anonymization, Error> {
         if let Some(known) = self.anonymous.get() {
             return Ok(known);
         }
         let probe = async |path, request: Vec<u8>| {
             let token = [("token", INVALID_TOKEN)];
-            match call_unary(&self.short, path, &token, &request.into(), false, &self.large).await {
+            match call_unary(source, path, &token, &request.into(), false, &self.large).await {
                 Err(Error::Status { message, .. }) if requires_user(&message) => Ok(None),
                 response => response.map(Some),
             }
@@ -234,6 +231,7 @@ async fn call_unary(
     let permits = |bytes: usize| bytes.min(LARGE_RESPONSE_BUDGET_BYTES) as u32;
     let (mut bytes_max, mut memory) =
         (if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES }, None);
+    let mut may_retry = is_read;
     loop {
         let mut stream = source.open_with(path, metadata).await?;
         let mut response = stream.only_encoded(request, bytes_max).await;
@@ -254,7 +252,9 @@ async fn call_unary(
             }
             Err(error) => {
                 source.note_failure(&stream, &error);
-                return Err(error);
+                if !matches!(error, Error::Silent) || !std::mem::take(&mut may_retry) {
+                    return Err(error);
+                }
             }
             Ok(message) => {
                 return Ok(Bytes::from_owner(ReservedResponse { message, _memory: memory }));
@@ -275,18 +275,20 @@ impl AsRef<[u8]> for ReservedResponse {
     }
 }
 
-/// Forwards messages in both directions until the source finishes the call.
+/// Forwards messages in both directions until the source finishes the call. Each side waits for the
+/// other, and a large response is read only once its client has the memory for it.
 async fn exchange(
     source: &Client,
     stream: &mut Stream,
     requests: &mut mpsc::Receiver<Bytes>,
-    responses: &mpsc::Sender<Result<Bytes, Status>>,
+    responses: &mpsc::Sender<StreamEvent>,
 ) -> Result<(), Error> {
     enum RelayEvent {
         Request(Option<Bytes>),
         Response(Option<Bytes>),
     }
     let mut is_sending = true;
+    stream.accept(STREAM_MESSAGE_BYTES);
     loop {
         let next = poll_fn(|cx| {
             if let Poll::Ready(response) = pin!(stream.next_encoded()).poll(cx) {
@@ -300,20 +302,27 @@ async fn exchange(
             ready!(stream.poll_flushed(cx));
             requests.poll_recv(cx).map(|request| Ok(RelayEvent::Request(request)))
         });
-        match next.await.inspect_err(|error| source.note_failure(stream, error))? {
-            RelayEvent::Request(Some(message)) => stream.send_encoded(&message, false),
-            RelayEvent::Request(None) => {
+        // If sending a response fails, the client has disconnected, and this future is dropped.
+        match next.await.inspect_err(|error| source.note_failure(stream, error)) {
+            Ok(RelayEvent::Request(Some(message))) => stream.send_encoded(&message, false),
+            Ok(RelayEvent::Request(None)) => {
                 stream.end();
                 is_sending = false;
             }
-            RelayEvent::Response(None) => return Ok(()),
-            RelayEvent::Response(Some(message)) => {
-                // The client may have disconnected.
-                if timeout(UNREAD_TIMEOUT, responses.send(Ok(message))).await.is_err() {
-                    let message = "the client is not reading its messages".to_owned();
-                    return Err(Error::Status { code: UNAVAILABLE, message });
-                }
+            Ok(RelayEvent::Response(None)) => return Ok(()),
+            Ok(RelayEvent::Response(Some(message))) => {
+                let _ = responses.send(StreamEvent::Message(message)).await;
+                stream.accept(STREAM_MESSAGE_BYTES);
             }
+            Err(Error::TooLarge { len, .. }) if len <= MESSAGE_BYTES_MAX => {
+                let (reserved, granted) = oneshot::channel();
+                let _ = responses.send(StreamEvent::Large { len_bytes: len, reserved }).await;
+                if granted.await.is_err() {
+                    return Ok(());
+                }
+                stream.accept(len);
+            }
+            Err(error) => return Err(error),
         }
     }
 }
@@ -329,12 +338,15 @@ fn status(error: Error) -> Status {
 }
 
 /// Proxies calls until the member exits.
-pub(super) async fn run(settings: Settings, mut calls: mpsc::UnboundedReceiver<ProxiedCall>) {
+pub(super) async fn run(
+    settings: Settings,
+    avoided: Avoided,
+    mut calls: mpsc::UnboundedReceiver<ProxiedCall>,
+) {
     let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some());
     let settings = Settings { credentials: None, ..settings };
     let proxy = Rc::new(Proxy {
-        short: Client::new(settings.clone()),
-        streams: Client::new(settings),
+        connections: Connections::new(settings, avoided),
         large: Arc::new(Semaphore::new(LARGE_RESPONSE_BUDGET_BYTES)),
         anonymous: Cell::new((!has_certificate).then_some(Anonymization::NotNeeded)),
     });

@@ -13,7 +13,7 @@ use cored_config::Config;
 use cored_disk::backup::{Backup, etcd, native};
 use cored_disk::files;
 use cored_disk::restore::{Blocks, InitialState, restore};
-use cored_net::client::{Client, Settings, snapshot};
+use cored_net::client::{Client, Settings, revisions, snapshot};
 use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
 use cored_store::mvcc::base::{BlockRef, Image};
@@ -24,7 +24,6 @@ use memmap2::Mmap;
 use tokio::runtime::{self, LocalOptions, LocalRuntime};
 
 use super::Error;
-use super::leases::is_readable;
 
 /// Seeds `config.data_dir`, which must not contain member data. Blocks the thread.
 pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
@@ -33,7 +32,12 @@ pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
     loop {
         tracing::info!("copying the source; this member starts serving when the copy is complete");
         let (mapped, bytes) = snapshot(&runtime, &client, &config.data_dir)?;
-        let is_readable = |Revision(revision)| runtime.block_on(is_readable(&client, revision));
+        let is_readable = |Revision(revision)| match runtime
+            .block_on(client.call(&revisions::read_at(revision)))
+        {
+            Err(error) if error.is_compacted() => Ok(false),
+            response => Ok(response.map(|_| true)?),
+        };
         let result = match cored_engine::checkpoint_format::Snapshot::has_magic(mapped.bytes()) {
             true => restore_cored(
                 config,
@@ -57,8 +61,8 @@ pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
 }
 
 /// Copies only users and roles. Blocks the thread.
-pub(super) fn users(settings: Settings, directory: &Path) -> Result<Arc<Store>, Error> {
-    let (mapped, bytes) = snapshot(&runtime()?, &Client::new(settings), directory)?;
+pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Error> {
+    let (mapped, bytes) = snapshot(&runtime()?, client, directory)?;
     let backup = match cored_engine::checkpoint_format::Snapshot::has_magic(mapped.bytes()) {
         true => native::Snapshot::open(Arc::new(mapped), bytes)?.backup,
         false => etcd::Snapshot::open(&mapped.bytes()[..bytes])?.backup,
@@ -81,9 +85,7 @@ fn snapshot(
         |error| match error {
             snapshot::Error::Server(error) => Error::Source(error),
             snapshot::Error::File(error) => Error::Io(error),
-            snapshot::Error::Corrupt(_) => {
-                Error::Rejected("the source's snapshot has an invalid checksum".into())
-            }
+            snapshot::Error::Corrupt(_) => Error::Checksum,
         },
     )?;
     // SAFETY: no other process can open the file, and this one does not change it any more.

@@ -12,7 +12,6 @@ use cored_api::passwords::Passwords;
 use cored_api::request_queue::{self, RequestQueue};
 use cored_api::signatures::Signatures;
 use cored_api::tokens::Issuer;
-use cored_api::upstream::Upstream;
 use cored_api::{Api, Settings};
 use cored_config::Config;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
@@ -110,7 +109,7 @@ pub(super) struct Shared {
     pub signatures: Arc<Signatures>,
     pub audit: Option<Arc<AuditLog>>,
     /// The source cluster, if this is a standby.
-    pub source: Option<Arc<dyn Upstream>>,
+    pub source: Option<Arc<follow::Source>>,
     pub config: Config,
 }
 
@@ -336,7 +335,7 @@ fn settings(shared: &Shared) -> Settings {
         passwords: Arc::clone(&shared.passwords),
         signatures: Arc::clone(&shared.signatures),
         audit: shared.audit.clone(),
-        source: shared.source.clone(),
+        source: shared.source.clone().map(|source| source as _),
         follow_reads_locally: config.follow_reads_locally,
         cores: Arc::clone(&shared.metrics),
         slow_request: config.slow_request,
@@ -362,6 +361,7 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             limits: queue.tenants().report().iter().map(limit_use).collect(),
             extensive: shared.config.metrics_extensive,
             io: shared.io.names(),
+            standby: shared.source.as_ref().filter(|_| queue.follows()).map(|it| it.contact()),
             process: Process::read(),
         };
         cored_metrics::page(&shared.metrics, &facts)

@@ -169,7 +169,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         signatures: auth::start_signing(&config, &issuer)?,
         issuer,
         audit,
-        source: source.map(|source| source as _),
+        source,
         passwords: auth::start_hashing(&config)?,
         config,
     });
@@ -286,7 +286,8 @@ fn front_limits(
     members: &Members,
 ) -> Limits {
     let others = members.others().count().max(OTHERS_MIN);
-    let peer_files = cored_peer::files_max(peer_listeners, config.cores, others);
+    let peer_files = cored_peer::files_max(peer_listeners, config.cores, others)
+        + config.follow.as_ref().map_or(0, |_| follow::FILES_MAX);
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
     let memory_bytes = cored_os::memory_bytes();

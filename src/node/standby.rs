@@ -7,6 +7,8 @@ use std::sync::Arc;
 use cored_config::Config;
 use cored_disk::data_dir::read_identity;
 use cored_disk::file_system::OsFileSystem;
+use cored_follow::Options;
+use cored_store::limits::Limits;
 
 use super::{Failure, bootstrap, discovery};
 use crate::follow::{self, EngineRequests, Source};
@@ -50,7 +52,9 @@ pub(super) fn start(
              prevent that"
         );
     }
-    let started = follow::start(discovery::settings(service)?, cluster, config.data_dir.clone())
+    let (endpoints, quota_bytes) = (service.endpoints.clone(), config.quota_bytes);
+    let options = Options { endpoints, cluster_id: cluster, quota_bytes, limits: Limits::SERVER };
+    let started = follow::start(discovery::settings(service)?, options, config.data_dir.clone())
         .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;
     Ok((Some(started.0), Some(started.1)))
 }

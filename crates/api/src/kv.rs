@@ -131,7 +131,9 @@ impl Api {
             Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
             Err(status) if status == Status::RESPONSE_TOO_LARGE => {
                 let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
-                Box::pin(self.delete_range_deferred(who, decode(request)?, held)).await.map_err(after_write)
+                Box::pin(self.delete_range_deferred(who, decode(request)?, held))
+                    .await
+                    .map_err(after_write)
             }
             Err(status) => Err(status),
         }

@@ -191,12 +191,12 @@ table! {
     MemberPromote:        Root    Small Admin Local     unary!(member_promote), "cluster/member/promote";
 
     Alarm:                Checked Small Admin Source    unary!(alarm), "maintenance/alarm";
-    Status:               User    Small Read  Source    unary!(status), "maintenance/status";
+    Status:               User    Small Read  Local     unary!(status), "maintenance/status";
     Defragment:           Root    Small Admin Source    unary!(defragment), "maintenance/defragment";
     Hash:                 Root    Small Admin Source    unary!(hash), "maintenance/hash";
     HashKV:               Root    Small Admin Source    unary!(hash_kv), "maintenance/hashkv";
     Snapshot:             Root    Small Admin Source    server_stream!(snapshot), "maintenance/snapshot";
-    MoveLeader:           Root    Small Admin Source    unary!(move_leader), "maintenance/transfer-leadership";
+    MoveLeader:           Root    Small Admin Local     unary!(move_leader), "maintenance/transfer-leadership";
     Downgrade:            Root    Small Admin Source    unary!(downgrade), "maintenance/downgrade";
 
     Authenticate:         Anyone  Small Write Source    waits!(authenticate), "auth/authenticate";

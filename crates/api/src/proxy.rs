@@ -9,7 +9,7 @@
 //! stream                                              closes; the client reopens it
 //! ```
 //!
-//! The `Cluster`, `Limits` and health services are served locally. With `--follow-reads local`, so
+//! `Status` and the `Cluster`, `Limits` and health services are served locally. With `--follow-reads local`, so
 //! are serializable reads and watches, which then survive the loss of the source.
 
 use std::pin::pin;
@@ -20,16 +20,17 @@ use cored_engine::request::{Error, ReadLimits, Request};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
 use cored_store::txn::cost;
-use futures_lite::future::or;
+use futures_lite::future::{or, yield_now};
 use prost::Message as _;
 
+use super::budget::UNCHARGED_BYTES;
 use super::gate::Call;
 use super::guard::Credential;
 use super::methods::{Effect, Handler, Place, properties};
 use super::status::{Code, Status};
 use super::stream::{Requests, Responses};
 use super::{Api, Caller, Response, precheck};
-use crate::upstream::Upstream;
+use crate::upstream::{STREAM_MESSAGE_BYTES, STREAM_WINDOW_BYTES, StreamEvent, Upstream};
 
 /// Delay before retrying a write that the source rejected. During a takeover, an alarm makes the
 /// source reject all writes with `Status::CORRUPT`.
@@ -38,6 +39,28 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Maximum attempts for a write that the source rejects during a takeover, after which the client
 /// gets the error. A takeover completes in less time than these attempts take.
 const ATTEMPTS_MAX: usize = 2400;
+
+/// What a stream can hold while its client does not read: the window, and a message in each of the
+/// two queues and the task between them.
+const STALLED_STREAM_BYTES: usize = STREAM_WINDOW_BYTES as usize + 3 * STREAM_MESSAGE_BYTES;
+
+const UNREAD: Status = Status::fixed(Code::Unavailable, "the client is not reading its streams");
+
+const SOURCE_LOST: Status = Status::fixed(Code::Unavailable, "the source has no quorum");
+
+/// Makes a call whose purpose is to identify an operator, who must not wait for a lost source.
+async fn ask(
+    source: &dyn Upstream,
+    method: Method,
+    caller: &Caller,
+    request: Bytes,
+) -> Result<Bytes, Status> {
+    let lost = async {
+        source.lost().await;
+        Err(SOURCE_LOST)
+    };
+    or(lost, async { source.call(method, caller, request, false).await }).await
+}
 
 impl Api {
     /// The source, if this cluster is still a standby.
@@ -89,8 +112,12 @@ impl Api {
         let is_read_txn = method == Method::Txn && self.is_txn(request, cost::is_read_only);
         let is_read = row.effect == Effect::Read || is_read_txn;
         for _ in 0..ATTEMPTS_MAX {
-            let response =
-                async { Some(source.call(method, caller, request.clone(), is_read).await) };
+            let response = async {
+                Some(match method {
+                    Method::Authenticate => ask(source, method, caller, request.clone()).await,
+                    _ => source.call(method, caller, request.clone(), is_read).await,
+                })
+            };
             let taken_over = async {
                 match waits {
                     true => self.queue.taken_over().await,
@@ -196,14 +223,31 @@ impl Api {
             std::future::pending::<Result<(), Status>>().await
         };
         let response = async {
-            while let Some(message) = output.recv().await {
-                let message = message?;
+            let stalled = || caller.memory.hold_request(STALLED_STREAM_BYTES).map_err(|_| UNREAD);
+            let mut held = None;
+            while let Some(event) = output.recv().await {
+                let message = match event {
+                    StreamEvent::Message(message) => message,
+                    StreamEvent::Large { len_bytes, reserved } => {
+                        let _waiting = stalled()?;
+                        held = Some(
+                            caller.memory.reserve(len_bytes.min(ReadLimits::RANGE.bytes)).await,
+                        );
+                        // This fails only if the call has been canceled.
+                        let _ = reserved.send(());
+                        continue;
+                    }
+                    StreamEvent::Failed(status) => return Err(status),
+                };
                 if needs_confirmation && !self.confirm_standby().await? {
                     return Err(Status::STOPPED);
                 }
+                let _sending = held.take().map(|held| held.start_sending(message.len()));
                 responses.push(message);
-                if !responses.ready().await {
-                    break;
+                if responses.queued_bytes() > UNCHARGED_BYTES {
+                    // The frontend resumes this task once it has sent the queue.
+                    let _waiting = stalled()?;
+                    yield_now().await;
                 }
             }
             Ok(())
@@ -250,7 +294,7 @@ impl Api {
         let permitted = permitted.map(drop);
         let requests = permitted.is_err() || must_proxy;
         let Some(source) = self.followed().filter(|_| requests) else { return permitted };
-        match source.call(method, caller, Bytes::new(), false).await {
+        match ask(source, method, caller, Bytes::new()).await {
             Err(status) if status.code == Code::Unavailable => permitted,
             response => response.map(drop),
         }

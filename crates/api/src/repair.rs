@@ -22,7 +22,11 @@ const ATTEMPTS_MAX: usize = 200;
 impl Api {
     /// Retries a call that has failed with [`Status::CORRUPT`], and so has changed nothing. Returns
     /// that error if no other member can serve it.
-    pub(super) async fn serve_elsewhere(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
+    pub(super) async fn serve_elsewhere(
+        &self,
+        call: &Call,
+        request: Bytes,
+    ) -> Result<Response, Status> {
         for _ in 0..ATTEMPTS_MAX {
             if self.queue.is_alone() || self.alarms().await?.is_raised(pb::AlarmType::Corrupt) {
                 break;
@@ -32,13 +36,17 @@ impl Api {
                 Method::DeleteRange => self.serve_delete(call, request.clone()).await,
                 Method::Range => self.range_at_leader(call, decode(request.clone())?).await,
                 Method::Txn => match decode(request.clone())? {
-                    txn if is_pinned_read(&txn) => self.read_at_leader(call, txn, |it| encode(&it)).await,
+                    txn if is_pinned_read(&txn) => {
+                        self.read_at_leader(call, txn, |it| encode(&it)).await
+                    }
                     _ => self.serve_txn(call, request.clone()).await,
                 },
                 _ => break,
             };
             match served {
-                Err(status) if status == Status::CORRUPT => (self.settings.sleep)(RETRY_DELAY).await,
+                Err(status) if status == Status::CORRUPT => {
+                    (self.settings.sleep)(RETRY_DELAY).await
+                }
                 Err(status) if status == Status::RESPONSE_TOO_LARGE => break,
                 served => return served,
             }
@@ -46,10 +54,15 @@ impl Api {
         Err(Status::CORRUPT)
     }
 
-    async fn range_at_leader(&self, call: &Call, range: pb::RangeRequest) -> Result<Response, Status> {
+    async fn range_at_leader(
+        &self,
+        call: &Call,
+        range: pb::RangeRequest,
+    ) -> Result<Response, Status> {
         let request = Some(pb::request_op::Request::RequestRange(range));
         let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
-        let unwrap = |mut txn: pb::TxnResponse| match txn.responses.pop().and_then(|op| op.response) {
+        let unwrap = |mut txn: pb::TxnResponse| match txn.responses.pop().and_then(|op| op.response)
+        {
             Some(pb::response_op::Response::ResponseRange(range)) => {
                 encode(&pb::RangeResponse { header: txn.header, ..range })
             }

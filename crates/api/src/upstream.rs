@@ -1,16 +1,35 @@
 //! The API's interface to a standby's source, the cluster that it replicates. Client calls are
-//! proxied there until the standby takes over. Also defines the operator commands for the takeover.
+//! proxied there until the standby takes over.
 
 use std::fmt::Debug;
 
 use bytes::Bytes;
+pub use cored_follow::Command;
 use cored_proto::Method;
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::Caller;
 use super::backup::BoxFuture;
 use super::status::Status;
+
+/// How much the source may send on a proxied stream that is not being read.
+pub const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+
+/// A larger response on a proxied stream is announced by [`StreamEvent::Large`].
+pub const STREAM_MESSAGE_BYTES: usize = 16 << 10;
+
+/// What the source does on a proxied stream.
+#[derive(Debug)]
+pub enum StreamEvent {
+    Message(Bytes),
+    /// The next message has this size. It is received once `reserved` is signaled.
+    Large {
+        len_bytes: usize,
+        reserved: oneshot::Sender<()>,
+    },
+    Failed(Status),
+}
 
 /// The source cluster of `--follow`.
 pub trait Upstream: Debug + Send + Sync {
@@ -25,26 +44,16 @@ pub trait Upstream: Debug + Send + Sync {
     ) -> BoxFuture<'static, Result<Bytes, Status>>;
 
     /// Starts a client's streaming call at the source. Returns the sender of requests and the
-    /// receiver of responses, whose last item is the error, if any. Dropping the receiver cancels
-    /// the call.
+    /// receiver of responses. Dropping the receiver cancels the call.
     fn stream(
         &self,
         method: Method,
         caller: &Caller,
-    ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Result<Bytes, Status>>);
+    ) -> (mpsc::Sender<Bytes>, mpsc::Receiver<StreamEvent>);
+
+    /// Completes once no endpoint of the source has had a quorum for a while.
+    fn lost(&self) -> BoxFuture<'static, ()>;
 
     /// Runs an operator's command. Returns `None` if too many are queued.
     fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>>;
-}
-
-/// An operator command. The response is JSON.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Command {
-    /// Report replication progress and anything that would block a takeover.
-    Status,
-    /// Run all takeover checks without changing anything.
-    Check,
-    TakeOver,
-    /// Take over with the data replicated so far, because the source is lost.
-    WithoutSource,
 }

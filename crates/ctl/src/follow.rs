@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use cored_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use serde_json::Value;
 
 use crate::client::{Client, Settings};
@@ -21,12 +22,13 @@ pub enum Follow {
     /// Takes over from the source cluster, which then rejects writes.
     ///
     /// The data of both clusters is compared first. Client writes pause for a few milliseconds. If
-    /// anything fails, the source accepts writes again within ten seconds.
+    /// anything fails, the source accepts writes again within ten seconds, or as soon as the standby
+    /// or this command reaches it.
     TakeOver {
-        /// Only run the comparison and checks.
+        /// Rehearse: compare the data, and list everything that would go wrong.
         #[arg(long)]
         dry_run: bool,
-        /// Take over with the data replicated so far. Use only if the source is lost.
+        /// Take over with the data replicated so far. Rejected while any member of the source serves.
         #[arg(long, conflicts_with = "dry_run")]
         without_source: bool,
     },
@@ -53,12 +55,32 @@ impl Follow {
         } else {
             show(&context, &report, verb == "POST")?;
         }
+        if let Some(fence) = report["fence"].as_str().filter(|_| verb == "POST") {
+            lift_fence(&context, &report, fence).await?;
+        }
         let rejections = report["refusals"].as_array().map_or(0, Vec::len);
         if rejections > 0 && !matches!(self, Follow::Status) {
             return Err(Failure::new(Code::Error, "the cluster is not ready to take over"));
         }
         Ok(())
     }
+}
+
+fn texts(list: &Value) -> Vec<&str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+}
+
+/// Clears the alarm of a failed takeover, which the standby could not clear itself.
+async fn lift_fence(context: &Context, report: &Value, fence: &str) -> Outcome {
+    let endpoints = texts(&report["source"]).into_iter().map(str::to_owned).collect();
+    let source = Client::new(Settings { endpoints, ..context.settings()? });
+    let (action, alarm) = (AlarmAction::Deactivate.into(), AlarmType::Corrupt.into());
+    let request = AlarmRequest { action, alarm, member_id: fence.parse().unwrap_or_default() };
+    match source.call(&request).await {
+        Ok(_) => eprintln!("Lifted the fence from this machine. The source accepts writes again."),
+        Err(error) => eprintln!("This machine cannot lift the fence either: {error}"),
+    }
+    Ok(())
 }
 
 /// Returns the leader's report, or any member's if the cluster is not a standby.
@@ -81,8 +103,7 @@ async fn leader_report(settings: Settings, verb: &str, path: &str) -> Result<Val
 fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
     let out = &context.out;
     let revision = &report["revision"];
-    let source = report["source"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let source = source.collect::<Vec<_>>().join(",");
+    let source = texts(&report["source"]).join(",");
     if report["follows"] == false {
         if source.is_empty() {
             return out.line(format_args!("The cluster is not a standby."));
@@ -92,11 +113,10 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
                 out.line(format_args!("Took over at revision {revision}. Writes waited {ms} ms."))?;
             }
             None => {
-                let age = report["heard_ms"].as_u64().map_or_else(
-                    || "No contact with the source since startup.".to_owned(),
-                    |ms| format!("Last contact with the source was {:.1} s ago.", ms as f64 / 1e3),
-                );
-                out.line(format_args!("Serving since revision {revision}. {age}"))?;
+                out.line(format_args!(
+                    "Serving since revision {revision}. {}",
+                    last_contact(report)
+                ))?;
                 return out.line(format_args!(
                     "If the members of {source} come back, stop them: they would accept writes."
                 ));
@@ -109,9 +129,16 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
             "To go back instead, stop this cluster, then: etcdctl --endpoints {source} alarm disarm"
         ));
     }
-    let behind = report["source_revision"].as_i64().unwrap_or(0) - revision.as_i64().unwrap_or(0);
     out.line(format_args!("source    {source}"))?;
-    out.line(format_args!("revision  {revision}, {} behind", behind.max(0)))?;
+    match report["source_revision"].as_i64() {
+        Some(latest) => {
+            let behind = (latest - revision.as_i64().unwrap_or(0)).max(0);
+            out.line(format_args!("revision  {revision}, {behind} behind"))?;
+        }
+        None => {
+            out.line(format_args!("revision  {revision}, lag unknown. {}", last_contact(report)))?
+        }
+    }
     out.line(format_args!("leases    {}", report["leases"]))?;
     let compared = &report["compared"];
     if compared.is_object() {
@@ -119,8 +146,10 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
         let (at, ms) = (&compared["revision"], &compared["took_ms"]);
         out.line(format_args!("hashes    {is_equal} at revision {at}, compared in {ms} ms"))?;
     }
-    let rejections = report["refusals"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let rejections: Vec<_> = rejections.collect();
+    for warning in texts(&report["warnings"]) {
+        out.line(format_args!("warning   {warning}"))?;
+    }
+    let rejections = texts(&report["refusals"]);
     for rejection in &rejections {
         out.line(format_args!("blocked   {rejection}"))?;
     }
@@ -128,4 +157,11 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
         out.line(format_args!("ready     coredctl follow take-over"))?;
     }
     Ok(())
+}
+
+fn last_contact(report: &Value) -> String {
+    report["heard_ms"].as_u64().map_or_else(
+        || "No contact with the source since startup.".to_owned(),
+        |ms| format!("Last contact with the source was {:.1} s ago.", ms as f64 / 1e3),
+    )
 }

@@ -95,7 +95,8 @@ impl Client {
             streams_max: 0,
             head_bytes_max: 64 << 10,
             stream_bytes_max: window_bytes,
-            connection_bytes_max: window_bytes.saturating_mul(16).min((1 << 31) - 1),
+            // Calls that are not being read must never block the others.
+            connection_bytes_max: (1 << 31) - 1,
             ping_interval_min: Duration::ZERO,
         });
         let shared = Rc::new(Shared {

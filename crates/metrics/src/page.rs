@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use cored_config::Features;
 use cored_proto::{CODE_NAMES, Kind, Method};
@@ -41,6 +42,9 @@ pub struct Facts {
     pub extensive: bool,
     /// The I/O backends for sockets and for the WAL.
     pub io: (&'static str, &'static str),
+    /// On a standby: the source's revision if it is known, and the time since its quorum last
+    /// confirmed it.
+    pub standby: Option<(Option<i64>, Duration)>,
     pub process: Process,
 }
 
@@ -78,7 +82,11 @@ impl Page<'_> {
             &core.is_disk_full
         });
         let name = "cored_foreign_handshakes_total";
-        self.text.family(name, Type::Counter, "Handshakes with a copy of this cluster that has other data.");
+        self.text.family(
+            name,
+            Type::Counter,
+            "Handshakes with a copy of this cluster that has other data.",
+        );
         let handshakes = self.cores.first().map_or(0, |core| core.foreign_handshakes.get());
         self.text.sample(name, &[], handshakes as f64);
         let (name, (sockets, logs)) = ("cored_io_info", facts.io);
@@ -89,6 +97,24 @@ impl Page<'_> {
         self.responses();
         let name = "cored_requests_in_flight";
         self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);
+        let lag = |(source, _): (Option<i64>, _)| {
+            source.map_or(f64::NAN, |source| (source - facts.revision).max(0) as f64)
+        };
+        for (name, help, value) in [
+            (
+                "cored_standby_lag_revisions",
+                "Revisions behind the source; NaN if unknown.",
+                facts.standby.map(lag),
+            ),
+            (
+                "cored_standby_last_contact_seconds",
+                "Time since a quorum of the source confirmed its revision.",
+                facts.standby.map(|(_, silence)| silence.as_secs_f64()),
+            ),
+        ] {
+            self.text.family(name, Type::Gauge, help);
+            value.into_iter().for_each(|value| self.text.sample(name, &[], value));
+        }
         let name = "cored_store_allocated_bytes";
         self.summed_gauge(name, "Memory and checkpoint of the store.", |c| &c.allocated_bytes);
         self.histogram(

@@ -83,13 +83,51 @@ impl Page<'_> {
         /// Name, type, units per second or 1, help, and field.
         type Family = (&'static str, Type, f64, &'static str, fn(&Peer) -> &Number);
         let families: [Family; 7] = [
-            ("copying_checkpoint", Type::Gauge, 1.0, "1 while a member copies this one's checkpoint.", |it| &it.is_copying_checkpoint),
-            ("retransmitted_segments_total", Type::Counter, 1.0, "TCP segments sent again to a member.", |it| &it.retransmitted_segments),
-            ("round_trip_seconds", Type::Gauge, 1e6, "The current round-trip time to a member.", |it| &it.round_trip_us),
-            ("saturated_seconds_total", Type::Counter, 1e3, "Time in which data queued for a member.", |it| &it.saturated_ms),
-            ("sent_segments_total", Type::Counter, 1.0, "TCP segments sent to a member.", |it| &it.sent_segments),
-            ("silent_seconds", Type::Gauge, 1e3, "Time since a member's last ping or pong.", |it| &it.silent_ms),
-            ("stalled_seconds_total", Type::Counter, 1e3, "Time in which large packets did not reach a member.", |it| &it.stalled_ms),
+            (
+                "copying_checkpoint",
+                Type::Gauge,
+                1.0,
+                "1 while a member copies this one's checkpoint.",
+                |it| &it.is_copying_checkpoint,
+            ),
+            (
+                "retransmitted_segments_total",
+                Type::Counter,
+                1.0,
+                "TCP segments sent again to a member.",
+                |it| &it.retransmitted_segments,
+            ),
+            (
+                "round_trip_seconds",
+                Type::Gauge,
+                1e6,
+                "The current round-trip time to a member.",
+                |it| &it.round_trip_us,
+            ),
+            (
+                "saturated_seconds_total",
+                Type::Counter,
+                1e3,
+                "Time in which data queued for a member.",
+                |it| &it.saturated_ms,
+            ),
+            ("sent_segments_total", Type::Counter, 1.0, "TCP segments sent to a member.", |it| {
+                &it.sent_segments
+            }),
+            (
+                "silent_seconds",
+                Type::Gauge,
+                1e3,
+                "Time since a member's last ping or pong.",
+                |it| &it.silent_ms,
+            ),
+            (
+                "stalled_seconds_total",
+                Type::Counter,
+                1e3,
+                "Time in which large packets did not reach a member.",
+                |it| &it.stalled_ms,
+            ),
         ];
         let mut peers = self.peers();
         peers.retain(|_, counts| counts[0].is_known.get() == 1);

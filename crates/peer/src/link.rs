@@ -5,8 +5,8 @@
 //! nothing large. A slow link then slows the writers, but causes no election.
 //!
 //! A link that passes only small packets (an MTU hole) would keep a leader in place that cannot
-//! replicate. So no heartbeats are sent while any core's data connection to the peer is *stalled*:
-//! a large part of its stream has timed out twice.
+//! replicate. So lane 0, which elects the leader, sends nothing to a peer while any core's data
+//! connection to it is *stalled*: a large part of its stream has timed out twice.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -111,7 +111,9 @@ impl Link {
 
     /// Buffers a message until the end of the turn; see [`Outgoing::push`].
     pub(super) fn push(&mut self, message: PeerMessage) -> Option<UnsentRequest> {
-        if message.is_heartbeat() && now_ms() < self.stalled_until_ms.load(Relaxed) {
+        if matches!(message, PeerMessage::Raft(LaneId(0), _))
+            && now_ms() < self.stalled_until_ms.load(Relaxed)
+        {
             return None;
         }
         if message.is_urgent() && self.control.is_connected() && self.has_backlog() {
@@ -139,7 +141,8 @@ impl Link {
     /// come after dropped ones, so the peer would reject them.
     fn is_useless(&mut self, lane: LaneId, previous: Cut) -> bool {
         let is_other = |it: &&LastAppend| it.last.term == previous.term && it.last != previous;
-        let Some(end_offset) = self.appended.get(&lane).filter(is_other).map(|it| it.end_offset) else {
+        let Some(end_offset) = self.appended.get(&lane).filter(is_other).map(|it| it.end_offset)
+        else {
             return false;
         };
         self.has_backlog() && self.data.delivered_offset() < end_offset

@@ -48,7 +48,8 @@ impl Links {
     /// Must be called on the core's own thread. Connections are established in the background.
     pub fn new(setup: LinksSetup) -> Links {
         let mut links = Links::default();
-        let to = setup.peers.iter().map(|peer| Link::new(peer, setup.core, links.version)).collect();
+        let to =
+            setup.peers.iter().map(|peer| Link::new(peer, setup.core, links.version)).collect();
         (links.setup, links.to) = (Some(setup), to);
         links
     }
@@ -257,8 +258,9 @@ impl Links {
                 Event::Replaced(by) => self.rejected_by = Some(by),
                 Event::Disconnected(member) => {
                     let to = self.to.iter_mut().filter(|to| to.member == member);
-                    let unsent =
-                        to.flat_map(|to| to.data.take_waiting_requests()).map(|unsent| (member, unsent));
+                    let unsent = to
+                        .flat_map(|to| to.data.take_waiting_requests())
+                        .map(|unsent| (member, unsent));
                     // These requests were definitely not executed. They must precede `PeerGone`,
                     // after which the engine assumes that any outstanding request may have been
                     // executed.

@@ -32,7 +32,8 @@ impl MemberList {
     /// Counts a failed handshake, in either direction, if the other side is the same cluster with
     /// other data.
     pub(super) fn note_rejection(&self, rejection: Rejection) {
-        self.foreign_handshakes.fetch_add((rejection == Rejection::OtherIncarnation).into(), Relaxed);
+        self.foreign_handshakes
+            .fetch_add((rejection == Rejection::OtherIncarnation).into(), Relaxed);
     }
 
     pub(super) fn foreign_handshakes(&self) -> u64 {

@@ -114,7 +114,12 @@ struct Socket {
 pub(super) type UnsentRequest = (RemoteOrigin, Error);
 
 impl Outgoing {
-    pub(super) fn new(peer: &Peer, number: u16, version: Release, counts: &Arc<cored_metrics::Peer>) -> Outgoing {
+    pub(super) fn new(
+        peer: &Peer,
+        number: u16,
+        version: Release,
+        counts: &Arc<cored_metrics::Peer>,
+    ) -> Outgoing {
         Outgoing {
             number,
             version,
@@ -153,7 +158,8 @@ impl Outgoing {
 
     /// Asks the kernel how much the peer has received. An error is left to the next write.
     pub(super) fn measure(&mut self) {
-        if let Some(Socket { direct, .. }) = self.socket.as_ref().filter(|_| self.delivered < self.written)
+        if let Some(Socket { direct, .. }) =
+            self.socket.as_ref().filter(|_| self.delivered < self.written)
             && let Ok(bytes) = tcp::unacknowledged_bytes(direct)
         {
             self.delivered = self.written.saturating_sub(bytes as u64);

@@ -29,6 +29,7 @@ mod member;
 mod model;
 mod network;
 mod plan;
+mod replicator;
 mod restarts;
 mod seeds;
 mod settings;

@@ -1,31 +1,46 @@
-//! The source cluster of a simulated standby, and the replicator that runs on each standby member
-//! to import the source's revisions. To take over, a replicator *fences* the source: it raises an
+//! The source cluster of a simulated standby. To take over, a replicator *fences* it: it raises an
 //! alarm there that blocks writes.
 //!
-//! The source is only a model: it executes each request immediately and loses nothing.
-//! [`Replicator`] mirrors the steps and engine requests of `src/follow`, which cannot run here
-//! because it needs sockets and clocks.
+//! The source is a model with three members, each of which can lose its peers or fall silent. It
+//! executes each request immediately, and loses nothing. The replicators are the real ones.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
-use cored_engine::order::Order;
-use cored_engine::request::{Error, Import, Reply, ReplyBody, Request};
-use cored_store::limits::Limits;
-use cored_store::redo::Chunks;
+use cored_engine::request::Request;
+use cored_net::client::revisions::Changes;
+use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
+use cored_proto::{Method, etcdserverpb as pb};
+use cored_store::auth::Store;
 use cored_store::redo::{Change, Write};
-use cored_store::txn::TxnError;
 use cored_store::types::{LeaseId, Revision};
+use prost::Message;
 
 use super::checker::{States, Violation, as_txn, keys_of_lease};
 
-const IMPORT_REVISIONS: usize = 5;
+/// The client URLs of the source's members.
+pub(super) const URLS: [&str; 3] = ["source-1", "source-2", "source-3"];
+
+/// How many of them `--follow` names.
+pub(super) const ENDPOINTS: usize = 2;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum MemberState {
+    #[default]
+    Up,
+    /// It has lost its peers, but still responds from its own state.
+    Cut,
+    /// The standby does not reach it, but its peers do.
+    Silent,
+}
+
+/// A call that raises or clears an alarm. It can take effect long after its caller gave up.
+pub(super) struct AlarmCall {
+    pub(super) number: u64,
+    pub(super) fence: u64,
+    pub(super) on: bool,
+}
 
 /// The cluster that the standby replicates from.
 #[derive(Default)]
@@ -35,17 +50,21 @@ pub(super) struct Source {
     compacted: Revision,
     /// The IDs of the alarms that replicators have raised to block writes.
     fences: BTreeSet<u64>,
-    attempts: u64,
-    pub(super) is_takeover_requested: bool,
+    pub(super) members: [MemberState; 3],
+    /// The calls that are on their way, and the number of all so far.
+    pub(super) alarm_calls: Vec<AlarmCall>,
+    pub(super) alarm_count: u64,
+    /// The replicators' clock.
+    pub(super) now: Duration,
     /// The standby's leases at takeover, once a replicator knows that it succeeded.
-    taken_over: Option<BTreeSet<LeaseId>>,
+    pub(super) taken_over: Option<BTreeSet<LeaseId>>,
 }
 
 impl Source {
     /// Executes a client request, unless it is rejected. Never compacts above `imported`, since the
     /// standby would then have to copy the source again.
     pub(super) fn serve(&mut self, request: &Request, imported: Revision) {
-        if !self.is_serving() {
+        if !self.is_serving() || !self.has_quorum() {
             return;
         }
         let latest = self.states.latest();
@@ -80,12 +99,95 @@ impl Source {
         self.fences.is_empty()
     }
 
-    pub(super) fn set_fence(&mut self, id: u64, on: bool) {
+    fn has_quorum(&self) -> bool {
+        self.members.iter().filter(|it| **it == MemberState::Cut).count() <= 1
+    }
+
+    /// Whether the standby gets linearizable responses from this member.
+    pub(super) fn serves_at(&self, member: usize) -> bool {
+        self.members[member] == MemberState::Up && self.has_quorum()
+    }
+
+    /// Whether some member serves, and an endpoint of `--follow` can tell its URL.
+    pub(super) fn can_be_found(&self) -> bool {
+        (0..URLS.len()).any(|member| self.serves_at(member))
+            && self.members[..ENDPOINTS].iter().any(|it| *it != MemberState::Silent)
+    }
+
+    /// Executes the alarm call at this index.
+    pub(super) fn deliver(&mut self, at: usize) {
+        let AlarmCall { fence, on, .. } = self.alarm_calls.remove(at);
         if on {
-            self.fences.insert(id);
+            self.fences.insert(fence);
         } else {
-            self.fences.remove(&id);
+            self.fences.remove(&fence);
         }
+    }
+
+    pub(super) fn compacted(&self) -> Revision {
+        self.compacted
+    }
+
+    /// Responds to a replicator's read, or returns the error's text.
+    pub(super) fn read(&self, method: Method, request: &[u8]) -> Result<Vec<u8>, &'static str> {
+        let header =
+            Some(pb::ResponseHeader { revision: self.states.latest().0, ..<_>::default() });
+        Ok(match method {
+            Method::Range => {
+                let at = pb::RangeRequest::decode(request).expect("a range").revision;
+                if (1..self.compacted.0).contains(&at) {
+                    return Err("etcdserver: mvcc: required revision has been compacted");
+                }
+                pb::RangeResponse { header, ..<_>::default() }.encode_to_vec()
+            }
+            Method::LeaseLeases => {
+                let leases = self.leases.keys().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+                pb::LeaseLeasesResponse { header, leases }.encode_to_vec()
+            }
+            Method::LeaseTimeToLive => {
+                let id = pb::LeaseTimeToLiveRequest::decode(request).expect("a lease").id;
+                let ttl = self.leases.get(&LeaseId(id)).copied().unwrap_or(-1);
+                pb::LeaseTimeToLiveResponse { ttl, granted_ttl: ttl, ..<_>::default() }
+                    .encode_to_vec()
+            }
+            Method::Alarm => {
+                let alarm = |id: &u64| pb::AlarmMember {
+                    member_id: *id,
+                    alarm: pb::AlarmType::Corrupt.into(),
+                };
+                pb::AlarmResponse { header, alarms: self.fences.iter().map(alarm).collect() }
+                    .encode_to_vec()
+            }
+            Method::AuthStatus => {
+                let auth_revision = Store::default().revision();
+                pb::AuthStatusResponse { header, enabled: false, auth_revision }.encode_to_vec()
+            }
+            Method::MemberList => {
+                let member =
+                    |url: &str| pb::Member { client_ur_ls: vec![url.to_owned()], ..<_>::default() };
+                pb::MemberListResponse { header, members: URLS.map(member).into() }.encode_to_vec()
+            }
+            other => unreachable!("a replicator does not call {other:?}"),
+        })
+    }
+
+    /// The events of a revision, if it exists yet.
+    pub(super) fn changes(&self, at: Revision) -> Option<Changes> {
+        let event = |Write { key, change }: &Write| {
+            let kv = KeyValue { key: key.clone(), mod_revision: at.0, ..<_>::default() };
+            let (kind, kv) = match change.clone() {
+                Change::Delete => (EventType::Delete, kv),
+                Change::Put { value, create, version, lease } => (
+                    EventType::Put,
+                    KeyValue { value, create_revision: create.0, version, lease: lease.0, ..kv },
+                ),
+            };
+            Event { r#type: kind.into(), kv: Some(kv), prev_kv: None }
+        };
+        Some(Changes {
+            revision: at.0,
+            events: self.states.writes.get(&at)?.iter().map(event).collect(),
+        })
     }
 
     /// Checks that a promoted standby has all the source's leases and revisions. It may have an
@@ -102,198 +204,6 @@ impl Source {
                 let text = format!("the source has written {writes:?} at {at}, and not {here:?}");
                 return Err(Violation::new(text));
             }
-        }
-        Ok(())
-    }
-}
-
-/// A call that the replicator is waiting on.
-pub(super) enum Call {
-    Own(Request),
-    /// Raise or clear an alarm at the source.
-    Fence {
-        id: u64,
-        on: bool,
-    },
-}
-
-#[derive(Default)]
-enum Slot {
-    #[default]
-    Empty,
-    Call(Call),
-    Reply(Result<Reply, Error>),
-}
-
-/// One member's replicator, which runs until the first error.
-pub(super) struct Replicator {
-    run: Pin<Box<dyn Future<Output = Result<(), Error>>>>,
-    slot: Rc<RefCell<Slot>>,
-}
-
-impl Replicator {
-    pub(super) fn new(source: &Rc<RefCell<Source>>, order: &Arc<Order>) -> Replicator {
-        let (slot, source) = (Rc::default(), Rc::clone(source));
-        let steps = Steps {
-            order: Arc::clone(order),
-            epoch: 0,
-            slot: Rc::clone(&slot),
-            source,
-            revision: Revision::ZERO,
-            leases: BTreeSet::new(),
-        };
-        Replicator { run: Box::pin(steps.follow()), slot }
-    }
-
-    /// Resumes with the response to the last call. Returns the next call, or `None` after an error.
-    pub(super) fn resume(&mut self, reply: Option<Result<Reply, Error>>) -> Option<Call> {
-        if let Some(reply) = reply {
-            self.slot.replace(Slot::Reply(reply));
-        }
-        match self.run.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(_) => None,
-            Poll::Pending => match self.slot.take() {
-                Slot::Call(call) => Some(call),
-                _ => unreachable!("it is waiting for a response"),
-            },
-        }
-    }
-}
-
-struct Steps {
-    order: Arc<Order>,
-    epoch: u64,
-    slot: Rc<RefCell<Slot>>,
-    source: Rc<RefCell<Source>>,
-    /// The latest imported revision.
-    revision: Revision,
-    leases: BTreeSet<LeaseId>,
-}
-
-impl Steps {
-    async fn follow(mut self) -> Result<(), Error> {
-        self.revision = self.request(Request::ReadIndex).await?.revision;
-        // Stop if another epoch starts, since its leader may unblock writes at the source.
-        self.epoch = self.order.epoch();
-        self.import(0, false).await?;
-        let ReplyBody::Leases(leases) = self.request(Request::LeaseLeases).await?.body else {
-            unreachable!("a list of leases")
-        };
-        self.leases = leases.into_iter().collect();
-        loop {
-            self.unfence().await?;
-            self.sync_control_state().await?;
-            self.import(IMPORT_REVISIONS, false).await?;
-            if std::mem::take(&mut self.source.borrow_mut().is_takeover_requested) {
-                return self.take_over().await;
-            }
-        }
-    }
-
-    async fn take_over(&mut self) -> Result<(), Error> {
-        let id = self.source.borrow().attempts;
-        // Use a new alarm ID for each attempt. Otherwise a delayed request to clear an earlier
-        // alarm could clear this one.
-        self.source.borrow_mut().attempts += 1;
-        self.call(Call::Fence { id, on: true }).await?;
-        while self.revision < self.source.borrow().states.latest() {
-            self.import(IMPORT_REVISIONS, false).await?;
-        }
-        self.sync_control_state().await?;
-        let ReplyBody::Leases(leases) = self.request(Request::LeaseLeases).await?.body else {
-            unreachable!("a list of leases")
-        };
-        self.import(0, true).await?;
-        self.source.borrow_mut().taken_over = Some(leases.into_iter().collect());
-        Ok(())
-    }
-
-    async fn call(&self, call: Call) -> Result<Reply, Error> {
-        self.slot.replace(Slot::Call(call));
-        let reply = |_: &mut Context<'_>| match self.slot.take() {
-            Slot::Reply(reply) => Poll::Ready(reply),
-            other => {
-                self.slot.replace(other);
-                Poll::Pending
-            }
-        };
-        poll_fn(reply).await
-    }
-
-    async fn request(&self, request: Request) -> Result<Reply, Error> {
-        self.call(Call::Own(request)).await
-    }
-
-    /// Imports up to `max` further revisions. With `is_last`, the standby then takes over.
-    async fn import(&mut self, max: usize, is_last: bool) -> Result<(), Error> {
-        let first = self.revision.next();
-        let revisions: Vec<Vec<Write>> = self
-            .source
-            .borrow()
-            .states
-            .writes
-            .range(first..)
-            .take(max)
-            .map(|it| it.1.clone())
-            .collect();
-        for write in revisions.iter().flatten() {
-            if let Change::Put { lease, .. } = write.change
-                && lease != LeaseId::NONE
-                && !self.leases.contains(&lease)
-            {
-                self.grant(lease).await?;
-            }
-        }
-        let last = Revision(self.revision.0 + revisions.len() as i64);
-        let revisions =
-            revisions.into_iter().map(|writes| Chunks::of(writes, &Limits::SMALL)).collect();
-        let import = Import { epoch: self.epoch, first, revisions, users: None, is_last };
-        self.request(Request::Import(Box::new(import))).await?;
-        self.revision = last;
-        Ok(())
-    }
-
-    /// Mirrors the source's lease grants, revocations and compactions.
-    async fn sync_control_state(&mut self) -> Result<(), Error> {
-        let there: BTreeSet<LeaseId> = self.source.borrow().leases.keys().copied().collect();
-        for lease in there.difference(&self.leases).copied().collect::<Vec<_>>() {
-            self.grant(lease).await?;
-        }
-        for id in self.leases.difference(&there).copied().collect::<Vec<_>>() {
-            let found = self.request(Request::LeaseTimeToLive { id, keys: true }).await?.body;
-            if matches!(&found, ReplyBody::TimeToLive { keys, .. } if keys.is_empty()) {
-                self.request(Request::LeaseRevoke { id, forbidden: Default::default() }).await?;
-                self.leases.remove(&id);
-            }
-        }
-        let Revision(revision) = self.source.borrow().compacted;
-        if revision > 0 {
-            match self.request(Request::Compact { revision, physical: false }).await {
-                Ok(_) | Err(Error::Rejected(TxnError::Compacted)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
-
-    async fn grant(&mut self, id: LeaseId) -> Result<(), Error> {
-        let ttl_s = self.source.borrow().leases.get(&id).copied();
-        if let Some(ttl_s) = ttl_s {
-            self.request(Request::LeaseGrant { id, ttl_s, user: None }).await?;
-            self.leases.insert(id);
-        }
-        Ok(())
-    }
-
-    /// Clears the alarms that earlier attempts left at the source.
-    async fn unfence(&mut self) -> Result<(), Error> {
-        let fences = self.source.borrow().fences.clone();
-        if !fences.is_empty() {
-            // An empty import fails if another member now leads, whose alarms these may be.
-            self.import(0, false).await?;
-        }
-        for id in fences {
-            self.call(Call::Fence { id, on: false }).await?;
         }
         Ok(())
     }

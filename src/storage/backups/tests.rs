@@ -21,7 +21,16 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
         let (key, value) = (n.to_be_bytes(), vec![n as u8; n as usize]);
         let create = Revision(2 + n * 7919 % KEYS);
         let (key, value, lease) = (&key[..], &value[..], LeaseId::NONE);
-        let first = VersionRef { key, value, create, modified: create, sub: 0, version: 1, lease, checksum: cored_store::mvcc::Checksum::NONE };
+        let first = VersionRef {
+            key,
+            value,
+            create,
+            modified: create,
+            sub: 0,
+            version: 1,
+            lease,
+            checksum: cored_store::mvcc::Checksum::NONE,
+        };
         let second = VersionRef { modified: Revision(create.0 + KEYS), version: 2, ..first };
         builder.add(key, &[first, second]).expect("memory");
     }

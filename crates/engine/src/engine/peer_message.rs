@@ -95,13 +95,6 @@ impl PeerMessage {
         }
     }
 
-    /// Whether this is one of the heartbeats or responses that keep the leader in place.
-    pub fn is_heartbeat(&self) -> bool {
-        use MessageType::{MsgHeartbeat, MsgHeartbeatResponse};
-        matches!(self, PeerMessage::Raft(LaneId(0), message)
-            if matches!(message.msg_type, MsgHeartbeat | MsgHeartbeatResponse))
-    }
-
     pub(super) fn entry_bytes(&self) -> usize {
         self.sum_of_entries(<[u8]>::len)
     }

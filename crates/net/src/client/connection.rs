@@ -13,9 +13,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{Endpoint, Settings};
 
-/// The HTTP/2 flow-control window, sized for high-latency links.
-const WINDOW_BYTES: u32 = 4 << 20;
-
 /// Minimum interval between keepalive pings, as in etcd's clients. Members disconnect clients that
 /// ping too often, or that ping with no call open.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -30,7 +27,7 @@ pub enum Error {
     /// The connection was lost or the stream was reset.
     #[error(transparent)]
     Broken(client::Error),
-    /// A keepalive ping timed out.
+    /// A keepalive ping timed out, or the endpoint is [avoided](super::Client::avoiding).
     #[error("the server stopped responding")]
     Silent,
     /// The server returned an error status.
@@ -68,6 +65,11 @@ impl Error {
             | Error::Page { .. } => true,
             _ => false,
         }
+    }
+
+    /// Whether the call needs a revision that was compacted.
+    pub fn is_compacted(&self) -> bool {
+        matches!(self, Error::Status { message, .. } if message.contains("compacted"))
     }
 
     /// Whether the call might succeed on another endpoint.
@@ -114,13 +116,22 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects, waiting at most `dial_timeout`.
-    pub async fn open(endpoint: Endpoint, settings: &Settings) -> Result<Connection, Error> {
+    /// Connects, waiting at most `dial_timeout`. The connection closes when `avoided` completes.
+    pub async fn open(
+        endpoint: Endpoint,
+        settings: &Settings,
+        window_bytes: u32,
+        avoided: impl Future<Output = ()> + 'static,
+    ) -> Result<Connection, Error> {
         let socket = timeout(settings.dial_timeout, endpoint.dial()).await.map_err(timed_out)??;
         let (client, served) =
-            client::Client::new(socket, WINDOW_BYTES, settings.receive_bytes_max);
+            client::Client::new(socket, window_bytes, settings.receive_bytes_max);
         let (ping_interval, ping_timeout) = settings.keepalive;
-        let silence = keepalive(client.downgrade(), ping_interval, ping_timeout);
+        let weak = client.downgrade();
+        let silence = async move {
+            or(keepalive(&weak, ping_interval, ping_timeout), avoided).await;
+            weak.upgrade().inspect(|client| client.close(SILENT));
+        };
         // Drives the connection until it breaks or a ping times out.
         tokio::task::spawn_local(or(served, silence));
         Ok(Connection { client, address: endpoint.address })
@@ -209,7 +220,7 @@ pub fn timed_out<E>(_: E) -> Error {
 }
 
 /// Sends keepalive pings, and completes when one times out.
-async fn keepalive(client: WeakClient, every: Duration, ping_timeout: Duration) {
+async fn keepalive(client: &WeakClient, every: Duration, ping_timeout: Duration) {
     let mut pinged_at = None;
     loop {
         sleep(if pinged_at.is_some() { ping_timeout } else { every.max(PING_INTERVAL_MIN) }).await;
@@ -217,7 +228,7 @@ async fn keepalive(client: WeakClient, every: Duration, ping_timeout: Duration) 
         let Some(client) = client.upgrade() else { return std::future::pending().await };
         let heard = client.last_received();
         if pinged_at.take() == Some(heard) {
-            return client.close(SILENT);
+            return;
         }
         if client.open_calls() > 0 {
             client.ping();

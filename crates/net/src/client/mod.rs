@@ -21,8 +21,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use cored_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use futures_lite::future::or;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use calls::{Call, RANGE_STREAM, Response};
@@ -33,6 +34,12 @@ pub use endpoint::{Endpoint, Socket};
 use crate::tls;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The default flow-control window of a call, sized for high-latency links.
+const WINDOW_BYTES: u32 = 4 << 20;
+
+/// For each endpoint, whether it must not be used. Never all of them.
+pub type Avoided = watch::Receiver<Vec<bool>>;
 
 /// User credentials.
 #[derive(Clone)]
@@ -80,13 +87,48 @@ pub struct Client {
     next: RefCell<usize>,
     /// Held while connecting, so that concurrent calls share one attempt.
     connecting: Mutex<()>,
+    avoided: Option<Avoided>,
+    window_bytes: u32,
 }
 
 impl Client {
     /// Creates a client, which connects lazily on the first call.
     pub fn new(settings: Settings) -> Client {
         let (open, next, connecting) = (RefCell::default(), RefCell::new(0), Mutex::default());
-        Client { settings, open, next, connecting }
+        Client { settings, open, next, connecting, avoided: None, window_bytes: WINDOW_BYTES }
+    }
+
+    /// Skips avoided endpoints, and closes a connection as soon as its endpoint is avoided. Its
+    /// calls then fail with [`Error::Silent`].
+    pub fn avoiding(self, avoided: Avoided) -> Client {
+        Client { avoided: Some(avoided), ..self }
+    }
+
+    /// Sets how many bytes the server may send on a call that is not being read.
+    pub fn with_window(self, window_bytes: u32) -> Client {
+        Client { window_bytes, ..self }
+    }
+
+    /// The index of the endpoint to connect to.
+    fn choose_endpoint(&self) -> usize {
+        let (count, mut next) = (self.settings.endpoints.len(), self.next.borrow_mut());
+        let is_avoided =
+            |index| self.avoided.as_ref().is_some_and(|it| it.borrow().get(index) == Some(&true));
+        *next = (*next..*next + count).find(|it| !is_avoided(it % count)).unwrap_or(*next);
+        *next % count
+    }
+
+    /// Completes once the endpoint with this index is avoided.
+    fn until_avoided(&self, index: usize) -> impl Future<Output = ()> + use<> {
+        let avoided = self.avoided.clone();
+        async move {
+            if let Some(mut avoided) = avoided
+                && avoided.wait_for(|it| it.get(index) == Some(&true)).await.is_ok()
+            {
+                return;
+            }
+            std::future::pending().await
+        }
     }
 
     pub fn only(&self, endpoint: &str) -> Client {
@@ -201,8 +243,13 @@ impl Client {
                 continue;
             }
             let endpoints = &self.settings.endpoints;
-            let endpoint = &endpoints[*self.next.borrow() % endpoints.len()];
-            match timeout_at(deadline, self.connect(endpoint)).await {
+            let index = self.choose_endpoint();
+            let endpoint = &endpoints[index];
+            let avoided = async {
+                self.until_avoided(index).await;
+                Err(Error::Silent)
+            };
+            match timeout_at(deadline, or(self.connect(index), avoided)).await {
                 Err(_) => return Err(Error::Deadline { last }),
                 Ok(Ok(connected)) => drop(self.open.replace(Some(connected))),
                 Ok(Err(error @ (Error::Connect(_) | Error::Broken(_) | Error::Silent))) => {
@@ -276,7 +323,7 @@ impl Client {
     /// Like [`Client::json`], with the given HTTP method.
     pub async fn json_by(&self, verb: &str, path: &str) -> Result<serde_json::Value, Error> {
         let token = match &self.settings.credentials {
-            Some(_) => self.connect(&self.settings.endpoints[0]).await?.1,
+            Some(_) => self.connect(0).await?.1,
             None => self.settings.token.clone(),
         };
         let page = self.page_as(verb, path, token).await?;
@@ -296,9 +343,12 @@ impl Client {
         }
     }
 
-    async fn connect(&self, endpoint: &str) -> Result<(Connection, Option<String>), Error> {
+    async fn connect(&self, index: usize) -> Result<(Connection, Option<String>), Error> {
         let settings = &self.settings;
-        let connection = Connection::open(self.endpoint(endpoint)?, settings).await?;
+        let endpoint = self.endpoint(&settings.endpoints[index])?;
+        let connection =
+            Connection::open(endpoint, settings, self.window_bytes, self.until_avoided(index))
+                .await?;
         let Some(Credentials { name, password }) = settings.credentials.clone() else {
             return Ok((connection, settings.token.clone()));
         };

@@ -301,8 +301,12 @@ fn revision(event: &Event) -> i64 {
 
 /// Returns a cluster's latest revision and ID, using a linearizable read.
 pub async fn latest_revision(client: &Client) -> Result<ResponseHeader, CallError> {
-    let request = RangeRequest { key: ALL.into(), count_only: true, ..<_>::default() };
-    Ok(client.call(&request).await?.header.unwrap_or_default())
+    Ok(client.call(&read_at(0)).await?.header.unwrap_or_default())
+}
+
+/// The cheapest read at `revision`, or at the latest if that is 0.
+pub fn read_at(revision: i64) -> RangeRequest {
+    RangeRequest { key: ALL.into(), revision, count_only: true, ..<_>::default() }
 }
 
 /// Returns a cluster's compacted revision, or 0 if it was never compacted or is very slow to

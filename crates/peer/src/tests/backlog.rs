@@ -11,7 +11,8 @@ fn raft(msg_type: MessageType) -> RaftMessage {
 
 fn append(index: u64) -> PeerMessage {
     let entries = vec![Entry { index, term: 1, ..Entry::default() }].into();
-    let append = RaftMessage { index: index - 1, entries, ..raft(MessageType::MsgAppend) };
+    let append =
+        RaftMessage { index: index - 1, log_term: 1, entries, ..raft(MessageType::MsgAppend) };
     PeerMessage::Raft(LaneId(0), append)
 }
 
@@ -35,7 +36,8 @@ fn heartbeats_and_votes_overtake_a_backlog() {
         let is_raft = |input: &&Input| matches!(input, Input::Peer(_, PeerMessage::Raft(..)));
         // The sender does not run, so its backlog stays.
         until([&mut two], |[two]| two.heard[0].iter().filter(is_raft).count() == 2).await;
-        assert!(two.heard[0].len() < large + 2);
+        let is_reply = |input: &&Input| matches!(input, Input::Peer(_, PeerMessage::Reply { .. }));
+        assert!(two.heard[0].iter().filter(is_reply).count() < large);
     });
 }
 

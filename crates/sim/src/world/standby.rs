@@ -1,21 +1,30 @@
 //! Runs in which the cluster starts as a standby and then takes over from its source. Schedules the
-//! replicators (see `source.rs`), and delays and duplicates their calls.
+//! replicators, the operator and the source's faults, and delays and duplicates calls.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
-use cored_engine::request::{Error, Import, Reply, ReplyBody, Request};
+use cored_engine::request::{Error, Import, Reply, Request};
+use cored_follow::{Command, EngineReply};
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::FOLLOWS;
 use cored_store::txn::cost;
-use cored_store::types::Revision;
+use futures_channel::oneshot;
+use serde_json::Value;
 
 use super::World;
 use super::finish::EarlyStop;
 use crate::checker::{States, Violation};
-use crate::source::{Call, Replicator, Source};
+use crate::replicator::Replicator;
+use crate::source::{MemberState, Source};
 use crate::trace::Actor;
+
+/// How far the replicators' clock advances per step, during faults and afterwards.
+const FAULTY_STEP: Duration = Duration::from_millis(5);
+const CALM_STEP: Duration = Duration::from_millis(1);
 
 /// A replicator, with the ID of the call it waits for, or that call's response.
 struct RunningReplicator {
@@ -29,8 +38,8 @@ pub(super) struct Standby {
     source: Rc<RefCell<Source>>,
     /// By member index.
     followers: BTreeMap<usize, RunningReplicator>,
-    /// In-flight calls that raise or clear an alarm at the source.
-    calls: Vec<(u64, Option<(u64, bool)>)>,
+    /// The operator's pending command.
+    command: Option<(Command, oneshot::Receiver<Value>)>,
     /// An earlier import, kept to be delivered again as a duplicate.
     imported: Option<Import>,
     has_taken_over: bool,
@@ -49,19 +58,10 @@ impl Standby {
         self.followers.remove(&member);
     }
 
-    /// Delivers a call to the source, or its response to the replicator.
-    fn advance_call(&mut self, at: usize) {
-        if let Some((fence, on)) = self.calls[at].1.take() {
-            return self.source.borrow_mut().set_fence(fence, on);
-        }
-        let (id, _) = self.calls.remove(at);
-        self.on_reply(id, &Ok(Reply { revision: Revision::ZERO, body: ReplyBody::Done }));
-    }
-
     /// Checks the final state, after the takeover.
     pub(super) fn finish(&mut self, here: &States) -> Result<(), Violation> {
-        while !self.calls.is_empty() {
-            self.advance_call(0);
+        while !self.source.borrow().alarm_calls.is_empty() {
+            self.source.borrow_mut().deliver(0);
         }
         if self.source.borrow().is_serving() {
             return Err(Violation::new("both the source and this cluster accept writes"));
@@ -112,62 +112,71 @@ impl World {
         None
     }
 
-    /// Lets a random replicator take a step, or give up.
+    /// Lets the source, the operator and a random replicator take a step.
     pub(super) fn replicator_acts(&mut self) {
         let member = self.any_member();
-        let takes_over = self.random.one_in(500);
+        self.source_acts();
         let Some(following) = &mut self.following else { return };
-        following.source.borrow_mut().is_takeover_requested |= takes_over;
-        if !following.calls.is_empty() && self.random.one_in(20) {
-            let at = self.random.index(following.calls.len());
-            let id = Some(following.calls[at].0);
-            let is_awaited = following.followers.values().any(|it| it.waits == id);
-            // A call that its replicator no longer waits for can arrive much later.
-            if is_awaited || self.random.one_in(50) {
-                following.advance_call(at);
-            }
-        }
         let core = &self.members[member].cores[0];
         if !core.is_open || self.paused.contains(&(member, 0)) {
             return;
         }
-        let running = following.followers.remove(&member);
-        let mut running = match running {
-            Some(running) if running.waits.is_none() => running,
-            Some(running) if !self.random.one_in(500) => {
-                following.followers.insert(member, running);
-                return;
-            }
-            // The replicator, if any, is abandoned, but its last call can still take effect. A new
-            // one starts only if the cluster is still a standby.
-            _ if !core.engine.follows() => return,
-            _ => RunningReplicator {
-                follower: Replicator::new(&following.source, &self.members[member].order),
-                waits: None,
-                reply: None,
-            },
-        };
-        let Some(call) = running.follower.resume(running.reply.take()) else { return };
-        let id = match call {
-            Call::Own(request) => {
-                self.import_again(member, &request);
-                self.send_request_to((member, 0), self.clients.len() + member, request)
-            }
-            Call::Fence { id: fence, on } => {
-                let id = self.next;
-                self.next += 1;
-                self.log(
-                    Actor::Member(member as u64 + 1),
-                    format_args!("sets alarm {fence} of the source: {on}"),
-                );
-                let following = self.following.as_mut().expect("as above");
-                following.calls.push((id, Some((fence, on))));
-                id
-            }
-        };
-        running.waits = Some(id);
+        // A replicator's last request can take effect after it is gone.
+        if self.faults.is_injecting && self.random.one_in(2000) {
+            following.ended(member);
+        }
+        let running = following.followers.entry(member).or_insert_with(|| RunningReplicator {
+            follower: Replicator::new(&following.source, self.random.number()),
+            waits: None,
+            reply: None,
+        });
+        if let Some(reply) = running.reply.take() {
+            let (follows, epoch, users) =
+                (core.engine.follows(), core.engine.term(), Arc::clone(core.engine.auth()));
+            running.follower.on_reply(EngineReply { reply, follows, epoch, users });
+        }
+        following.command.take_if(|(_, report)| !matches!(report.try_recv(), Ok(None)));
+        if following.command.is_none() && self.random.one_in(100) {
+            let command = match self.random.below(8) {
+                0 => Command::Status,
+                1 => Command::Check,
+                // It must be rejected, or else both clusters accept writes in the end.
+                2 if following.source.borrow().can_be_found() => Command::WithoutSource,
+                _ => Command::TakeOver,
+            };
+            following.command = Some((command, running.follower.command(command)));
+        }
+        let Some(request) = running.follower.poll() else { return };
+        self.import_again(member, &request);
+        let id = self.send_request_to((member, 0), self.clients.len() + member, request);
         let following = self.following.as_mut().expect("as above");
-        following.followers.insert(member, running);
+        following.followers.entry(member).and_modify(|it| (it.waits, it.reply) = (Some(id), None));
+    }
+
+    /// Advances the source's clock, delivers alarm calls, and changes the state of a member.
+    fn source_acts(&mut self) {
+        let Some(following) = &self.following else { return };
+        let (shared, is_faulty) = (Rc::clone(&following.source), self.faults.is_injecting);
+        let mut source = shared.borrow_mut();
+        source.now += if is_faulty { FAULTY_STEP } else { CALM_STEP };
+        if !source.alarm_calls.is_empty() && self.random.one_in(20) {
+            let at = self.random.index(source.alarm_calls.len());
+            // During faults, every eighth call arrives long after its caller has given up.
+            let is_slow = is_faulty && source.alarm_calls[at].number % 8 == 7;
+            if !is_slow || self.random.one_in(100) {
+                source.deliver(at);
+            }
+        }
+        let must_stay = matches!(following.command, Some((Command::WithoutSource, _)));
+        if is_faulty && !must_stay && self.random.one_in(400) {
+            let states = [MemberState::Up, MemberState::Up, MemberState::Cut, MemberState::Silent];
+            let (member, state) = (self.random.index(3), states[self.random.index(states.len())]);
+            source.members[member] = state;
+            self.log(
+                Actor::Network,
+                format_args!("member {} of the source is {state:?}", member + 1),
+            );
+        }
     }
 
     /// Sometimes delivers a duplicate of an earlier import before a new one.
@@ -187,9 +196,10 @@ impl World {
 
     /// The takeover must complete once failures stop, if it has not in the random phase.
     pub(super) fn take_over(&mut self) -> Result<(), EarlyStop> {
-        if self.following.is_none() {
-            return Ok(());
-        }
+        let Some(following) = &self.following else { return Ok(()) };
+        // The first endpoint never recovers.
+        following.source.borrow_mut().members =
+            [MemberState::Cut, MemberState::Up, MemberState::Up];
         for _ in 0..2000 {
             if self.has_taken_over() {
                 return self.run_until_idle();

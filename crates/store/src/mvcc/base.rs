@@ -224,7 +224,8 @@ impl Base {
         let checked = |number: &usize| before.states[*number].load(Ordering::Relaxed) == GOOD;
         // Files are mapped once, so a reused block is at the same address.
         let checked = (0..before.blocks.len()).filter(checked);
-        let checked: HashMap<_, _> = checked.map(|n| (before.bytes_of(n).as_ptr_range(), n)).collect();
+        let checked: HashMap<_, _> =
+            checked.map(|n| (before.bytes_of(n).as_ptr_range(), n)).collect();
         for number in 0..self.blocks.len() {
             if let Some(old) = checked.get(&self.bytes_of(number).as_ptr_range()) {
                 self.sums[number] = before.sums[*old].clone();

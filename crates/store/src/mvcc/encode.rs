@@ -165,8 +165,16 @@ mod tests {
             for (key, value) in [(&b"k"[..], &b""[..]), (b"", b"v"), (b"key", &[7; 300])] {
                 let (create, modified) = (Revision(n), Revision(n));
                 let lease = LeaseId(n);
-                let version =
-                    VersionRef { key, value, create, modified, sub: 0, version: n, lease, checksum: Checksum::NONE };
+                let version = VersionRef {
+                    key,
+                    value,
+                    create,
+                    modified,
+                    sub: 0,
+                    version: n,
+                    lease,
+                    checksum: Checksum::NONE,
+                };
                 let message = cored_proto::mvccpb::KeyValue {
                     key: Bytes::from_static(key),
                     value: Bytes::from_static(value),

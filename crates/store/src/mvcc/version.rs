@@ -170,7 +170,16 @@ impl<'a> PackedVersion<'a> {
             _ => (Revision::ZERO, 0),
         };
         let value = &self.0[self.value_at()..];
-        VersionRef { key, value, create, modified, sub, version, lease: self.lease(), checksum: Checksum::NONE }
+        VersionRef {
+            key,
+            value,
+            create,
+            modified,
+            sub,
+            version,
+            lease: self.lease(),
+            checksum: Checksum::NONE,
+        }
     }
 
     fn value_at(&self) -> usize {

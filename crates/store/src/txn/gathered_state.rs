@@ -105,7 +105,7 @@ pub(super) fn version<'a>((key, row): (&'a Bytes, &'a OwnedRow)) -> VersionRef<'
         sub: 0,
         version: row.version,
         lease: row.lease,
-checksum: crate::mvcc::Checksum::NONE,
+        checksum: crate::mvcc::Checksum::NONE,
     }
 }
 

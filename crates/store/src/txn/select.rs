@@ -99,7 +99,7 @@ pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
         sub: 0,
         version: kv.version,
         lease: LeaseId(kv.lease),
-checksum: crate::mvcc::Checksum::NONE,
+        checksum: crate::mvcc::Checksum::NONE,
     }
 }
 

@@ -52,7 +52,7 @@ impl Event {
             sub,
             version: 0,
             lease: crate::types::LeaseId::NONE,
-checksum: crate::mvcc::Checksum::NONE,
+            checksum: crate::mvcc::Checksum::NONE,
         };
         Event::new(&tombstone, true, before)
     }
@@ -156,7 +156,7 @@ mod tests {
             sub: 3,
             version: count,
             lease: LeaseId(lease),
-checksum: crate::mvcc::Checksum::NONE,
+            checksum: crate::mvcc::Checksum::NONE,
         }
     }
 

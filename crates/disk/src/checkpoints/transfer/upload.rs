@@ -13,7 +13,9 @@ use cored_store::format_version::Release;
 use super::{CHECKPOINT_FOLLOWS, NO_CHECKPOINT, Purpose, Request};
 use crate::checkpoints::block_file::WaiterGuard;
 use crate::checkpoints::latest::LatestCheckpoint;
-use crate::checkpoints::{Checkpoints, MappedCheckpoint, ThrottleOverride, block_file, read_block};
+use crate::checkpoints::{
+    BuildError, Checkpoints, MappedCheckpoint, ThrottleOverride, block_file, read_block,
+};
 use crate::file_system::{Access, FileSystem};
 
 /// How long a peer's request waits for a new checkpoint before the peer has to retry.
@@ -135,6 +137,9 @@ impl Upload {
                 *next_block += 1;
                 let path = block_file(path, row.file);
                 let block = read_block(&*fs.open(&path, Access::Read)?, &path, row);
+                if let Err(BuildError::ReadBack { .. }) = block {
+                    found.base.report_corrupt(*next_block - 1);
+                }
                 Ok(UploadStep::Send(block.map_err(io::Error::other)?.to_vec()))
             }
             Stage::Done => Ok(UploadStep::Done),

@@ -69,11 +69,13 @@ impl Coordinator {
     }
 
     fn give_way(&mut self, core: &mut Core) {
-        let CorruptionHandler { needs_alarm, transfers, transfer_due_ms, .. } = &mut self.corruption;
+        let CorruptionHandler { needs_alarm, transfers, transfer_due_ms, .. } =
+            &mut self.corruption;
         if core.now_ms() < *transfer_due_ms {
             return;
         }
-        let others: Vec<u64> = core.members.others().filter(|it| core.members.is_voter(*it)).collect();
+        let others: Vec<u64> =
+            core.members.others().filter(|it| core.members.is_voter(*it)).collect();
         if !others.is_empty() && *transfers < TRANSFERS_MAX {
             // The best successor may be corrupt too, and pass the leadership back.
             let to = Some(others[*transfers % others.len()]).filter(|_| *transfers > 0);

@@ -18,9 +18,7 @@ use std::collections::BTreeSet;
 
 use cored_store::types::{CoreId, Position};
 
-use crate::engine::core::replies::{
-    FollowerRequest, Intake, RequestStage, is_forwarded,
-};
+use crate::engine::core::replies::{FollowerRequest, Intake, RequestStage, is_forwarded};
 use crate::engine::core::{Core, WaitAction};
 use crate::engine::message::{epoch, forwarding::Message};
 use crate::engine::peer_message::{PeerMessage, READ_INDEX, RemoteOrigin};

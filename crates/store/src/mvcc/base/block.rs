@@ -162,7 +162,10 @@ impl<'a> BlockView<'a> {
     /// Identifies this as block `number` of `base`, so that its versions can be verified.
     #[inline]
     pub(super) fn of(self, base: &'a Base, number: usize) -> BlockView<'a> {
-        BlockView { checksum: Checksum { base: Some(base), block: number as u32, version: 0 }, ..self }
+        BlockView {
+            checksum: Checksum { base: Some(base), block: number as u32, version: 0 },
+            ..self
+        }
     }
 
     /// The checksums of all versions. The block must just have been verified.

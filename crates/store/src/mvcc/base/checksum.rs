@@ -57,7 +57,8 @@ impl VersionRef<'_> {
         let block = self.checksum.block as usize;
         let Some(sums) = base.sums[block].get() else { return };
         let matches = |[fields, value]: &Sums| {
-            *fields == fields_sum(self) && (self.value.is_empty() || *value == fold(sum(self.value)))
+            *fields == fields_sum(self)
+                && (self.value.is_empty() || *value == fold(sum(self.value)))
         };
         if !sums.get(self.checksum.version as usize).is_some_and(matches) {
             base.report_corrupt(block);

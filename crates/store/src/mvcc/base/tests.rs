@@ -31,7 +31,7 @@ impl Row {
             sub: self.at.1,
             version: self.version,
             lease: self.lease,
-checksum: crate::mvcc::Checksum::NONE,
+            checksum: crate::mvcc::Checksum::NONE,
         }
     }
 

@@ -16,7 +16,16 @@ fn version<'a>(key: &'a [u8], modified: i64, sub: u32, value: Option<&'a [u8]>) 
     let modified = Revision(modified);
     let (create, version) = if value.is_some() { (modified, 1) } else { (Revision::ZERO, 0) };
     let value = value.unwrap_or_default();
-    VersionRef { key, value, create, modified, sub, version, lease: LeaseId::NONE, checksum: crate::mvcc::Checksum::NONE }
+    VersionRef {
+        key,
+        value,
+        create,
+        modified,
+        sub,
+        version,
+        lease: LeaseId::NONE,
+        checksum: crate::mvcc::Checksum::NONE,
+    }
 }
 
 #[test]

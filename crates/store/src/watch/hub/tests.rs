@@ -21,16 +21,9 @@ pub(super) fn put(key: &str, revision: i64, value: &str) -> Event {
 }
 
 pub(super) fn version<'a>(key: &'a str, revision: i64, value: &'a str) -> VersionRef<'a> {
-    VersionRef {
-        key: key.as_bytes(),
-        value: value.as_bytes(),
-        create: Revision(revision),
-        modified: Revision(revision),
-        sub: 0,
-        version: 1,
-        lease: LeaseId::NONE,
-checksum: crate::mvcc::Checksum::NONE,
-    }
+    let (key, value, at) = (key.as_bytes(), value.as_bytes(), Revision(revision));
+    let (lease, checksum) = (LeaseId::NONE, crate::mvcc::Checksum::NONE);
+    VersionRef { key, value, create: at, modified: at, sub: 0, version: 1, lease, checksum }
 }
 
 struct Harness {

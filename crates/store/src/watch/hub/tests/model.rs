@@ -41,7 +41,7 @@ fn view<'a>(change: &'a Change, key: &'a [u8]) -> VersionRef<'a> {
         sub: change.sub,
         version: i64::from(change.value.is_some()),
         lease: LeaseId::NONE,
-checksum: crate::mvcc::Checksum::NONE,
+        checksum: crate::mvcc::Checksum::NONE,
     }
 }
 

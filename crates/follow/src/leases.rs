@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 
 use cored_engine::request::{self, ReplyBody, Request};
-use cored_net::client::{self, Client, revisions};
+use cored_net::client::{self, revisions};
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Chunks;
 use cored_store::txn::TxnError;
 use cored_store::types::LeaseId;
 
-use super::Error;
 use super::replicator::Replicator;
+use super::{Environment, Error};
 
-impl Replicator {
+impl<E: Environment> Replicator<'_, E> {
     /// Mirrors the source's lease grants, revocations and compaction.
     pub(super) async fn poll_source(&mut self) -> Result<(), Error> {
         let at_source = self.source.call(&pb::LeaseLeasesRequest {}).await?;
@@ -54,10 +54,12 @@ impl Replicator {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         match self.source.call(&request).await {
             Ok(response) => Ok(if response.ttl < 0 { 0 } else { response.granted_ttl }),
-            Err(client::Error::Status { message, .. }) if message.contains("lease not found") => {
+            Err(Error::Source(client::Error::Status { message, .. }))
+                if message.contains("lease not found") =>
+            {
                 Ok(0)
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         }
     }
 
@@ -77,11 +79,14 @@ impl Replicator {
 
     /// Compacts up to the source's compaction revision.
     async fn compact(&mut self) -> Result<(), Error> {
-        if is_readable(&self.source, self.compacted.max(1)).await? {
-            return Ok(());
+        let read = revisions::read_at(self.compacted.max(1));
+        match self.source.call(&read).await {
+            Err(Error::Source(error)) if error.is_compacted() => {}
+            response => return response.map(drop),
         }
         // The source may have compacted revisions that are received but not yet imported.
-        let revision = revisions::compacted(&self.source).await?.min(self.revision.0);
+        let revision =
+            self.source.unless_lost(self.environment.compacted()).await?.min(self.revision.0);
         if revision <= self.compacted {
             // The source did not report its compaction in time.
             return Ok(());
@@ -93,16 +98,5 @@ impl Replicator {
         }
         self.compacted = revision;
         Ok(())
-    }
-}
-
-/// Returns whether `revision` is still uncompacted at the source.
-pub(super) async fn is_readable(source: &Client, revision: i64) -> Result<bool, Error> {
-    let request =
-        pb::RangeRequest { key: "\0".into(), revision, count_only: true, ..<_>::default() };
-    match source.call(&request).await {
-        Ok(_) => Ok(true),
-        Err(client::Error::Status { message, .. }) if message.contains("compacted") => Ok(false),
-        Err(error) => Err(error.into()),
     }
 }

@@ -3,28 +3,27 @@
 //! elsewhere. A *fence* is the alarm that stops the source's writes during a takeover (`takeover`).
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cored_engine::request::{self, Import, Request};
-use cored_net::client::Client;
-use cored_net::client::revisions::{self, Changes, KnownRevision, Revisions, Step};
+use cored_net::client::revisions::{Changes, Step};
+use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::event::EventType;
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::auth::Store;
-use cored_store::limits::Limits;
 use cored_store::redo::{Change, Chunks, Write};
 use cored_store::txn::TxnError;
 use cored_store::types::{LeaseId, Revision};
+use futures_channel::mpsc::Receiver;
+use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
-use serde_json::{Value, json};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use serde_json::json;
 
-use super::users::PendingUsers;
-use super::{Command, EngineReply, EngineRequest, Error};
+use super::monitor::Source;
+use super::{
+    Command, EngineReply, Environment, Error, Feed, OperatorRequest, Options, PendingUsers, until,
+};
 
 /// Limits on one import batch. The byte limit is soft.
 const IMPORT_BYTES: usize = 1 << 20;
@@ -36,13 +35,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a non-leader checks whether it has become the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) type OperatorRequest = (Command, oneshot::Sender<Value>);
-
-pub(super) struct Replicator {
-    pub(super) source: Rc<Client>,
-    engine_requests: mpsc::Sender<EngineRequest>,
-    /// This cluster's ID, which tags the alarms that it raises at the source.
-    pub(super) cluster_id: u64,
+pub(super) struct Replicator<'a, E> {
+    pub(super) environment: &'a E,
+    pub(super) source: &'a Source<'a, E>,
+    pub(super) options: &'a Options,
     /// `reported_epoch` is from the engine's last reply; `epoch` is the one in which this member
     /// started replicating. If they differ, another leader may have let the source accept writes
     /// again, so this member must start over.
@@ -50,15 +46,15 @@ pub(super) struct Replicator {
     pub(super) epoch: u64,
     /// The last imported revision.
     pub(super) revision: Revision,
-    /// The source's latest known revision, and when changes were last received.
-    pub(super) latest: Revision,
-    pub(super) last_received: Option<Instant>,
+    /// The source's members, as last seen.
+    pub(super) source_members: Vec<pb::Member>,
     /// Whether this cluster is still a standby, and its users and roles.
     follows: bool,
     pub(super) users: Arc<Store>,
     /// The copy of the source's users and roles that is in progress, if any.
     pub(super) copying: Option<PendingUsers>,
-    pub(super) directory: PathBuf,
+    /// The fence that this member has last tried to raise, until it knows that it is lifted.
+    pub(super) fence: Option<u64>,
     pub(super) sent_final_import: bool,
     pub(super) leases: BTreeSet<LeaseId>,
     pub(super) compacted: i64,
@@ -67,31 +63,25 @@ pub(super) struct Replicator {
 }
 
 enum LoopEvent {
-    Revision(Result<Step, revisions::Error>),
-    Command(Option<OperatorRequest>),
+    Revision(Result<Step, Error>),
+    Command(OperatorRequest),
     Poll,
 }
 
-impl Replicator {
-    pub(super) fn new(
-        source: Rc<Client>,
-        engine_requests: mpsc::Sender<EngineRequest>,
-        cluster_id: u64,
-        directory: PathBuf,
-    ) -> Replicator {
+impl<'a, E: Environment> Replicator<'a, E> {
+    pub(super) fn new(source: &'a Source<'a, E>, options: &'a Options) -> Replicator<'a, E> {
         Replicator {
+            environment: source.environment,
             source,
-            engine_requests,
-            cluster_id,
+            options,
             reported_epoch: 0,
             epoch: 0,
             revision: Revision::ZERO,
-            latest: Revision::ZERO,
-            last_received: None,
+            source_members: Vec::new(),
             follows: true,
             users: Arc::default(),
             copying: None,
-            directory,
+            fence: None,
             sent_final_import: false,
             leases: BTreeSet::new(),
             compacted: 0,
@@ -100,10 +90,10 @@ impl Replicator {
     }
 
     /// Replicates until this cluster has taken over.
-    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<OperatorRequest>) {
+    pub(super) async fn run(&mut self, commands: &mut Receiver<OperatorRequest>) {
         let mut last = String::new();
         while self.follows {
-            let Err(error) = self.follow(&mut commands).await else { continue };
+            let Err(error) = self.follow(commands).await else { continue };
             if !self.follows {
                 break;
             }
@@ -115,10 +105,13 @@ impl Replicator {
                 tracing::warn!(error = text, "cannot follow the source now; retrying");
             }
             last = text;
-            self.wait(&mut commands, &error, Instant::now() + delay).await;
+            self.wait(commands, &error, self.environment.now() + delay).await;
         }
         tracing::info!("this cluster is no longer a standby; --follow has no effect");
-        while let Some((_, response)) = commands.recv().await {
+    }
+
+    pub(super) async fn report_until_exit(&self, commands: &mut Receiver<OperatorRequest>) {
+        while let Some((_, response)) = commands.next().await {
             let _ = response.send(json!({ "follows": false, "revision": self.revision.0 }));
         }
     }
@@ -127,41 +120,43 @@ impl Replicator {
     /// `error`.
     async fn wait(
         &mut self,
-        commands: &mut mpsc::Receiver<OperatorRequest>,
+        commands: &mut Receiver<OperatorRequest>,
         error: &Error,
-        until: Instant,
+        deadline: Duration,
     ) {
-        let leads = !matches!(error, Error::Own(request::Error::NoLeader));
-        let next = async { Some(commands.recv().await) };
-        let later = async {
-            sleep_until(until).await;
-            None
+        let Some((command, response)) = until(self.environment, deadline, next(commands)).await
+        else {
+            return;
         };
-        let Some(Some((command, response))) = or(next, later).await else { return };
-        let done = match command {
-            _ if !leads => Ok(json!({ "follows": true, "leads": false })),
-            Command::WithoutSource => self.serve_without().await,
-            _ => Ok(self.report(vec![error.to_string()])),
+        let report = match (command, error) {
+            (_, Error::Own(request::Error::NoLeader)) => json!({ "follows": true, "leads": false }),
+            (Command::WithoutSource, _) => {
+                let served = self.serve_without(|| response.is_canceled()).await;
+                served.unwrap_or_else(|error| self.report(vec![error.to_string()]))
+            }
+            (Command::Check, _) => {
+                let mut reasons = vec![error.to_string()];
+                self.rehearse(&mut reasons).await;
+                self.report(reasons)
+            }
+            (Command::Status | Command::TakeOver, _) => self.report(vec![error.to_string()]),
         };
-        let _ = response.send(done.unwrap_or_else(|error| self.report(vec![error.to_string()])));
+        let _ = response.send(report);
     }
 
     /// Replicates until an error occurs or this cluster has taken over.
-    async fn follow(
-        &mut self,
-        commands: &mut mpsc::Receiver<OperatorRequest>,
-    ) -> Result<(), Error> {
+    async fn follow(&mut self, commands: &mut Receiver<OperatorRequest>) -> Result<(), Error> {
         self.begin().await?;
-        let last = KnownRevision::number(self.revision.0);
-        let mut feed = Revisions::after(Rc::clone(&self.source), last);
+        let (environment, source) = (self.environment, self.source);
+        let mut feed = environment.feed(self.revision);
         self.poll_source().await?;
-        let mut next_poll = Instant::now() + POLL_INTERVAL;
+        let mut next_poll = environment.now() + POLL_INTERVAL;
         tracing::info!(revision = self.revision.0, "following the source");
         while self.follows {
-            let revision = async { LoopEvent::Revision(feed.next().await) };
-            let command = async { LoopEvent::Command(commands.recv().await) };
+            let revision = async { LoopEvent::Revision(source.unless_lost(feed.next()).await) };
+            let command = async { LoopEvent::Command(next(commands).await) };
             let later = async {
-                sleep_until(next_poll).await;
+                environment.sleep_until(next_poll).await;
                 LoopEvent::Poll
             };
             match or(or(later, command), revision).await {
@@ -169,26 +164,30 @@ impl Replicator {
                 LoopEvent::Poll => {
                     self.poll_source().await?;
                     self.copy_users(false).await?;
+                    self.list_source_members().await?;
                     // A fence requested by a former leader may have reached the source only now.
                     self.unfence().await?;
-                    next_poll = Instant::now() + POLL_INTERVAL;
+                    next_poll = environment.now() + POLL_INTERVAL;
                 }
-                // The operator has disconnected.
-                LoopEvent::Command(Some((_, response))) if response.is_closed() => {}
-                LoopEvent::Command(Some((command, response))) => {
-                    let done = self.execute(command, &mut feed, || response.is_closed()).await;
-                    let report = match &done {
-                        Ok(report) => report.clone(),
-                        Err(error) => self.report(vec![error.to_string()]),
-                    };
+                LoopEvent::Command((command, response)) => {
+                    let mut reasons = Vec::new();
+                    let done = self
+                        .execute(command, &mut feed, &mut reasons, || response.is_canceled())
+                        .await;
+                    reasons.extend(done.as_ref().err().map(Error::to_string));
+                    let report = done.as_ref().ok().cloned().flatten();
                     // The operator may have disconnected.
-                    let _ = response.send(report);
+                    let _ = response.send(report.unwrap_or_else(|| self.report(reasons)));
                     // The failed command may have interrupted an import, so restart replication.
                     done?;
                 }
-                LoopEvent::Command(None) => return std::future::pending().await,
             }
         }
+        Ok(())
+    }
+
+    pub(super) async fn list_source_members(&mut self) -> Result<(), Error> {
+        self.source_members = self.source.call(&pb::MemberListRequest::default()).await?.members;
         Ok(())
     }
 
@@ -219,14 +218,9 @@ impl Replicator {
         &mut self,
         request: Request,
     ) -> Result<request::Reply, Error> {
-        let (reply, responded) = oneshot::channel();
-        let stopped = Error::Own(request::Error::Stopped);
-        if self.engine_requests.send((request, reply)).await.is_err() {
-            return Err(stopped);
-        }
-        let Ok(EngineReply { reply, follows, epoch, users }) = responded.await else {
-            return Err(stopped);
-        };
+        let replied = self.environment.request(request).await;
+        let EngineReply { reply, follows, epoch, users } =
+            replied.ok_or(request::Error::Stopped)?;
         (self.follows, self.reported_epoch, self.users) = (follows, epoch, users);
         Ok(reply?)
     }
@@ -254,17 +248,14 @@ impl Replicator {
     }
 
     /// Imports `first` in one batch with any revisions that have already arrived after it.
-    async fn import(&mut self, feed: &mut Revisions, first: Step) -> Result<(), Error> {
+    async fn import(&mut self, feed: &mut E::Feed, first: Step) -> Result<(), Error> {
         let (mut revisions, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(step) = next.take() {
-            match step {
-                Step::Opened { latest } => self.latest = self.latest.max(Revision(latest)),
-                Step::Changes(Changes { events, .. }) => {
-                    self.last_received = Some(Instant::now());
-                    let writes = Chunks::of(events.into_iter().filter_map(change), &Limits::SERVER);
-                    bytes += writes.len_bytes();
-                    revisions.push(writes);
-                }
+            if let Step::Changes(Changes { events, .. }) = step {
+                let writes =
+                    Chunks::of(events.into_iter().filter_map(change), &self.options.limits);
+                bytes += writes.len_bytes();
+                revisions.push(writes);
             }
             if bytes < IMPORT_BYTES && revisions.len() < IMPORT_REVISIONS {
                 next = poll_once(feed.next()).await.transpose()?;
@@ -273,7 +264,6 @@ impl Replicator {
         if !revisions.is_empty() {
             self.grant_new(&revisions).await?;
             self.write(revisions, false).await?;
-            self.latest = self.latest.max(self.revision);
         }
         Ok(())
     }
@@ -281,14 +271,22 @@ impl Replicator {
     /// Imports until this cluster has reached `revision`.
     pub(super) async fn catch_up_to(
         &mut self,
-        feed: &mut Revisions,
+        feed: &mut E::Feed,
         revision: Revision,
     ) -> Result<(), Error> {
         while self.revision < revision {
-            let next = feed.next().await?;
+            let next = self.source.unless_lost(feed.next()).await?;
             self.import(feed, next).await?;
         }
         Ok(())
+    }
+}
+
+/// Waits for a command whose operator is still connected.
+async fn next(commands: &mut Receiver<OperatorRequest>) -> OperatorRequest {
+    match commands.find(|(_, response)| !response.is_canceled()).await {
+        Some(command) => command,
+        None => std::future::pending().await,
     }
 }
 

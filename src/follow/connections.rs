@@ -1,0 +1,102 @@
+//! The proxy's connections to the source. Each client connection with calls in progress has its own,
+//! so that the source's limits on streams and resets hit only the client that exceeds them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::rc::{Rc, Weak};
+
+use cored_api::upstream::STREAM_WINDOW_BYTES;
+use cored_net::client::{Avoided, Client, Settings};
+
+/// Beyond this many clients, later ones share connections, if possible with their own address.
+const CLIENTS_MAX: usize = 128;
+
+/// The file descriptors of the proxy, with some for the replicator and its probes.
+pub const FILES_MAX: usize = 2 * CLIENTS_MAX + 32;
+
+/// One client's connections, which open on first use.
+struct Pair {
+    unary: Client,
+    /// With a small window, because streams may stay unread.
+    streams: Client,
+}
+
+pub(super) struct Connections {
+    settings: Settings,
+    avoided: Avoided,
+    /// By the client's address, which is `None` for Unix sockets and for this member's own calls.
+    leased: RefCell<HashMap<Option<SocketAddr>, Weak<Lease>>>,
+    idle: RefCell<Vec<Pair>>,
+}
+
+/// The use of a pair by one client's calls.
+pub(super) struct Lease {
+    connections: Rc<Connections>,
+    client: Option<SocketAddr>,
+    pair: Option<Pair>,
+    has_canceled: Cell<bool>,
+}
+
+impl Connections {
+    pub(super) fn new(settings: Settings, avoided: Avoided) -> Rc<Connections> {
+        Rc::new(Connections {
+            settings,
+            avoided,
+            leased: RefCell::default(),
+            idle: RefCell::default(),
+        })
+    }
+
+    pub(super) fn lease(self: &Rc<Self>, client: Option<SocketAddr>) -> Rc<Lease> {
+        let mut leased = self.leased.borrow_mut();
+        let mut shared = leased.get(&client);
+        if shared.is_none() && leased.len() >= CLIENTS_MAX {
+            let is_neighbor =
+                |other: &Option<SocketAddr>| other.map(|it| it.ip()) == client.map(|it| it.ip());
+            let best =
+                leased.iter().min_by_key(|(other, it)| (!is_neighbor(other), it.strong_count()));
+            shared = best.map(|(_, lease)| lease);
+        }
+        if let Some(lease) = shared.and_then(Weak::upgrade) {
+            return lease;
+        }
+        let new = || Client::new(self.settings.clone()).avoiding(self.avoided.clone());
+        let new = || Pair { unary: new(), streams: new().with_window(STREAM_WINDOW_BYTES) };
+        let pair = Some(self.idle.borrow_mut().pop().unwrap_or_else(new));
+        let lease = Rc::new(Lease {
+            connections: Rc::clone(self),
+            client,
+            pair,
+            has_canceled: false.into(),
+        });
+        leased.insert(client, Rc::downgrade(&lease));
+        lease
+    }
+}
+
+impl Lease {
+    pub(super) fn unary(&self) -> &Client {
+        &self.pair.as_ref().expect("taken only on drop").unary
+    }
+
+    pub(super) fn streams(&self) -> &Client {
+        &self.pair.as_ref().expect("taken only on drop").streams
+    }
+
+    /// Notes that a call was reset. The source counts that against the connection, so no other
+    /// client may inherit it.
+    pub(super) fn note_canceled(&self) {
+        self.has_canceled.set(true);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.connections.leased.borrow_mut().remove(&self.client);
+        self.connections
+            .idle
+            .borrow_mut()
+            .extend(self.pair.take().filter(|_| !self.has_canceled.get()));
+    }
+}

@@ -1,0 +1,110 @@
+//! Connects [`cored_follow`] to the source over gRPC, to core 0, and to the clock.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::thread;
+use std::time::Duration;
+
+use cored_engine::request::Request;
+use cored_follow::{EngineReply, Environment, Feed, PendingUsers, SourceState};
+use cored_net::client::revisions::{self, KnownRevision, Revisions, Step};
+use cored_net::client::{Call, Client, Error, Settings};
+use cored_proto::etcdserverpb as pb;
+use cored_store::types::Revision;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::{EngineRequest, seed};
+
+pub(super) struct Network {
+    pub(super) began: Instant,
+    pub(super) source: Rc<Client>,
+    /// The idle clients of single endpoints.
+    pub(super) idle: RefCell<HashMap<String, Client>>,
+    pub(super) engine: mpsc::Sender<EngineRequest>,
+    pub(super) avoided: watch::Sender<Vec<bool>>,
+    pub(super) state: watch::Sender<SourceState>,
+    /// For unnamed temporary files.
+    pub(super) directory: PathBuf,
+}
+
+impl Environment for Network {
+    type Feed = Watch;
+
+    fn now(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    async fn sleep_until(&self, time: Duration) {
+        sleep_until(self.began + time).await;
+    }
+
+    fn random(&self) -> u32 {
+        getrandom::u32().expect("the operating system has random numbers")
+    }
+
+    async fn request(&self, request: Request) -> Option<EngineReply> {
+        let (reply, replied) = oneshot::channel();
+        self.engine.send((request, reply)).await.ok()?;
+        replied.await.ok()
+    }
+
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
+        self.source.call(request).await
+    }
+
+    async fn call_at<C: Call>(&self, endpoint: &str, request: &C) -> Result<C::Response, Error> {
+        let idle = self.idle.borrow_mut().remove(endpoint);
+        let client = idle.unwrap_or_else(|| self.source.only(endpoint));
+        let response = client.call(request).await;
+        // TCP could take minutes to resume a connection that has timed out.
+        if !matches!(response, Err(Error::Deadline { .. })) {
+            self.idle.borrow_mut().insert(endpoint.to_owned(), client);
+        }
+        response
+    }
+
+    async fn hash(&self, Revision(revision): Revision) -> Result<pb::HashKvResponse, Error> {
+        self.source.call_without_deadline(&pb::HashKvRequest { revision }).await
+    }
+
+    async fn compacted(&self) -> Result<i64, Error> {
+        revisions::compacted(&self.source).await
+    }
+
+    fn feed(&self, last: Revision) -> Watch {
+        Watch(Revisions::after(Rc::clone(&self.source), KnownRevision::number(last.0)))
+    }
+
+    /// Runs on a separate thread, because the file I/O blocks.
+    fn copy_users(&self) -> PendingUsers {
+        let (sender, copying) = futures_channel::oneshot::channel();
+        let settings: Settings = self.source.settings().clone();
+        let (avoided, directory) = (self.avoided.subscribe(), self.directory.clone());
+        let run = move || {
+            let users = seed::users(&Client::new(settings).avoiding(avoided), &directory);
+            // The replicator may have stopped waiting.
+            let _ = sender.send(users.map_err(|error| error.to_string()));
+        };
+        // If the thread cannot start, the receiver is canceled.
+        let _ = thread::Builder::new().name("copy users".into()).spawn(run);
+        copying
+    }
+
+    fn publish(&self, state: &SourceState) {
+        if *self.avoided.borrow() != state.avoided {
+            self.avoided.send_replace(state.avoided.clone());
+        }
+        self.state.send_replace(state.clone());
+    }
+}
+
+pub(super) struct Watch(Revisions);
+
+impl Feed for Watch {
+    async fn next(&mut self) -> Result<Step, revisions::Error> {
+        self.0.next().await
+    }
+}
