@@ -10,7 +10,8 @@
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
 //! lease, lock        commands that hold a lease
 //! member, endpoint, cluster, users, limit, mirror, check
-//! load, top, report  diagnostics
+//! load, top, report  diagnostics; links shows who reaches whom
+//! replace, recover   after the loss of a member, or of a majority
 //! space              storage use by key prefix
 //! follow             standby status and takeover
 //! archive            continuous backup
@@ -41,10 +42,13 @@ mod history;
 mod kv;
 mod lease;
 mod limit;
+mod links;
 mod load;
 mod lock;
 mod member;
 mod mirror;
+mod recover;
+mod replace;
 mod report;
 mod space;
 mod top;
@@ -101,6 +105,7 @@ enum Command {
     Slow(load::Slow),
     Top(top::Top),
     Report(report::Report),
+    Recover(recover::Recover),
     #[command(subcommand)]
     Follow(follow::Follow),
     #[command(subcommand)]
@@ -251,6 +256,7 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
         Command::Slow(slow) => slow.run(context).await,
         Command::Top(top) => top.run(context).await,
         Command::Report(report) => report.run(context).await,
+        Command::Recover(recover) => recover.run(context).await,
         Command::Follow(follow) => follow.run(context).await,
         Command::Lease(lease) => lease.run(context).await,
         Command::Lock(lock) => lock.run(context).await,

@@ -35,6 +35,16 @@ pub enum Members {
         #[arg(value_name = "ID")]
         words: Vec<String>,
     },
+    /// Replaces a lost member with an empty one, and prints the settings to start that with.
+    ///
+    /// It can be run again after an interruption.
+    Replace {
+        /// Name of the lost member.
+        name: String,
+        /// The new member's peer URLs [default: those of the lost member].
+        #[arg(long, value_name = "URL,…")]
+        peer_urls: Option<String>,
+    },
     /// Updates a member's peer URLs.
     Update {
         /// Member ID, in hexadecimal.
@@ -72,6 +82,9 @@ impl Members {
                 let cluster = cluster(&response.header);
                 let text = format!("Member {id:16x} removed from cluster {cluster:16x}");
                 changed(out, &text, &response)
+            }
+            Members::Replace { name, peer_urls } => {
+                crate::replace::run(&context, &name, peer_urls.as_deref()).await
             }
             Members::Update { words, peer_urls } => {
                 let id = id(&words)?;
@@ -135,8 +148,18 @@ async fn add(context: &Context, words: &[String], peer_urls: &str, is_learner: b
     if out.format() != Format::Simple {
         return Ok(());
     }
-    let all = response.members.iter().flat_map(|one| {
-        let name = if one.id == member.id { name } else { &one.name };
+    print_variables(out, &response.members, (member.id, name), peer_urls)
+}
+
+/// Prints the environment variables with which the new member with this ID and name starts.
+pub fn print_variables(
+    out: &Printer,
+    members: &[Member],
+    (id, name): (u64, &str),
+    peer_urls: &str,
+) -> Outcome {
+    let all = members.iter().flat_map(|one| {
+        let name = if one.id == id { name } else { &one.name };
         one.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
     });
     let all = all.collect::<Vec<_>>().join(",");

@@ -20,11 +20,14 @@ use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, Member, MemberListRequest, StatusRequest,
 };
+use futures_lite::future::zip;
 use serde_json::Value;
+use tokio::task::spawn_local;
 
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::flags::Context;
+use crate::links::Links;
 use crate::load::slow_table;
 use crate::print::Outcome;
 use crate::top::{self, Sample};
@@ -55,28 +58,14 @@ impl Report {
     /// not an error.
     pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
-        let members = client.call(&MemberListRequest::default()).await;
-        let members = members.map(|response| response.members).unwrap_or_default();
         let get = AlarmRequest { action: AlarmAction::Get.into(), ..<_>::default() };
-        let alarms = client.call(&get).await.unwrap_or_default();
-        let pending: Vec<_> = targets(&client, &members)
-            .await
-            .into_iter()
-            .map(|(name, endpoint)| {
-                tokio::task::spawn_local(MemberReport::collect(
-                    client.only(&endpoint),
-                    name,
-                    endpoint,
-                ))
-            })
-            .collect();
-        let mut found = Vec::new();
-        for pending in pending {
-            found.push(pending.await.expect("the query task does not panic"));
-        }
+        // Without a leader this times out, so it runs meanwhile.
+        let alarms = client.call(&get);
+        let ((members, found), alarms) = zip(collect(&client), alarms).await;
+        let alarms = alarms.unwrap_or_default();
 
         let time = machine::time();
-        let first = first_page(&time, &members, &alarms, &found);
+        let (summary, first) = first_page(&time, &members, &alarms, &found);
         let directory = format!("cored-report-{}", time.replace([' ', ':'], "-"));
         let mut archive = Archive::new(&directory);
         archive.add("report.txt", first.as_bytes());
@@ -93,33 +82,48 @@ impl Report {
         }
         let path = self.file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
         archive.write(&path).map_err(Failure::file(&path))?;
-        let (verdict, _) = first.split_once("\n\nMembers\n").unwrap_or((&first, ""));
-        context.out.line(format_args!("{verdict}\n\nWrote {}", path.display()))
+        context.out.line(format_args!("{}\n\nWrote {}", summary.trim_end(), path.display()))
     }
 }
 
-/// Returns each member's name and endpoint. Prefers `--endpoints`, because a member's advertised
-/// URLs may be unreachable from here.
-async fn targets(client: &Client, members: &[Member]) -> Vec<(String, String)> {
-    let mut given = Vec::new();
-    for endpoint in &client.settings().endpoints {
-        let status = client.only(endpoint).call(&StatusRequest {}).await;
-        let id = status.ok().and_then(|status| status.header).map(|header| header.member_id);
-        given.push((id, endpoint.clone()));
-    }
-    if members.is_empty() {
-        return given.into_iter().map(|(_, endpoint)| (endpoint.clone(), endpoint)).collect();
-    }
-    let endpoint = |member: &Member| {
-        let reached = given.iter().find(|(id, _)| *id == Some(member.id));
-        reached.map(|(_, endpoint)| endpoint).or(member.client_ur_ls.first()).cloned()
+/// Queries all members that any endpoint knows, concurrently. Prefers `--endpoints`, because a
+/// member's advertised URLs may be unreachable from here.
+async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
+    let list = |endpoint: &String| {
+        let client = client.only(endpoint);
+        spawn_local(async move { client.call(&MemberListRequest::default()).await.ok() })
     };
-    let name = |member: &Member| match &*member.name {
-        "" => format!("{:x}", member.id),
-        name => name.to_owned(),
+    let endpoints = &client.settings().endpoints;
+    let (mut members, mut given) = (Vec::<Member>::new(), Vec::new());
+    for (endpoint, listed) in endpoints.iter().zip(endpoints.iter().map(list).collect::<Vec<_>>()) {
+        let Some(listed) = listed.await.expect("the query task does not panic") else { continue };
+        given.push((listed.header.unwrap_or_default().member_id, endpoint));
+        for member in listed.members {
+            if members.iter().all(|known| known.id != member.id) {
+                members.push(member);
+            }
+        }
+    }
+    let target = |member: &Member| {
+        let reached = given.iter().find(|(id, _)| *id == member.id).map(|(_, endpoint)| *endpoint);
+        let name =
+            if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
+        // A member that was added but has not started has no URL.
+        (name, reached.or(member.client_ur_ls.first()).cloned().unwrap_or_default())
     };
-    // A member that was added but has not started has no URL.
-    members.iter().map(|member| (name(member), endpoint(member).unwrap_or_default())).collect()
+    let mut targets: Vec<_> = members.iter().map(target).collect();
+    if targets.is_empty() {
+        targets.extend(endpoints.iter().map(|endpoint| (endpoint.clone(), endpoint.clone())));
+    }
+    targets.sort();
+    let start = |(name, endpoint): (String, String)| {
+        spawn_local(MemberReport::collect(client.only(&endpoint), name, endpoint))
+    };
+    let mut found = Vec::new();
+    for pending in targets.into_iter().map(start).collect::<Vec<_>>() {
+        found.push(pending.await.expect("the query task does not panic"));
+    }
+    (members, found)
 }
 
 struct MemberReport {
@@ -147,16 +151,17 @@ impl MemberReport {
                 };
                 found.pages.push(("status.txt", format!("{status:#?}\n")));
             }
-            Err(error) => {
-                found.facts.error = Some(error.to_string());
-                return found;
-            }
+            Err(error) => found.facts.error = Some(error.to_string()),
         }
         let before =
             page(&client, "/metrics").await.map(|page| Sample::parse(&page, Instant::now()));
+        if before.is_none() && found.facts.error.is_some() {
+            return found;
+        }
+        // Authentication needs a leader, but the metrics do not.
+        found.facts.error = None;
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         if let (Some(before), Some(page)) = (before, page(&client, "/metrics").await) {
-            found.facts.round_trips = verdict::round_trips(&page);
             found.facts.samples = Some((before, Sample::parse(&page, Instant::now())));
             found.pages.push(("metrics.txt", page));
         }
@@ -193,29 +198,30 @@ async fn page(client: &Client, path: &str) -> Option<String> {
     (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
 }
 
+/// Returns the summary for the terminal, and the first page of the archive.
 fn first_page(
     time: &str,
     members: &[Member],
     alarms: &AlarmResponse,
     found: &[MemberReport],
-) -> String {
+) -> (String, String) {
     let name = |id: u64| {
         let member = members.iter().find(|member| member.id == id);
         member.map_or_else(|| format!("{id:x}"), |member| member.name.clone())
     };
     let alarms: Vec<(String, &str)> =
         alarms.alarms.iter().map(|it| (name(it.member_id), it.alarm().as_str_name())).collect();
-    let mut facts: Vec<Facts> = found.iter().map(|found| found.facts.clone()).collect();
-    for (to, _) in facts.iter_mut().flat_map(|facts| &mut facts.round_trips) {
-        *to = u64::from_str_radix(to, 16).map_or_else(|_| to.clone(), name);
-    }
+    let facts: Vec<Facts> = found.iter().map(|found| found.facts.clone()).collect();
     let mut slow: Vec<Value> = found.iter().flat_map(|found| found.slow.clone()).collect();
     let took = |request: &Value| request["took_ms"].as_f64().unwrap_or_default();
     slow.sort_by(|a, b| took(b).total_cmp(&took(a)));
 
-    let mut text = format!("{time} UTC, coredctl {}\n\n", env!("CARGO_PKG_VERSION"));
-    let lines = verdict(&facts, &alarms, &slow, machine::seconds());
-    text += &lines.iter().map(|line| format!("- {line}")).collect::<Vec<_>>().join("\n");
+    let links = Links::new(
+        facts.iter().filter_map(|it| it.samples.as_ref()).map(|(before, now)| (before, now)),
+        members,
+    );
+    let lines = verdict(&facts, &links, &alarms, &slow, machine::seconds());
+    let mut text = lines.iter().map(|line| format!("- {line}")).collect::<Vec<_>>().join("\n");
     let endpoints: Vec<String> = facts.iter().map(|facts| facts.endpoint.clone()).collect();
     let samples = |is_later: bool| {
         let one = |facts: &Facts| {
@@ -224,7 +230,8 @@ fn first_page(
         };
         facts.iter().map(one).collect()
     };
-    text += "\n\nMembers\n";
+    let summary = format!("{text}\n\n{}", links.table());
+    text += &format!("\n\n{time} UTC, coredctl {}\n\nMembers\n", env!("CARGO_PKG_VERSION"));
     text += &top::show(&endpoints, members, &samples(false), &samples(true));
     for facts in &facts {
         let why = facts.error.as_ref().map(|error| format!(", {error}")).unwrap_or_default();
@@ -234,5 +241,5 @@ fn first_page(
         slow.truncate(20);
         text += &format!("\nThe slowest requests of the last hour\n{}", slow_table(&slow));
     }
-    text
+    (summary, text)
 }

@@ -1,4 +1,4 @@
-//! Password prompts.
+//! Password prompts and confirmations.
 
 use std::io::{self, BufRead as _, Write as _};
 
@@ -21,6 +21,14 @@ pub fn prompt_secret(prompt: &str) -> Result<String, Failure> {
     writeln!(out)?;
     read?;
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())
+}
+
+/// Asks a question. Only `y` or `yes` on the next line of stdin confirms it.
+pub fn confirm(question: &str) -> Result<bool, Failure> {
+    eprint!("{question} [y/N] ");
+    let mut line = String::new();
+    io::stdin().lock().read_line(&mut line)?;
+    Ok(matches!(&*line.trim().to_lowercase(), "y" | "yes"))
 }
 
 /// Returns the previous settings, or `None` if stdin is not a terminal.

@@ -13,6 +13,7 @@ use crate::client::{Client, Settings};
 use crate::endpoint::endpoints;
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
+use crate::links::Links;
 use crate::load::time;
 use crate::print::{Outcome, size, table};
 use sample::{Buckets, Calls, add};
@@ -28,7 +29,8 @@ const METHODS_MAX: usize = 12;
 /// Shows a cluster's requests, latencies, members and watchers, refreshed every second.
 ///
 /// LAG: revisions behind the most up-to-date member. BEHIND: watchers that are catching up, because
-/// they started in the past or their clients are slow. etcd reports request latency only with
+/// they started in the past or their clients are slow. REACHES: the round trip from the member of
+/// a row to that of a column. etcd reports request latency only with
 /// --metrics extensive.
 #[derive(Args, Debug)]
 pub struct Top {
@@ -132,7 +134,12 @@ pub fn show(endpoints: &[String], members: &[Member], before: &Samples, now: &Sa
         vec![(*name).to_owned(), rate(calls.received), rate(calls.failed), p50, p99]
     };
     let methods: Vec<_> = methods.iter().take(METHODS_MAX).map(row).collect();
+    let pairs = before
+        .iter()
+        .zip(now)
+        .filter_map(|(before, now)| Some((before.as_ref().ok()?, now.as_ref().ok()?)));
     table(&MEMBER_COLUMNS, &rows)
+        + &Links::new(pairs, members).table()
         + &table(&["METHOD", "CALLS/S", "FAILED/S", "P50", "P99"], &methods)
         + &limits(before, now)
 }

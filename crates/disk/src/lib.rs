@@ -31,6 +31,7 @@ pub mod initial_cluster;
 pub mod logs;
 pub mod mapped;
 pub mod restore;
+pub mod survivor;
 pub mod verify;
 
 pub use data_dir::DB_PLACEHOLDER;

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use crate::links::Links;
 use crate::load::time;
 use crate::top::{Sample, quantile, since};
 
@@ -14,9 +15,6 @@ const WRITES_MIN: f64 = 10.0;
 
 /// A member this many revisions behind is reported as lagging.
 const LAG_MAX: f64 = 1000.0;
-
-/// Longer round trips are reported: they make elections likely with the default timeout.
-const ROUND_TRIP_MS: f64 = 50.0;
 
 /// Utilization at which the quota, CPUs or file descriptors are reported.
 const UTILIZATION_MAX: f64 = 0.8;
@@ -33,8 +31,6 @@ pub struct Facts {
     pub error: Option<String>,
     /// Two consecutive metric samples.
     pub samples: Option<(Sample, Sample)>,
-    /// Round-trip time to each peer, in milliseconds.
-    pub round_trips: Vec<(String, f64)>,
 }
 
 impl Facts {
@@ -51,31 +47,26 @@ impl Facts {
     }
 }
 
-/// Reads the mean round-trip time to each peer from a member's `/metrics`.
-pub fn round_trips(page: &str) -> Vec<(String, f64)> {
-    const NAME: &str = "etcd_network_peer_round_trip_time_seconds_";
-    let value = |kind: &str, id: &str| {
-        let start = format!("{NAME}{kind}{{To=\"{id}\"}} ");
-        page.lines().find_map(|line| line.strip_prefix(&start)?.parse::<f64>().ok())
-    };
-    let start = format!("{NAME}count{{To=\"");
-    let ids = page.lines().filter_map(|line| line.strip_prefix(&start)?.split('"').next());
-    let mean = |id: &str| {
-        let count = value("count", id).filter(|count| *count > 0.0)?;
-        Some((id.to_owned(), value("sum", id)? / count * 1000.0))
-    };
-    ids.filter_map(mean).collect()
-}
-
 /// Returns one sentence per finding. `alarms` holds (member, alarm type) pairs, `slow` is sorted
 /// slowest first, and `now` is in Unix seconds.
 pub fn verdict(
     members: &[Facts],
+    links: &Links<'_>,
     alarms: &[(String, &str)],
     slow: &[Value],
     now: u64,
 ) -> Vec<String> {
-    let mut found = silent(members);
+    let mut found: Vec<String> = links.two_clusters().into_iter().collect();
+    for Facts { name, .. } in members.iter().filter(|it| it.get("cored_checkpoint_corrupt") > 0.0) {
+        let step = match members.len() {
+            1 => "Restore a backup",
+            _ => "It repairs itself from another member; check its disk",
+        };
+        found.push(format!("{name} has a corrupt block in its checkpoint. {step}."));
+    }
+    found.extend(links.copies());
+    found.extend(silent(members));
+    found.extend(links.faults());
     let responding: Vec<&Facts> =
         members.iter().filter(|member| member.samples.is_some()).collect();
     for (name, alarm) in alarms {
@@ -121,7 +112,10 @@ fn silent(members: &[Facts]) -> Vec<String> {
     let mut found = Vec::new();
     for Facts { name, endpoint, error, samples, .. } in members {
         match error {
-            Some(error) => found.push(format!("{name} is not responding at {endpoint}: {error}.")),
+            Some(error) => found.push(format!(
+                "{name} is not responding at {endpoint}: {error}. Check its process and its network. If it is lost: \
+                 `coredctl member replace {name}`."
+            )),
             None if samples.is_none() => {
                 found.push(format!(
                     "{name} has no metrics at {endpoint}, so little is known about it."
@@ -131,12 +125,14 @@ fn silent(members: &[Facts]) -> Vec<String> {
         }
     }
     let silent = members.iter().filter(|member| member.error.is_some()).count();
-    if silent > 0 && silent * 2 >= members.len() {
+    if members.len() > 1 && silent * 2 >= members.len() {
         let all = members.len();
-        found.push(format!(
-            "Only {} of {all} members are responding. Writes need a majority.",
+        let line = format!(
+            "Only {} of {all} members are responding, and writes need a majority. Start the others. If they \
+             are lost: `coredctl recover`.",
             all - silent
-        ));
+        );
+        found.insert(0, line);
     }
     found
 }
@@ -177,7 +173,7 @@ fn behind(members: &[&Facts]) -> Vec<String> {
     members.iter().filter(lag).map(line).collect()
 }
 
-/// Reports nearly exhausted resources, frequent leader changes and slow peer links.
+/// Reports nearly exhausted resources and frequent leader changes.
 fn resource_warnings(member: &Facts, now: u64) -> Vec<String> {
     let (name, get) = (&member.name, |name| member.get(name));
     let mut found = Vec::new();
@@ -201,15 +197,13 @@ fn resource_warnings(member: &Facts, now: u64) -> Vec<String> {
     if changes > 3.0 && changes / hours > 1.0 {
         found.push(format!("{name} has seen {changes} leader changes in {hours:.1} hours."));
     }
-    for (to, ms) in member.round_trips.iter().filter(|(_, ms)| *ms >= ROUND_TRIP_MS) {
-        found.push(format!("A round trip from {name} to {to} takes {}.", time(*ms)));
-    }
     found
 }
 
 fn releases(members: &[&Facts]) -> Option<String> {
-    let first = members.first()?;
-    let other = members.iter().find(|member| member.release != first.release)?;
+    let mut members = members.iter().filter(|member| !member.release.is_empty());
+    let first = members.next()?;
+    let other = members.find(|member| member.release != first.release)?;
     let (a, b) = ((&first.name, &first.release), (&other.name, &other.release));
     Some(format!("Members run different releases: {} {}, {} {}.", a.0, a.1, b.0, b.1))
 }
@@ -223,7 +217,7 @@ fn slow_requests(slow: &[Value]) -> Option<String> {
         ("queue_ms", "waiting for other requests"),
         ("disk_ms", "waiting for the disk"),
         ("replication_ms", "waiting for other members"),
-        ("read_ms", "reading keys"),
+        ("read_ms", "waiting for a leader or a quorum to confirm reads, or reading keys"),
         ("reply_ms", "sending large responses"),
     ];
     let sum = |part: &str| slow.iter().map(|request| number(request, part)).sum::<f64>();
@@ -239,6 +233,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn no_links() -> Links<'static> {
+        Links::new(std::iter::empty(), &[])
+    }
 
     /// A member whose 100 disk writes each took `ms`.
     fn member(name: &str, ms: u32, more: &str) -> Facts {
@@ -264,8 +262,8 @@ etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {writes}
     fn names_the_slow_disk() {
         let members = [member("m1", 1, ""), member("m2", 80, ""), member("m3", 1, "")];
         let expected = ["m2's disk takes 79.6 ms per write, the others 995 µs."];
-        assert_eq!(verdict(&members, &[], &[], 0), expected);
-        let found = verdict(&members[..1], &[], &[], 0);
+        assert_eq!(verdict(&members, &no_links(), &[], &[], 0), expected);
+        let found = verdict(&members[..1], &no_links(), &[], &[], 0);
         assert_eq!(found, ["Nothing stands out. 99% of disk writes take at most 1000 µs."]);
     }
 
@@ -277,32 +275,20 @@ etcd_mvcc_db_total_size_in_use_in_bytes 90\nprocess_start_time_seconds 3600
 etcd_server_leader_changes_seen_total 9\n";
         let mut members = [member("a", 1, latest), member("b", 1, old), Facts::default()];
         members[1].release = "cored 0.2.0".to_owned();
-        members[1].round_trips = vec![("a".to_owned(), 80.0)];
         members[2].name = "c".to_owned();
         members[2].endpoint = "c:2379".to_owned();
         members[2].error = Some("connection refused".to_owned());
         let slow = [json!({"took_ms": 2500.0, "disk_ms": 2400.0, "queue_ms": 100.0})];
         let expected = [
-            "c is not responding at c:2379: connection refused.",
+            "c is not responding at c:2379: connection refused. Check its process and its network. If it is lost: `coredctl member replace c`.",
             "b has raised the alarm CORRUPT.",
             "b is 7000 revisions behind the most up-to-date member.",
             "b uses 90 % of its quota; at 100 % writes are rejected.",
             "b has seen 9 leader changes in 1.0 hours.",
-            "A round trip from b to a takes 80.0 ms.",
             "Members run different releases: a etcd 3.7.3, b cored 0.2.0.",
             "In the last hour, requests took up to 2.50 s. Most of that time went into waiting for the disk.",
         ];
         let alarms = [("b".to_owned(), "CORRUPT")];
-        assert_eq!(verdict(&members, &alarms, &slow, 7200), expected);
-    }
-
-    #[test]
-    fn parses_peer_round_trip_times() {
-        let page = "etcd_network_peer_round_trip_time_seconds_bucket{To=\"ab\",le=\"0.1\"} 4
-etcd_network_peer_round_trip_time_seconds_sum{To=\"ab\"} 0.2
-etcd_network_peer_round_trip_time_seconds_count{To=\"ab\"} 4
-etcd_network_peer_round_trip_time_seconds_count{To=\"cd\"} 0
-";
-        assert_eq!(round_trips(page), [("ab".to_owned(), 50.0)]);
+        assert_eq!(verdict(&members, &no_links(), &alarms, &slow, 7200), expected);
     }
 }

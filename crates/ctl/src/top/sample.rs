@@ -28,14 +28,17 @@ pub struct Sample {
     pub id: String,
     /// Each limit's maximum, use and rejections, by its subject and name.
     pub limits: BTreeMap<(String, String), [f64; 3]>,
+    /// The `cored_peer_*` metrics without that prefix, and `sent_bytes_total`, by the peer's ID.
+    pub peers: BTreeMap<String, BTreeMap<String, f64>>,
     /// All metrics without labels.
     plain: BTreeMap<String, f64>,
 }
 
 impl Sample {
     pub fn parse(page: &str, at: Instant) -> Sample {
-        let (methods, plain, limits) = Default::default();
-        let mut sample = Sample { at, methods, disk: Vec::new(), id: String::new(), limits, plain };
+        let (methods, plain, limits, peers) = Default::default();
+        let mut sample =
+            Sample { at, methods, disk: Vec::new(), id: String::new(), limits, peers, plain };
         let mut coarse = Vec::new();
         for line in page.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else { continue };
@@ -70,6 +73,16 @@ impl Sample {
                     let at = usize::from(name.ends_with("used"))
                         + 2 * usize::from(name.ends_with("total"));
                     sample.limits.entry(limit.into()).or_default()[at] = value;
+                }
+                _ if let Some(name) = name.strip_prefix("cored_peer_") => {
+                    let peer = label("member").unwrap_or_default().to_owned();
+                    sample.peers.entry(peer).or_default().insert(name.to_owned(), value);
+                }
+                // It comes after those, and includes removed members.
+                "etcd_network_peer_sent_bytes_total" => {
+                    if let Some(peer) = sample.peers.get_mut(label("To").unwrap_or_default()) {
+                        peer.insert("sent_bytes_total".to_owned(), value);
+                    }
                 }
                 "etcd_server_id" => sample.id = label("server_id").unwrap_or_default().to_owned(),
                 _ if labels.is_empty() => drop(sample.plain.insert(name.to_owned(), value)),

@@ -1,0 +1,113 @@
+//! `member replace`: removes a lost member, and adds an empty one with the same peer URLs.
+//!
+//! Between the two steps, the cluster has forgotten those URLs. They are therefore saved in a file
+//! first, so that an interrupted run can be repeated.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cored_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, StatusRequest,
+};
+
+use crate::client::{Call, Client, Error};
+use crate::failure::Failure;
+use crate::flags::Context;
+use crate::member::print_variables;
+use crate::print::Outcome;
+
+/// A cluster rejects membership changes for a few seconds after an election or a disconnect.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const ATTEMPTS_MAX: usize = 40;
+
+pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>) -> Outcome {
+    let (client, out) = (context.client()?, &context.out);
+    let listed = client.call(&MemberListRequest { linearizable: true }).await;
+    let listed = listed.map_err(|error| {
+        Failure::from(error).within("", ". Without a majority, run `coredctl recover`")
+    })?;
+    let saved = saved_urls_path(listed.header.unwrap_or_default().cluster_id, name);
+    let mut members = listed.members;
+    let old = members.iter().find(|member| member.name == name).cloned();
+    if let Some(old) = &old
+        && is_running(&client, old).await
+    {
+        return match saved.is_some_and(|path| std::fs::remove_file(path).is_ok()) {
+            true => out.line(format_args!("{name} has been replaced, and is running.")),
+            false => {
+                Err(Failure::Rejected(format!("{name} is running. Stop it before you replace it")))
+            }
+        };
+    }
+    let urls = peer_urls.map(str::to_owned).or(old.as_ref().map(|old| old.peer_ur_ls.join(",")));
+    let Some(urls) = urls.or_else(|| std::fs::read_to_string(saved.as_ref()?).ok()) else {
+        return Err(Failure::Rejected(format!(
+            "no member is named {name}. If it was removed already, pass its --peer-urls"
+        )));
+    };
+    let peer_ur_ls: Vec<String> = urls.split(',').map(str::to_owned).collect();
+    if let Some(old) = &old {
+        let save = |path: &PathBuf| {
+            std::fs::create_dir_all(path.parent().unwrap_or(path))
+                .and_then(|()| std::fs::write(path, &urls))
+                .ok()
+        };
+        if saved.as_ref().and_then(save).is_none() {
+            out.line(format_args!("If this is interrupted, run it again with --peer-urls={urls}"))?;
+            out.flush()?;
+        }
+        members = change(&client, &MemberRemoveRequest { id: old.id }).await?.members;
+        out.line(format_args!("Removed {name} ({:x}).", old.id))?;
+    }
+    let is_new = |member: &&Member| {
+        member.name.is_empty() && peer_ur_ls.iter().all(|url| member.peer_ur_ls.contains(url))
+    };
+    if !members.iter().any(|member| is_new(&member)) {
+        let is_learner = old.is_some_and(|old| old.is_learner);
+        members = change(&client, &MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner })
+            .await?
+            .members;
+    }
+    let id = members.iter().find(is_new).map_or(0, |member| member.id);
+    out.line(format_args!(
+        "Added {name} ({id:x}). Start it with an empty data directory and these settings:"
+    ))?;
+    print_variables(out, &members, (id, name), &urls)
+}
+
+async fn is_running(client: &Client, member: &Member) -> bool {
+    for endpoint in member.client_ur_ls.iter().chain(&client.settings().endpoints) {
+        let timeout = client.settings().dial_timeout;
+        let status =
+            tokio::time::timeout(timeout, client.only(endpoint).call(&StatusRequest {})).await;
+        if status.ok().and_then(|it| it.ok()?.header).is_some_and(|it| it.member_id == member.id) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Changes the membership. Retries only while the cluster certainly has not.
+async fn change<C: Call>(client: &Client, request: &C) -> Result<C::Response, Error> {
+    for _ in 1..ATTEMPTS_MAX {
+        match client.call(request).await {
+            Err(Error::Status { message, .. }) if message.ends_with("unhealthy cluster") => {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            response => return response,
+        }
+    }
+    client.call(request).await
+}
+
+/// A file in the user's state directory, if there is one.
+fn saved_urls_path(cluster_id: u64, name: &str) -> Option<PathBuf> {
+    let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state"));
+    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(home)?;
+    Some(
+        state.join(format!(
+            "coredctl/replace-{cluster_id:x}-{:08x}",
+            crc32c::crc32c(name.as_bytes())
+        )),
+    )
+}

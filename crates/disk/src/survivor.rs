@@ -1,0 +1,64 @@
+//! The data directory of a stopped member whose cluster has lost its majority. It can be inspected,
+//! and made the only member of its cluster, as `--force-new-cluster` does on startup.
+
+use std::sync::Arc;
+
+use cored_config::Config;
+use cored_engine::replay::CheckpointState;
+use cored_store::redo::Configuration;
+use cored_store::types::Position;
+use cored_wal::disk::direct::{DirectDisk, IoBackend};
+
+use super::checkpoints::Checkpoints;
+use super::data_dir::{self, DataDirectory, Identity};
+use super::file_system::OsFileSystem;
+use super::logs::{Logs, WalDirectory};
+use crate::Error;
+
+/// A locked data directory, recovered as on startup.
+pub struct Survivor {
+    config: Config,
+    data_dir: DataDirectory,
+    checkpoints: Checkpoints,
+    checkpoint: CheckpointState,
+    directory: WalDirectory,
+    logs: Logs<DirectDisk>,
+    /// The last membership that it knows.
+    pub members: Configuration,
+}
+
+impl Survivor {
+    /// Opens `config.data_dir`, with its logs in `config.wal_dir`. Fails with [`Error::Locked`] if
+    /// its member is running, and otherwise as startup would.
+    pub fn open(mut config: Config) -> Result<Survivor, Error> {
+        let mut data_dir = DataDirectory::existing(&config.data_dir)?;
+        // Another number of cores would rewrite the logs.
+        config.cores = data_dir.identity().logs.len().max(1) as u16;
+        let checkpoints =
+            Checkpoints::read(Arc::new(OsFileSystem), data_dir.path(), data_dir.identity())?;
+        let checkpoint = checkpoints.state()?;
+        let directory = WalDirectory::open(&config.wal_dir, IoBackend::Threads)?;
+        let base = checkpoints.latest().map(|found| &found.base);
+        let logs = data_dir.startup(&config, &directory, &checkpoint, base).open()?;
+        let members = data_dir.members(&config, &logs.recovery.start)?.configuration;
+        Ok(Survivor { config, data_dir, checkpoints, checkpoint, directory, logs, members })
+    }
+
+    pub fn identity(&self) -> &Identity {
+        self.data_dir.identity()
+    }
+
+    /// The epoch and the position at which its gap-free history ends. Of two survivors, the one with
+    /// the higher value has every acknowledged write that the other has.
+    pub fn history_end(&self) -> (u64, Position) {
+        self.logs.recovery.start.committed.exposed
+    }
+
+    /// Atomically removes all other members.
+    pub fn continue_alone(mut self) -> Result<(), Error> {
+        let base = self.checkpoints.latest().map(|found| &found.base);
+        let mut startup =
+            self.data_dir.startup(&self.config, &self.directory, &self.checkpoint, base);
+        startup.force_new_cluster(self.logs, &self.members, data_dir::random()).map(drop)
+    }
+}

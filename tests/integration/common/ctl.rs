@@ -1,0 +1,42 @@
+//! Runs `coredctl` against members.
+
+use std::process::{Command, Stdio};
+
+use super::cluster::wait_until;
+
+pub fn command(ports: &[u16], arguments: &[&str]) -> Command {
+    let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+    command
+        .env_clear()
+        .stdin(Stdio::null())
+        .args(["--endpoints", &endpoints.join(",")])
+        .args(arguments);
+    command
+}
+
+/// Returns everything that it printed, as an error if it failed.
+pub fn output(command: &mut Command) -> Result<String, String> {
+    let output = command.output().expect("coredctl runs");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(text) } else { Err(text) }
+}
+
+pub fn run(ports: &[u16], arguments: &[&str]) -> Result<String, String> {
+    output(&mut command(ports, arguments))
+}
+
+/// Waits until the first line of `coredctl report` has all of `parts`. Returns the whole output.
+pub fn wait_for_report(ports: &[u16], parts: &[&str]) -> String {
+    let (directory, mut text) = (super::directory(), String::new());
+    wait_until(&format!("the report starts with {parts:?}"), || {
+        let file = directory.path().join("report.tar.gz");
+        let _ = std::fs::remove_file(&file);
+        text = output(command(ports, &["--command-timeout=2s", "report"]).arg(file))
+            .expect("a report");
+        let first = text.lines().next().unwrap_or_default();
+        println!("    {first}");
+        parts.iter().all(|part| first.contains(part))
+    });
+    text
+}

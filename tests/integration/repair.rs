@@ -1,0 +1,193 @@
+//! A cluster repairs a corrupt member by itself, and `coredctl` replaces a lost member or recovers
+//! from the loss of a majority.
+
+use std::os::unix::fs::FileExt as _;
+use std::process::Stdio;
+
+use serde_json::json;
+
+use crate::common::cluster::{Cluster, wait_until};
+use crate::common::http::b64;
+use crate::common::writers::Writers;
+use crate::common::{self, Http, READY, ServerSetup, ctl};
+
+/// They fill about 3 MB.
+pub const ACCOUNTS: usize = 100;
+
+pub fn account(number: usize) -> String {
+    format!("account/{number:03}")
+}
+
+fn balance(number: usize) -> String {
+    format!("balance-of-{number:03}=1000;{}", ".".repeat(30_000))
+}
+
+/// Writes the accounts, and has every member put them into a checkpoint.
+pub fn write_accounts(cluster: &Cluster, through: usize) {
+    let mut http = Http::connect(cluster.ports()[through]);
+    for number in 0..ACCOUNTS {
+        http.put(&account(number), &balance(number)).expect("a response").expect("written");
+    }
+    cluster.wait_equal();
+    for at in 0..cluster.members.len() {
+        assert_eq!(cluster.call(at, "/v3/maintenance/defragment", &json!({})).0, 200);
+    }
+}
+
+/// Changes a balance from 1000 to 9000, which is one bit, in the checkpoint of a running member.
+pub fn flip_balance(place: &ServerSetup, number: usize) {
+    let wanted = format!("balance-of-{number:03}=");
+    let files = std::fs::read_dir(place.member().join("checkpoint")).expect("readable");
+    let flip = |path: &std::path::PathBuf| {
+        let at = std::fs::read(path)
+            .ok()?
+            .windows(wanted.len())
+            .position(|it| it == wanted.as_bytes())?;
+        let file = std::fs::File::options().write(true).open(path).ok()?;
+        file.write_all_at(b"9", (at + wanted.len()) as u64).and_then(|()| file.sync_all()).ok()
+    };
+    assert!(files.filter_map(|entry| flip(&entry.ok()?.path())).count() > 0);
+}
+
+#[test]
+fn a_bit_that_flips_after_its_first_read_is_never_served() {
+    let cluster = Cluster::alone();
+    write_accounts(&cluster, 0);
+    let range = json!({ "key": b64(account(50)) });
+    assert_eq!(cluster.call(0, "/v3/kv/range", &range).0, 200);
+    flip_balance(&cluster.members[0].place, 50);
+    let keep = json!({ "key": b64(account(50)), "ignore_value": true });
+    for (path, body) in [("/v3/kv/put", keep), ("/v3/kv/range", range)] {
+        assert_eq!(cluster.call(0, path, &body).1["message"], "etcdserver: corrupt cluster");
+    }
+    ctl::wait_for_report(&cluster.ports(), &["m0 has a corrupt block", "Restore a backup"]);
+}
+
+#[test]
+fn a_corrupt_member_serves_from_another_and_rejects_no_write() {
+    for is_leader in [false, true] {
+        let cluster = Cluster::start();
+        write_accounts(&cluster, 0);
+        let corrupt = (cluster.leader(&[0, 1, 2]) + usize::from(!is_leader)) % 3;
+        let (member, others) = (&cluster.members[corrupt], [(corrupt + 1) % 3, (corrupt + 2) % 3]);
+        let writers = Writers::with_long_timeout(others.map(|at| cluster.ports()[at]).into());
+        writers.wait_for(10);
+        writers.measure();
+        flip_balance(&member.place, 50);
+        // The first read gets its response before the member restarts.
+        assert_eq!(
+            Http::connect(member.place.client).get(&account(50)).expect("a response"),
+            Some(balance(50))
+        );
+        let output = &member.process.output;
+        assert!(
+            output.wait_for("found a corrupt checkpoint", 0)
+                && output.wait_for("the checkpoint was replaced", 0)
+        );
+        assert!(output.wait_for(
+            READY,
+            output.text().find("the checkpoint was replaced").expect("just seen")
+        ));
+        writers.wait_for(10);
+        assert_eq!(writers.measured().1, 0, "failed writes");
+        writers.end(&cluster, &[0, 1, 2]);
+        cluster.wait_equal();
+    }
+}
+
+#[test]
+fn a_backup_that_finds_a_corrupt_block_starts_the_repair() {
+    for format in [None, Some("--native")] {
+        let cluster = Cluster::start();
+        write_accounts(&cluster, 0);
+        let member = &cluster.members[0];
+        flip_balance(&member.place, 50);
+        let mut save = ctl::command(&[member.place.client], &["snapshot", "save"]);
+        save.args(format).arg(member.place.directory.path().join("backup"));
+        ctl::output(&mut save).expect_err("a corrupt block");
+        assert!(member.process.output.wait_for("the checkpoint was replaced", 0));
+    }
+}
+
+#[test]
+fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
+    let mut cluster = Cluster::start();
+    write_accounts(&cluster, 0);
+    let (state, ports) = (common::directory(), cluster.ports());
+    let replace = |name| {
+        ctl::output(
+            ctl::command(&ports[..2], &["member", "replace", name])
+                .env("XDG_STATE_HOME", state.path()),
+        )
+    };
+    assert!(replace("m2").expect_err("it runs").contains("m2 is running"));
+    assert!(replace("m7").expect_err("unknown").contains("no member is named m7"));
+    cluster.members[2].process.kill();
+    std::fs::remove_dir_all(cluster.members[2].place.data()).expect("removed");
+    cluster.leader(&[0, 1]);
+    let text = replace("m2").expect("replaced");
+    assert!(text.starts_with("Removed m2") && text.contains("ETCD_NAME=\"m2\""), "{text}");
+    let members = cluster.member_ids(0);
+    assert!(replace("m2").expect("nothing to do").starts_with("Added m2"));
+    assert_eq!(cluster.member_ids(0), members);
+    // As if the first run had been interrupted between its two steps.
+    let (_, added) = text.split_once("Added m2 (").expect("its ID");
+    ctl::run(&ports[..1], &["member", "remove", added.split_once(')').expect("its ID").0])
+        .expect("removed");
+    assert!(replace("m2").expect("added again").starts_with("Added m2"));
+    cluster.restart_with(2, |command| _ = command.arg("--initial-cluster-state=existing"));
+    cluster.wait_ready(2);
+    cluster.wait_equal();
+    wait_until("its name is known", || {
+        ctl::run(&ports[..1], &["member", "list"]).is_ok_and(|it| it.contains("m2"))
+    });
+    assert!(replace("m2").expect("done").contains("has been replaced"));
+}
+
+#[test]
+fn recover_names_the_best_survivor_and_asks_before_it_acts() {
+    let mut cluster = Cluster::start_many(5, |_| Vec::new());
+    let ports = cluster.ports();
+    assert!(ctl::run(&ports, &["recover"]).expect("it runs").contains("nothing to recover"));
+    cluster.members[0].process.kill();
+    cluster.leader(&[1, 2, 3, 4]);
+    let revision =
+        Http::connect(ports[1]).put("only", "at m1").expect("a response").expect("written");
+    cluster.wait_equal_among(&[1, 2, 3, 4]);
+    (2..5).for_each(|at| cluster.members[at].process.kill());
+    wait_until("there is no leader", || cluster.status(1)["leader"].is_null());
+    let text = ctl::run(&ports[1..2], &["recover"]).expect("advice");
+    assert!(
+        text.contains("The best survivor is m1")
+            && text.contains(&format!("after revision {revision}")),
+        "{text}"
+    );
+    ctl::wait_for_report(&ports[1..2], &["Only 1 of 5 members", "coredctl recover"]);
+
+    let [behind, best] = [0, 1].map(|at| cluster.members[at].place.data().display().to_string());
+    let recover = |more: &[&str]| {
+        ctl::output(ctl::command(&ports, &["recover"]).args(more).stdin(Stdio::null()))
+    };
+    assert!(recover(&[&behind, "--yes"]).expect_err("m1 runs").contains("m1 is still running"));
+    cluster.members[1].process.kill();
+    let text = recover(&[&behind, &best]).expect_err("not confirmed");
+    assert!(
+        text.contains("The best survivor is m1") && text.contains("nothing was changed"),
+        "{text}"
+    );
+    for _ in 0..2 {
+        let text = recover(&[&behind, &best, "--yes"]).expect("recovered");
+        assert!(text.contains("m1 is now the only member"), "{text}");
+    }
+    cluster.restart(1);
+    cluster.wait_ready(1);
+    assert_eq!(Http::connect(ports[1]).put("next", "x").expect("a response"), Ok(revision + 1));
+
+    // The old majority comes back after all.
+    (2..5).for_each(|at| cluster.restart(at));
+    (2..5).for_each(|at| cluster.wait_ready(at));
+    ctl::wait_for_report(
+        &ports[1..],
+        &["two clusters", "m1 against m2, m3, m4", "Decide which data to keep"],
+    );
+}
