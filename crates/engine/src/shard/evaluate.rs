@@ -15,7 +15,7 @@ use pb::request_op::Request as Op;
 
 use super::{OutgoingEvents, Shard};
 use crate::order::Usage;
-use crate::request::{ReplyBody, Request};
+use crate::request::{Error, ReplyBody, Request};
 
 /// What evaluation needs besides the shard's keys.
 #[derive(Clone, Copy, Debug)]
@@ -104,13 +104,18 @@ impl Shard {
         take: &mut dyn FnMut() -> Position,
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
-    ) -> Result<Outcome, TxnError> {
+    ) -> Result<Outcome, Error> {
+        let bad_reads = self.store.bad_reads();
         let repeated_keys =
             || Footprint::of(request).repeated_keys(&self.store, &[KeyRange::all()], &self.limits);
         if txn::sole_key(request).is_none() && repeated_keys() > self.limits.txn_repeated_keys {
-            return Err(TxnError::TooManyRepeatedReads);
+            return Err(TxnError::TooManyRepeatedReads.into());
         }
-        let plan = txn::plan(&ShardState::new(self, context), request)?;
+        let plan = txn::plan(&ShardState::new(self, context), request);
+        if self.store.bad_reads() != bad_reads {
+            return Err(Error::Corrupt);
+        }
+        let plan = plan?;
         let mut growth = Growth::default();
         if self.store.has_limited_prefixes() || !cost::kept_puts(request).is_empty() {
             growth.add(&self.store, &plan.operations(request), &[KeyRange::all()], &self.limits);

@@ -104,7 +104,10 @@ fn repeated_reads_in_a_transaction_are_limited() {
             let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
             let take = &mut || Revision(1002).into();
             let outcome = shard.txn(&of(count), context, take, &mut batch, &mut outgoing);
-            assert_eq!(outcome.map(|outcome| outcome.at.map(|at| at.revision)), expected);
+            assert_eq!(
+                outcome.map(|outcome| outcome.at.map(|at| at.revision)),
+                expected.map_err(Into::into)
+            );
         }
     }
 }

@@ -4,7 +4,7 @@
 //! each shard reads only the keys it owns. A *descriptor* (`BlockRef`) locates and summarizes each
 //! block. The caller maps the files. A block is verified on first access. If it is corrupt, every
 //! read of it fails, and the base records the first such error as its *fault*. Corruption after
-//! that is detected by each version's [`Checksum`].
+//! that is detected by the sums of its parts; see [`Checksum`].
 
 mod block;
 mod checksum;
@@ -109,8 +109,8 @@ pub struct Base {
     file_of: Vec<u32>,
     files: Vec<MappedBlocks>,
     states: Vec<AtomicU8>,
-    /// For each verified block, the checksums of its versions.
-    sums: Vec<OnceLock<Arc<[Sums]>>>,
+    /// For each verified block, the sums of its parts.
+    sums: Vec<OnceLock<Sums>>,
     /// The number of live keys before each block, followed by the total.
     live_before: Vec<u64>,
     keys: u64,
@@ -242,15 +242,11 @@ impl Base {
         let row = &self.blocks[number];
         let view = BlockView::check(bytes, row, self.end_of(number), self.at)
             .map_err(|why| corrupt(number, row, why))?;
-        self.note_good(number, view);
-        Ok(view.heap_bytes())
-    }
-
-    fn note_good(&self, number: usize, view: BlockView<'_>) {
-        self.sums[number].get_or_init(|| view.sums());
+        self.sums[number].get_or_init(|| view.sums(bytes));
         // A block once found corrupt stays corrupt, since reads of it have already failed.
         let relaxed = Ordering::Relaxed;
         let _ = self.states[number].compare_exchange(UNTOUCHED, GOOD, relaxed, relaxed);
+        Ok(view.heap_bytes())
     }
 
     fn note_bad(&self, number: usize, why: CorruptionKind) -> CorruptBlock {
@@ -333,7 +329,9 @@ impl Base {
 
     /// Verifies a block, even if it was verified before.
     pub fn check_block(&self, number: usize) -> Result<(), CorruptBlock> {
-        self.check(number).map(|_| ())
+        self.will_read(number, 0);
+        let verified = self.verify_bytes(number, self.bytes_of(number));
+        verified.map(drop).map_err(|corrupt| self.note_bad(number, corrupt.why))
     }
 
     /// Verifies every unverified block that may hold a key in `range`.
@@ -345,8 +343,10 @@ impl Base {
     pub fn touch_key(&self, key: &[u8], with_value: bool) -> Result<(), CorruptBlock> {
         let Some(number) = self.block_of(key) else { return Ok(()) };
         let view = self.view(number)?;
-        if let Some(latest) = view.find(key).ok().and_then(|k| view.latest(k)) {
-            VersionRef { value: if with_value { latest.value } else { &[] }, ..latest }.verify();
+        if let Some(latest) =
+            view.find(key).ok().and_then(|k| view.latest(k)).filter(|_| with_value)
+        {
+            latest.verify();
         }
         self.touch_block(number)
     }
@@ -486,32 +486,24 @@ impl Base {
     /// Returns a view of a block, verifying it on first access.
     #[inline]
     fn view(&self, number: usize) -> Result<BlockView<'_>, CorruptBlock> {
-        // Relaxed is enough: no other data depends on the state, and a core that loads a stale one
-        // just verifies the block again.
-        match self.states[number].load(Ordering::Relaxed) {
-            state @ (GOOD | DECAYED) => {
-                if state == DECAYED {
-                    self.bad_reads.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(BlockView::trusted(self.bytes_of(number), &self.blocks[number]).of(self, number))
-            }
-            UNTOUCHED => self.check(number),
-            bad => {
-                self.bad_reads.fetch_add(1, Ordering::Relaxed);
-                let why = CorruptionKind::from_state(bad).unwrap_or(CorruptionKind::Content);
-                Err(corrupt(number, &self.blocks[number], why))
-            }
+        // Relaxed is enough: no other data depends on the state.
+        let state = self.states[number].load(Ordering::Relaxed);
+        if state >= DECAYED {
+            self.bad_reads.fetch_add(1, Ordering::Relaxed);
         }
+        if state >= BAD {
+            let why = CorruptionKind::from_state(state).unwrap_or(CorruptionKind::Content);
+            return Err(corrupt(number, &self.blocks[number], why));
+        }
+        let sums = self.sums[number].get().map_or_else(|| self.first_check(number), Ok)?;
+        BlockView::trusted(self, number, sums)
+            .ok_or_else(|| self.note_bad(number, CorruptionKind::Archive))
     }
 
     #[cold]
-    fn check(&self, number: usize) -> Result<BlockView<'_>, CorruptBlock> {
-        let row = &self.blocks[number];
-        self.will_read(number, 0);
-        let view = BlockView::check(self.bytes_of(number), row, self.end_of(number), self.at);
-        let view = view.map_err(|why| self.note_bad(number, why))?;
-        self.note_good(number, view);
-        Ok(view.of(self, number))
+    fn first_check(&self, number: usize) -> Result<&Sums, CorruptBlock> {
+        self.check_block(number)?;
+        Ok(self.sums[number].get().expect("a successful check records them"))
     }
 
     /// Prefetches a block from offset `from` to its end.

@@ -62,6 +62,9 @@ fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
     let number = |field: fn(&VersionRef<'_>) -> i64, operand: Option<i64>| {
         row.map_or(0, field).cmp(&operand.unwrap_or(0))
     };
+    if let Some(row) = row.filter(|_| compare.target == CompareTarget::Value as i32) {
+        row.verify();
+    }
     let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Value) => match (row, union) {
             (None, _) => return false,

@@ -99,15 +99,14 @@ impl Core {
             if !is_readable(shard, &request) {
                 return Err(Error::Corrupt);
             }
-            let outcome = match &request {
-                Request::Put(put) => shard.put(put, context, &mut take, batch, outgoing),
+            match &request {
+                Request::Put(put) => Ok(shard.put(put, context, &mut take, batch, outgoing)?),
                 Request::Txn(txn) => shard.txn(txn, context, &mut take, batch, outgoing),
                 Request::DeleteRange(delete) => shard
                     .txn(&as_txn(delete.clone()), context, &mut take, batch, outgoing)
                     .map(unwrap_delete),
                 other => unreachable!("{other:?} is not a write to one shard"),
-            };
-            outcome.map_err(Error::from)
+            }
         };
         let outcome = evaluate();
         let is_suspect = self.bad_reads() != bad_reads;

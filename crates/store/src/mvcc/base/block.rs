@@ -4,7 +4,6 @@
 
 use std::cmp::Ordering;
 use std::ops::Range;
-use std::sync::Arc;
 
 use rkyv::primitive::ArchivedU32;
 use rkyv::rancor::Failure;
@@ -119,18 +118,28 @@ pub(in crate::mvcc) struct BlockView<'a> {
     /// The first key, used for the common prefix. It comes from the descriptor, which is more
     /// likely to be in the CPU cache than the block.
     first_key: &'a [u8],
-    /// That of its first version.
+    /// Where to report corruption.
     checksum: Checksum<'a>,
+    /// `None` while the block is being verified.
+    sums: Option<&'a Sums>,
 }
 
 impl<'a> BlockView<'a> {
-    /// `bytes` must already have passed [`BlockView::check`].
-    pub(super) fn trusted(bytes: &'a [u8], row: &'a BlockRef) -> BlockView<'a> {
-        // SAFETY: the caller has verified this block with `BlockView::check`, which includes rkyv's
-        // validation of the archive, and a mapped checkpoint is never modified.
+    /// Opens block `number` of `base`, which has passed [`BlockView::check`] and yielded `sums`.
+    /// Returns `None` if the archive's root has changed since.
+    #[inline]
+    pub(super) fn trusted(base: &'a Base, number: usize, sums: &'a Sums) -> Option<BlockView<'a>> {
+        let bytes = base.bytes_of(number);
+        if root_sum(bytes) != sums.root {
+            return None;
+        }
+        // SAFETY: `BlockView::check` includes rkyv's validation of the archive. All its pointers and
+        // lengths are in the root, which is unchanged, and any bytes are valid in the columns.
         #[allow(unsafe_code)]
         let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(bytes) };
-        BlockView { block, first_key: &row.first_key, checksum: Checksum::NONE }
+        let checksum = Checksum { base: Some(base), block: number as u32, value: 0 };
+        let first_key = &base.blocks[number].first_key;
+        Some(BlockView { block, first_key, checksum, sums: Some(sums) })
     }
 
     /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
@@ -147,7 +156,8 @@ impl<'a> BlockView<'a> {
         }
         let block = rkyv::access::<ArchivedBlock, Failure>(bytes)
             .map_err(|Failure| CorruptionKind::Archive)?;
-        let view = BlockView { block, first_key: &row.first_key, checksum: Checksum::NONE };
+        let view =
+            BlockView { block, first_key: &row.first_key, checksum: Checksum::NONE, sums: None };
         let tally = view.tally().ok_or(CorruptionKind::Content)?;
         let inside = until.is_none_or(|until| block.has_next_part || view.last_key() < until);
         if !inside
@@ -159,23 +169,28 @@ impl<'a> BlockView<'a> {
         Ok(view)
     }
 
-    /// Identifies this as block `number` of `base`, so that its versions can be verified.
-    #[inline]
-    pub(super) fn of(self, base: &'a Base, number: usize) -> BlockView<'a> {
-        BlockView {
-            checksum: Checksum { base: Some(base), block: number as u32, version: 0 },
-            ..self
+    /// The sums of this block, which has just been verified as `bytes`.
+    pub(super) fn sums(&self, bytes: &[u8]) -> Sums {
+        let mut k = 0;
+        let of_version = |v| {
+            k += usize::from(v == self.first(k + 1));
+            let sums = |it| [self.fields_sum(&it, k, v), checksum::of_bytes(it.value)];
+            self.decode(k, v).map_or([0; 2], sums)
+        };
+        Sums {
+            root: root_sum(bytes),
+            versions: (0..self.versions()).map(of_version).collect(),
+            hint_groups: self.block.hints.chunks(GROUP).map(hints_sum).collect(),
         }
     }
 
-    /// The checksums of all versions. The block must just have been verified.
-    pub(super) fn sums(&self) -> Arc<[Sums]> {
-        let mut k = 0;
-        let sums = |v| {
-            k += usize::from(v == self.first(k + 1));
-            self.version(k, v).map_or([0; 2], |version| checksum::sums(&version))
-        };
-        (0..self.versions()).map(sums).collect()
+    /// Also covers which key the version belongs to, and how many newer ones that has.
+    #[inline]
+    fn fields_sum(&self, version: &VersionRef<'_>, k: usize, v: usize) -> u16 {
+        checksum::of_fields(
+            version,
+            ((k as u64) << 24).wrapping_add(self.first(k + 1).wrapping_sub(v) as u64),
+        )
     }
 
     pub(in crate::mvcc) fn keys(&self) -> usize {
@@ -261,7 +276,27 @@ impl<'a> BlockView<'a> {
                 Ordering::Greater => high = middle,
             }
         }
+        self.verify_gap(low, key, wanted);
         Err(low)
+    }
+
+    /// Verifies that `key`, whose hint is `wanted`, belongs between keys `above - 1` and `above`.
+    /// Whatever else has misled the search, it is then really missing.
+    fn verify_gap(&self, above: usize, key: &[u8], wanted: u32) {
+        let Some(sums) = self.sums else { return };
+        let hints = self.block.hints.as_slice();
+        for k in above.saturating_sub(1)..hints.len().min(above + 1) {
+            let is_new_group = k < above || k % GROUP == 0;
+            let is_intact = !is_new_group
+                || hints.chunks(GROUP).nth(k / GROUP).map(hints_sum)
+                    == Some(sums.hint_groups[k / GROUP]);
+            let read =
+                || self.version(k, self.first(k)).map_or(Ordering::Equal, |it| it.key.cmp(key));
+            let order = hints[k].to_native().cmp(&wanted).then_with(read);
+            self.checksum.expect(
+                is_intact && order == if k < above { Ordering::Less } else { Ordering::Greater },
+            );
+        }
     }
 
     /// The number of keys before `key`.
@@ -283,9 +318,22 @@ impl<'a> BlockView<'a> {
         self.block.firsts.partition_point(|first| first.to_native() as usize <= v).saturating_sub(1)
     }
 
-    /// Decodes version `v`, which must belong to key `k`.
+    /// Version `v`, which must belong to key `k`. Verifies all but its value.
     #[inline]
     pub(super) fn version(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
+        let mut version = self.decode(k, v);
+        if let Some(sums) = self.sums {
+            let found = version.as_mut().zip(sums.versions.get(v));
+            self.checksum.expect(found.is_some_and(|(version, [fields, value])| {
+                version.checksum.value = *value;
+                *fields == self.fields_sum(version, k, v)
+            }));
+        }
+        version
+    }
+
+    #[inline]
+    fn decode(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
         let (modified, sub) = self.id(v)?;
         let entry = self.entry(v)?;
         let first = self.first(k);
@@ -308,25 +356,29 @@ impl<'a> BlockView<'a> {
                 (LeaseId(i64::from_le_bytes(*lease)), value)
             }
         };
-        let checksum = Checksum { version: v as u32, ..self.checksum };
+        let checksum = self.checksum;
         Some(VersionRef { key, value, create, modified, sub, version, lease, checksum })
     }
 
     #[inline]
     pub(super) fn latest(&self, k: usize) -> Option<VersionRef<'a>> {
-        self.version(k, self.first(k + 1).checked_sub(1)?)
+        self.version(k, self.first(k + 1).wrapping_sub(1))
     }
 
     /// The latest version of key `k` at or before `at`.
     #[inline]
     pub(super) fn at(&self, k: usize, at: Revision) -> Option<VersionRef<'a>> {
         let versions = self.versions_of(k);
-        let places = self.block.places.get(versions.clone())?;
+        let places = self.block.places.get(versions.clone()).unwrap_or_default();
         let latest = places.last().is_some_and(|place| place.modified.to_native() <= at.0);
         let above = match latest {
             true => places.len(),
             false => places.partition_point(|place| place.modified.to_native() <= at.0),
         };
+        if !latest {
+            // Verifies the revision that has ended the search.
+            self.version(k, versions.start + above);
+        }
         self.version(k, versions.start + above.checked_sub(1)?)
     }
 
@@ -492,6 +544,15 @@ impl<'a> BlockView<'a> {
         }
         Some(true)
     }
+}
+
+#[inline]
+fn root_sum(bytes: &[u8]) -> u16 {
+    checksum::of_bytes(&bytes[bytes.len().saturating_sub(size_of::<ArchivedBlock>())..])
+}
+
+fn hints_sum(hints: &[ArchivedU32]) -> u16 {
+    checksum::fold(hints.iter().map(|hint| u64::from(hint.to_native())).sum())
 }
 
 /// Splits the entry of a first version into the key and the rest.

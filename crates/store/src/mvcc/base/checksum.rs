@@ -1,28 +1,49 @@
 //! Detects bytes that change after their block was verified.
 //!
-//! The kernel may evict a mapped page and read it again at any time, unnoticed. So verifying a block
-//! also records a checksum of each version in memory, and a version is verified against it whenever
-//! it is copied. The block's CRC-32C would cost 15 µs per read.
+//! The kernel may evict a mapped page and read it again at any time, unnoticed, and the block's
+//! CRC-32C would cost 15 µs per read. So verifying a block also records 16-bit sums of its parts in
+//! memory, and each part is verified when it is used:
 //!
-//! A version has two 16-bit sums, as in TCP: one of its value and one of its other fields, so that
-//! the value is read only if it is needed. Each detects every flipped bit, and misses one in 65,535
-//! other changes.
+//! - the archive's root, whenever the block is opened,
+//! - a version's key and numbers, whenever it is decoded,
+//! - its value, when it is copied or compared,
+//! - a group of hints, when a search ends there without finding its key.
+//!
+//! As in TCP, a sum misses about one in 65,535 changes.
+
+use std::sync::Arc;
 
 use super::super::version::VersionRef;
 use super::Base;
 
-/// Where the checksum of a [`VersionRef`] is. Only versions in a base have one. It is ignored in
-/// comparisons.
+/// The sums of a verified block.
+#[derive(Clone)]
+pub(super) struct Sums {
+    pub(super) root: u16,
+    /// For each version, the sums of its fields and of its value.
+    pub(super) versions: Arc<[[u16; 2]]>,
+    pub(super) hint_groups: Arc<[u16]>,
+}
+
+/// The expected checksum of a [`VersionRef`]'s value. Only versions in a base have one. It is ignored
+/// in comparisons.
 #[derive(Clone, Copy, Debug)]
 pub struct Checksum<'a> {
     pub(super) base: Option<&'a Base>,
     pub(super) block: u32,
-    /// The version's index in its block.
-    pub(super) version: u32,
+    pub(super) value: u16,
 }
 
 impl Checksum<'_> {
-    pub const NONE: Checksum<'static> = Checksum { base: None, block: 0, version: 0 };
+    pub const NONE: Checksum<'static> = Checksum { base: None, block: 0, value: 0 };
+
+    /// Unless `is_intact`, [marks the block corrupt](Base::report_corrupt).
+    #[inline]
+    pub(super) fn expect(&self, is_intact: bool) {
+        if !is_intact && let Some(base) = self.base {
+            base.report_corrupt(self.block as usize);
+        }
+    }
 }
 
 impl PartialEq for Checksum<'_> {
@@ -33,44 +54,37 @@ impl PartialEq for Checksum<'_> {
 
 impl Eq for Checksum<'_> {}
 
-/// The sums of a version's fields and of its value.
-pub(super) type Sums = [u16; 2];
-
-pub(super) fn sums(version: &VersionRef<'_>) -> Sums {
-    [fields_sum(version), fold(sum(version.value))]
-}
-
 impl VersionRef<'_> {
-    /// Verifies this version if it is in a base. An empty value is skipped, so a reader that needs
-    /// no value may clear it.
+    /// Verifies the value if this version is in a base. An empty value is skipped, so a reader that
+    /// needs no value may clear it.
     ///
     /// A mismatch [marks the block corrupt](Base::report_corrupt), which counts as a
     /// [bad read](Base::bad_reads). The caller must check that count before it responds.
     #[inline]
     pub fn verify(&self) {
-        if let Some(base) = self.checksum.base {
-            self.verify_in(base);
-        }
-    }
-
-    fn verify_in(&self, base: &Base) {
-        let block = self.checksum.block as usize;
-        let Some(sums) = base.sums[block].get() else { return };
-        let matches = |[fields, value]: &Sums| {
-            *fields == fields_sum(self)
-                && (self.value.is_empty() || *value == fold(sum(self.value)))
-        };
-        if !sums.get(self.checksum.version as usize).is_some_and(matches) {
-            base.report_corrupt(block);
+        if self.checksum.base.is_some() && !self.value.is_empty() {
+            self.checksum.expect(self.checksum.value == of_bytes(self.value));
         }
     }
 }
 
-fn fields_sum(version: &VersionRef<'_>) -> u16 {
-    let numbers = [version.create.0, version.modified.0, version.version, version.lease.0];
-    fold(numbers.iter().fold(sum(version.key), |sum, number| sum.wrapping_add(*number as u64)))
+/// The sum of everything but the value's contents. `place` says where the version is in its block.
+#[inline]
+pub(super) fn of_fields(version: &VersionRef<'_>, place: u64) -> u16 {
+    let VersionRef { create, modified, lease, sub, value, .. } = version;
+    let numbers =
+        [create.0, modified.0, version.version, lease.0, i64::from(*sub), value.len() as i64];
+    // The rotation keeps changes in two fields from canceling out.
+    let add = |sum: u64, number: &i64| sum.rotate_left(7).wrapping_add(*number as u64);
+    fold(numbers.iter().fold(place, add).wrapping_add(sum(version.key)))
 }
 
+#[inline]
+pub(super) fn of_bytes(bytes: &[u8]) -> u16 {
+    fold(sum(bytes))
+}
+
+#[inline]
 fn sum(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks();
     let rest = rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
@@ -79,6 +93,7 @@ fn sum(bytes: &[u8]) -> u64 {
 }
 
 /// No power of two is a multiple of the modulus, so every bit of `sum` affects the result.
-fn fold(sum: u64) -> u16 {
+#[inline]
+pub(super) fn fold(sum: u64) -> u16 {
     (sum % u64::from(u16::MAX)) as u16
 }

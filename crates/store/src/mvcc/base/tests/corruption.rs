@@ -333,28 +333,44 @@ impl Image for Decaying {
 }
 
 #[test]
-fn no_version_is_copied_unnoticed_with_a_bit_that_flipped_after_verification() {
+fn no_read_overlooks_a_bit_that_flipped_after_verification() {
     let (rows, before, at) = without_parts();
-    let read = |base: &Base| -> Vec<_> {
+    let history = |base: &Base| -> Vec<_> {
         let versions = base.history(&[KeyRange::all()], Revision::ZERO, at);
         versions.flatten().map(|version| version.to_kv()).collect()
     };
-    let intact = read(&open(at, rows.clone(), before.clone()).expect("intact"));
-    // The root, at the end of the block, is not read through bounds checks.
+    let base = open(at, rows.clone(), before.clone()).expect("intact");
+    let intact = history(&base);
+    let in_first_block = intact.iter().filter(|kv| kv.key < rows[1].first_key);
+    let lookups: Vec<_> =
+        in_first_block.map(|kv| (&kv.key[..], Revision(kv.mod_revision))).collect();
+    let look_up = |base: &Base, (key, at): (&[u8], Revision)| {
+        [base.latest(key), base.get_at(key, at)].map(|it| it.ok().flatten().map(|it| it.to_kv()))
+    };
     let part = rows[0].part();
     let mut detected = 0;
-    for byte in part.start..part.end - 62 {
+    for byte in part.clone() {
         let mut after = before.clone();
         after[byte] ^= 1 << (byte % 8);
-        let file = Arc::new(Decaying { before: before.clone(), after, has_decayed: false.into() });
-        let files = [(rows[0].file, Arc::clone(&file) as MappedBlocks)].into();
-        let base = Base::open(at, rows.clone(), files).expect("intact");
-        base.touch(&KeyRange::all()).expect("intact");
-        file.has_decayed.store(true, Relaxed);
-        let is_wrong = read(&base).iter().any(|kv| !intact.contains(kv));
-        assert!(!is_wrong || base.bad_reads() > 0, "byte {byte}");
-        assert_eq!(base.touch(&KeyRange::all()).is_err(), base.fault().is_some());
+        let decayed = || {
+            let (before, after) = (before.clone(), after.clone());
+            let file = Arc::new(Decaying { before, after, has_decayed: false.into() });
+            let files = [(rows[0].file, Arc::clone(&file) as MappedBlocks)].into();
+            let base = Base::open(at, rows.clone(), files).expect("intact");
+            base.touch(&KeyRange::all()).expect("intact");
+            file.has_decayed.store(true, Relaxed);
+            base
+        };
+        let searched = decayed();
+        for lookup in &lookups {
+            let is_right = look_up(&searched, *lookup) == look_up(&base, *lookup);
+            assert!(is_right || searched.bad_reads() > 0, "byte {byte}, {lookup:?}");
+        }
+        let scanned = decayed();
+        let is_wrong = history(&scanned).iter().any(|kv| !intact.contains(kv));
+        assert!(!is_wrong || scanned.bad_reads() > 0, "byte {byte}");
+        assert_eq!(scanned.touch(&KeyRange::all()).is_err(), scanned.fault().is_some());
         detected += usize::from(is_wrong);
     }
-    assert!(detected > part.len() / 2, "{detected}");
+    assert!(detected > part.len() / 3, "{detected}");
 }
