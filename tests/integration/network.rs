@@ -230,6 +230,8 @@ fn a_slow_link_slows_the_writers_and_causes_no_election() {
     for (count, megabits) in [(3, 20), (5, 100)] {
         let Some(network) = Network::start(count) else { return };
         let (leader, others) = network.heal();
+        let lease = json!({ "ID": 1, "TTL": 60 });
+        assert_eq!(network.cluster.call(leader, "/v3/lease/grant", &lease).0, 200);
         let (term, began) = (network.term(), Instant::now());
         network.hosts.set(Faults { bits_per_s: Some(megabits * 1_000_000), ..<_>::default() });
         let (written, failed) = network.with_writers((leader, 10, 1_000_000), || {
@@ -239,7 +241,10 @@ fn a_slow_link_slows_the_writers_and_causes_no_election() {
                 "more bandwidth",
             ]);
             while began.elapsed() < Duration::from_secs(6) {
-                // Its confirmation does not wait for the entries.
+                // Neither a renewal nor the confirmation of a read waits for the entries.
+                let (_, renewed) =
+                    network.cluster.call(others[1], "/v3/lease/keepalive", &json!({ "ID": 1 }));
+                assert_eq!(renewed["result"]["TTL"], "60", "{renewed}");
                 let port = network.cluster.ports()
                     [if common::is_other_server() { others[0] } else { leader }];
                 let _ = Http::connect(port).call("/v3/kv/range", &json!({ "key": "eA==" }));

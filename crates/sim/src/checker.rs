@@ -285,9 +285,11 @@ impl Checker {
                 let recorded = self.requests.get_mut(&id).expect("asked before");
                 let is_fresh = match &recorded.request {
                     Request::Range(range) => !range.serializable,
-                    // Each member serves this from its own state, at whatever revision it has
+                    // Each member serves these from its own state, at whatever revision it has
                     // reached.
-                    Request::HashKv { .. } => self.is_alone,
+                    Request::HashKv { .. } | Request::Status => self.is_alone,
+                    // As in etcd, the leader renews, but the header is the member's own.
+                    Request::LeaseKeepAlive { .. } => self.is_alone,
                     _ => true,
                 };
                 if is_fresh && reply.revision < recorded.floor {

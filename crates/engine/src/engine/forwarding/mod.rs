@@ -212,6 +212,7 @@ impl Forwarding {
             return None;
         }
         let (reply, reached) = (self.digests.receive(id, reply, fx)?, core.position());
+        let is_open = core.is_open();
         let waiting = core.replies.as_follower.get_mut(&id)?;
         let RequestStage::Sent(to) = waiting.stage else { return None };
         match reply {
@@ -224,6 +225,12 @@ impl Forwarding {
                 waiting.stage = RequestStage::Waits;
                 self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
+            }
+            // A renewal must not wait behind the entries on a slow link, or its lease would expire.
+            // As in etcd, its header has this member's own revision.
+            Ok(Reply { body: ReplyBody::Ttls(all), .. }) if is_open && !all.contains(&0) => {
+                let reply = Reply { revision: reached.revision, body: ReplyBody::Ttls(all) };
+                core.replies.reply_as_follower(id, Ok(reply), fx);
             }
             // A removed member receives no more entries, so it cannot wait for any.
             Ok(reply) if position(&reply) > reached && !removes(&reply, core.members.id) => {
