@@ -5,15 +5,20 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 use cored_api::upstream::STREAM_WINDOW_BYTES;
 use cored_net::client::{Avoided, Client, Settings};
+use tokio::sync::Semaphore;
 
 /// Beyond this many clients, later ones share connections, if possible with their own address.
 const CLIENTS_MAX: usize = 128;
 
 /// The file descriptors of the proxy, with some for the replicator and its probes.
 pub const FILES_MAX: usize = 2 * CLIENTS_MAX + 32;
+
+/// One client's share of the memory for large responses. A single response may exceed it.
+pub(super) const SHARE_BYTES: usize = 32 << 20;
 
 /// One client's connections, which open on first use.
 struct Pair {
@@ -36,6 +41,8 @@ pub(super) struct Lease {
     client: Option<SocketAddr>,
     pair: Option<Pair>,
     has_canceled: Cell<bool>,
+    /// What is left of [`SHARE_BYTES`].
+    pub(super) share: Arc<Semaphore>,
 }
 
 impl Connections {
@@ -69,6 +76,7 @@ impl Connections {
             client,
             pair,
             has_canceled: false.into(),
+            share: Arc::new(Semaphore::new(SHARE_BYTES)),
         });
         leased.insert(client, Rc::downgrade(&lease));
         lease

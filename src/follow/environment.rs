@@ -25,6 +25,7 @@ pub(super) struct Network {
     pub(super) idle: RefCell<HashMap<String, Client>>,
     pub(super) engine: mpsc::Sender<EngineRequest>,
     pub(super) avoided: watch::Sender<Vec<bool>>,
+    pub(super) term: watch::Sender<u64>,
     pub(super) state: watch::Sender<SourceState>,
     /// For unnamed temporary files.
     pub(super) directory: PathBuf,
@@ -97,6 +98,7 @@ impl Environment for Network {
         if *self.avoided.borrow() != state.avoided {
             self.avoided.send_replace(state.avoided.clone());
         }
+        self.term.send_if_modified(|term| std::mem::replace(term, state.term) != state.term);
         self.state.send_replace(state.clone());
     }
 }

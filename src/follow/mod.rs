@@ -149,17 +149,19 @@ pub fn start(
         };
         runtime.block_on(async move {
             let (avoid, avoided) = watch::channel(Vec::new());
+            let (elected, term) = watch::channel(0);
             let network = Network {
                 began,
                 source: Rc::new(Client::new(settings.clone()).avoiding(avoided.clone())),
                 idle: Default::default(),
                 engine: requests,
                 avoided: avoid,
+                term: elected,
                 state: published,
                 directory,
             };
             tokio::task::spawn_local(cored_follow::run(network, options, command_receiver));
-            proxy::run(settings, avoided, passed).await;
+            proxy::run(settings, avoided, term, passed).await;
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;

@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cored_api::Caller;
@@ -22,9 +23,9 @@ use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::future::or;
 use prost::Message as _;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-use super::connections::Connections;
+use super::connections::{Connections, Lease, SHARE_BYTES};
 
 /// Write responses up to this size are accepted without a memory reservation. Unlike a read, a
 /// write cannot be cancelled and retried once memory is available.
@@ -36,6 +37,10 @@ const SMALL_RESPONSE_BYTES: usize = 1 << 20;
 /// Memory budget shared by all larger responses. A single response may take all of it while the
 /// others wait, even if it exceeds the budget.
 const LARGE_RESPONSE_BUDGET_BYTES: usize = 256 << 20;
+
+/// After an election at the source, a call that was waiting for its leader gets this much more time.
+/// etcd's followers would wait 7 s for the old leader.
+const ELECTION_GRACE: Duration = Duration::from_millis(300);
 
 /// A token that no server accepts.
 const INVALID_TOKEN: &str = "anonymous";
@@ -65,7 +70,7 @@ enum Anonymization {
 
 #[derive(Debug)]
 pub(super) struct ProxiedCall {
-    path: &'static str,
+    method: Method,
     client: Option<SocketAddr>,
     metadata: Vec<(&'static str, String)>,
     has_token: bool,
@@ -104,11 +109,10 @@ impl ProxiedCall {
             ("hasleader", caller.requires_leader.then_some("true")),
         ];
         let metadata = metadata.into_iter().filter_map(|(name, value)| Some((name, value?.into())));
-        let path = method.path();
         let is_named = caller.common_name.is_some() && !caller.json;
         let no_user = if is_named { CERTIFICATE_USER } else { Status::USER_EMPTY };
         ProxiedCall {
-            path,
+            method,
             client: caller.client,
             metadata: metadata.collect(),
             has_token: token.is_some(),
@@ -118,13 +122,14 @@ impl ProxiedCall {
     }
 
     async fn run(self, proxy: &Proxy) {
-        let ProxiedCall { path, client, metadata, has_token, no_user, body } = self;
+        let ProxiedCall { method, client, metadata, has_token, no_user, body } = self;
+        let path = method.path();
         let lease = proxy.connections.lease(client);
         let metadata = async {
             let mut metadata: Vec<_> =
                 metadata.iter().map(|(name, value)| (*name, value.as_str())).collect();
             if !has_token {
-                metadata.extend(proxy.anonymous(lease.unary()).await?.metadata());
+                metadata.extend(proxy.anonymous(&lease).await?.metadata());
             }
             Ok::<_, Error>(metadata)
         };
@@ -136,8 +141,8 @@ impl ProxiedCall {
             Body::Unary { request, is_read, mut response } => {
                 let work = async {
                     let metadata = metadata.await?;
-                    call_unary(lease.unary(), path, &metadata, &request, is_read, &proxy.large)
-                        .await
+                    let call = call_unary(&lease, path, &metadata, &request, is_read, &proxy.large);
+                    or(call, proxy.abandoned(method, || true)).await
                 };
                 let gone = async {
                     response.closed().await;
@@ -158,7 +163,10 @@ impl ProxiedCall {
                 let source = lease.streams();
                 let work = async {
                     let mut stream = source.open_with(path, &metadata.await?).await?;
-                    exchange(source, &mut stream, &mut requests, &responses).await
+                    let pending = Cell::new(0);
+                    let exchange =
+                        exchange(source, &mut stream, &mut requests, &responses, &pending);
+                    or(exchange, proxy.abandoned(method, || pending.get() > 0)).await
                 };
                 if let Err(error) = or(gone, work).await {
                     let _ = responses.send(StreamEvent::Failed(status(error))).await;
@@ -186,19 +194,45 @@ fn requires_user(message: &str) -> bool {
 struct Proxy {
     connections: Rc<Connections>,
     large: Arc<Semaphore>,
+    /// The source's Raft term.
+    term: watch::Receiver<u64>,
     /// `None` until the source has been probed.
     anonymous: Cell<Option<Anonymization>>,
 }
 
 impl Proxy {
+    /// Fails if the source's leader executes `method`, and the call still `is_pending` shortly after
+    /// an election. Its outcome is then unknown.
+    async fn abandoned<T>(
+        &self,
+        method: Method,
+        is_pending: impl Fn() -> bool,
+    ) -> Result<T, Error> {
+        use Method::{DeleteRange, LeaseGrant, LeaseKeepAlive, LeaseRevoke, Put, Txn};
+        let mut term = self.term.clone();
+        let mut known = *term.borrow_and_update();
+        while matches!(method, Put | DeleteRange | Txn | LeaseGrant | LeaseRevoke | LeaseKeepAlive)
+            && term.changed().await.is_ok()
+        {
+            if std::mem::replace(&mut known, *term.borrow()) != 0 && is_pending() {
+                tokio::time::sleep(ELECTION_GRACE).await;
+                if is_pending() {
+                    let Status { code, message } = Status::TIMEOUT;
+                    return Err(Error::Status { code: code as u32, message: message.into() });
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Returns how to tag an anonymous call. The first use probes the source with an invalid token.
-    async fn anonymous(&self, source: &Client) -> Result<Anonymization, Error> {
+    async fn anonymous(&self, lease: &Lease) -> Result<Anonymization, Error> {
         if let Some(known) = self.anonymous.get() {
             return Ok(known);
         }
         let probe = async |path, request: Vec<u8>| {
             let token = [("token", INVALID_TOKEN)];
-            match call_unary(source, path, &token, &request.into(), false, &self.large).await {
+            match call_unary(lease, path, &token, &request.into(), false, &self.large).await {
                 Err(Error::Status { message, .. }) if requires_user(&message) => Ok(None),
                 response => response.map(Some),
             }
@@ -221,16 +255,17 @@ impl Proxy {
 /// Makes a unary call. The response size is known from its first bytes. A read with a large
 /// response is cancelled and retried once memory has been reserved for it.
 async fn call_unary(
-    source: &Client,
+    lease: &Lease,
     path: &str,
     metadata: &[(&str, &str)],
     request: &Bytes,
     is_read: bool,
     large: &Arc<Semaphore>,
 ) -> Result<Bytes, Error> {
+    let source = lease.unary();
     let permits = |bytes: usize| bytes.min(LARGE_RESPONSE_BUDGET_BYTES) as u32;
     let (mut bytes_max, mut memory) =
-        (if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES }, None);
+        (if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES }, Vec::new());
     let mut may_retry = is_read;
     loop {
         let mut stream = source.open_with(path, metadata).await?;
@@ -239,16 +274,20 @@ async fn call_unary(
             && !is_read
             && let Ok(reserved) = Arc::clone(large).try_acquire_many_owned(permits(len))
         {
-            memory = Some(reserved);
+            memory.push(reserved);
             response = stream.resume_only(len).await;
         }
         match response {
             Err(Error::TooLarge { len, .. }) if is_read && len <= MESSAGE_BYTES_MAX => {
-                drop(memory.take());
+                memory.clear();
                 // The response may grow before the retry.
                 bytes_max = len + len / 8;
-                let reserved = Arc::clone(large).acquire_many_owned(permits(bytes_max)).await;
-                memory = Some(reserved.expect("the semaphore is never closed"));
+                for (pool, bytes) in
+                    [(&lease.share, bytes_max.min(SHARE_BYTES)), (large, bytes_max)]
+                {
+                    let reserved = Arc::clone(pool).acquire_many_owned(permits(bytes)).await;
+                    memory.push(reserved.expect("the semaphore is never closed"));
+                }
             }
             Err(error) => {
                 source.note_failure(&stream, &error);
@@ -266,7 +305,7 @@ async fn call_unary(
 /// A response that holds its memory reservation until the client has received it.
 struct ReservedResponse {
     message: Bytes,
-    _memory: Option<OwnedSemaphorePermit>,
+    _memory: Vec<OwnedSemaphorePermit>,
 }
 
 impl AsRef<[u8]> for ReservedResponse {
@@ -276,12 +315,14 @@ impl AsRef<[u8]> for ReservedResponse {
 }
 
 /// Forwards messages in both directions until the source finishes the call. Each side waits for the
-/// other, and a large response is read only once its client has the memory for it.
+/// other, and a large response is read only once its client has the memory for it. `pending`
+/// counts the requests minus the responses.
 async fn exchange(
     source: &Client,
     stream: &mut Stream,
     requests: &mut mpsc::Receiver<Bytes>,
     responses: &mpsc::Sender<StreamEvent>,
+    pending: &Cell<i64>,
 ) -> Result<(), Error> {
     enum RelayEvent {
         Request(Option<Bytes>),
@@ -304,13 +345,17 @@ async fn exchange(
         });
         // If sending a response fails, the client has disconnected, and this future is dropped.
         match next.await.inspect_err(|error| source.note_failure(stream, error)) {
-            Ok(RelayEvent::Request(Some(message))) => stream.send_encoded(&message, false),
+            Ok(RelayEvent::Request(Some(message))) => {
+                pending.update(|count| count + 1);
+                stream.send_encoded(&message, false);
+            }
             Ok(RelayEvent::Request(None)) => {
                 stream.end();
                 is_sending = false;
             }
             Ok(RelayEvent::Response(None)) => return Ok(()),
             Ok(RelayEvent::Response(Some(message))) => {
+                pending.update(|count| count - 1);
                 let _ = responses.send(StreamEvent::Message(message)).await;
                 stream.accept(STREAM_MESSAGE_BYTES);
             }
@@ -341,6 +386,7 @@ fn status(error: Error) -> Status {
 pub(super) async fn run(
     settings: Settings,
     avoided: Avoided,
+    term: watch::Receiver<u64>,
     mut calls: mpsc::UnboundedReceiver<ProxiedCall>,
 ) {
     let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some());
@@ -348,6 +394,7 @@ pub(super) async fn run(
     let proxy = Rc::new(Proxy {
         connections: Connections::new(settings, avoided),
         large: Arc::new(Semaphore::new(LARGE_RESPONSE_BUDGET_BYTES)),
+        term,
         anonymous: Cell::new((!has_certificate).then_some(Anonymization::NotNeeded)),
     });
     while let Some(call) = calls.recv().await {

@@ -38,6 +38,8 @@ pub struct SourceState {
     pub is_lost: bool,
     /// The time at which a quorum of the source last confirmed its revision, and that revision.
     pub confirmed: Option<(Duration, i64)>,
+    /// The source's latest Raft term, or 0 if it is unknown.
+    pub term: u64,
 }
 
 impl SourceState {
@@ -145,8 +147,9 @@ impl<'a, E: Environment> Source<'a, E> {
 
     fn confirm(&self, began: Duration, header: &pb::ResponseHeader) {
         self.cluster_id.set(Some(header.cluster_id));
-        let confirmed = &mut self.state.borrow_mut().confirmed;
-        *confirmed = Some((began, header.revision)).max(*confirmed);
+        let mut state = self.state.borrow_mut();
+        state.confirmed = Some((began, header.revision)).max(state.confirmed);
+        state.term = header.raft_term.max(state.term);
     }
 
     fn note(&self, index: usize, works: bool) {
