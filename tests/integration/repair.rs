@@ -64,6 +64,20 @@ fn a_bit_that_flips_after_its_first_read_is_never_served() {
 }
 
 #[test]
+fn a_flipped_bit_does_not_decide_a_transaction() {
+    let cluster = Cluster::alone();
+    write_accounts(&cluster, 0);
+    flip_balance(&cluster.members[0].place, 50);
+    let flipped = b64(balance(50).replace("=1000", "=9000"));
+    let txn = json!({
+        "compare": [{ "key": b64(account(50)), "target": "VALUE", "value": flipped }],
+        "success": [{ "request_put": { "key": b64("withdrawal") } }],
+    });
+    assert_eq!(cluster.call(0, "/v3/kv/txn", &txn).1["message"], "etcdserver: corrupt cluster");
+    assert_eq!(Http::connect(cluster.ports()[0]).get("withdrawal").expect("a response"), None);
+}
+
+#[test]
 fn a_corrupt_member_serves_from_another_and_rejects_no_write() {
     for is_leader in [false, true] {
         let cluster = Cluster::start();
@@ -125,6 +139,8 @@ fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     cluster.members[2].process.kill();
     std::fs::remove_dir_all(cluster.members[2].place.data()).expect("removed");
     cluster.leader(&[0, 1]);
+    let bad_url = ctl::run(&ports[..2], &["member", "replace", "m2", "--peer-urls=10.0.0.9:2380"]);
+    assert!(!bad_url.expect_err("no scheme").contains("Removed"));
     let text = replace("m2").expect("replaced");
     assert!(text.starts_with("Removed m2") && text.contains("ETCD_NAME=\"m2\""), "{text}");
     let members = cluster.member_ids(0);

@@ -89,6 +89,12 @@ async fn leader_report(settings: Settings, verb: &str, path: &str) -> Result<Val
     for endpoint in &settings.endpoints {
         let client =
             Client::new(Settings { endpoints: vec![endpoint.clone()], ..settings.clone() });
+        // A silent member must not use up the time for the takeover.
+        let probe = tokio::time::timeout(settings.dial_timeout, client.json_by("GET", "/version"));
+        if settings.endpoints.len() > 1 && probe.await.is_err() {
+            failure = Failure::new(Code::BadConnection, format!("{endpoint} does not respond"));
+            continue;
+        }
         match client.json_by(verb, path).await {
             Ok(report) if report["follows"] == false || report["leads"] == true => {
                 return Ok(report);

@@ -60,7 +60,13 @@ impl Link<'_> {
     }
 
     fn is_stalled(&self) -> bool {
-        self.rate("stalled_seconds_total") >= STALLED_PART
+        self.stalled_part() >= STALLED_PART
+    }
+
+    /// Random loss also causes timeouts, but most segments still arrive.
+    fn stalled_part(&self) -> f64 {
+        let part = self.rate("stalled_seconds_total");
+        if part < 0.5 && self.loss().is_some_and(|loss| loss < 0.5) { 0.0 } else { part }
     }
 
     fn loss(&self) -> Option<f64> {
@@ -195,8 +201,8 @@ impl<'a> Links<'a> {
                 .max_by(|a, b| value(a).total_cmp(&value(b)))?;
             Some((*link, self.name(link.from), self.name(link.to)))
         };
-        if let Some((_, from, to)) = worst(&|it| it.rate("stalled_seconds_total"), STALLED_PART) {
-            found.push(format!("Large packets from {from} to {to} are lost, while small ones arrive. Check the MTU along that path."));
+        if let Some((_, from, to)) = worst(&|it| it.stalled_part(), STALLED_PART) {
+            found.push(format!("Large packets from {from} to {to} are lost, while small ones arrive. Check the MTU along that path, then its error counters."));
         }
         if let Some((link, from, to)) =
             worst(&|it| it.rate("saturated_seconds_total"), SATURATED_PART)

@@ -1,6 +1,7 @@
 //! `recover`: guides an operator through the permanent loss of a majority. It keeps no state, and
 //! its one change is atomic, so it can always be run again.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -66,10 +67,16 @@ impl Recover {
         }
         // One that an earlier run has chosen stays chosen.
         let rank = |(_, it): &(_, Survivor)| (it.members.members.len() == 1, it.history_end());
+        let latest = survivors.iter().map(|(_, it)| it.history_end().1.revision).max();
         let (path, best) = survivors.into_iter().max_by_key(rank).expect("there is a directory");
         let (id, name) = (best.identity().member, best.identity().name.clone());
         let others: Vec<_> =
             best.members.members.iter().filter(|it| it.id != id).cloned().collect();
+        if others.is_empty() && latest > Some(best.history_end().1.revision) {
+            return Err(Failure::Rejected(format!(
+                "{name} is a cluster of its own already, but another directory has a higher revision. Pass only the one to keep"
+            )));
+        }
         if !others.is_empty() {
             ensure_stopped(context, &others).await?;
             let names = others.iter().map(label).collect::<Vec<_>>().join(", ");
@@ -125,7 +132,7 @@ async fn ensure_stopped(context: &Context, members: &[Member]) -> Outcome {
 
 async fn compare_running(context: &Context) -> Outcome {
     let (client, out) = (context.client()?, &context.out);
-    let (mut survivors, mut voters) = (Vec::new(), 0);
+    let (mut survivors, mut voters, mut running) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for endpoint in &client.settings().endpoints {
         let client = client.only(endpoint);
         let status = match client.call(&StatusRequest {}).await {
@@ -135,14 +142,18 @@ async fn compare_running(context: &Context) -> Outcome {
                 continue;
             }
         };
-        if status.leader != 0 {
+        // A learner can name a leader that is long gone.
+        if status.leader != 0
+            && client.call(&MemberListRequest { linearizable: true }).await.is_ok()
+        {
             return out.line(format_args!(
                 "{endpoint} has a leader, so there is nothing to recover. To replace a lost member: coredctl member replace NAME"
             ));
         }
         let header = status.header.unwrap_or_default();
         let members = client.call(&MemberListRequest::default()).await.unwrap_or_default().members;
-        voters = voters.max(members.iter().filter(|it| !it.is_learner).count());
+        voters.extend(members.iter().filter(|it| !it.is_learner).map(|it| it.id));
+        running.insert(header.member_id);
         let name = members
             .iter()
             .find(|it| it.id == header.member_id)
@@ -154,10 +165,10 @@ async fn compare_running(context: &Context) -> Outcome {
         survivors.push(((status.raft_index, header.revision), name));
     }
     let Some(((_, revision), best)) = survivors.iter().max() else {
-        let text = "no survivor responds. Pass the data directories of the stopped ones: coredctl recover DIR…";
+        let text = "no survivor responds, or a login is needed, which takes a majority. Stop the survivors, and pass their data directories: coredctl recover DIR…";
         return Err(Failure::new(Code::BadConnection, text));
     };
-    if 2 * survivors.len() > voters && voters > 0 {
+    if 2 * running.intersection(&voters).count() > voters.len() {
         return out.line(format_args!(
             "A majority is running, but has no leader. Do not recover: run `coredctl report` to see who reaches whom."
         ));

@@ -1,11 +1,12 @@
 //! `member replace`: removes a lost member, and adds an empty one with the same peer URLs.
 //!
-//! Between the two steps, the cluster has forgotten those URLs. They are therefore saved in a file
+//! Between the two steps, the cluster has forgotten those URLs, and whether it was a learner. They are therefore saved in a file
 //! first, so that an interrupted run can be repeated.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cored_config::Url;
 use cored_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, StatusRequest,
 };
@@ -39,31 +40,53 @@ pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>) -> Outc
             }
         };
     }
-    let urls = peer_urls.map(str::to_owned).or(old.as_ref().map(|old| old.peer_ur_ls.join(",")));
-    let Some(urls) = urls.or_else(|| std::fs::read_to_string(saved.as_ref()?).ok()) else {
+    let earlier =
+        saved.as_ref().and_then(|path| serde_json::from_slice(&std::fs::read(path).ok()?).ok());
+    let known: Option<(Vec<String>, bool)> =
+        old.as_ref().map(|old| (old.peer_ur_ls.clone(), old.is_learner)).or(earlier);
+    let is_learner = known.as_ref().is_some_and(|(_, is_learner)| *is_learner);
+    let known = known.map(|(urls, _)| urls);
+    let given = peer_urls.map(|urls| urls.split(',').map(str::to_owned).collect());
+    let Some(peer_ur_ls) = given.or(known.clone()) else {
         return Err(Failure::Rejected(format!(
             "no member is named {name}. If it was removed already, pass its --peer-urls"
         )));
     };
-    let peer_ur_ls: Vec<String> = urls.split(',').map(str::to_owned).collect();
+    let parsed = Url::parse_all(&peer_ur_ls).ok_or_else(|| {
+        Failure::bad_args("--peer-urls must be URLs such as http://10.0.0.1:2380")
+    })?;
+    let peer_ur_ls: Vec<String> = parsed.iter().map(Url::to_string).collect();
+    let urls = peer_ur_ls.join(",");
+    let is_new = |member: &&Member| member.name.is_empty() && member.peer_ur_ls == peer_ur_ls;
+    // An earlier run may have added a member with other URLs.
+    let is_outdated = |member: &&Member| {
+        member.name.is_empty() && !is_new(member) && Some(&member.peer_ur_ls) == known.as_ref()
+    };
+    let old = old.or_else(|| members.iter().find(is_outdated).cloned());
+    let is_taken = |member: &&Member| {
+        !is_new(member)
+            && old.as_ref() != Some(member)
+            && member.peer_ur_ls.iter().any(|url| peer_ur_ls.contains(url))
+    };
+    if let Some(other) = members.iter().find(is_taken) {
+        return Err(Failure::Rejected(format!(
+            "member {:x} already has one of these peer URLs",
+            other.id
+        )));
+    }
+    let save = |path: &PathBuf| {
+        std::fs::create_dir_all(path.parent()?).ok()?;
+        std::fs::write(path, serde_json::json!([peer_ur_ls, is_learner]).to_string()).ok()
+    };
+    if saved.as_ref().and_then(save).is_none() {
+        out.line(format_args!("If this is interrupted, run it again with --peer-urls={urls}"))?;
+        out.flush()?;
+    }
     if let Some(old) = &old {
-        let save = |path: &PathBuf| {
-            std::fs::create_dir_all(path.parent().unwrap_or(path))
-                .and_then(|()| std::fs::write(path, &urls))
-                .ok()
-        };
-        if saved.as_ref().and_then(save).is_none() {
-            out.line(format_args!("If this is interrupted, run it again with --peer-urls={urls}"))?;
-            out.flush()?;
-        }
         members = change(&client, &MemberRemoveRequest { id: old.id }).await?.members;
         out.line(format_args!("Removed {name} ({:x}).", old.id))?;
     }
-    let is_new = |member: &&Member| {
-        member.name.is_empty() && peer_ur_ls.iter().all(|url| member.peer_ur_ls.contains(url))
-    };
     if !members.iter().any(|member| is_new(&member)) {
-        let is_learner = old.is_some_and(|old| old.is_learner);
         members = change(&client, &MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner })
             .await?
             .members;

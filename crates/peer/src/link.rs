@@ -54,7 +54,7 @@ pub(super) struct Link {
     /// When the peer's last ping or pong arrived.
     heard_ms: u64,
     /// The latest round-trip times, in microseconds. Their minimum excludes delays by busy cores.
-    round_trips_us: [u64; 3],
+    round_trips_us: [u64; 8],
 }
 
 struct LastAppend {
@@ -79,7 +79,7 @@ impl Link {
             retransmissions: Retransmissions::default(),
             pinged_ms: 0,
             heard_ms: now_ms(),
-            round_trips_us: [u64::MAX; 3],
+            round_trips_us: [u64::MAX; 8],
         }
     }
 
