@@ -19,7 +19,7 @@ impl Api {
         call: &Call,
         request: pb::MemberAddRequest,
     ) -> Result<pb::MemberAddResponse, Status> {
-        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos());
         let member = cluster::joining(peer_urls(&request.peer_ur_ls)?, request.is_learner, now);
         let (header, members) =
             self.change_members(call, MemberChange::Add(member.clone())).await?;

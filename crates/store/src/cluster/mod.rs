@@ -136,10 +136,10 @@ pub fn may_share(list: &Configuration, member: u64, theirs: DataIdentity) -> boo
 }
 
 /// Creates a member that joins an existing cluster. As in etcd, its ID also depends on the Unix
-/// time `now_s`, so a removed member can be replaced by one with the same URLs. `peer_urls` must be
-/// sorted.
-pub fn joining(peer_urls: Vec<String>, is_learner: bool, now_s: u64) -> pb::Member {
-    let id = member_id(&peer_urls, &now_s.to_string());
+/// time, so a removed member can be replaced by one with the same URLs. Unlike etcd's seconds,
+/// `now_ns` allows that immediately. `peer_urls` must be sorted.
+pub fn joining(peer_urls: Vec<String>, is_learner: bool, now_ns: u128) -> pb::Member {
+    let id = member_id(&peer_urls, &now_ns.to_string());
     pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..pb::Member::default() }
 }
 
