@@ -122,7 +122,14 @@ impl Api {
         let audit = RefCell::new(self.audit(&call));
         let (input, requests) = stream::pair();
         let end = async {
-            self.admit(&mut call).await?;
+            if let Err(rejected) = self.admit(&mut call).await {
+                // As in etcd, the first message is rejected, not the stream: a Go client that
+                // sends on a closed stream reports "EOF" instead of the status.
+                if method.kind() == Kind::BidiStream && rejected != Status::NO_LEADER {
+                    let _ = receive(UNCHARGED_BYTES).await;
+                }
+                return Err(rejected);
+            }
             let pump = async {
                 let pumped = self.pump(&call, &mut receive, &input, &audit).await;
                 input.end(pumped.as_ref().map(drop).map_err(Status::clone));

@@ -1,7 +1,11 @@
 //! The keepalives of different streams share requests to the engine.
 
+use std::sync::Arc;
+
 use cored_engine::request::{Error, Request};
 use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Store;
+use cored_store::redo::Auth;
 
 use super::double::{Stream, World};
 use super::grant;
@@ -72,4 +76,18 @@ fn a_batch_is_abandoned_with_its_last_stream() {
     }
     world.queue.deliver(id, Err(Error::NoLeader));
     assert_eq!(world.queue.in_flight(), 0);
+}
+
+#[test]
+fn a_stream_without_credentials_stays_open_until_its_first_request() {
+    let mut world = World::new();
+    let mut auth = Store::default();
+    auth.apply(&Auth { enabled: true, revision: 2, users: Vec::new(), roles: Vec::new() });
+    world.model.auth = Arc::new(auth);
+    world.queue.set_auth(&world.model.auth);
+    let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", Caller::default());
+    assert!(world.serves(&stream));
+    world.send(&stream, &pb::LeaseKeepAliveRequest { id: 1 });
+    assert_eq!(world.receive_or_end::<pb::LeaseKeepAliveResponse>(&mut stream), None);
+    assert_eq!(stream.end.expect("a status").message, "etcdserver: user name is empty");
 }
