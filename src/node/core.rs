@@ -339,6 +339,7 @@ impl<D: Disk> DriveLoop<D> {
         if let Some((upto, error)) = fx.failed.take() {
             queue.fail(upto, error);
         }
+        fx.corrupt_watches.drain(..).for_each(|id| queue.fail_corrupt_watch(id));
         fx.watch.drain(..).for_each(|(id, response)| queue.deliver_watch(id, response));
     }
 

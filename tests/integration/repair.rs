@@ -110,6 +110,20 @@ fn a_corrupt_member_serves_from_another_and_rejects_no_write() {
 }
 
 #[test]
+fn a_watch_that_needs_a_corrupt_block_resumes_at_another_member() {
+    let cluster = Cluster::start();
+    write_accounts(&cluster, 0);
+    let member = &cluster.members[0];
+    flip_balance(&member.place, 50);
+    let mut watch = ctl::command(&cluster.ports(), &["watch", "--prefix", "account/", "--rev=1"]);
+    let watch = common::Process::spawn(&mut watch);
+    assert!(watch.output.wait_for(&balance(ACCOUNTS - 1), 0), "{}", watch.output.text().len());
+    let expected = (0..ACCOUNTS).map(|at| format!("PUT\n{}\n{}\n", account(at), balance(at)));
+    assert!(watch.output.text() == expected.collect::<String>());
+    assert!(member.process.output.wait_for("found a corrupt checkpoint", 0));
+}
+
+#[test]
 fn a_backup_that_finds_a_corrupt_block_starts_the_repair() {
     for format in [None, Some("--native")] {
         let cluster = Cluster::start();

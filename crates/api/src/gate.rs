@@ -331,7 +331,15 @@ impl Api {
             responses.closed().await;
             Ok(())
         };
-        let served = future::or(serve(self, call, &mut requests, responses), disconnected);
+        let served = async {
+            match serve(self, call, &mut requests, responses).await {
+                Err(status) if status == Status::CORRUPT => {
+                    Err(Box::pin(self.corrupt_status()).await)
+                }
+                end => end,
+            }
+        };
+        let served = future::or(served, disconnected);
         match call.requires_leader {
             true => future::or(served, self.fail_when_leaderless()).await,
             false => served.await,

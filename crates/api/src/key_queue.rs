@@ -221,7 +221,7 @@ impl Changes {
     ) -> Result<Option<(pb::ResponseHeader, Vec<Event>)>, Status> {
         loop {
             // The stream has one watcher, so a run has one response.
-            let (response, _) = self.stream.next().await.ok_or(Status::STOPPED)?.split_first();
+            let (response, _) = self.stream.next().await?.split_first();
             self.stream.received(response.len());
             let response = pb::WatchResponse::decode(response).expect("a valid message");
             if response.compact_revision != 0 {

@@ -2,7 +2,8 @@
 //!
 //! A corrupt member gives up its leadership, and the leader executes all writes and transactions.
 //! So a failed write is retried, and a failed read is retried as a transaction. Its response must
-//! then fit into one message between members.
+//! then fit into one message between members. Larger responses and streams fail with `Unavailable`,
+//! which makes etcd's clients retry or resume them at their next endpoint.
 
 use std::time::Duration;
 
@@ -12,23 +13,39 @@ use cored_store::txn::cost;
 
 use super::gate::Call;
 use super::read_txn::is_pinned_read;
-use super::status::Status;
+use super::status::{Code, Status};
 use super::{Api, Response, decode, encode};
 
 /// Together, these allow for two leadership transfers.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 const ATTEMPTS_MAX: usize = 200;
 
+const REPAIRING: Status =
+    Status::fixed(Code::Unavailable, "this member is repairing corrupt data; use another member");
+
 impl Api {
-    /// Retries a call that has failed with [`Status::CORRUPT`], and so has changed nothing. Returns
-    /// that error if no other member can serve it.
+    /// Whether another member can serve what is corrupt here.
+    async fn has_intact_peer(&self) -> Result<bool, Status> {
+        Ok(!self.queue.is_alone() && !self.alarms().await?.is_raised(pb::AlarmType::Corrupt))
+    }
+
+    /// The status for a call that needs a corrupt block, and that only its client can retry.
+    pub(super) async fn corrupt_status(&self) -> Status {
+        match self.has_intact_peer().await {
+            Ok(true) => REPAIRING,
+            Ok(false) => Status::CORRUPT,
+            Err(status) => status,
+        }
+    }
+
+    /// Retries a call that has failed with [`Status::CORRUPT`], and so has changed nothing.
     pub(super) async fn serve_elsewhere(
         &self,
         call: &Call,
         request: Bytes,
     ) -> Result<Response, Status> {
         for _ in 0..ATTEMPTS_MAX {
-            if self.queue.is_alone() || self.alarms().await?.is_raised(pb::AlarmType::Corrupt) {
+            if !self.has_intact_peer().await? {
                 break;
             }
             let served = match call.method {
@@ -51,7 +68,7 @@ impl Api {
                 served => return served,
             }
         }
-        Err(Status::CORRUPT)
+        Err(self.corrupt_status().await)
     }
 
     async fn range_at_leader(
@@ -80,5 +97,32 @@ impl Api {
         let held = call.memory.reserve(cost::txn_response(&txn)).await;
         let (response, held) = self.txn(&call.who, txn, held).await?;
         Ok(Response::whole(respond(response), held))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_engine::request::Error;
+
+    use super::*;
+    use crate::Caller;
+    use crate::tests::double::World;
+
+    #[test]
+    fn a_stream_is_sent_to_another_member_only_if_one_is_intact() {
+        for (is_alone, has_alarm, expected) in [
+            (false, false, REPAIRING),
+            (false, true, Status::CORRUPT),
+            (true, false, Status::CORRUPT),
+        ] {
+            let mut world = World::new();
+            world.queue.set_alone(is_alone);
+            world.model.alarms.set(pb::AlarmType::Corrupt as i32, 1, has_alarm);
+            world.model.rejects = Some(Error::Corrupt);
+            let mut stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());
+            world.send(&stream, &pb::RangeRequest { key: "a".into(), ..Default::default() });
+            assert_eq!(world.receive_or_end::<pb::RangeStreamResponse>(&mut stream), None);
+            assert_eq!(stream.end, Some(expected));
+        }
     }
 }

@@ -98,6 +98,8 @@ enum State {
 #[derive(Debug, Default)]
 struct ResponseQueue {
     responses: VecDeque<MessageRun>,
+    /// If set, the stream fails after `responses`.
+    is_corrupt: bool,
     waker: Option<Waker>,
 }
 
@@ -383,11 +385,18 @@ impl RequestQueue {
 
     /// For the drive loop: queues encoded `WatchResponse`s for a stream.
     pub fn deliver_watch(&self, id: StreamId, responses: MessageRun) {
-        if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id).filter(|it| !it.is_corrupt) {
             queue.responses.push_back(responses);
-            if let Some(waker) = queue.waker.take() {
-                waker.wake();
-            }
+            queue.waker.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// For the drive loop: fails a stream that needs a corrupt block, if another member could serve
+    /// it. Later responses are dropped, so its client resumes before the missing events.
+    pub fn fail_corrupt_watch(&self, id: StreamId) {
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id).filter(|_| !self.is_alone()) {
+            queue.is_corrupt = true;
+            queue.waker.take().into_iter().for_each(Waker::wake);
         }
     }
 

@@ -120,24 +120,14 @@ impl Relay<'_> {
 
     /// Forwards the hub's responses while the queue has room. Ready only when the stream closes.
     fn poll_responses(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        let mut end = Poll::Pending;
         while self.responses.poll_ready(cx) == Poll::Ready(true) {
-            match self.stream.poll_next(cx) {
-                Poll::Ready(Some(run)) => {
-                    if self.unread_bytes == 0 {
-                        self.unread = self.caller.memory.start_sending_events();
-                    }
-                    self.unread_bytes += run.len_bytes();
-                    self.responses.push_run(run);
-                }
-                // The member is shutting down. The client can reconnect to another one.
-                Poll::Ready(None) => {
-                    end = Poll::Ready(Err(Status::STOPPED));
-                    break;
-                }
-                Poll::Pending => break,
+            let run = ready!(self.stream.poll_next(cx))?;
+            if self.unread_bytes == 0 {
+                self.unread = self.caller.memory.start_sending_events();
             }
+            self.unread_bytes += run.len_bytes();
+            self.responses.push_run(run);
         }
-        end
+        Poll::Pending
     }
 }

@@ -10,6 +10,7 @@ use cored_store::auth::Principal;
 use cored_store::watch::{MessageRun, StreamId, WatchInput};
 
 use super::{RequestQueue, UNREPORTED_BYTES_MAX, WATCH_BATCH_MAX};
+use crate::status::Status;
 use crate::stream::register;
 
 /// A client's watch stream. Dropping it cancels its watches.
@@ -57,17 +58,19 @@ impl WatchStream {
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Returns the next encoded `WatchResponse`s, or `None` on shutdown.
-    pub async fn next(&self) -> Option<MessageRun> {
+    /// Returns the next encoded `WatchResponse`s. Fails on shutdown, or if the stream needs a corrupt
+    /// block.
+    pub async fn next(&self) -> Result<MessageRun, Status> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<MessageRun>> {
+    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Result<MessageRun, Status>> {
         let mut streams = self.queue.streams.borrow_mut();
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");
         match queue.responses.pop_front() {
-            Some(response) => Poll::Ready(Some(response)),
-            None if self.queue.closed.get().is_some() => Poll::Ready(None),
+            Some(response) => Poll::Ready(Ok(response)),
+            None if self.queue.closed.get().is_some() => Poll::Ready(Err(Status::STOPPED)),
+            None if queue.is_corrupt => Poll::Ready(Err(Status::CORRUPT)),
             None => {
                 register(&mut queue.waker, cx);
                 Poll::Pending

@@ -379,7 +379,7 @@ impl Model {
         use pb::request_op::Request as Op;
         use pb::response_op::Response as OpResponse;
         if let Some(error) = self.rejects {
-            if matches!(request, Request::Status) && error == Error::NoLeader {
+            if matches!((&request, error), (Request::Status, Error::NoLeader | Error::Corrupt)) {
                 return Ok(self.reply(ReplyBody::Status(self.status())));
             }
             return Err(error);

@@ -174,7 +174,10 @@ impl Watches {
             WatcherRead::Registered(events) => self.hub.registered(watcher, events, &mut actions),
             WatcherRead::TooFar => self.hub.too_far(watcher, &mut actions),
             WatcherRead::Compacted(at) => self.hub.compacted(watcher, at, &mut actions),
-            WatcherRead::Corrupt => self.hub.unreadable(watcher, CORRUPT, &mut actions),
+            WatcherRead::Corrupt => {
+                fx.corrupt_watches.extend(self.hub.stream_of(watcher));
+                self.hub.unreadable(watcher, CORRUPT, &mut actions);
+            }
         }
         self.run_actions(core, reads, actions, fx);
     }

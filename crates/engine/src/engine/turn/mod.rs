@@ -144,6 +144,9 @@ pub struct Effects {
     pub failed: Option<(RequestId, Error)>,
     /// Encoded `WatchResponse`s for this core's streams, in order.
     pub watch: Vec<(StreamId, MessageRun)>,
+    /// The streams for which `watch` cancels a watcher because it needs a corrupt block. The drive
+    /// loop may fail them instead, so that their clients resume at another member.
+    pub corrupt_watches: Vec<StreamId>,
     /// Set once, when this core can serve clients.
     pub serves: bool,
     pub log_events: Vec<LogEvent>,

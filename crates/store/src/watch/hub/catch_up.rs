@@ -3,7 +3,7 @@
 //! a new number (`renumber`), so that replies to an earlier step are ignored.
 
 use super::super::watcher::{Phase, Watcher};
-use super::super::{Event, WatcherId};
+use super::super::{Event, StreamId, WatcherId};
 use super::{Action, Hub, pb, send};
 use crate::mvcc::VersionId;
 use crate::types::Revision;
@@ -198,6 +198,11 @@ impl Hub {
             self.drop_watcher(index, out);
         }
         self.start_reads(out);
+    }
+
+    /// The watcher's stream, unless the watcher has been canceled or has a new number.
+    pub fn stream_of(&self, watcher: WatcherId) -> Option<StreamId> {
+        self.watchers.find(watcher.number).map(|index| self.watchers.get(index).stream)
     }
 
     /// Records the last compaction known to this core. A new one resumes the watchers in phase
