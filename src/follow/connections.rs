@@ -31,12 +31,12 @@ pub(super) struct Connections {
     settings: Settings,
     avoided: Avoided,
     /// By the client's address, which is `None` for Unix sockets and for this member's own calls.
-    leased: RefCell<HashMap<Option<SocketAddr>, Weak<Lease>>>,
+    sessions: RefCell<HashMap<Option<SocketAddr>, Weak<Session>>>,
     idle: RefCell<Vec<Pair>>,
 }
 
 /// The use of a pair by one client's calls.
-pub(super) struct Lease {
+pub(super) struct Session {
     connections: Rc<Connections>,
     client: Option<SocketAddr>,
     pair: Option<Pair>,
@@ -50,40 +50,40 @@ impl Connections {
         Rc::new(Connections {
             settings,
             avoided,
-            leased: RefCell::default(),
+            sessions: RefCell::default(),
             idle: RefCell::default(),
         })
     }
 
-    pub(super) fn lease(self: &Rc<Self>, client: Option<SocketAddr>) -> Rc<Lease> {
-        let mut leased = self.leased.borrow_mut();
-        let mut shared = leased.get(&client);
-        if shared.is_none() && leased.len() >= CLIENTS_MAX {
+    pub(super) fn session(self: &Rc<Self>, client: Option<SocketAddr>) -> Rc<Session> {
+        let mut sessions = self.sessions.borrow_mut();
+        let mut shared = sessions.get(&client);
+        if shared.is_none() && sessions.len() >= CLIENTS_MAX {
             let is_neighbor =
                 |other: &Option<SocketAddr>| other.map(|it| it.ip()) == client.map(|it| it.ip());
             let best =
-                leased.iter().min_by_key(|(other, it)| (!is_neighbor(other), it.strong_count()));
-            shared = best.map(|(_, lease)| lease);
+                sessions.iter().min_by_key(|(other, it)| (!is_neighbor(other), it.strong_count()));
+            shared = best.map(|(_, session)| session);
         }
-        if let Some(lease) = shared.and_then(Weak::upgrade) {
-            return lease;
+        if let Some(session) = shared.and_then(Weak::upgrade) {
+            return session;
         }
         let new = || Client::new(self.settings.clone()).avoiding(self.avoided.clone());
         let new = || Pair { unary: new(), streams: new().with_window(STREAM_WINDOW_BYTES) };
         let pair = Some(self.idle.borrow_mut().pop().unwrap_or_else(new));
-        let lease = Rc::new(Lease {
+        let session = Rc::new(Session {
             connections: Rc::clone(self),
             client,
             pair,
             has_canceled: false.into(),
             share: Arc::new(Semaphore::new(SHARE_BYTES)),
         });
-        leased.insert(client, Rc::downgrade(&lease));
-        lease
+        sessions.insert(client, Rc::downgrade(&session));
+        session
     }
 }
 
-impl Lease {
+impl Session {
     pub(super) fn unary(&self) -> &Client {
         &self.pair.as_ref().expect("taken only on drop").unary
     }
@@ -99,9 +99,9 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
+impl Drop for Session {
     fn drop(&mut self) {
-        self.connections.leased.borrow_mut().remove(&self.client);
+        self.connections.sessions.borrow_mut().remove(&self.client);
         self.connections
             .idle
             .borrow_mut()

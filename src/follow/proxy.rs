@@ -25,7 +25,7 @@ use futures_lite::future::or;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-use super::connections::{Connections, Lease, SHARE_BYTES};
+use super::connections::{Connections, SHARE_BYTES, Session};
 
 /// Write responses up to this size are accepted without a memory reservation. Unlike a read, a
 /// write cannot be cancelled and retried once memory is available.
@@ -124,12 +124,12 @@ impl ProxiedCall {
     async fn run(self, proxy: &Proxy) {
         let ProxiedCall { method, client, metadata, has_token, no_user, body } = self;
         let path = method.path();
-        let lease = proxy.connections.lease(client);
+        let session = proxy.connections.session(client);
         let metadata = async {
             let mut metadata: Vec<_> =
                 metadata.iter().map(|(name, value)| (*name, value.as_str())).collect();
             if !has_token {
-                metadata.extend(proxy.anonymous(&lease).await?.metadata());
+                metadata.extend(proxy.anonymous(&session).await?.metadata());
             }
             Ok::<_, Error>(metadata)
         };
@@ -141,12 +141,13 @@ impl ProxiedCall {
             Body::Unary { request, is_read, mut response } => {
                 let work = async {
                     let metadata = metadata.await?;
-                    let call = call_unary(&lease, path, &metadata, &request, is_read, &proxy.large);
-                    or(call, proxy.abandoned(method, || true)).await
+                    let call =
+                        call_unary(&session, path, &metadata, &request, is_read, &proxy.large);
+                    or(call, abandoned(&proxy.term, method, || true)).await
                 };
                 let gone = async {
                     response.closed().await;
-                    lease.note_canceled();
+                    session.note_canceled();
                     None
                 };
                 if let Some(responded) = or(gone, async { Some(work.await) }).await {
@@ -157,16 +158,16 @@ impl ProxiedCall {
             Body::Stream { mut requests, responses } => {
                 let gone = async {
                     responses.closed().await;
-                    lease.note_canceled();
+                    session.note_canceled();
                     Ok(())
                 };
-                let source = lease.streams();
+                let source = session.streams();
                 let work = async {
                     let mut stream = source.open_with(path, &metadata.await?).await?;
                     let pending = Cell::new(0);
                     let exchange =
                         exchange(source, &mut stream, &mut requests, &responses, &pending);
-                    or(exchange, proxy.abandoned(method, || pending.get() > 0)).await
+                    or(exchange, abandoned(&proxy.term, method, || pending.get() > 0)).await
                 };
                 if let Err(error) = or(gone, work).await {
                     let _ = responses.send(StreamEvent::Failed(status(error))).await;
@@ -201,38 +202,14 @@ struct Proxy {
 }
 
 impl Proxy {
-    /// Fails if the source's leader executes `method`, and the call still `is_pending` shortly after
-    /// an election. Its outcome is then unknown.
-    async fn abandoned<T>(
-        &self,
-        method: Method,
-        is_pending: impl Fn() -> bool,
-    ) -> Result<T, Error> {
-        use Method::{DeleteRange, LeaseGrant, LeaseKeepAlive, LeaseRevoke, Put, Txn};
-        let mut term = self.term.clone();
-        let mut known = *term.borrow_and_update();
-        while matches!(method, Put | DeleteRange | Txn | LeaseGrant | LeaseRevoke | LeaseKeepAlive)
-            && term.changed().await.is_ok()
-        {
-            if std::mem::replace(&mut known, *term.borrow()) != 0 && is_pending() {
-                tokio::time::sleep(ELECTION_GRACE).await;
-                if is_pending() {
-                    let Status { code, message } = Status::TIMEOUT;
-                    return Err(Error::Status { code: code as u32, message: message.into() });
-                }
-            }
-        }
-        std::future::pending().await
-    }
-
     /// Returns how to tag an anonymous call. The first use probes the source with an invalid token.
-    async fn anonymous(&self, lease: &Lease) -> Result<Anonymization, Error> {
+    async fn anonymous(&self, session: &Session) -> Result<Anonymization, Error> {
         if let Some(known) = self.anonymous.get() {
             return Ok(known);
         }
         let probe = async |path, request: Vec<u8>| {
             let token = [("token", INVALID_TOKEN)];
-            match call_unary(lease, path, &token, &request.into(), false, &self.large).await {
+            match call_unary(session, path, &token, &request.into(), false, &self.large).await {
                 Err(Error::Status { message, .. }) if requires_user(&message) => Ok(None),
                 response => response.map(Some),
             }
@@ -252,17 +229,41 @@ impl Proxy {
     }
 }
 
+/// Fails if the source's leader executes `method`, and the call still `is_pending` shortly after
+/// an election. Its outcome is then unknown.
+async fn abandoned<T>(
+    term: &watch::Receiver<u64>,
+    method: Method,
+    is_pending: impl Fn() -> bool,
+) -> Result<T, Error> {
+    use Method::{DeleteRange, LeaseGrant, LeaseKeepAlive, LeaseRevoke, Put, Txn};
+    let mut term = term.clone();
+    let mut known = *term.borrow_and_update();
+    while matches!(method, Put | DeleteRange | Txn | LeaseGrant | LeaseRevoke | LeaseKeepAlive)
+        && term.changed().await.is_ok()
+    {
+        if std::mem::replace(&mut known, *term.borrow()) != 0 && is_pending() {
+            tokio::time::sleep(ELECTION_GRACE).await;
+            if is_pending() {
+                let Status { code, message } = Status::TIMEOUT;
+                return Err(Error::Status { code: code as u32, message: message.into() });
+            }
+        }
+    }
+    std::future::pending().await
+}
+
 /// Makes a unary call. The response size is known from its first bytes. A read with a large
 /// response is cancelled and retried once memory has been reserved for it.
 async fn call_unary(
-    lease: &Lease,
+    session: &Session,
     path: &str,
     metadata: &[(&str, &str)],
     request: &Bytes,
     is_read: bool,
     large: &Arc<Semaphore>,
 ) -> Result<Bytes, Error> {
-    let source = lease.unary();
+    let source = session.unary();
     let permits = |bytes: usize| bytes.min(LARGE_RESPONSE_BUDGET_BYTES) as u32;
     let (mut bytes_max, mut memory) =
         (if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES }, Vec::new());
@@ -283,7 +284,7 @@ async fn call_unary(
                 // The response may grow before the retry.
                 bytes_max = len + len / 8;
                 for (pool, bytes) in
-                    [(&lease.share, bytes_max.min(SHARE_BYTES)), (large, bytes_max)]
+                    [(&session.share, bytes_max.min(SHARE_BYTES)), (large, bytes_max)]
                 {
                     let reserved = Arc::clone(pool).acquire_many_owned(permits(bytes)).await;
                     memory.push(reserved.expect("the semaphore is never closed"));
@@ -400,5 +401,28 @@ pub(super) async fn run(
     while let Some(call) = calls.recv().await {
         let proxy = Rc::clone(&proxy);
         tokio::task::spawn_local(async move { call.run(&proxy).await });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::poll_once;
+
+    use super::*;
+
+    #[test]
+    fn only_calls_that_wait_for_the_old_leader_fail_after_an_election() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        runtime.expect("a runtime").block_on(async {
+            let (elect, term) = watch::channel(1);
+            let mut range = pin!(abandoned::<()>(&term, Method::Range, || true));
+            let mut idle = pin!(abandoned::<()>(&term, Method::LeaseKeepAlive, || false));
+            let mut put = pin!(abandoned::<()>(&term, Method::Put, || true));
+            assert!(poll_once(or(&mut range, or(&mut idle, &mut put))).await.is_none());
+            elect.send(2).expect("a receiver");
+            let first = or(&mut range, or(&mut idle, put)).await;
+            assert_eq!(first.map_err(status), Err(Status::TIMEOUT));
+            assert!(poll_once(or(range, idle)).await.is_none());
+        });
     }
 }
