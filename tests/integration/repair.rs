@@ -175,6 +175,28 @@ fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
 }
 
 #[test]
+fn a_learner_stays_a_learner_when_replaced_and_is_no_part_of_a_majority() {
+    let mut cluster = Cluster::start();
+    let ports = cluster.ports();
+    cluster.grow(0, true);
+    cluster.members[3].process.kill();
+    let state = common::directory();
+    let mut replace = ctl::command(&ports, &["member", "replace", "m3"]);
+    ctl::output(replace.env("XDG_STATE_HOME", state.path())).expect("replaced");
+    let (_, list) = cluster.call(0, "/v3/cluster/member/list", &json!({ "linearizable": true }));
+    let members = list["members"].as_array().expect("members");
+    assert_eq!(members.iter().filter(|it| it["isLearner"] == true).count(), 1, "{list}");
+
+    std::fs::remove_dir_all(cluster.members[3].place.data()).expect("removed");
+    cluster.restart(3);
+    cluster.wait_ready(3);
+    (1..3).for_each(|at| cluster.members[at].process.kill());
+    wait_until("there is no leader", || cluster.status(0)["leader"].is_null());
+    let text = ctl::run(&[ports[0], cluster.ports()[3]], &["--command-timeout=2s", "recover"]);
+    assert!(text.as_ref().is_ok_and(|it| it.contains("The best survivor is")), "{text:?}");
+}
+
+#[test]
 fn recover_names_the_best_survivor_and_asks_before_it_acts() {
     let mut cluster = Cluster::start_many(5, |_| Vec::new());
     let ports = cluster.ports();

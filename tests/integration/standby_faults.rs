@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
 
+use cored_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
-use crate::common::attack::{Attack, MIB, UnreadWatches};
+use crate::common::attack::{Attack, MIB, UnreadWatches, unread_ranges};
 use crate::common::cluster::{Cluster, wait_until};
 use crate::common::network::LinkState;
 use crate::common::{Http, Server, ctl};
@@ -187,4 +188,30 @@ fn unread_streams_through_a_standby_use_bounded_memory_and_block_nobody() {
     }
     attack.assert_others_served("unread streams");
     attack.assert_never_grew_by(150 * MIB, "unread streams");
+}
+
+#[test]
+fn one_client_that_reads_no_large_response_blocks_no_other() {
+    let source = Server::start();
+    let value = "x".repeat(1_400_000);
+    (0..8).for_each(|at| _ = source.put(&format!("large/{at}"), &value));
+    let standby = standby(&[source.port()], &[]);
+    let (key, range_end) = ("large/".into(), "large0".into());
+    let mut unread =
+        unread_ranges(&standby, &pb::RangeRequest { key, range_end, ..Default::default() }, 60);
+    for _ in 0..20 {
+        assert_eq!(standby.get("large/0").map(|it| it.len()), Some(value.len()));
+    }
+    unread.set_nonblocking(true).expect("a socket");
+    let error = std::io::copy(&mut unread, &mut std::io::sink()).expect_err("still connected");
+    assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
+}
+
+#[test]
+fn coredctl_skips_a_silent_member_of_a_standby() {
+    let source = Server::start();
+    let standby = standby(&[source.port()], &[]);
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let ports = [silent.local_addr().expect("bound").port(), standby.port()];
+    wait_until("it takes over", || ctl::run(&ports, &["follow", "take-over"]).is_ok());
 }

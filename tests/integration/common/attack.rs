@@ -121,10 +121,7 @@ impl UnreadWatches {
     }
 
     pub fn open(&mut self, streams: usize, watchers: usize) {
-        // `:method POST`, `:scheme http`, then `:path`, `:authority`, `content-type` and `te` as
-        // literals.
-        let mut head = b"\x83\x86\x04\x19/etcdserverpb.Watch/Watch\x01\x01x".to_vec();
-        head.extend(b"\x0f\x10\x10application/grpc\0\x02te\x08trailers");
+        let head = call_head("/etcdserverpb.Watch/Watch");
         let all = pb::WatchCreateRequest {
             key: b"\0".to_vec().into(),
             range_end: b"\0".to_vec().into(),
@@ -166,6 +163,25 @@ pub fn rejected_calls(server: &Server) -> TcpStream {
     }
     assert!(socket.write_all(&frames).is_err(), "the server must eventually stop reading");
     socket
+}
+
+/// Sends `count` ranges with a stream window of 0, so that no response can be sent.
+pub fn unread_ranges(server: &Server, range: &pb::RangeRequest, count: u32) -> TcpStream {
+    let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    frames.extend(http2_frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
+    for stream in (0..count).map(|at| 2 * at + 1) {
+        frames.extend(http2_frame(1, 4, stream, &call_head("/etcdserverpb.KV/Range")));
+        frames.extend(http2_frame(0, 1, stream, &frame(0, &range.encode_to_vec())));
+    }
+    let mut socket = server.socket();
+    socket.write_all(&frames).expect("sent");
+    socket
+}
+
+/// `:method POST`, `:scheme http`, then `:path`, `:authority`, `content-type` and `te` as literals.
+fn call_head(path: &str) -> Vec<u8> {
+    let rest = b"\x01\x01x\x0f\x10\x10application/grpc\0\x02te\x08trailers";
+    [&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes(), rest].concat()
 }
 
 fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
