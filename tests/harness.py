@@ -174,7 +174,14 @@ def print_log_tails():
 
 
 class Skipped(Exception):
-    """Raised by a check that cannot run here, with the reason."""
+    """Raised by a check that cannot run here, with the reason. In CI, the check then fails."""
+
+
+def skip(reason):
+    """Reports that a test cannot run here. In CI, that is a failure."""
+    if "CI" in os.environ:
+        sys.exit(f"CI skips no test: {reason}")
+    print(f"skipped: {reason}", flush=True)
 
 
 def run_checks(checks):
@@ -185,7 +192,7 @@ def run_checks(checks):
         try:
             check()
         except Skipped as skipped:
-            result, reason = "skipped", f": {skipped}"
+            result, reason = "failed" if "CI" in os.environ else "skipped", f": {skipped}"
         except Exception as error:
             result, reason = "failed", f": {type(error).__name__} {error}"
         counts[result] += 1

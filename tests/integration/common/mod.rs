@@ -51,9 +51,10 @@ pub fn binary() -> PathBuf {
     std::env::var_os("CORED_TEST_BINARY").map_or(env!("CARGO_BIN_EXE_cored").into(), PathBuf::from)
 }
 
-/// Reports that this test is skipped because it `needs` something. Writes to stderr directly, since
-/// `println!` is only shown for failed tests.
+/// Reports that this test is skipped because it `needs` something, or fails it in CI. Writes to
+/// stderr directly, since `println!` is only shown for failed tests.
 pub fn skip(needs: &str) {
+    assert!(std::env::var_os("CI").is_none(), "CI skips no test, and this one needs {needs}");
     let test = std::thread::current().name().unwrap_or_default().to_owned();
     let _ = std::io::Write::write_fmt(
         &mut std::io::stderr(),
@@ -67,7 +68,7 @@ pub fn is_other_server() -> bool {
 }
 
 /// The etcd binary: `CORED_TEST_ETCD`, or the one built by `tests/clients/run`. Panics if there is
-/// none, so callers need `#[ignore = "needs an etcd"]`. `.ci/run` runs them after building etcd.
+/// none, so callers need `#[ignore = "needs an etcd"]`. `cargo xtask` builds etcd for them.
 pub fn etcd() -> PathBuf {
     let built = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients/server");
     let etcd = std::env::var_os("CORED_TEST_ETCD").map_or_else(built, PathBuf::from);

@@ -61,12 +61,12 @@ with_both_backends! {
     acknowledged_records_survive_sigkill
 }
 
-/// Whether io_uring is available. If not, says so directly on stderr, bypassing the test harness's
-/// output capture.
+/// Whether io_uring is available. If not, fails in CI, and otherwise says so directly on stderr,
+/// bypassing the test harness's output capture.
 fn may_use_io_uring() -> bool {
     let Err(error) = io_uring::IoUring::new(1) else { return true };
     let rejected = matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES));
-    assert!(rejected, "io_uring: {error}");
+    assert!(rejected && std::env::var_os("CI").is_none(), "io_uring: {error}");
     let mut out = std::io::stderr();
     writeln!(out, "skipped, no io_uring: {error}").unwrap();
     false
