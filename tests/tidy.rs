@@ -1,5 +1,6 @@
 //! Checks the rules that Cargo cannot enforce: the order of modules within `store` and `engine`, no
-//! I/O in those crates, no unfinished code, standard terms, valid links, and size limits.
+//! I/O in those crates, no unfinished code, standard terms, valid links, size limits, and tests that
+//! do not depend on the machine's speed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -72,6 +73,28 @@ const EXECUTORS: &[(&str, &[&str])] = &[
             "crates/api/src/upstream.rs",
         ],
     ),
+];
+
+/// How a test would sleep for an event or assert a time. `cored_net::testing::wait` has the
+/// alternatives.
+const CLOCK_USES: &[&str] = &[
+    "sleep(",
+    "sleep_until(",
+    ".elapsed()",
+    "Instant::now() <",
+    "Instant::now() >",
+    "Instant::now() -",
+    "< Instant::now()",
+    "> Instant::now()",
+    "Instant::now().duration_since",
+];
+
+/// Test code that may use the clock directly.
+const CLOCK_USERS: &[&str] = &[
+    // The tests of `sleep` itself.
+    "crates/net/src/runtime/tests.rs",
+    // A fake server that limits its rate.
+    "loadgen/src/fake.rs",
 ];
 
 /// Words that hide the technical term, each with that term. `*` matches any suffix.
@@ -404,6 +427,26 @@ fn no_unfinished_code() {
 }
 
 #[test]
+fn tests_neither_sleep_nor_measure_time() {
+    let sources = files("rs").into_iter().zip(all_code());
+    let mut wrong = Vec::new();
+    for ((path, text), (_, code)) in sources {
+        if path.starts_with("benches/") || is_below(&path, CLOCK_USERS) {
+            continue;
+        }
+        // Test code is what `code` leaves out.
+        let is_test = |number: &usize| code.get(*number).is_none_or(String::is_empty);
+        for (number, line) in text.lines().enumerate().filter(|(number, _)| is_test(number)) {
+            let line = without_comment_and_text(line);
+            for found in CLOCK_USES.iter().filter(|it| line.contains(*it)) {
+                wrong.push(format!("{path}:{}: `{found}`; use `testing::wait`", number + 1));
+            }
+        }
+    }
+    fail_if_any(&wrong);
+}
+
+#[test]
 fn code_and_documents_use_the_technical_terms() {
     let mut wrong = Vec::new();
     let all = files("rs").into_iter().chain(files("md"));
@@ -577,7 +620,7 @@ fn tests_that_are_named_as_proof_exist() {
 
 #[test]
 fn tests_that_need_an_etcd_run_in_ci() {
-    let script = fs::read_to_string(root().join(".ci/run")).expect("a script");
+    let script = fs::read_to_string(root().join("crates/xtask/src/suites.rs")).expect("a file");
     let mut wrong = Vec::new();
     for (path, text) in files("rs") {
         if text.lines().any(|line| line.trim() == r#"#[ignore = "needs an etcd"]"#) {
@@ -587,7 +630,7 @@ fn tests_that_need_an_etcd_run_in_ci() {
                 ["--test integration ", " --ignored", &filter].iter().all(|it| line.contains(it))
             };
             if !script.lines().any(runs) {
-                wrong.push(format!("{path}: .ci/run does not run{filter} with `--ignored`"));
+                wrong.push(format!("{path}: no suite runs{filter} with `--ignored`"));
             }
         }
     }

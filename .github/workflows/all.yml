@@ -1,4 +1,4 @@
-# Both scripts document their requirements and steps. They run the same way on any machine.
+# Runs the gate with one job per suite (docs/proof.md). A tag runs all suites and builds the release.
 on:
   push:
     branches: [main]
@@ -9,12 +9,55 @@ permissions:
   contents: read
 
 jobs:
-  run:
+  select:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
     steps:
       - uses: actions/checkout@v4
-      - run: .ci/run
+        with: { fetch-depth: 0, filter: "blob:none" }
+      - id: list
+        shell: bash
+        env:
+          # An unknown commit, as after a forced push, selects all suites.
+          SCOPE: ${{ github.ref_type == 'tag' && '--all' || format('--since {0}', github.event.pull_request.base.sha || github.event.before) }}
+        run: |
+          suites=$(.ci/run --list $SCOPE | jq -Rnc '[inputs]')
+          echo "suites=$suites" >> "$GITHUB_OUTPUT"
+  suite:
+    needs: select
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: ${{ fromJSON(needs.select.outputs.suites) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with: { go-version-file: tests/clients/tools/go.mod, cache: false }
+      - uses: mamba-org/setup-micromamba@v2
+        with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
+      - id: rust
+        run: echo "version=$(rustc -V | cut -d ' ' -f 2)" >> "$GITHUB_OUTPUT"
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/cored
+            ~/.cache/go-build
+            ~/.cargo/registry
+          key: ${{ matrix.suite }}-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.*', 'tests/**/go.sum', 'crates/xtask/**') }}
+          restore-keys: ${{ matrix.suite }}-${{ steps.rust.outputs.version }}-
+      # As root, because tests that use cgroups, loop devices or network namespaces fail otherwise.
+      - run: sudo -E env "PATH=$PATH" "HOME=$HOME" .ci/run ${{ matrix.suite }}
+      - run: sudo chown -R "$USER" ~/.cache ~/.cargo .
+  # The one check that a branch protection rule can require, since the suites vary.
+  gate:
+    needs: suite
+    if: always()
+    runs-on: ubuntu-24.04
+    steps:
+      - run: test ${{ needs.suite.result }} = success
   make:
     if: startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04

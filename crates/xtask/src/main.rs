@@ -1,0 +1,91 @@
+//! `cargo xtask` runs the test suites. [`suites`] defines them, [`select`] chooses those that a
+//! change needs, and [`run`] runs them. The suites are shell commands: this crate knows nothing
+//! about what they test, and has no dependencies, so that it builds in seconds.
+
+use std::process::{Command, ExitCode, Stdio};
+use std::{env, io};
+
+mod cache;
+mod run;
+mod select;
+mod suites;
+
+use cache::Cache;
+use suites::{SUITES, Suite};
+
+const USAGE: &str = "\
+Usage: cargo xtask [--list] [--all | --since COMMIT | SUITE...]
+
+Without arguments, runs the gate: the lints, the README's commands, the suites that the changed
+paths select, and one more suite, chosen by the commit hash.
+
+  --all           run every suite
+  --since COMMIT  run the gate for the changes since this commit
+  --list          only print the names of the suites that would run";
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    match execute(arguments.iter().map(String::as_str).collect()) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Returns whether no suite failed.
+fn execute(mut arguments: Vec<&str>) -> io::Result<bool> {
+    let only_lists = arguments.contains(&"--list");
+    arguments.retain(|argument| *argument != "--list");
+    let manifest = env::var("CARGO_MANIFEST_DIR").map_err(|_| usage())?;
+    env::set_current_dir(format!("{manifest}/../.."))?;
+    let cache = Cache::open()?;
+    let suites: Vec<&Suite> = match arguments[..] {
+        [] => select::gate(select::base(&cache.passed()).as_deref())?,
+        ["--since", base] => select::gate(Some(base))?,
+        ["--all"] => SUITES.iter().collect(),
+        _ if arguments.iter().all(|name| SUITES.iter().any(|suite| suite.name == *name)) => {
+            SUITES.iter().filter(|suite| arguments.contains(&suite.name)).collect()
+        }
+        _ => return Err(usage()),
+    };
+    if only_lists {
+        suites.iter().for_each(|suite| println!("{}", suite.name));
+        return Ok(true);
+    }
+
+    // Only a run that has covered all changes makes its commit a base for later runs.
+    let commit = select::clean_commit().filter(|_| matches!(arguments[..], [] | ["--all"]));
+    let fresh_profiles = cache.restore()?;
+    let report = run::run(&suites, &cache.tools())?;
+    cache.save(&fresh_profiles);
+    if let Some(commit) = commit
+        && report.has_only_passed()
+        && select::clean_commit().as_ref() == Some(&commit)
+    {
+        cache.add_passed(&commit)?;
+    }
+    print!("{report}");
+    Ok(!report.has_failed())
+}
+
+fn usage() -> io::Error {
+    let suites = SUITES.iter().map(|suite| format!("\n  {:<20}{}", suite.name, suite.about));
+    io::Error::other(format!("{USAGE}\n\nSuites:{}", suites.collect::<String>()))
+}
+
+fn is_ci() -> bool {
+    env::var_os("CI").is_some()
+}
+
+/// Runs a command, and returns its trimmed output.
+fn output(program: &str, arguments: &[&str]) -> io::Result<String> {
+    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output()?;
+    if !output.status.success() {
+        let error = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("{program} {}: {error}", arguments.join(" "))));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}

@@ -1,0 +1,166 @@
+//! Chooses the suites of the gate from the paths that a change touches.
+
+use std::io;
+
+use crate::suites::{SUITES, Suite};
+use crate::{is_ci, output};
+
+const ALWAYS: &str = "lints tests readme";
+
+/// Path prefixes, and the suites that they add to [`ALWAYS`]. The first match applies. **A path
+/// without a match selects every suite**, as `Cargo.lock`, this crate and `tests/harness.py` do.
+///
+/// Any code can break any suite. A rule names those that are the most likely to notice.
+const RULES: &[(&str, &str)] = &[
+    // The server.
+    ("crates/engine/src/codec crates/engine/src/checkpoint_format", "simulation upgrade"),
+    ("crates/store/src/redo crates/store/src/format_version", "simulation upgrade"),
+    ("crates/engine/", "simulation"),
+    ("crates/store/", "simulation same-as-etcd"),
+    ("crates/disk/src/backup/ crates/disk/src/convert/", "simulation drop-in migration clients"),
+    ("crates/disk/ wal/", "simulation kill-nine full-disk"),
+    ("src/storage/", "kill-nine full-disk"),
+    ("crates/follow/", "simulation migration"),
+    ("src/follow/", "migration"),
+    ("crates/handshake/", "simulation upgrade"),
+    ("crates/peer/", "upgrade network"),
+    ("crates/net/", "pauses clients network"),
+    ("crates/http2/", "http2 clients languages"),
+    ("crates/frontend/src/page.html", "page"),
+    ("crates/frontend/", "http2 same-as-etcd clients page"),
+    ("crates/api/ proto/", "same-as-etcd clients deploy"),
+    ("crates/config/", "drop-in deploy"),
+    ("crates/metrics/", "deploy page"),
+    ("crates/ctl/", "ctl migration deploy tutorials"),
+    ("src/ crates/os/", "pauses kill-nine drop-in deploy"),
+    // The tests.
+    ("crates/sim/ crates/random/", "simulation mutants"),
+    ("crates/spec/", "spec"),
+    ("tests/mutants/", "mutants"),
+    (
+        "tests/integration/common/ tests/integration/main.rs",
+        "pauses kill-nine full-disk upgrade same-as-etcd drop-in migration network",
+    ),
+    ("tests/integration/start_stop", "pauses"),
+    ("tests/integration/kill_nine", "kill-nine"),
+    ("tests/integration/full_disk", "full-disk"),
+    ("tests/integration/upgrade", "upgrade"),
+    ("tests/integration/same_as_etcd", "same-as-etcd"),
+    ("tests/integration/drop_in", "drop-in"),
+    ("tests/integration/follow tests/integration/archive tests/integration/exact_", "migration"),
+    ("tests/integration/network tests/integration/repair", "network"),
+    ("tests/clients/languages/", "languages"),
+    (
+        "tests/clients/build tests/clients/tools/",
+        "same-as-etcd drop-in migration clients ctl kubernetes programs tutorials",
+    ),
+    ("tests/clients/", "clients"),
+    ("tests/ctl/", "ctl"),
+    ("tests/h2spec", "http2"),
+    ("tests/kubernetes/storage/", "kubernetes-storage"),
+    ("tests/kubernetes/", "kubernetes"),
+    ("tests/programs/", "programs"),
+    ("tests/page tests/browser.py", "page"),
+    // Everything else.
+    ("deploy/ release/ docs/etcd.md", "deploy"),
+    ("docs/recipes.md docs/security.md docs/tenants.md docs/archive.md", "tutorials"),
+    ("docs/standby.md perf/README.md loadgen/ tests/readme", "tutorials"),
+    ("tests/integration/ tests/releases/ tests/first-command tests/tidy.rs benches/ perf/", ""),
+    ("docs/ ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md README.md ROADMAP.md SECURITY.md", ""),
+    (".github/ clippy.toml deny.toml rustfmt.toml LICENSE", ""),
+];
+
+/// The commit that the change is compared with: where it left the upstream branch, or else the
+/// latest commit in `passed` that this clone has. That one need not be an ancestor, because only
+/// the trees are compared.
+pub fn base(passed: &str) -> Option<String> {
+    let head = git(&["rev-parse", "HEAD"]).ok()?;
+    // In CI the commits are the change, even if the clone has stray files.
+    let has_edits = !is_ci() && clean_commit().is_none();
+    let fork = git(&["merge-base", "HEAD", "@{upstream}"]).ok();
+    let last_passed = || passed.lines().rev().find(|commit| is_commit(commit)).map(str::to_owned);
+    fork.filter(|fork| *fork != head || has_edits).or_else(last_passed)
+}
+
+/// The suites for the changes since `base`, including uncommitted ones. All, if it is unknown.
+pub fn gate(base: Option<&str>) -> io::Result<Vec<&'static Suite>> {
+    let Some(base) = base.filter(|base| is_commit(base)) else {
+        eprintln!("The base of the change is unknown, so all suites run. `--since` names one.");
+        return Ok(SUITES.iter().collect());
+    };
+    let changed = git(&["diff", "--name-only", "--no-renames", base, "--"])?;
+    let added = git(&["ls-files", "--others", "--exclude-standard"])?;
+    let paths: Vec<&str> = changed.lines().chain(added.lines()).collect();
+    let hash = usize::from_str_radix(&git(&["rev-parse", "HEAD"])?[..8], 16);
+    let suites = select(&paths, hash.map_err(io::Error::other)?);
+    let names: Vec<&str> = suites.iter().map(|suite| suite.name).collect();
+    eprintln!("{} paths changed since {base}. Suites: {}", paths.len(), names.join(" "));
+    Ok(suites)
+}
+
+/// The suites that these paths select, and one of the others, chosen by `hash`.
+fn select(paths: &[&str], hash: usize) -> Vec<&'static Suite> {
+    let mut names: Vec<&str> = ALWAYS.split(' ').collect();
+    for path in paths {
+        let matches = |prefixes: &str| prefixes.split(' ').any(|prefix| path.starts_with(prefix));
+        let Some((_, suites)) = RULES.iter().find(|(prefixes, _)| matches(prefixes)) else {
+            eprintln!("{path} can affect every suite.");
+            return SUITES.iter().collect();
+        };
+        names.extend(suites.split_whitespace());
+    }
+    let others: Vec<_> = SUITES.iter().filter(|suite| !names.contains(&suite.name)).collect();
+    names.extend(hash.checked_rem(others.len()).map(|index| others[index].name));
+    SUITES.iter().filter(|suite| names.contains(&suite.name)).collect()
+}
+
+/// The current commit, unless there are uncommitted changes.
+pub fn clean_commit() -> Option<String> {
+    git(&["status", "--porcelain"]).ok().filter(String::is_empty)?;
+    git(&["rev-parse", "HEAD"]).ok()
+}
+
+fn is_commit(name: &str) -> bool {
+    git(&["cat-file", "-e", &format!("{name}^{{commit}}")]).is_ok()
+}
+
+fn git(arguments: &[&str]) -> io::Result<String> {
+    output("git", arguments)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn names(paths: &[&str], hash: usize) -> Vec<&'static str> {
+        select(paths, hash).iter().map(|suite| suite.name).collect()
+    }
+
+    #[test]
+    fn paths_select_their_suites_and_the_hash_one_more() {
+        assert_eq!(names(&["docs/design.md"], 0), ["lints", "tests", "simulation", "readme"]);
+        assert_eq!(
+            names(&["crates/sim/src/lib.rs", "tests/clients/languages/run"], 0),
+            ["lints", "tests", "simulation", "spec", "mutants", "languages", "readme"]
+        );
+        let chosen: BTreeSet<_> = (0..SUITES.len()).flat_map(|hash| names(&[], hash)).collect();
+        assert_eq!(chosen.len(), SUITES.len());
+    }
+
+    #[test]
+    fn a_path_without_a_rule_selects_every_suite() {
+        for path in ["Cargo.lock", "crates/new/src/lib.rs", "crates/xtask/src/run.rs", "tests/new"]
+        {
+            assert_eq!(names(&["README.md", path], 0).len(), SUITES.len(), "{path}");
+        }
+    }
+
+    #[test]
+    fn the_rules_name_every_suite_and_nothing_else() {
+        let lists = RULES.iter().map(|(_, suites)| *suites).chain([ALWAYS]);
+        let named: BTreeSet<_> = lists.flat_map(str::split_whitespace).collect();
+        assert_eq!(named, SUITES.iter().map(|suite| suite.name).collect());
+    }
+}

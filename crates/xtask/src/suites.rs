@@ -1,0 +1,281 @@
+//! The suites, and what they need. Each step is a shell command that runs in the root of the
+//! repository, with the functions in `functions.sh`.
+
+pub struct Suite {
+    pub name: &'static str,
+    pub about: &'static str,
+    pub mode: Mode,
+    pub needs: &'static [Need],
+    pub steps: &'static [&'static str],
+}
+
+#[derive(PartialEq)]
+pub enum Mode {
+    /// Runs real servers. One such suite runs at a time.
+    Foreground,
+    /// Only computes. It runs at the lowest priority, while the suites after it continue.
+    Background,
+    /// Needs the CPUs for itself, so it runs after all others.
+    Alone,
+}
+
+/// A build, a tool or a permission. Its steps provide it or fail, and are cheap when repeated.
+pub struct Need {
+    pub name: &'static str,
+    pub steps: &'static [&'static str],
+}
+
+/// The binaries in `target/debug`. `cargo build` would select other features of the dependencies
+/// than `cargo test` does, and compile them again.
+pub const DEBUG: Need = Need {
+    name: "debug-build",
+    steps: &["cargo test --locked --workspace --test integration --no-run"],
+};
+/// Long builds have the lowest priority, so that they use the time in which tests wait.
+const RELEASE: Need =
+    Need { name: "release-build", steps: &["nice -n 19 cargo build --locked --release"] };
+const LOADGEN: Need = Need {
+    name: "loadgen-build",
+    steps: &["nice -n 19 cargo build --locked --release -p cored-loadgen"],
+};
+const STORAGE_TESTS: Need =
+    Need { name: "storage-tests-build", steps: &["nice -n 19 tests/kubernetes/storage/run"] };
+/// etcd, its tools, and the tests with its Go client. Go has its own cache outside the clone.
+const ETCD: Need = Need { name: "etcd", steps: &[r#"tests/clients/build "$PWD/target/clients""#] };
+const CLIENT_LIBRARIES: Need =
+    Need { name: "client-libraries", steps: &["tests/clients/languages/run"] };
+const APPLICATIONS: Need =
+    Need { name: "applications", steps: &["tests/programs/get target/programs"] };
+/// Compiling it takes minutes, so conda-forge's build is preferred.
+const CARGO_DENY: Need = Need {
+    name: "cargo-deny",
+    steps: &[r#"command -v cargo-deny || if command -v micromamba
+        then conda deny cargo-deny=0.19.0
+        else cargo install --locked --root "$CACHED/deny" cargo-deny@0.19.0; fi"#],
+};
+const API_SERVER: Need =
+    Need { name: "kube-apiserver", steps: &["conda kubernetes kubernetes-server=1.34.3"] };
+const HELM: Need = Need { name: "helm", steps: &["conda helm kubernetes-helm=4.2.0"] };
+const PROMTOOL: Need = Need { name: "promtool", steps: &["promtool_from_debian"] };
+const YAML: Need = Need {
+    name: "pyyaml",
+    steps: &["python3 -c 'import yaml' || python3 -m pip install --user pyyaml"],
+};
+const CHROMIUM: Need = Need { name: "chromium", steps: &["debian chromium chromium"] };
+const CXX: Need = Need { name: "c++", steps: &["debian c++ g++"] };
+const IP: Need = Need { name: "ip", steps: &["debian ip iproute2"] };
+const MAN: Need = Need { name: "man", steps: &["debian man man-db"] };
+const SYSTEMD: Need = Need { name: "systemd-analyze", steps: &["debian systemd-analyze systemd"] };
+const EXT4: Need = Need { name: "ext4", steps: &["debian mkfs.ext4 e2fsprogs", "losetup -f"] };
+pub const ROOT: Need = Need { name: "root", steps: &["[ $EUID = 0 ]"] };
+
+/// In the order in which they start. Cargo locks `target/debug` while it builds the mutants, so the
+/// suites that run cargo come before them.
+pub const SUITES: &[Suite] = &[
+    Suite {
+        name: "lints",
+        about: "formatting, clippy, rustdoc, and the licenses and advisories of dependencies",
+        mode: Mode::Foreground,
+        needs: &[CARGO_DENY],
+        steps: &[
+            "cargo fmt --all --check",
+            "perf/table.py --check",
+            r#"PATH=$PATH:$CACHED/deny/bin
+            cargo deny --locked check --hide-inclusion-graph licenses bans sources
+            if timeout 60 cargo deny fetch db > target/xtask/logs/advisories.log 2>&1
+            then cargo deny --locked check --disable-fetch advisories
+            else echo 'skipped: the advisories, because the RustSec database is unreachable'; fi"#,
+            "cargo clippy --locked --workspace --all-targets --all-features -- -D warnings",
+            "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --all-features --no-deps",
+        ],
+    },
+    Suite {
+        name: "tests",
+        about: "the README's test command",
+        mode: Mode::Foreground,
+        needs: &[],
+        steps: &["readme 'cargo test --workspace'"],
+    },
+    Suite {
+        name: "simulation",
+        about: "more seeds than `cargo test` runs",
+        mode: Mode::Background,
+        needs: &[],
+        steps: &[
+            // Five times the default seeds: 1,450 for a single member and 675 for clusters.
+            "COREDSIM_TIMES=${COREDSIM_TIMES:-5} tests --lib no_violation",
+            // 700 more cluster seeds, in which every kind of fault, message and error must occur.
+            "tests --lib every_kind_of_message -- --ignored",
+        ],
+    },
+    Suite {
+        name: "spec",
+        about: "the specification's larger models",
+        mode: Mode::Background,
+        needs: &[],
+        steps: &["tests --lib all_properties_hold -- --ignored --nocapture"],
+    },
+    Suite {
+        name: "pauses",
+        about: "enough pauses to catch a lost wakeup in the scheduler",
+        mode: Mode::Foreground,
+        needs: &[DEBUG],
+        steps: &["CORED_STOPS=${CORED_STOPS:-40} tests --test integration responds_after_a_pause"],
+    },
+    Suite {
+        name: "kill-nine",
+        about: "200 kills under write load",
+        mode: Mode::Foreground,
+        needs: &[DEBUG],
+        steps: &["CORED_KILLS=${CORED_KILLS:-200} tests --test integration kill_nine::"],
+    },
+    Suite {
+        name: "full-disk",
+        about: "a member on a real file system that is full",
+        mode: Mode::Foreground,
+        needs: &[ROOT, EXT4, DEBUG],
+        // The other tests of that file take minutes.
+        steps: &["tests --test integration -- --ignored its_reserve_is_used_up"],
+    },
+    Suite {
+        name: "upgrade",
+        about: "a rolling upgrade and downgrade under load",
+        mode: Mode::Foreground,
+        needs: &[DEBUG],
+        steps: &[
+            // Optimizing would take far longer than the test. There are no examples, but the flag
+            // selects the same features of the dependencies as `cargo test`.
+            "cargo build --locked --workspace --features next-release --bin cored-next --examples \
+             --config=profile.dev.package.cored-{store,engine,api,frontend,disk,peer,handshake,\
+             metrics,net}.opt-level=0",
+            "tests --test integration upgrade:: -- --ignored --nocapture",
+        ],
+    },
+    Suite {
+        name: "same-as-etcd",
+        about: "the same random requests to cored and to etcd",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, ETCD],
+        steps: &["tests --test integration same_as_etcd:: -- --ignored --nocapture"],
+    },
+    Suite {
+        name: "drop-in",
+        about: "configurations, certificates and runbooks against etcd",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, ETCD],
+        steps: &["tests --test integration drop_in:: -- --ignored"],
+    },
+    Suite {
+        name: "migration",
+        about: "etcd as the source of a standby or an archive, and as the destination of a mirror",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, ETCD],
+        steps: &[
+            "tests --test integration follow:: -- --ignored --nocapture --test-threads 1",
+            "tests --test integration -- --ignored archive:: exact_mirror::",
+        ],
+    },
+    Suite {
+        name: "mutants",
+        about: "the simulation finds four mutants of different kinds",
+        mode: Mode::Background,
+        needs: &[],
+        // CORED_MUTANTS='' runs the whole table.
+        steps: &["CORED_MUTANTS=${CORED_MUTANTS-before its gate,does not latch the keys,\
+             with a stalled disk,serves its checkpoint} \
+             tests --test mutants -- --ignored --nocapture"],
+    },
+    Suite {
+        name: "clients",
+        about: "etcd's Go client, etcdctl and backups",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, ETCD],
+        steps: &["tests/clients/run target/debug/cored"],
+    },
+    Suite {
+        name: "languages",
+        about: "clients in Python, Java and JavaScript",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, CLIENT_LIBRARIES],
+        steps: &["tests/clients/languages/run target/debug/cored"],
+    },
+    Suite {
+        name: "ctl",
+        about: "coredctl under the names of etcd's tools",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, ETCD],
+        steps: &["tests/ctl/compare target/debug"],
+    },
+    Suite {
+        name: "http2",
+        about: "h2spec, and 20 s of fuzzing",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, CXX],
+        steps: &[
+            "tests/h2spec target/debug/cored",
+            // The fuzzer rewrites its corpus, and a suite must not change the sources.
+            "cp -p crates/http2/fuzz/corpus.txt target; crates/http2/fuzz/run 20; \
+             mv target/corpus.txt crates/http2/fuzz",
+        ],
+    },
+    Suite {
+        name: "kubernetes",
+        about: "kube-apiserver and its controllers while leaders are killed",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, ETCD, API_SERVER],
+        steps: &["KUBERNETES_BIN=$CACHED/kubernetes/bin tests/kubernetes/run target/debug/cored"],
+    },
+    Suite {
+        name: "programs",
+        about: "CoreDNS, Patroni, Traefik, Vault and etcd's gRPC proxy",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, ETCD, APPLICATIONS],
+        steps: &["tests/programs/run target/debug/cored"],
+    },
+    Suite {
+        name: "deploy",
+        about: "the files in deploy/, the manual pages and `coredctl report`",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, HELM, IP, MAN, PROMTOOL, SYSTEMD, YAML],
+        steps: &[
+            "PATH=$PATH:$CACHED/prometheus/usr/bin tests/deploy target/debug/cored",
+            "KUBERNETES_BIN=$CACHED/helm/bin release/check --programs target/debug",
+        ],
+    },
+    Suite {
+        name: "page",
+        about: "the web UI in a browser",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, CHROMIUM],
+        steps: &["tests/page target/debug"],
+    },
+    Suite {
+        name: "readme",
+        about: "the README's first command serves a put, and its quick start works",
+        mode: Mode::Foreground,
+        needs: &[RELEASE, IP],
+        steps: &["tests/first-command", "tests/readme target/release README.md"],
+    },
+    Suite {
+        name: "tutorials",
+        about: "the commands in the documentation",
+        mode: Mode::Foreground,
+        needs: &[RELEASE, LOADGEN, ETCD, IP],
+        steps: &["for page in docs/{recipes,security,tenants,archive,standby}.md perf/README.md
+            do tests/readme target/release $page; done"],
+    },
+    Suite {
+        name: "kubernetes-storage",
+        about: "Kubernetes' own storage tests",
+        mode: Mode::Alone,
+        needs: &[RELEASE, STORAGE_TESTS],
+        steps: &["tests/kubernetes/storage/run target/release/cored"],
+    },
+    Suite {
+        name: "network",
+        about: "hosts in network namespaces, with faults between them",
+        mode: Mode::Alone,
+        needs: &[ROOT, IP, DEBUG],
+        steps: &["tests --test integration -- --ignored --nocapture --test-threads 1 network::"],
+    },
+];
