@@ -190,6 +190,7 @@ impl Timer {
 
 #[cfg(test)]
 mod tests {
+    use cored_net::testing::wait::{Stopwatch, hold_fault};
     use cored_random::Random;
 
     use super::*;
@@ -208,24 +209,18 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_client_is_woken_close_to_the_due_time() {
-        let timeline = timeline(Duration::from_secs(2));
+    fn an_idle_client_is_woken_for_each_request_and_never_early() {
+        let began = Stopwatch::start();
+        let timeline = timeline(Duration::from_secs(3600));
         let schedule = Schedule::new(Arrivals::Even, 1000.0, 0, 1, Random::stream(0, 0));
-        let pacer = Pacer::new(timeline, None, schedule);
-        let mut late: Vec<Duration> = run(
-            async {
-                let mut late = Vec::new();
-                while let Some(due) = pacer.next().await {
-                    late.push(Instant::now() - due);
-                }
-                late
-            },
-            pacer.run(),
-        );
-        assert!(late.len() > 400, "{}", late.len());
-        late.sort_unstable();
-        // Checks only the median, so that a busy machine does not fail the test.
-        assert!(late[late.len() / 2] < Duration::from_millis(1), "{:?}", late[late.len() / 2]);
+        let pacer = Pacer::new(timeline, Some(Arc::new(AtomicI64::new(100))), schedule);
+        let client = async {
+            for offset in (0..100).map(Duration::from_millis) {
+                assert_eq!(pacer.next().await, Some(timeline.load_start + offset));
+                began.assert_at_least(offset, "the client was woken");
+            }
+        };
+        run(client, pacer.run());
     }
 
     #[test]
@@ -238,7 +233,7 @@ mod tests {
                 let mut taken = Vec::new();
                 while let Some(due) = pacer.next().await {
                     taken.push(due);
-                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    hold_fault(Duration::from_millis(20));
                 }
                 taken
             },

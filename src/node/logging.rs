@@ -422,7 +422,7 @@ mod tests {
             tracing::info!("too quiet");
             tracing::warn!(log_number = 3, path = %"/x", "loud enough");
         });
-        let until = Instant::now() + Duration::from_secs(30);
+        let until = Instant::now() + cored_net::testing::wait::TIMEOUT;
         log.outputs.iter().for_each(|output| output.finish(until));
         audit::finish(until);
         for name in ["a", "b"] {

@@ -166,13 +166,13 @@ mod tests {
     }
 
     #[test]
-    fn large_values_with_many_changes_are_compared_quickly() {
+    fn the_search_for_a_minimal_diff_of_large_values_is_cut_short() {
         let value = |period: u32| -> Vec<u8> {
             (0..200_000_u32).flat_map(|line| [b'a' + (line % period % 2) as u8, b'\n']).collect()
         };
-        let started = Instant::now();
         let diff = compared(Some(&value(3)), Some(&value(7)));
-        assert!(started.elapsed() < Duration::from_secs(30));
+        // A minimal diff removes fewer than a third of the lines.
+        assert!(diff.matches('-').count() > 100_000, "{}", diff.matches('-').count());
         assert_eq!(diff.matches('-').count(), diff.matches('+').count());
     }
 }

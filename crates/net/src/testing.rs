@@ -1,4 +1,6 @@
-//! Test helpers for this crate and its dependents: executors, certificates and sockets.
+//! Test helpers for this crate and its dependents: executors, certificates, sockets and waiting.
+
+pub mod wait;
 
 use std::cell::RefCell;
 use std::fs;
@@ -7,7 +9,6 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
-use std::time::Duration;
 
 use cored_config::tls::{Pair, Tls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -108,6 +109,6 @@ pub fn connect_from(from: &str, to: SocketAddr) -> TcpStream {
     });
     let stream = thread.join().expect("no panic").expect("it listens");
     stream.set_nonblocking(false).expect("a socket");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
+    stream.set_read_timeout(Some(wait::TIMEOUT)).expect("a socket");
     stream
 }

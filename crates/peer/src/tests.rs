@@ -17,6 +17,7 @@ use cored_engine::{Frontier, Input, PeerMessage, RemoteOrigin};
 use cored_handshake::{HELLO_BYTES, Hello, Rejection};
 use cored_net::runtime::{self, Timer};
 use cored_net::testing::driver;
+use cored_net::testing::wait::{Deadline, wait_until};
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Configuration;
 use cored_store::txn;
@@ -91,7 +92,7 @@ async fn until<const N: usize>(
     done: impl Fn(&[&mut TestMember; N]) -> bool,
 ) {
     let mut timer = Timer::new();
-    let began = std::time::Instant::now();
+    let deadline = Deadline::start();
     poll_fn(|cx| {
         loop {
             let mut arrived = false;
@@ -107,7 +108,7 @@ async fn until<const N: usize>(
                 return Poll::Ready(());
             }
             if !arrived {
-                assert!(began.elapsed() < Duration::from_secs(30), "`done` is still false");
+                deadline.check("`done` is true");
                 timer.set(Duration::from_secs(5), cx);
                 return Poll::Pending;
             }
@@ -323,10 +324,9 @@ fn a_removed_member_that_cannot_be_dialed_learns_of_its_removal() {
         one.links[0].configure(&known.configuration);
         one.links[0].note_durable(known.configuration.version);
         let list = formatted(1, [PeerMessage::Members(Arc::new(known.configuration))]);
-        let began = std::time::Instant::now();
+        let deadline = Deadline::start();
         while two.messages(0).first() != list.first() {
-            assert!(began.elapsed() < Duration::from_secs(30), "no membership");
-            runtime::sleep(Duration::from_millis(5)).await;
+            deadline.next_poll("the membership arrives").await;
             two.links[0].tick();
             until([&mut one, &mut two], |_| true).await;
         }
@@ -350,10 +350,9 @@ fn a_returning_member_gets_the_membership_from_a_connecting_peer() {
             // The membership is redelivered, because a member that thinks it leads ignores it.
             for _ in 0..2 {
                 one.heard[0].clear();
-                let began = std::time::Instant::now();
+                let deadline = Deadline::start();
                 while one.messages(0).is_empty() {
-                    assert!(began.elapsed() < Duration::from_secs(30), "no membership");
-                    runtime::sleep(Duration::from_millis(5)).await;
+                    deadline.next_poll("the membership arrives").await;
                     one.links[0].tick();
                     until([&mut one], |_| true).await;
                 }
@@ -575,11 +574,17 @@ fn idle_connections_do_not_lock_out_a_member() {
         let urls = [&url_1, &url_2];
         let _one = TestMember::start(&members(1, &urls), 1, 11, listener_1);
         let address = &url_1["http://".len()..];
-        let silent: Vec<_> = (0..200).map(|_| TcpStream::connect(address)).collect();
         let two = Hello { to: 1, ..Hello::of(&members(2, &urls), LANES, 12) };
-        let began = std::time::Instant::now();
-        assert_eq!(greet(&url_1, &two).1, 0);
-        assert!(began.elapsed() < socket::HELLO_TIMEOUT, "it has waited for the others");
-        assert!(silent.iter().all(Result::is_ok));
+        let is_open = |mut socket: &TcpStream| {
+            socket.set_nonblocking(true).expect("a socket");
+            socket.read(&mut [0]).is_err_and(|it| it.kind() == std::io::ErrorKind::WouldBlock)
+        };
+        // A listener that waits for the idle connections to time out has only the last few open.
+        wait_until("a member is greeted before the idle connections time out", || {
+            let connect = |_| TcpStream::connect(address).expect("it listens");
+            let silent: Vec<_> = (0..200).map(connect).collect();
+            assert_eq!(greet(&url_1, &two).1, 0);
+            silent.iter().filter(|socket| is_open(socket)).count() > 32
+        });
     });
 }

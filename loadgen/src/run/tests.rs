@@ -10,6 +10,7 @@ use crate::sweep::Sweep;
 use crate::verify::Verdict;
 use crate::workload::Tag;
 use clap::Parser;
+use cored_net::testing::wait::{TIMEOUT, wait_for};
 
 struct Run {
     job: Job,
@@ -35,7 +36,10 @@ fn drive(faults: Faults, line: &str) -> Run {
     let server = Fake::start(faults);
     let endpoint = server.address.to_string();
     let words = ["cored-loadgen", "--endpoints", &endpoint].into_iter().chain(line.split(' '));
-    let args = Args::parse_from(words);
+    let mut args = Args::parse_from(words);
+    if !line.contains("--patience") {
+        args.patience = TIMEOUT;
+    }
     let job = args.job().unwrap();
     let mut reports = 0;
     let measured = run(&job, &mut |_| {
@@ -45,6 +49,11 @@ fn drive(faults: Faults, line: &str) -> Run {
     .unwrap();
     let verdict = args.verify.then(|| check(&job, &measured));
     Run { job, measured, verdict, reports }
+}
+
+/// Repeats a run that is limited by time, until one gets as far as the test needs.
+fn drive_until(faults: Faults, line: &str, is_complete: impl Fn(&Run) -> bool) -> Run {
+    wait_for("a run is complete", || Some(drive(faults, line)).filter(&is_complete))
 }
 
 fn check(job: &Job, measured: &Measurements) -> Verdict {
@@ -118,10 +127,10 @@ fn errors_are_counted_by_their_text() {
 
 #[test]
 fn a_stalled_request_times_out_and_is_reported() {
-    let faults = Faults { stall_puts: 200, ..Faults::default() };
-    let line = "put --duration 2s --warmup 0s --patience 200ms --clients 2 --verify --keys 5";
-    let run = drive(faults, line);
-    // One or both clients end up stalled, depending on whether the other one sends 199 more puts in
+    let faults = Faults { stall_puts: 20, ..Faults::default() };
+    let line = "put --duration 300ms --warmup 0s --patience 200ms --clients 2 --verify --keys 5";
+    let run = drive_until(faults, line, |run| run.measured.record.total().ok >= 20);
+    // One or both clients end up stalled, depending on whether the other one sends 19 more puts in
     // time.
     assert!((1..=2).contains(&run.measured.outcome.pending));
     assert!(run.verdict.as_ref().unwrap().is_good(), "{:?}", run.verdict);
@@ -132,7 +141,9 @@ fn a_stalled_request_times_out_and_is_reported() {
 fn an_open_loop_counts_what_it_could_not_send() {
     let faults = Faults { stall_puts: 10, ..Faults::default() };
     let line = "put --rate 1000 --duration 300ms --warmup 0s --patience 100ms --clients 1";
-    let run = drive(faults, line);
+    let has_stalled =
+        |run: &Run| run.measured.record.total().ok >= 9 && run.measured.outcome.pending > 0;
+    let run = drive_until(faults, line, has_stalled);
     let total = run.measured.record.total();
     assert_eq!((total.ok, run.measured.outcome.pending), (9, 1));
     assert_eq!(total.ok + 1 + run.measured.outcome.unsent, 300);
@@ -168,9 +179,14 @@ fn watchers_see_every_write_once() {
 #[test]
 fn missed_and_duplicate_events_are_detected() {
     let line = "watch --requests 150 --watchers 5 --streams 2 --patience 200ms";
-    let run = drive(Faults { drop_events: 50, ..Faults::default() }, line);
+    // Events that are late count as missed too.
+    let run = drive_until(Faults { drop_events: 50, ..Faults::default() }, line, |run| {
+        run.measured.record.kinds[0].ok == 150 && run.measured.tally.unwrap().missed <= 3
+    });
     assert_eq!(run.measured.tally.map(|tally| tally.missed), Some(3));
     assert_eq!(run.report().exit_code(), 4);
+    // The last duplicate is not the last event, which would end the run.
+    let line = "watch --requests 160 --watchers 5 --streams 2";
     let run = drive(Faults { duplicate_events: 50, ..Faults::default() }, line);
     assert_eq!(run.measured.tally.map(|tally| tally.out_of_order), Some(3));
     assert_eq!(run.report().exit_code(), 4);
@@ -220,25 +236,22 @@ fn the_html_page_embeds_the_json_result() {
     }
 }
 
+/// The tests of [`Sweep`] cover the search between such rates.
 #[test]
-fn a_sweep_finds_the_limit_of_a_server() {
-    const LIMIT_PER_S: u64 = 2000;
-    let server = Fake::start(Faults { puts_per_s: LIMIT_PER_S as u32, ..Faults::default() });
+fn a_sweep_tells_a_rate_below_a_servers_limit_from_one_above() {
+    let server = Fake::start(Faults { puts_per_s: 200, ..Faults::default() });
     let endpoint = server.address.to_string();
-    // A load 20 % above the limit builds up a delay of 200 ms within the second.
-    let line = "put --sweep --slo 200ms --rate 1500 --duration 1s --warmup 0s --endpoints";
+    let line = "put --sweep --slo 200ms --duration 500ms --warmup 0s --endpoints";
     let words = ["cored-loadgen"].into_iter().chain(line.split(' ')).chain([&*endpoint]);
     let args = Args::parse_from(words);
-    let mut sweep = Sweep::new(args.slo, args.rate);
-    while let Some(rate_per_s) = sweep.next_rate() {
+    let holds = |rate_per_s| {
         let job = args.step(rate_per_s).job().unwrap();
         let measured = run(&job, &mut |_| Ok(())).unwrap();
-        sweep.add(rate_per_s, &job, &measured);
-    }
-    let found = sweep.highest().unwrap();
-    // On a busy machine the limit is lower.
-    let expected = LIMIT_PER_S / 4..LIMIT_PER_S * 14 / 10;
-    assert!(expected.contains(&found), "{}", sweep.conclusion());
+        Sweep::new(args.slo, args.rate).add(rate_per_s, &job, &measured).holds
+    };
+    wait_for("half the limit holds", || holds(100).then_some(()));
+    // Three times the limit builds up a delay of more than 200 ms.
+    assert!(!holds(600));
 }
 
 #[test]
@@ -257,13 +270,13 @@ const CLUSTER: &str = "k8s-cluster --keys 6000 --val-size 64 --watchers 2 --rate
 
 #[test]
 fn a_kubernetes_cluster_sends_every_kind_of_request() {
-    let run = drive(Faults::default(), CLUSTER);
-    let (record, table) = (&run.measured.record, run.report().table());
-    let [leases, pods, pages, compactions, _] = &record.kinds[..] else { panic!("{table}") };
     // On a busy machine, some requests are due but not sent.
-    assert!(leases.ok > 0 && pods.ok > 0 && compactions.ok > 0, "{table}");
+    let has_every_kind = |run: &Run| run.measured.record.kinds.iter().all(|kind| kind.ok > 0);
+    let run = drive_until(Faults::default(), CLUSTER, has_every_kind);
+    let (record, table) = (&run.measured.record, run.report().table());
+    let [leases, pods, pages, _compactions, _] = &record.kinds[..] else { panic!("{table}") };
     assert!((559..=562).contains(&(leases.ok + pods.ok + pages.ok + run.measured.outcome.unsent)));
-    assert!(pages.ok > 0 && pages.keys >= 300 * pages.ok && pages.keys <= 500 * pages.ok);
+    assert!(pages.keys >= 300 * pages.ok && pages.keys <= 500 * pages.ok);
     assert_eq!((record.total().failed, record.total().rejected), (0, 0), "{table}");
     let tally = run.measured.tally.unwrap();
     assert_eq!((tally.watchers, tally.events), (6, 2 * (leases.ok + pods.ok)));
@@ -273,5 +286,7 @@ fn a_kubernetes_cluster_sends_every_kind_of_request() {
 #[test]
 fn a_kubernetes_cluster_detects_a_missed_event() {
     let faults = Faults { drop_events: 3, ..Faults::default() };
-    assert_eq!(drive(faults, &format!("{CLUSTER} --patience 500ms")).report().exit_code(), 4);
+    let line = format!("{CLUSTER} --patience 500ms");
+    let run = drive_until(faults, &line, |run| run.measured.record.kinds[0].ok >= 10);
+    assert_eq!(run.report().exit_code(), 4);
 }

@@ -16,6 +16,7 @@ use cored_disk::logs::{EngineSettings, LogDirectory, Logs, Startup};
 use cored_engine::order::Order;
 use cored_engine::replay::CheckpointState;
 use cored_engine::request::{Reply, ReplyBody};
+use cored_net::testing::wait::hold_fault_in_task;
 use cored_net::testing::{driver, task};
 use cored_peer::LinksSetup;
 use cored_proto::etcdserverpb as pb;
@@ -292,7 +293,7 @@ fn no_response_is_sent_while_the_write_is_in_flight() {
             runtime::pause().await;
         }
         for _ in 0..20 {
-            runtime::sleep(PAUSE_AFTER).await;
+            hold_fault_in_task(PAUSE_AFTER).await;
             assert!(!replied.get(), "the write is still in flight");
         }
         handle.set_pace(Pace::Immediate);

@@ -175,7 +175,7 @@ mod tests {
             }
         }
         assert!(missing >= lines / 4, "{missing} of {lines} lines were dropped");
-        output.finish(Instant::now() + Duration::from_secs(30));
+        output.finish(Instant::now() + cored_net::testing::wait::TIMEOUT);
         assert!(output.0.lock().is_empty());
     }
 }

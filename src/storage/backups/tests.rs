@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use cored_disk::backup::etcd::Snapshot as EtcdSnapshot;
 use cored_engine::checkpoint_format::Manifest;
+use cored_net::testing::wait::wait_until;
 use cored_store::mvcc::VersionRef;
 use cored_store::mvcc::base::{Base, MappedBlocks, ReadAhead};
 use cored_store::mvcc::build::{Builder, MemorySink};
@@ -78,11 +78,7 @@ fn a_cancelled_conversion_releases_its_slot() {
     let mut started = block_on(backups(&latest).open(Format::Etcd)).expect("a backup");
     block_on(started.read()).expect("a chunk");
     drop(started);
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while latest.reader_slot(1).is_none() {
-        assert!(Instant::now() < deadline, "the threads do not exit");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("the threads exit", || latest.reader_slot(1).is_some());
 }
 
 #[test]

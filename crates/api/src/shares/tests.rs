@@ -1,6 +1,8 @@
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use cored_net::testing::wait::hold_fault;
 
 use super::*;
 
@@ -59,8 +61,7 @@ fn after_a_long_step_only_its_owner_waits_for_rounds() {
     let shares = shares();
     let (hog, same, other) = (from(&shares, 1), from(&shares, 1), from(&shares, 2));
     let long_step = std::future::poll_fn(|_| {
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_millis(300) {}
+        hold_fault(Duration::from_millis(300));
         Poll::Ready(())
     });
     assert!(is_ready(pin!(hog.paced(long_step))));

@@ -1,6 +1,7 @@
 use std::cell::RefCell;
 
 use cored_metrics::progress::ProgressSample;
+use cored_net::testing::wait::hold_fault;
 use cored_proto::etcdserverpb as pb;
 use prost::Message as _;
 
@@ -151,9 +152,7 @@ fn a_cancelled_request_is_recorded() {
         assert!(
             call.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())).is_pending()
         );
-        while bench.began.elapsed() <= slow_requests::DURATION_MIN {
-            std::thread::yield_now();
-        }
+        hold_fault(2 * slow_requests::DURATION_MIN);
     }
     let found = bench.slow();
     let [request] = &found[..] else { panic!("{found:?}") };

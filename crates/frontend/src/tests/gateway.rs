@@ -2,6 +2,8 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 
+use cored_net::testing::wait::wait_until;
+
 use super::test_server::{TestServer, client};
 
 const JSON: &str = "content-type: application/json";
@@ -87,8 +89,10 @@ fn a_call_fails_after_its_timeout() {
     assert_eq!(request("-1S", "/v3/kv/put"), (504, error.into()));
     assert_eq!(server.count_events("Put"), 0, "the deadline expired before the call started");
     // The service never responds to this call.
-    assert_eq!(request("1m", "/v3/kv/compaction"), (504, error.into()));
-    assert_eq!(server.count_events("dropped"), 1);
+    wait_until("a call starts before its timeout, and is dropped", || {
+        assert_eq!(request("1m", "/v3/kv/compaction"), (504, error.into()));
+        server.count_events("dropped") == 1
+    });
     let malformed = r#"{"code":3,"message":"invalid grpc-timeout: x"}"#;
     for path in ["/v3/kv/put", "/v3/watch"] {
         assert_eq!(request("x", path), (400, malformed.into()));

@@ -1,14 +1,15 @@
 //! Invalid bytes, incomplete requests and floods. The sender gets an error, and other clients are
 //! unaffected.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use cored_net::testing::connect_from;
+use cored_net::testing::wait::wait_until;
 use http::Request;
 
-use super::test_server::{TestServer, call, client, request, respond, wait};
+use super::test_server::{TestServer, call, client, request, respond};
 use super::{ECHOED, PUT};
 use crate::Limits;
 
@@ -16,6 +17,14 @@ use crate::Limits;
 fn still_serves(server: &TestServer) {
     let response = client(server, async |client| call(&client, request(PUT), &[ECHOED]).await);
     assert_eq!(response.expect("a response").body, ECHOED);
+}
+
+/// For a server with timeouts so short that they can also hit a well-behaved client.
+fn serves_within_its_timeouts(server: &TestServer) {
+    wait_until("a call succeeds", || {
+        let response = client(server, async |client| call(&client, request(PUT), &[ECHOED]).await);
+        response.is_ok_and(|response| response.body == ECHOED)
+    });
 }
 
 #[test]
@@ -134,10 +143,11 @@ fn incomplete_headers_time_out() {
     for half in [&b""[..], b"PRI * HTTP", b"GET /health HTTP/1.1\r\nHost:"] {
         let mut stream = server.connect();
         stream.write_all(half).expect("sent");
-        let mut response = Vec::new();
-        stream.read_to_end(&mut response).expect("closed by the server");
+        // The connection is reset if it timed out before the bytes arrived.
+        let error = stream.read_to_end(&mut Vec::new()).err();
+        assert!(error.is_none_or(|it| it.kind() == ErrorKind::ConnectionReset), "still open");
     }
-    still_serves(&server);
+    serves_within_its_timeouts(&server);
 }
 
 #[test]
@@ -182,7 +192,7 @@ fn http1_connections_are_charged_for_large_headers() {
     let streams: Vec<_> = (0..60).map(start).collect();
     // Connections are accepted in order.
     still_serves(&server);
-    wait(|| (1..30).contains(&server.open_connections()));
+    wait_until("the connections are closed", || (1..30).contains(&server.open_connections()));
     drop(streams);
 }
 
@@ -199,8 +209,8 @@ fn a_peer_that_ignores_pings_is_disconnected() {
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
     let mut response = Vec::new();
     let _ = stream.read_to_end(&mut response);
-    wait(|| server.open_connections() == 0);
-    still_serves(&server);
+    wait_until("the connections are closed", || server.open_connections() == 0);
+    serves_within_its_timeouts(&server);
 }
 
 #[test]

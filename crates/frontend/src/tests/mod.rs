@@ -16,10 +16,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_api::status::Code;
 use cored_http2::client::{self, Client};
+use cored_net::testing::wait::{TIMEOUT, wait_until};
 use futures_lite::future::or;
 
 use super::{FrontEvent, Limits};
-use test_server::{TestServer, call, request, wait};
+use test_server::{TestServer, call, request};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const ECHOED: &[u8] = b"\0\0\0\0\x03abc";
@@ -35,7 +36,7 @@ fn a_unary_call_returns_a_frame_and_a_status() {
     assert!(response.headers.get("content-length").is_none());
     assert_eq!(response.end(), ("0".into(), String::new()));
     assert_eq!(response.trailers["grpc-status"], "0");
-    wait(|| {
+    wait_until("the server has logged the event", || {
         server
             .events
             .lock()
@@ -129,7 +130,7 @@ fn a_bidirectional_stream_responds_until_the_client_closes_it() {
         let trailers = body.trailers().await.expect("no error").expect("trailers");
         assert_eq!(trailers["grpc-status"], "0");
     });
-    wait(|| server.count_events("dropped") == 1);
+    wait_until("the call is dropped", || server.count_events("dropped") == 1);
 }
 
 #[test]
@@ -144,16 +145,18 @@ fn a_failed_stream_reports_its_status_in_the_trailers() {
 #[test]
 fn a_stream_fails_after_its_timeout() {
     let server = TestServer::open();
-    test_server::client(&server, async |client| {
+    let watch = async |client: h2::client::SendRequest<Bytes>| {
         let mut client = client.ready().await.expect("open");
-        // Long enough for the call to start, even on a busy machine.
-        let request = request("/etcdserverpb.Watch/Watch").header("grpc-timeout", "500m");
+        let request = request("/etcdserverpb.Watch/Watch").header("grpc-timeout", "50m");
         let request = request.body(()).expect("a request");
         let (response, _sender) = client.send_request(request, false).expect("sent");
         let response = test_server::respond(response).await.expect("a response");
         assert_eq!(response.end(), ("4".into(), "context deadline exceeded".into()));
+    };
+    wait_until("a call starts before its timeout, and is dropped", || {
+        test_server::client(&server, watch);
+        server.count_events("dropped") == 1
     });
-    assert_eq!(server.count_events("dropped"), 1);
 }
 
 #[test]
@@ -274,7 +277,7 @@ fn a_client_that_stalls_on_a_response_is_disconnected() {
         while let Some(Ok(_)) = body.data().await {}
         assert!(client.ready().await.is_err(), "the connection is closed");
     });
-    wait(|| server.count_events("dropped") == 1);
+    wait_until("the call is dropped", || server.count_events("dropped") == 1);
 }
 
 #[test]
@@ -299,8 +302,9 @@ fn a_client_that_stalls_over_http1_is_disconnected() {
     let mut stream = server.connect();
     // More than the socket buffers can hold.
     stream.write_all(&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2000)).expect("sent");
-    wait(|| server.open_connections() == 1);
-    wait(|| server.open_connections() == 0);
+    // Returns once the connection has been accepted, and fails if it is already closed.
+    let _ = stream.read(&mut [0]);
+    wait_until("the connections are closed", || server.open_connections() == 0);
 }
 
 #[test]
@@ -358,24 +362,16 @@ fn http_endpoints_have_etcds_statuses_and_headers() {
 }
 
 #[test]
-fn shutdown_closes_streams_drains_calls_and_aborts_stuck_ones() {
-    let limits = Limits { grace: Duration::from_millis(700), ..Limits::default() };
-    let server = TestServer::with(limits);
-    let idle = server.connect();
-    let cut = test_server::client(&server, async |client| {
+fn shutdown_closes_streams_and_drains_calls() {
+    let server = TestServer::with(Limits { grace: TIMEOUT, ..Limits::default() });
+    test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let open = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
         let (response, _sender) = client.send_request(open, false).expect("sent");
         let mut watch = response.await.expect("headers").into_body();
-        let sent = |path| {
-            let request = request(path).body(()).expect("a request");
-            let mut client = client.clone();
-            let (response, mut body) = client.send_request(request, false).expect("sent");
-            body.send_data(ECHOED.into(), true).expect("open");
-            response
-        };
-        let slow = sent("/etcdserverpb.Maintenance/Status");
-        let stuck = sent("/etcdserverpb.KV/Compact");
+        let slow = request("/etcdserverpb.Maintenance/Status").body(()).expect("a request");
+        let (slow, mut body) = client.clone().send_request(slow, false).expect("sent");
+        body.send_data(ECHOED.into(), true).expect("open");
         call(&client, request(PUT), &[ECHOED]).await.expect("serving");
         server.stop();
         assert!(watch.data().await.is_none());
@@ -384,6 +380,21 @@ fn shutdown_closes_streams_drains_calls_and_aborts_stuck_ones() {
         server.heard.lock().expect("not poisoned").push("go on".into());
         let response = test_server::respond(slow).await.expect("an in-flight call may finish");
         assert_eq!(response.body, ECHOED);
+    });
+    server.closed();
+}
+
+#[test]
+fn shutdown_aborts_stuck_calls_and_idle_connections() {
+    let server = TestServer::with(Limits { grace: Duration::from_millis(50), ..Limits::default() });
+    let idle = server.connect();
+    let cut = test_server::client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let stuck = request("/etcdserverpb.KV/Compact").body(()).expect("a request");
+        let (stuck, mut body) = client.send_request(stuck, false).expect("sent");
+        body.send_data(ECHOED.into(), true).expect("open");
+        call(&client, request(PUT), &[ECHOED]).await.expect("serving");
+        server.stop();
         stuck.await
     });
     assert!(cut.is_err(), "a stuck call is aborted after the grace period");
@@ -421,7 +432,7 @@ fn connections_per_core(connections_max: usize, is_busy: bool) -> Vec<usize> {
     let (address, mut acceptor, incoming) = test_server::accept(None, 3, is_busy, &limits);
     let connect = |_| std::net::TcpStream::connect(address).expect("listening");
     let clients: Vec<_> = (0..connections_max + 2).map(connect).collect();
-    wait(|| acceptor.open() == connections_max);
+    wait_until("the limit is reached", || acceptor.open() == connections_max);
     acceptor.stop();
     let counts = incoming.iter().map(|core| {
         let mut held = Vec::new();

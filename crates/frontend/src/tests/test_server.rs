@@ -16,6 +16,7 @@ use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
 use cored_api::{Caller, LargeResponse, Response};
 use cored_net::runtime;
+use cored_net::testing::wait::{Deadline, TIMEOUT};
 use cored_net::tls;
 use cored_proto::{Kind, Method};
 use futures_lite::stream;
@@ -76,8 +77,9 @@ impl Service for Echo {
                 let may_continue = |heard: &EventLog| {
                     heard.lock().expect("not poisoned").iter().any(|heard| heard == "go on")
                 };
+                let deadline = Deadline::start();
                 while !may_continue(&self.heard) {
-                    runtime::sleep(Duration::from_millis(1)).await;
+                    deadline.next_poll("the call may continue").await;
                 }
                 Ok(request.into())
             }
@@ -207,12 +209,12 @@ impl TestServer {
 
     /// Waits until [`serve`] has returned.
     pub(super) fn closed(&self) {
-        self.done.recv_timeout(Duration::from_secs(60)).expect("`serve` returns");
+        self.done.recv_timeout(TIMEOUT).expect("`serve` returns");
     }
 
     pub(super) fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(self.address).expect("the server listens");
-        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         stream
     }
 
@@ -256,15 +258,6 @@ impl TestServer {
     pub(super) fn count_events(&self, what: &str) -> usize {
         let heard = self.heard.lock().expect("not poisoned");
         heard.iter().filter(|heard| heard.starts_with(what)).count()
-    }
-}
-
-/// Waits until another thread makes the condition true.
-pub(super) fn wait(condition: impl Fn() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(60), "the condition never became true");
-        std::thread::yield_now();
     }
 }
 

@@ -4,7 +4,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::test_server::{TestServer, wait};
+use cored_net::testing::wait::wait_until;
+
+use super::test_server::TestServer;
 use crate::Limits;
 
 const TEXT: u8 = 0x81;
@@ -79,7 +81,7 @@ fn a_stream_sends_a_message_per_line_until_the_client_closes() {
     assert_eq!(receive(&mut stream), (CLOSE, b"\x03\xe8".to_vec()));
     assert_eq!(stream.read(&mut [0]).expect("closed"), 0);
     assert_eq!(server.count_events("dropped"), 1);
-    wait(|| server.open_connections() == 0);
+    wait_until("the connections are closed", || server.open_connections() == 0);
 }
 
 #[test]
@@ -156,7 +158,7 @@ fn a_client_that_ignores_pings_is_disconnected() {
     assert_eq!(receive(&mut stream), (PING, Vec::new()));
     let mut rest = Vec::new();
     let _ = stream.read_to_end(&mut rest);
-    wait(|| server.open_connections() == 0);
+    wait_until("the connections are closed", || server.open_connections() == 0);
 }
 
 #[test]

@@ -8,11 +8,11 @@ use std::net::{Shutdown, TcpListener};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::time::Instant;
 
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::*;
+use crate::testing::wait::{Deadline, Stopwatch};
 use crate::testing::{drivers, task};
 
 /// Runs a test with each available driver.
@@ -61,9 +61,9 @@ fn pausing_lets_the_executor_poll_sockets() {
         // Now the task waits for the socket.
         pause().await;
         client.write_all(b"ping").expect("sent");
-        let began = Instant::now();
+        let deadline = Deadline::start();
         while !heard.get() {
-            assert!(began.elapsed() < Duration::from_secs(60), "the socket was not polled");
+            deadline.check("the socket is polled");
             pause().await;
         }
     });
@@ -73,7 +73,7 @@ fn pausing_lets_the_executor_poll_sockets() {
 fn a_timer_fires_once_at_its_latest_deadline() {
     on_each(|| async {
         let mut timer = Timer::new();
-        let (began, mut polls) = (Instant::now(), 0);
+        let (began, mut polls) = (Stopwatch::start(), 0);
         poll_fn(|cx| {
             polls += 1;
             if polls == 1 {
@@ -84,9 +84,9 @@ fn a_timer_fires_once_at_its_latest_deadline() {
             Poll::Ready(())
         })
         .await;
-        assert!(began.elapsed() >= Duration::from_millis(4), "{:?}", began.elapsed());
+        began.assert_at_least(Duration::from_millis(4), "the timer fired");
         sleep(Duration::from_millis(5)).await;
-        assert!(began.elapsed() >= Duration::from_millis(9), "{:?}", began.elapsed());
+        began.assert_at_least(Duration::from_millis(9), "the sleep returned");
     });
 }
 

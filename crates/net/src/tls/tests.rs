@@ -6,7 +6,6 @@ use std::fs;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
-use std::time::Duration;
 
 use cored_config::tls::CertificateFilter;
 use rcgen::{
@@ -21,12 +20,12 @@ use rustls::{
 };
 
 use super::*;
-use crate::testing::{authority, issue, rules};
+use crate::testing::{authority, issue, rules, wait::TIMEOUT};
 
 /// Connects two members and exchanges data both ways. Returns the server side's result.
 fn meet(listening: &Tls, connecting: &Tls, host: &'static str) -> io::Result<()> {
     let server = Server::open(listening.clone()).expect("certificates that can be read");
-    let handshakes = Handshakes::start(server, Duration::from_secs(10), 8).expect("threads");
+    let handshakes = Handshakes::start(server, TIMEOUT, 8).expect("threads");
     let config = member(connecting).expect("certificates that can be read");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let mut connected =

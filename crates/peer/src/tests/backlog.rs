@@ -57,10 +57,11 @@ fn entries_that_repeat_or_skip_undelivered_ones_are_dropped() {
         until([&mut one, &mut two], |[_, two]| indexes(two).contains(&7)).await;
         assert_eq!(indexes(&two), [5, 6, 7]);
         // The peer may have dropped them itself, so delivered entries can be sent again.
+        let deadline = Deadline::start();
         while indexes(&two).len() == 3 {
             one.links[0].tick();
             one.send(0, 2, [append(5)]);
-            runtime::sleep(Duration::from_millis(5)).await;
+            deadline.next_poll("the entry is sent again").await;
             until([&mut one, &mut two], |_| true).await;
         }
     });

@@ -119,13 +119,9 @@ fn a_leader_that_exits_is_replaced() {
                 return;
             }
         }
-        let (began, mut longest) = (Instant::now(), Duration::ZERO);
         for n in 0..100 {
-            let sent_at = Instant::now();
             call_with_retry(&queue, put(format!("{member}-{n}"))).await;
-            longest = longest.max(sent_at.elapsed());
         }
-        println!("member {member}: 100 puts in {:?}, one in {longest:?}", began.elapsed());
         together(&done, 2).await;
     });
 }
