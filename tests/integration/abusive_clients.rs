@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common;
 use cored_proto::etcdserverpb as pb;
@@ -13,9 +13,10 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
 use crate::common::attack::{Attack, MIB, UnreadWatches, rejected_calls};
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
 use crate::common::grpc::{self, Request};
 use crate::common::http::b64;
+use crate::common::wait::{Period, Stopwatch, wait_until};
 use crate::common::{Http, Server, TIMEOUT};
 
 /// One connection watches the whole history thousands of times, 2 GiB in all, and stops reading.
@@ -81,7 +82,7 @@ fn half_closed_streams_do_not_use_up_a_connection() {
         let put = pb::PutRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
         grpc::exchange_on(connection, port, &Request::new("/etcdserverpb.KV/Put", &put)).await
     };
-    let reply = grpc::runtime().block_on(async { tokio::time::timeout(4 * TIMEOUT, calls).await });
+    let reply = grpc::runtime().block_on(async { tokio::time::timeout(TIMEOUT, calls).await });
     assert_eq!(reply.expect("no call waits for a stream").expect("a response").code, 0);
 }
 
@@ -130,16 +131,17 @@ fn flood(port: u16, over: &Arc<AtomicBool>) -> usize {
     })
 }
 
-/// Writes small values sequentially for a few seconds. Returns how many were rejected.
+/// Writes small values sequentially for a few seconds, and at least ten. Returns how many were
+/// rejected.
 fn write_small_values(port: u16) -> usize {
-    let (mut http, began) = (Http::connect(port), Instant::now());
+    let (mut http, period) = (Http::connect(port), Period::of(Duration::from_secs(3)));
     let (mut took, mut rejected) = (Vec::new(), 0);
-    while began.elapsed() < Duration::from_secs(3) {
-        let sent = Instant::now();
+    while !period.is_over() || took.len() < 10 {
+        let sent = Stopwatch::start();
         // Ignore other errors: on a very busy machine, the leader can change.
         let put = http.put("polite", "x").expect("a response");
         rejected += usize::from(put.is_err_and(|it| it.to_string().contains("too many requests")));
-        took.push(sent.elapsed());
+        took.push(sent.read());
     }
     took.sort();
     let [p50, p99] = [50, 99].map(|share| took[took.len() * share / 100]);
@@ -192,9 +194,7 @@ fn a_combined_attack_harms_only_the_attacker() {
             response.map(drop).unwrap_or_else(|_| http = Http::connect(port));
         }
     });
-    let wait = || std::thread::sleep(Duration::from_secs(4));
-    let ((), served) = attack.with_other_client("combined attack", wait);
-    assert!(served > 10, "{served} puts and gets in four seconds");
+    attack.assert_other_client_completes("combined attack", 10, Duration::from_secs(4));
     over.store(true, Ordering::Relaxed);
     println!("{} long values were written", large_values.join().expect("no panic"));
     rejected.join().expect("no panic");

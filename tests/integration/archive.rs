@@ -3,19 +3,17 @@
 //! (`CORED_TEST_ETCD=/path/to/etcd`, or the one built by `tests/clients/run`).
 
 use std::path::Path;
-use std::process::{Command, Output};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::process::Output;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use cored_os::timestamp;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use crate::common;
-use crate::common::{Process, Server, ServerSetup, TIMEOUT, grpc};
-
-fn coredctl() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_coredctl"))
-}
+use crate::common::ctl::without_timeouts as coredctl;
+use crate::common::wait::wait_for;
+use crate::common::{Process, Server, ServerSetup, grpc};
 
 /// Starts an archiver for the member at `port` and waits until it prints `text`.
 fn archive(directory: &Path, port: u16, text: &str) -> Process {
@@ -29,8 +27,7 @@ fn archive(directory: &Path, port: u16, text: &str) -> Process {
 fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
     let place = ServerSetup::new();
     let peer = format!("http://127.0.0.1:{}", place.peer);
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    wait_for("the archive has the revision", || {
         let Output { status, stderr, .. } = coredctl()
             .args(["snapshot", "restore", "--name=under-test"])
             .arg(format!("--initial-advertise-peer-urls={peer}"))
@@ -42,16 +39,14 @@ fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
             .args(moment)
             .output()
             .expect("it runs");
-        if status.success() {
-            return Ok(Server::start_in(place, |_| ()));
-        }
         let error = String::from_utf8_lossy(&stderr).into_owned();
-        // The archiver may not have received it yet.
-        if !error.contains("has no revision") || Instant::now() > deadline {
-            return Err(error);
+        match status.success() {
+            true => Some(Ok(())),
+            false if error.contains("has no revision") => None,
+            false => Some(Err(error)),
         }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    })?;
+    Ok(Server::start_in(place, |_| ()))
 }
 
 /// The latest revision and its HashKV.

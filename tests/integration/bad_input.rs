@@ -345,7 +345,7 @@ fn unclosed_streams_use_bounded_memory() {
     grpc::runtime().block_on(async {
         let mut send = grpc::connect(attack.server.place.client).await.expect("a connection");
         let mut open = Vec::new();
-        let flood = async {
+        let opened = async {
             for _ in 0..20_000 {
                 let Ok(ready) = send.clone().ready().await else { break };
                 send = ready;
@@ -356,10 +356,12 @@ fn unclosed_streams_use_bounded_memory() {
                 let Ok(stream) = send.send_request(head, false) else { break };
                 open.push(stream);
             }
+            // The server responds to the streams within its limit. The others wait in the client.
+            for (response, _) in open.iter_mut().take(10_000) {
+                let _ = response.await;
+            }
         };
-        let _ = tokio::time::timeout(Duration::from_secs(5), flood).await;
-        // Hold the streams open while the connection task keeps running.
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        tokio::time::timeout(common::TIMEOUT, opened).await.expect("the streams are opened");
         println!("{} streams were opened", open.len());
     });
     attack.assert_others_served("unclosed streams");

@@ -2,14 +2,14 @@
 //! serves requests, and acknowledged writes survive the failure of any or all members.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use crate::common;
 use crate::common::certificates::Authority;
 use crate::common::client::Client;
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
 use crate::common::dns::nameserver;
 use crate::common::http::{b64, number};
+use crate::common::wait::wait_until;
 use crate::common::writers::Writers;
 use crate::common::{Http, Process, READY, ServerSetup, TIMEOUT, grpc};
 use bytes::Bytes;
@@ -162,7 +162,7 @@ fn peer_auto_tls_generates_certificates() {
 
 #[test]
 fn a_paused_leader_is_replaced_and_rejoins_as_a_follower() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with_default_timeouts();
     let writers = Writers::start(cluster.ports());
     writers.wait_for(200);
     let leader = cluster.leader(&[0, 1, 2]);
@@ -322,7 +322,7 @@ fn a_comparison_sees_all_acknowledged_writes_at_every_member() {
 
 #[test]
 fn a_member_without_a_leader_reports_it() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_with_default_timeouts();
     let leader = cluster.leader(&[0, 1, 2]);
     Http::connect(cluster.members[leader].place.client)
         .put("a", "b")
@@ -442,7 +442,7 @@ fn members_discover_each_other_through_dns_and_a_discovery_service() {
 
     // The first cluster acts as the discovery service for the second.
     let size = "/_etcd/registry/token/_config/size";
-    let coredctl = Command::new(env!("CARGO_BIN_EXE_coredctl"))
+    let coredctl = common::ctl::without_timeouts()
         .env("CORED_NAMESERVER", &nameserver)
         .args(domain)
         .args(["put", size, "2"])

@@ -4,13 +4,12 @@
 //! In every test, clients contend for a few keys and record what they see. The result must be
 //! linearizable, and all members must have the same history. The random fault test takes its
 //! duration from `CORED_FAULT_SECONDS`, its cluster size from `CORED_FAULT_MEMBERS` and its seed
-//! from `CORED_FAULT_SEED`. With `CORED_FAULT_PAUSE_MS`, it fails if writes pause for longer than
-//! that while a majority is healthy.
+//! from `CORED_FAULT_SEED`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
@@ -18,19 +17,17 @@ use serde_json::json;
 
 use crate::common;
 use crate::common::client::{Client, Failure};
-use crate::common::cluster::{Cluster, Member, wait_until};
+use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT, Member};
 use crate::common::failing_disk::{Disk, Health};
 use crate::common::history::{Action, History, Operation, Outcome, Version};
 use crate::common::network::{LinkState, Network};
 use crate::common::probe::Probe;
+use crate::common::wait::{Period, Stopwatch, hold_fault, wait_until};
 use crate::common::workload::{PUT, RANGE, Workload, get, put};
 use crate::common::{Process, TIMEOUT};
 
 /// How long clients wait for a response before trying the next member.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The server's request timeout: five seconds plus two election timeouts.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 const UNAVAILABLE: i32 = 14;
 
@@ -46,17 +43,14 @@ fn term(cluster: &Cluster, at: usize) -> String {
     cluster.status(at)["raftTerm"].as_str().expect("a term").to_owned()
 }
 
-/// Asserts that a request fails within etcd's timeout, with an error that etcd returns when it has
-/// no leader.
-fn assert_times_out<A>(began: Instant, response: Result<A, Failure>) {
-    let took = began.elapsed();
+/// Asserts that the server gives up on a request before the client does, with an error that etcd
+/// returns when it has no leader.
+fn assert_times_out<A>(response: Result<A, Failure>) {
     let Err(Failure::Status(code, text)) = response else { panic!("expected an error status") };
-    println!("{text:?} after {took:?}");
     assert_eq!(code, UNAVAILABLE, "{text}");
     let is_known =
         text == "etcdserver: leader changed" || text.starts_with("etcdserver: request timed out");
     assert!(is_known, "{text}");
-    assert!(took < 2 * REQUEST_TIMEOUT, "{took:?}");
 }
 
 #[test]
@@ -69,9 +63,8 @@ fn a_partitioned_leader_steps_down_and_the_others_continue() {
     network.separate(&[old], LinkState::Frozen);
     // The member does not know yet that it is partitioned.
     let write = thread::spawn(move || {
-        let began = Instant::now();
         let mut client = Client::of(port, TIMEOUT);
-        assert_times_out(began, client.call::<pb::PutResponse>(PUT, &put("alone", "x")));
+        assert_times_out(client.call::<pb::PutResponse>(PUT, &put("alone", "x")));
     });
     cluster.leader(&others(&cluster, old));
     wait_until("the member steps down", || cluster.status(old)["leader"].is_null());
@@ -84,9 +77,8 @@ fn a_partitioned_leader_steps_down_and_the_others_continue() {
     let serializable = pb::RangeRequest { serializable: true, ..get(&work.key()) };
     let response = Client::of(port, TIMEOUT).call::<pb::RangeResponse>(RANGE, &serializable);
     assert_eq!(response.expect("a response").count, 1);
-    let began = Instant::now();
     let response = Client::of(port, TIMEOUT).call::<pb::RangeResponse>(RANGE, &get(&work.key()));
-    assert_times_out(began, response);
+    assert_times_out(response);
     write.join().expect("the write fails");
     work.wait_for(200);
     network.heal();
@@ -119,7 +111,7 @@ fn a_leader_that_only_sends_or_only_receives_is_replaced() {
 /// A follower that receives no messages campaigns. The others still have a leader and reject it.
 #[test]
 fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
-    let (cluster, network) = Cluster::start_through_proxies(3);
+    let (cluster, network) = Cluster::start_through_proxies_with(3, &[LONG_ELECTION_TIMEOUT]);
     let work = Workload::start(cluster.ports(), SHORT_TIMEOUT);
     work.wait_for(200);
     let leader = cluster.leader(&all(&cluster));
@@ -146,7 +138,7 @@ fn a_follower_with_a_broken_network_does_not_disturb_the_others() {
 fn resumed_members_never_serve_stale_data() {
     let flags = ["--log-level=debug", "--cores=2"].map(str::to_owned);
     let count = if common::is_other_server() { 1 } else { flags.len() };
-    let mut cluster = Cluster::start_with("http", |_| flags[..count].to_vec());
+    let mut cluster = Cluster::start_many(3, |_| flags[..count].to_vec());
     let work = Workload::start(cluster.ports(), TIMEOUT);
     let leader = cluster.leader(&all(&cluster));
     if !common::is_other_server() {
@@ -195,6 +187,7 @@ fn a_rolling_restart_causes_no_client_errors() {
         work.wait_for(100);
     }
     assert_eq!(work.failures(), []);
+    assert_eq!(cluster.election_timeouts(), 0, "a stopping leader transfers leadership");
     work.end(&cluster);
 }
 
@@ -366,7 +359,7 @@ impl Faults {
         let duration = Duration::from_millis(100 + random.index(3000) as u64);
         let last = |what: String| {
             println!("{what}, for {duration:?}");
-            thread::sleep(duration);
+            hold_fault(duration);
             what
         };
         let mut faulty = BTreeSet::from([at]);
@@ -430,7 +423,7 @@ impl Faults {
 }
 
 /// Also prints the longest write pauses while a majority was healthy, from the start of a fault to
-/// the start of the next. They depend on the machine, so by default they are not asserted.
+/// the start of the next. They depend on the machine, so they are not asserted.
 #[test]
 fn random_faults_preserve_linearizability() {
     let duration = Duration::from_secs(common::count("CORED_FAULT_SECONDS", 5) as u64);
@@ -442,18 +435,17 @@ fn random_faults_preserve_linearizability() {
     let disks = (0..count)
         .map(|at| can_fail(at).then(|| restart_with_failing_disk(&mut cluster, at)))
         .collect();
-    let time = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970");
-    let seed = common::count("CORED_FAULT_SEED", time.as_secs() as usize);
+    let seed = common::count("CORED_FAULT_SEED", getrandom::u32().expect("a seed") as usize);
     println!("CORED_FAULT_SEED={seed}");
     let random = Random::new(seed as u64);
     let mut faults = Faults { network, disks, cut_off: BTreeSet::new(), random };
     let (probe, mut pauses) = (Probe::start(cluster.ports()), Vec::new());
-    let began = Instant::now();
-    while began.elapsed() < duration {
+    let (run, began) = (Period::of(duration), Stopwatch::start());
+    while !run.is_over() {
         // Start a new workload every minute, and check its history when it finishes.
         let work = Workload::start(cluster.ports(), 3 * SHORT_TIMEOUT);
-        let part = Instant::now();
-        while began.elapsed() < duration && part.elapsed() < Duration::from_secs(60) {
+        let part = Period::of(Duration::from_secs(60));
+        while !run.is_over() && !part.is_over() {
             probe.take_longest_pause();
             let tolerated = faults.inject(&mut cluster);
             // A third of the time, the next fault overlaps this one.
@@ -468,7 +460,7 @@ fn random_faults_preserve_linearizability() {
             if let Some(what) = tolerated {
                 let pause = probe.take_longest_pause();
                 println!("  the longest pause was {pause:.2?}");
-                pauses.push((pause, format!("{what}, until {:.0?}", began.elapsed())));
+                pauses.push((pause, format!("{what}, until {:.0?}", began.read())));
             }
         }
         faults.heal();
@@ -478,9 +470,6 @@ fn random_faults_preserve_linearizability() {
     pauses.sort_unstable();
     println!("the longest pauses of {} faults that left a majority healthy:", pauses.len());
     pauses.iter().rev().take(5).for_each(|(pause, what)| println!("{pause:.2?}: {what}"));
-    let limit = Duration::from_millis(common::count("CORED_FAULT_PAUSE_MS", usize::MAX) as u64);
-    pauses.retain(|(pause, _)| *pause > limit);
-    assert!(pauses.is_empty(), "writes paused for more than {limit:?}: {pauses:.2?}");
 }
 
 /// Tests the linearizability checker itself.
@@ -488,10 +477,7 @@ fn random_faults_preserve_linearizability() {
 fn the_checker_rejects_invalid_histories() {
     let change = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
     let history = History(BTreeMap::from([(2, change("k", "a")), (3, change("k", "b"))]));
-    let operation = |began, ended, action, outcome| {
-        let (began, ended) = (Duration::from_secs(began), Duration::from_secs(ended));
-        Operation { began, ended, action, outcome }
-    };
+    let operation = |began, ended, action, outcome| Operation { began, ended, action, outcome };
     let write = |began, value: &str, revision| {
         let action = Action::Put { key: "k".to_owned(), value: value.to_owned() };
         operation(began, began + 1, action, Outcome::Wrote { revision })

@@ -23,28 +23,23 @@ fn put(port: u16, key: String, value_bytes: usize, lease: i64) {
     assert_eq!(error_of(port, "", "KV/Put", &put), None);
 }
 
-/// Starts `count` calls on one connection and never reads their responses. Returns once as many
-/// have begun to respond as will.
+/// Starts `count` calls on one connection and never reads their responses. Returns once the
+/// first has begun to respond.
 fn unread_calls(port: u16, path: &str, request: &impl Message, count: usize) -> impl Sized {
     let runtime = grpc::runtime();
     let calls = runtime.block_on(async {
         let mut connection = grpc::connect_with_window(port, 0).await.expect("connected");
-        let mut calls = Vec::new();
+        let mut calls = tokio::task::JoinSet::new();
         for _ in 0..count {
             connection = connection.ready().await.expect("open");
             let head = http::Request::post(format!("http://localhost{path}"));
             let head = head.header("content-type", "application/grpc").body(()).expect("valid");
             let (response, mut body) = connection.send_request(head, false).expect("sent");
             body.send_data(grpc::frame(0, &request.encode_to_vec()), true).expect("sent");
-            calls.push(tokio::spawn(response));
+            calls.spawn(response);
         }
-        let mut responded = usize::MAX;
-        while std::mem::replace(&mut responded, calls.iter().filter(|it| it.is_finished()).count())
-            != responded
-        {
-            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-        }
-        calls
+        let first = tokio::time::timeout(common::TIMEOUT, calls.join_next()).await;
+        (first.expect("a call begins to respond"), calls)
     });
     (calls, runtime)
 }
@@ -108,5 +103,7 @@ fn the_keys_of_a_lease_are_not_copied_for_every_waiting_call() {
     (0..10).for_each(|n| put(port, format!("{n}") + &"k".repeat(LARGE_BYTES), 0, 7));
     let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
     let _calls = unread_calls(port, "/etcdserverpb.Lease/LeaseTimeToLive", &request, 30);
+    // Each put takes at least one turn, in which the server also runs the calls that do not wait.
+    (0..100).for_each(|_| put(port, "other".to_owned(), 0, 0));
     attack.assert_never_grew_by(300 * MIB, "30 unread lists of 14 MB");
 }

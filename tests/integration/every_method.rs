@@ -2,7 +2,8 @@
 //! from the `.proto` files, so a new method is covered without a change here.
 
 use std::io::Write;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cored_proto::shape::{self, Field, Kind, Shape};
@@ -13,8 +14,9 @@ use tokio::task::JoinSet;
 
 use crate::common::auth::{PASSWORD, call_with_token, enable_for_tenants, error_of, token_of};
 use crate::common::cgroup::Cgroup;
-use crate::common::cluster::{Cluster, Member, wait_until};
-use crate::common::{Http, TIMEOUT, attack::MIB, grpc};
+use crate::common::cluster::{Cluster, Member};
+use crate::common::wait::{Period, Stopwatch, pace, wait_until};
+use crate::common::{Http, SetOnDrop, TIMEOUT, attack::MIB, grpc};
 
 /// Just below the default `--max-request-bytes`.
 const LARGE_BYTES: usize = 1_400_000;
@@ -30,9 +32,9 @@ const GROWTH_BYTES_MAX: u64 = 400 * MIB;
 /// How much larger these pools can be if the test may not limit the memory.
 const UNLIMITED_POOLS_BYTES: u64 = 256 * MIB;
 
-/// Far above a turn's budget, so that a busy machine passes, and below the election timeout.
-const TURN_MAX: Duration = Duration::from_secs(3);
-const FLAGS: [&str; 3] = ["--cores=1", "--bcrypt-cost=4", "--election-timeout=4000"];
+/// The CPU time that a core may use without responding to another client. Far above a turn's budget.
+const BUSY_CPU_MAX: Duration = Duration::from_secs(3);
+const FLAGS: [&str; 3] = ["--cores=1", "--bcrypt-cost=4", "--election-timeout=10000"];
 
 /// Many calls never complete, so an attack ends once none has for this long.
 const QUIET: Duration = Duration::from_millis(200);
@@ -178,15 +180,45 @@ async fn run(member: &Member, token: &str, attack: Attack, check: impl FnOnce())
             calls.spawn(call(connection.clone(), head, body.clone(), attack));
         }
     }
-    let (mut peak, mut sampled, mut unread) = (0, Instant::now(), Vec::new());
+    let (mut peak, mut interval, mut unread) = (0, Period::of(Duration::ZERO), Vec::new());
     while let Ok(Some(call)) = tokio::time::timeout(QUIET, calls.join_next()).await {
         unread.push(call);
-        if sampled.elapsed() > Duration::from_millis(10) {
-            (peak, sampled) = (peak.max(member.process.anonymous_bytes()), Instant::now());
+        if interval.is_over() {
+            peak = peak.max(member.process.anonymous_bytes());
+            interval = Period::of(Duration::from_millis(10));
         }
     }
     check();
     peak.max(member.process.anonymous_bytes())
+}
+
+/// Runs `attack` while another client polls the member. Also returns the most CPU time that the
+/// member's core used between two of those responses, which other load on the machine does not add to.
+fn with_busy_cpu<T>(member: &Member, attack: impl FnOnce() -> T) -> (T, Duration) {
+    let process = procfs::process::Process::new(member.process.child.id() as i32).expect("it runs");
+    let mut threads = process.tasks().expect("its threads").flatten();
+    let core = threads.find(|it| it.stat().is_ok_and(|it| it.comm == "core-0")).expect("a core");
+    let cpu = || {
+        let stat = core.stat().expect("it runs");
+        Duration::from_secs(stat.utime + stat.stime) / procfs::ticks_per_second() as u32
+    };
+    let is_over = AtomicBool::new(false);
+    let poll = || {
+        let (mut before, mut most) = (cpu(), Duration::ZERO);
+        while !is_over.load(SeqCst) {
+            pace(Duration::from_millis(50));
+            Http::connect(member.place.client).request("GET", "/version", b"").expect("a response");
+            let now = cpu();
+            (most, before) = (most.max(now - before), now);
+        }
+        most
+    };
+    std::thread::scope(|scope| {
+        let (poller, over) = (scope.spawn(poll), SetOnDrop(&is_over));
+        let outcome = attack();
+        drop(over);
+        (outcome, poller.join().expect("the other client is served"))
+    })
 }
 
 fn metric(port: u16, name: &str) -> f64 {
@@ -213,19 +245,17 @@ fn withstands_all_attacks(cluster: &Cluster, leader: usize, cgroup: Option<&Cgro
                 let put = std::thread::scope(|scope| scope.spawn(put).join().expect("a response"));
                 put.unwrap_or_else(|error| panic!("{who}, {attack:?}: {error:?}"));
             };
-            let began = Instant::now();
+            let began = Stopwatch::start();
             let run = async {
-                tokio::time::timeout(4 * TIMEOUT, run(member, token, attack, serves_bystander))
-                    .await
+                tokio::time::timeout(TIMEOUT, run(member, token, attack, serves_bystander)).await
             };
-            let grown = grpc::runtime().block_on(run).expect("ends").saturating_sub(bytes_before);
-            let turn = Duration::from_secs_f64(metric(port, "cored_core_turn_longest_seconds"));
-            let took = began.elapsed();
-            let outcome = format!("{who}, {attack:?}: +{} MiB, turn {turn:?}", grown / MIB);
-            println!("{outcome}, in {took:?}");
+            let (peak, busy) = with_busy_cpu(member, || grpc::runtime().block_on(run));
+            let grown = peak.expect("ends").saturating_sub(bytes_before);
+            let outcome = format!("{who}, {attack:?}: +{} MiB, busy for {busy:?}", grown / MIB);
+            println!("{outcome}, in {:?}", began.read());
             // Without credentials, a call holds a few KiB at most.
             let bytes_max = if token.is_empty() { 128 * MIB } else { growth_bytes_max };
-            assert!(grown < bytes_max && turn < TURN_MAX, "{outcome}");
+            assert!(grown < bytes_max && busy < BUSY_CPU_MAX, "{outcome}");
             assert_eq!(elections(), elections_before, "{outcome}");
         }
     }

@@ -6,14 +6,12 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::common;
+use crate::common::ctl::without_timeouts as coredctl;
+use crate::common::wait::wait_until;
 use crate::common::{Process, Server, ServerSetup, grpc};
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use prost::Message;
-
-fn coredctl() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_coredctl"))
-}
 
 fn run(command: &mut Command) -> String {
     let output = command.output().expect("it runs");
@@ -58,7 +56,7 @@ fn leases(server: &Server) -> Vec<i64> {
 fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let source = Server::start();
     let endpoint = format!("--endpoints=127.0.0.1:{}", source.place.client);
-    grant(&source, 1, 2);
+    grant(&source, 1, 10);
     grant(&source, 2, 1000);
     put(&source, "short", 1);
     put(&source, "long", 2);
@@ -101,6 +99,7 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let _: pb::CompactionResponse = call(&source, "KV/Compact", &compact);
     grant(&source, 4, 1000);
     put(&source, "last", 2);
+    wait_until("the short lease has expired", || copy.get("short").is_none());
     mirroring.signal(libc::SIGTERM);
     let (status, log) = mirroring.end();
     assert!(status.success(), "{log}");
@@ -140,7 +139,7 @@ fn a_value_above_the_default_limit_of_the_client_is_mirrored() {
     let _: pb::PutResponse = call(&source, "KV/Put", &request);
     let endpoint = format!("--endpoints=127.0.0.1:{}", source.place.client);
     let to = format!("127.0.0.1:{}", copy.place.client);
-    let mirror = ["make-mirror", "--exact", "--take-over", "--command-timeout=30s", &endpoint, &to];
+    let mirror = ["make-mirror", "--exact", "--take-over", &endpoint, &to];
     run(coredctl().args(mirror));
     assert_eq!(hash(&copy), hash(&source));
 }

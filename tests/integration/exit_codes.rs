@@ -5,13 +5,13 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use rustix::process::Resource;
 use serde_json::json;
 
 use crate::common;
 use crate::common::http::b64;
+use crate::common::wait::wait_until;
 use crate::common::{Process, Server, ServerSetup, seccomp};
 
 /// Runs a command. Returns its exit code and output.
@@ -208,11 +208,7 @@ fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
         response["alarms"][0]["alarm"] == "CORRUPT"
     };
     // The alarm is written to the log before it is reported.
-    let deadline = Instant::now() + common::TIMEOUT;
-    while !raised() {
-        assert!(Instant::now() < deadline, "no alarm");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_until("the alarm is raised", raised);
     assert!(server.process.output.wait_for("found a corrupt checkpoint", 0));
     let put = |server: &Server, key: &str| {
         server.call("/v3/kv/put", &json!({"key": b64(key), "value": b64("new")}))
@@ -287,9 +283,8 @@ fn every_wal_write_has_a_nonzero_duration_metric() {
     };
     let before = value("cored_wal_commit_duration_seconds_count");
     server.put("k", "v");
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while value("cored_wal_commit_duration_seconds_count") < before + 2.0 {
-        assert!(Instant::now() < deadline, "the idle log wrote no seal");
-    }
+    wait_until("the idle log writes a seal", || {
+        value("cored_wal_commit_duration_seconds_count") >= before + 2.0
+    });
     assert_eq!(value("cored_wal_commit_duration_seconds_bucket{le=\"1e-06\"}"), 0.0);
 }

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common;
 use cored_proto::etcdserverpb as pb;
@@ -19,14 +19,12 @@ use prost::Message;
 use serde_json::{Value, json};
 
 use crate::common::certificates::Authority;
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::common::grpc::{self, Reply, Request, unary};
 use crate::common::http::{b64, number, text};
+use crate::common::wait::{Stopwatch, hold_fault, pace, wait_until};
 use crate::common::writers::Writers;
 use crate::common::{Http, Server, ServerSetup};
-
-/// The longest acceptable gap between successful writes.
-const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 fn etcd() -> Server {
     Server::start_in(ServerSetup { binary: common::etcd(), ..ServerSetup::new() }, |_| ())
@@ -35,7 +33,7 @@ fn etcd() -> Server {
 /// Starts a standby cluster that replicates from `source`, with extra flags.
 fn start_standby(source: &Server, count: usize, flags: &[&str]) -> Cluster {
     let follow = format!("--follow=http://127.0.0.1:{}", source.place.client);
-    let flags = [&[&*follow, "--cores=2", "--election-timeout=5000"], flags].concat();
+    let flags = [&[&*follow, "--cores=2", LONG_ELECTION_TIMEOUT], flags].concat();
     Cluster::start_many(count, |_| flags.iter().map(ToString::to_string).collect())
 }
 
@@ -50,6 +48,12 @@ fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
         report.is_object()
     });
     report
+}
+
+fn wait_until_ready_to_take_over(cluster: &Cluster) {
+    wait_until("nothing prevents a takeover", || {
+        command(cluster, "GET", "/debug/follow?check")["refusals"] == json!([])
+    });
 }
 
 fn hash(port: u16, revision: i64) -> (u32, i64) {
@@ -87,10 +91,10 @@ fn watch(port: u16, from: i64, stops: &Arc<AtomicBool>) -> JoinHandle<Vec<i64>> 
     })
 }
 
-/// Grants a lease of 10 s with a key, and renews it every second.
+/// Grants a lease with a key, and renews it continuously. Every renewal must find the lease.
 fn keep_alive(port: u16, id: i64, stops: &Arc<AtomicBool>) -> JoinHandle<()> {
     let call = move |path: &str, body: Value| Http::connect(port).call(path, &body).expect("it");
-    assert_eq!(call("/v3/lease/grant", json!({ "TTL": "10", "ID": id.to_string() })).0, 200);
+    assert_eq!(call("/v3/lease/grant", json!({ "TTL": "600", "ID": id.to_string() })).0, 200);
     let put = json!({ "key": b64("leased"), "value": b64("x"), "lease": id.to_string() });
     assert_eq!(call("/v3/kv/put", put).0, 200);
     let stops = Arc::clone(stops);
@@ -99,8 +103,8 @@ fn keep_alive(port: u16, id: i64, stops: &Arc<AtomicBool>) -> JoinHandle<()> {
             // The stream may close during the takeover, in which case this retries.
             let (_, response) = call("/v3/lease/keepalive", json!({ "ID": id.to_string() }));
             if response["error"].is_null() {
-                assert_eq!(response["result"]["TTL"], "10", "{response}");
-                thread::sleep(Duration::from_secs(1));
+                assert_eq!(response["result"]["TTL"], "600", "{response}");
+                pace(Duration::from_millis(100));
             }
         }
     })
@@ -121,7 +125,7 @@ fn takes_over(source: &Server, count: usize) {
     let watched = watch(ports[count - 1], first, &stops);
     let kept = keep_alive(ports[0], 77, &stops);
     let lock = |lease: i64| {
-        let grant = json!({ "TTL": "60", "ID": lease.to_string() });
+        let grant = json!({ "TTL": "600", "ID": lease.to_string() });
         assert_eq!(cluster.call(0, "/v3/lease/grant", &grant).0, 200);
         let (port, body) = (ports[0], json!({ "name": b64("lock"), "lease": lease.to_string() }));
         thread::spawn(move || Http::connect(port).call("/v3/lock/lock", &body).expect("a response"))
@@ -131,17 +135,17 @@ fn takes_over(source: &Server, count: usize) {
     let waits = lock(82);
     let writers = Writers::with_long_timeout(ports.clone());
     writers.wait_for(200);
-    assert_eq!(command(&cluster, "GET", "/debug/follow?check")["refusals"], json!([]));
+    wait_until_ready_to_take_over(&cluster);
     writers.measure();
-    let began = Instant::now();
+    let began = Stopwatch::start();
     let report = command(&cluster, "POST", "/debug/take-over");
-    println!("{count} members took over in {:?}: {report}", began.elapsed());
+    println!("{count} members took over in {:?}: {report}", began.read());
     assert_eq!((&report["refusals"], &report["follows"]), (&json!([]), &json!(false)));
     let last = report["revision"].as_i64().expect("a revision");
     writers.wait_for(200);
     let (pause, failed) = writers.measured();
     println!("longest time without a write: {pause:?}; failed writes: {failed}");
-    assert!(pause <= PAUSE_MAX && failed == 0);
+    assert_eq!((failed, cluster.election_timeouts()), (0, 0));
     // The source still serves reads, but rejects writes.
     assert_eq!(hash(source.place.client, last), hash(ports[0], last));
     assert!(source.http().put("late", "x").expect("a response").is_err());
@@ -198,7 +202,7 @@ fn replication_survives_a_pause_while_the_source_compacts() {
     let compaction = json!({ "revision": last.to_string() });
     assert_eq!(source.call("/v3/kv/compaction", &compaction).0, 200);
     // Longer than the interval at which the standby polls the source's compaction revision.
-    thread::sleep(Duration::from_secs(1));
+    hold_fault(Duration::from_secs(1));
     process.signal(libc::SIGCONT);
     wait_until("the last revision is here", || is_here(last));
 }
@@ -214,7 +218,7 @@ fn call_as(port: u16, token: &str, path: &str, message: &impl Message) -> (i32, 
 
 /// Runs coredctl as root. Returns its output, or `None` if it fails.
 fn try_coredctl(port: u16, arguments: &[&str]) -> Option<String> {
-    let output = Command::new(env!("CARGO_BIN_EXE_coredctl"))
+    let output = common::ctl::without_timeouts()
         .args(["--endpoints", &format!("127.0.0.1:{port}"), "--user=root:pw"])
         .args(arguments)
         .output()
@@ -296,8 +300,8 @@ fn does_not_lend_its_certificate(place: ServerSetup, enables_later: bool) {
         command.arg(flag("trusted-ca-file", &authority.file));
     };
     let run = |url: &str, pair: &cored_config::tls::Pair, arguments: &str| {
-        let output = Command::new(env!("CARGO_BIN_EXE_coredctl"))
-            .args(["--endpoints", url, "--command-timeout=30s", &flag("cacert", &authority.file)])
+        let output = common::ctl::without_timeouts()
+            .args(["--endpoints", url, &flag("cacert", &authority.file)])
             .args([flag("cert", &pair.cert_file), flag("key", &pair.key_file)])
             .args(arguments.split(' '))
             .current_dir(authority.file.parent().expect("a directory"))
@@ -454,7 +458,9 @@ fn values_above_the_default_limit_are_replicated_and_survive_a_restart() {
         command(&cluster, "GET", "/debug/follow")["revision"] == last
     });
     assert_has(cluster.ports()[0], b'b');
-    assert_eq!(command(&cluster, "POST", "/debug/take-over")["follows"], false);
+    wait_until("it takes over", || {
+        command(&cluster, "POST", "/debug/take-over")["follows"] == false
+    });
     cluster.members[0].process.kill();
     cluster.restart(0);
     cluster.wait_ready(0);

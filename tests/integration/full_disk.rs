@@ -13,14 +13,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::cluster::Cluster;
 use crate::common::http::{b64, number, text};
-use crate::common::{Http, Process, Server, ServerSetup};
+use crate::common::wait::{Period, pace, wait_until};
+use crate::common::{Http, Process, Server, ServerSetup, SetOnDrop};
 
 const DISK_BYTES: u64 = 768 << 20;
 const WRITERS: usize = 4;
@@ -29,9 +30,6 @@ const VALUE_BYTES: usize = 64 << 10;
 /// The server checks for space every five seconds. If it rejects writes for longer than this, the
 /// disk is really full.
 const STAYS_FULL: Duration = Duration::from_secs(8);
-
-/// The deadline for a member to exit after using up its reserve. Its log waits 30 s for space.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Acknowledged keys with their revisions.
 type AckedKeys = Mutex<BTreeMap<String, i64>>;
@@ -101,17 +99,17 @@ fn put_until_full(server: &Server, round: &str, known: &AckedKeys) {
         for writer in 0..WRITERS {
             scope.spawn(move || {
                 let mut http = server.http();
-                let (mut accepted, mut n) = (Instant::now(), 0);
-                while accepted.elapsed() < STAYS_FULL {
+                let (mut retries, mut n) = (Period::of(STAYS_FULL), 0);
+                while !retries.is_over() {
                     let key = format!("{round}/{writer}/{n:06}");
                     match http.put(&key, &value(&key)).expect("a response") {
                         Ok(revision) => {
                             known.lock().unwrap().insert(key, revision);
-                            (accepted, n) = (Instant::now(), n + 1);
+                            (retries, n) = (Period::of(STAYS_FULL), n + 1);
                         }
                         Err(rejection) => {
                             assert_no_space(&rejection);
-                            std::thread::sleep(Duration::from_millis(20));
+                            pace(Duration::from_millis(20));
                         }
                     }
                 }
@@ -153,14 +151,6 @@ fn disarm(server: &Server) {
     let member = &response["alarms"][0]["memberID"];
     let body = json!({"action": "DEACTIVATE", "memberID": member, "alarm": "NOSPACE"});
     call(server, "/v3/maintenance/alarm", &body);
-}
-
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 2 * common::TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 fn kill_and_start(server: &mut Server) {
@@ -302,25 +292,20 @@ fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space()
                 }
                 let key = format!("key/{}", n % 100);
                 http.put(&key, &value(&key)).expect("a response").expect("two members have space");
-                std::thread::sleep(Duration::from_millis(10));
+                pace(Duration::from_millis(10));
             }
         });
         // Stops the writer even on a panic, so that the scope can exit.
         let _over = SetOnDrop(&is_over);
         let expect_exit_on_full_disk = |cluster: &mut Cluster| {
-            let began = Instant::now();
             let process = &mut cluster.members[0].process;
-            while process.child.try_wait().expect("a child").is_none() {
-                assert!(
-                    began.elapsed() < EXIT_TIMEOUT,
-                    "the member is still running without space"
-                );
+            // Its log waits 30 s for space.
+            wait_until("the member exits", || {
                 // Also take the space that the member has released.
                 disk.fill();
-                std::thread::sleep(Duration::from_millis(100));
-            }
+                process.child.try_wait().expect("a child").is_some()
+            });
             let (status, log) = process.end();
-            println!("exited after {:?}", began.elapsed());
             assert_eq!(status.code(), Some(20), "{log}");
             assert!(log.contains("No space left on device"), "{log}");
             assert!(log.contains("Free a few hundred MiB on its file system"), "{log}");
@@ -331,13 +316,4 @@ fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space()
         cluster.wait_ready(0);
     });
     cluster.wait_equal();
-}
-
-/// Sets the flag on drop.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
 }

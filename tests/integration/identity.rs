@@ -5,7 +5,8 @@ use std::path::Path;
 
 use crate::common;
 use crate::common::Http;
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
+use crate::common::wait::wait_until;
 use serde_json::json;
 
 /// The exit code if acknowledged data is missing.

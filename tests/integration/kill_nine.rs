@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::http::{Lines, b64, number, text};
+use crate::common::wait::{pace, wait_until};
 use crate::common::{Http, Server};
 
 const WRITERS: usize = 4;
@@ -179,7 +180,14 @@ fn nothing_acknowledged_is_lost() {
                 }
             })
         };
-        std::thread::sleep(Duration::from_millis(20 + random.below(250)));
+        // However slow the machine is, every run has writes, and the second one has a checkpoint.
+        let count = || acknowledged.0.lock().unwrap().len();
+        let before = count();
+        wait_until("a write is acknowledged", || count() > before);
+        if kill == 1 && !common::is_other_server() {
+            wait_until("there is a checkpoint", || latest_checkpoint(&server) > 0);
+        }
+        pace(Duration::from_millis(20 + random.below(250)));
         server.process.kill();
         for thread in writers {
             thread.join().expect("a writer saw nothing wrong");
@@ -240,7 +248,7 @@ fn the_wal_stays_small_however_much_is_written() {
     };
     let mut server = Server::start_with(small);
     let value = |n: usize| format!("{n:08}").repeat(1 << 17);
-    let put = |server: &Server, n: usize| server.put(&format!("log/{}", n % 8), &value(n));
+    let put = |server: &Server, n: usize| server.put_large(&format!("log/{}", n % 8), &value(n));
     let mut most = 0;
     for n in 0..MEGABYTES {
         let revision = put(&server, n);
@@ -289,7 +297,7 @@ fn kill_while_starting(
     let mut command = server.place.command();
     change(&mut command);
     let mut process = common::Process::spawn(&mut command);
-    std::thread::sleep(Duration::from_millis(random.below(120)));
+    pace(Duration::from_millis(random.below(120)));
     process.kill();
 }
 

@@ -1,6 +1,7 @@
 //! Responses of any size use bounded memory and delay no other client, even if they are never read.
 
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -9,6 +10,7 @@ use pb::response_op::Response as OpResponse;
 use prost::Message;
 use serde_json::json;
 
+use crate::common::SetOnDrop;
 use crate::common::attack::{Attack, MIB};
 use crate::common::cluster::Cluster;
 use crate::common::grpc::{self, Request};
@@ -40,11 +42,11 @@ fn prefix_range(prefix: &str) -> pb::RangeRequest {
 }
 
 /// Sends range requests and resets each one immediately.
-async fn reset_ranges(port: u16, body: &Bytes, until: Instant) -> usize {
+async fn reset_ranges(port: u16, body: &Bytes, is_over: &AtomicBool) -> usize {
     let mut resets = 0;
-    while Instant::now() < until {
+    while !is_over.load(SeqCst) {
         let Ok(mut send) = grpc::connect(port).await else { continue };
-        while Instant::now() < until {
+        while !is_over.load(SeqCst) {
             let Ok(ready) = send.clone().ready().await else { break };
             send = ready;
             let head = http::Request::post(format!("http://localhost{RANGE}"))
@@ -70,16 +72,13 @@ fn reset_ranges_do_not_starve_other_clients() {
     let port = attack.port();
     fill(port, "some/", 1000, 256);
     let body = Request::new(RANGE, &prefix_range("some/").encode_to_vec()).body;
-    let (resets, times) = attack.with_other_client("ranges that are reset", || {
-        let until = Instant::now() + Duration::from_secs(3);
-        let reset = || grpc::runtime().block_on(reset_ranges(port, &body, until));
-        std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..4).map(|_| scope.spawn(reset)).collect();
-            threads.into_iter().map(|it| it.join().expect("no panic")).sum::<usize>()
-        })
+    let is_over = AtomicBool::new(false);
+    let reset = || grpc::runtime().block_on(reset_ranges(port, &body, &is_over));
+    std::thread::scope(|scope| {
+        let _over = SetOnDrop(&is_over);
+        (0..4).for_each(|_| _ = scope.spawn(|| println!("{} ranges were reset", reset())));
+        attack.assert_other_client_completes("ranges that are reset", 20, Duration::from_secs(3));
     });
-    println!("{resets} ranges were reset");
-    assert!(times > 20, "another client was served only {times} times in 3 seconds");
     attack.assert_others_served("ranges that are reset");
     attack.assert_never_grew_by(300 * MIB, "ranges that are reset");
 }
@@ -109,7 +108,7 @@ fn unread_large_ranges_use_bounded_memory() {
     attack.memory_bytes = attack.server.peak_memory_bytes();
     let body = Request::new(RANGE, &prefix_range("long/").encode_to_vec()).body;
     let runtime = grpc::runtime();
-    let (unread, _) = attack.with_other_client("ranges that nobody reads", || {
+    let unread = attack.with_other_client("ranges that nobody reads", || {
         let request = async {
             let mut unread = Vec::new();
             for _ in 0..20 {
@@ -124,7 +123,7 @@ fn unread_large_ranges_use_bounded_memory() {
     drop(unread);
 
     // A client that reads gets the complete range, as it was at the time of the request.
-    let (response, _) = attack.with_other_client("a long range", || {
+    let response = attack.with_other_client("a long range", || {
         let response: Result<pb::RangeResponse, _> =
             grpc::unary(port, RANGE, &prefix_range("long/"));
         response.expect("a range")
@@ -148,9 +147,9 @@ fn a_transaction_of_large_ranges_uses_bounded_memory() {
     let range = pb::RequestOp { request: Some(Op::RequestRange(prefix_range("txn/"))) };
     let txn = |ranges| pb::TxnRequest { success: vec![range.clone(); ranges], ..<_>::default() };
     let request = |ranges| grpc::unary::<pb::TxnResponse>(port, TXN, &txn(ranges));
-    let (reply, _) = attack.with_other_client("a transaction of many long ranges", || request(128));
+    let reply = attack.with_other_client("a transaction of many long ranges", || request(128));
     assert_eq!(reply, Err((8, "etcdserver: response is too large".to_owned())));
-    let (reply, _) = attack.with_other_client("a transaction of 3 long ranges", || request(3));
+    let reply = attack.with_other_client("a transaction of 3 long ranges", || request(3));
     let reply = reply.expect("a response");
     assert_eq!(reply.responses.len(), 3);
     for response in reply.responses {

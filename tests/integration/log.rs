@@ -5,14 +5,15 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde_json::{Value, json};
 
 use crate::common;
-use crate::common::cluster::{Cluster, wait_until};
-use crate::common::{Http, Server, ServerSetup, TIMEOUT};
+use crate::common::cluster::Cluster;
+use crate::common::wait::{Stopwatch, wait_for, wait_until};
+use crate::common::{Http, Server, ServerSetup};
 
 /// A full 4 KiB pipe, so that writing to it blocks.
 fn full_pipe() -> (File, OwnedFd) {
@@ -27,15 +28,7 @@ fn full_pipe() -> (File, OwnedFd) {
 
 /// Waits for a process to exit and returns its exit code.
 fn code(child: &mut Child) -> Option<i32> {
-    let deadline = Instant::now() + TIMEOUT;
-    while Instant::now() < deadline {
-        if let Some(status) = child.try_wait().expect("a child") {
-            return status.code();
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    child.kill().expect("it runs");
-    panic!("the process did not exit");
+    wait_for("the process exits", || child.try_wait().expect("a child")).code()
 }
 
 #[test]
@@ -82,7 +75,7 @@ fn clients_cannot_flood_the_log() {
     let server = Server::start_with(|command| {
         command.args(["--host-whitelist", "good"]);
     });
-    let mut http = server.http();
+    let (mut http, flood) = (server.http(), Stopwatch::start());
     for _ in 0..REQUESTS {
         assert_eq!(http.request("GET", "/version", &[]).expect("a response").status, 421);
     }
@@ -96,7 +89,11 @@ fn clients_cannot_flood_the_log() {
         logged = lines.len() as u64;
         logged + left_out == REQUESTS
     });
-    assert!(logged < REQUESTS / 10, "{logged} lines");
+    // After a burst of 50 lines, each takes a second.
+    flood.assert_at_least(
+        Duration::from_secs(logged.saturating_sub(51)),
+        &format!("{logged} lines"),
+    );
 }
 
 #[test]

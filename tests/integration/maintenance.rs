@@ -225,7 +225,7 @@ fn a_small_store_needs_little_disk_however_much_is_written() {
         let from = server.process.output.text().len();
         // 20 MB of log.
         for _ in 0..200 {
-            let compact = json!({"revision": server.put("lease", &value), "physical": true});
+            let compact = json!({"revision": server.put_large("lease", &value), "physical": true});
             assert_eq!(server.call("/v3/kv/compaction", &compact).0, 200);
         }
         assert!(server.process.output.wait_for("created a checkpoint", from));

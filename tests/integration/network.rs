@@ -12,17 +12,18 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cored_proto::etcdserverpb as pb;
 use serde_json::json;
 
 use crate::common::client::Client;
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
 use crate::common::hosts::{Faults, Hosts};
 use crate::common::http::number;
+use crate::common::wait::{Deadline, Period, Stopwatch, Timing, pace, wait_until};
 use crate::common::workload::{PUT, Workload, put};
-use crate::common::{self, Http, TIMEOUT, ctl};
+use crate::common::{self, Http, SetOnDrop, TIMEOUT, ctl};
 use crate::repair::{ACCOUNTS, account, flip_balance, write_accounts};
 
 /// A value that needs several full packets.
@@ -56,9 +57,10 @@ impl Network {
     }
 
     /// Starts a write through member `at` every 20 ms, until one succeeds.
-    fn time_until_written(&self, at: usize, bytes: usize) -> Duration {
+    fn time_until_written(&self, at: usize, bytes: usize) -> Timing {
+        let deadline = Deadline::start();
         let (began, (done, times), port) =
-            (Instant::now(), mpsc::channel(), self.cluster.ports()[at]);
+            (Stopwatch::start(), mpsc::channel(), self.cluster.ports()[at]);
         loop {
             let (done, request) = (done.clone(), put("probe", &"x".repeat(bytes)));
             thread::spawn(move || {
@@ -66,12 +68,12 @@ impl Network {
                     .call::<pb::PutResponse>(PUT, &request)
                     .is_ok()
                 {
-                    let _ = done.send(began.elapsed());
+                    let _ = done.send(began.read());
                 }
             });
             match times.recv_timeout(Duration::from_millis(20)) {
                 Ok(took) => return took,
-                Err(_) => assert!(began.elapsed() < TIMEOUT * 2, "m{at} accepts no write"),
+                Err(_) => deadline.check(&format!("m{at} accepts a write")),
             }
         }
     }
@@ -99,12 +101,6 @@ impl Network {
         (at, count, bytes): (usize, usize, usize),
         check: impl FnOnce(),
     ) -> (usize, usize) {
-        struct Stop<'a>(&'a AtomicBool);
-        impl Drop for Stop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, SeqCst);
-            }
-        }
         let (stops, [written, failed]) = (AtomicBool::new(false), [0, 0].map(AtomicUsize::new));
         let timeout = if count > 1 { TIMEOUT } else { Duration::from_secs(1) };
         let write = |number: usize| {
@@ -113,11 +109,11 @@ impl Network {
             while !stops.load(SeqCst) {
                 let is_written = client.call::<pb::PutResponse>(PUT, &request).is_ok();
                 if is_written { &written } else { &failed }.fetch_add(1, SeqCst);
-                thread::sleep(Duration::from_millis(20));
+                pace(Duration::from_millis(20));
             }
         };
         thread::scope(|scope| {
-            let _stop = Stop(&stops);
+            let _stop = SetOnDrop(&stops);
             (0..count).for_each(|number| _ = scope.spawn(move || write(number)));
             check();
         });
@@ -194,7 +190,7 @@ fn survives(count: usize, faults: &[&str]) {
             // Only large packets reveal an MTU hole.
             network.with_writers((leader, 1, PACKETS_BYTES), || {
                 let took = network.time_until_written(others[0], PACKETS_BYTES);
-                println!("{count} members, {name}: writes after {:.2} s", took.as_secs_f64());
+                println!("{count} members, {name}: writes after {took:.2?}");
                 network.expect_report(&parts.iter().map(String::as_str).collect::<Vec<_>>());
                 workload.wait_for(10);
             });
@@ -232,7 +228,8 @@ fn a_slow_link_slows_the_writers_and_causes_no_election() {
         let (leader, others) = network.heal();
         let lease = json!({ "ID": 1, "TTL": 60 });
         assert_eq!(network.cluster.call(leader, "/v3/lease/grant", &lease).0, 200);
-        let (term, began) = (network.term(), Instant::now());
+        let (term, began) = (network.term(), Stopwatch::start());
+        let period = Period::of(Duration::from_secs(6));
         network.hosts.set(Faults { bits_per_s: Some(megabits * 1_000_000), ..<_>::default() });
         let (written, failed) = network.with_writers((leader, 10, 1_000_000), || {
             network.expect_report(&[
@@ -240,7 +237,7 @@ fn a_slow_link_slows_the_writers_and_causes_no_election() {
                 "is saturated",
                 "more bandwidth",
             ]);
-            while began.elapsed() < Duration::from_secs(6) {
+            while !period.is_over() {
                 // Neither a renewal nor the confirmation of a read waits for the entries.
                 let (_, renewed) =
                     network.cluster.call(others[1], "/v3/lease/keepalive", &json!({ "ID": 1 }));
@@ -248,13 +245,12 @@ fn a_slow_link_slows_the_writers_and_causes_no_election() {
                 let port = network.cluster.ports()
                     [if common::is_other_server() { others[0] } else { leader }];
                 let _ = Http::connect(port).call("/v3/kv/range", &json!({ "key": "eA==" }));
-                thread::sleep(Duration::from_millis(20));
+                pace(Duration::from_millis(20));
             }
         });
-        let (rate, elections) =
-            (written as f64 / began.elapsed().as_secs_f64(), network.term() - term);
+        let (took, elections) = (began.read(), network.term() - term);
         println!(
-            "{count} members, {megabits} Mbit/s: {rate:.2} writes/s, {failed} failed, {elections} elections"
+            "{count} members, {megabits} Mbit/s: {written} writes in {took:.1?}, {failed} failed, {elections} elections"
         );
         // A leader whose real disk stalls is right to hand over.
         let mut outputs = network.cluster.members.iter().map(|it| it.process.output.text());

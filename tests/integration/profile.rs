@@ -4,9 +4,9 @@
 use std::io::Read as _;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
-use std::time::{Duration, Instant};
 
-use crate::common::{Server, TIMEOUT};
+use crate::common::wait::wait_for;
+use crate::common::{Server, SetOnDrop};
 use flate2::read::GzDecoder;
 use prost::Message as _;
 
@@ -45,8 +45,8 @@ fn take(server: &Server, query: &str) -> (u16, Vec<u8>) {
 }
 
 fn put_until(server: &Server, is_over: &AtomicBool) {
-    let (began, mut http) = (Instant::now(), server.http());
-    while !is_over.load(Relaxed) && began.elapsed() < TIMEOUT {
+    let mut http = server.http();
+    while !is_over.load(Relaxed) {
         http.put("key", "value").expect("a response").expect("a put is accepted");
     }
 }
@@ -64,12 +64,19 @@ fn a_profile_names_functions_and_disturbs_no_request() {
             for _ in 0..4 {
                 scope.spawn(|| put_until(&server, &is_over));
             }
-            let profile = scope.spawn(|| take(&server, "seconds=3"));
-            thread::sleep(Duration::from_millis(500));
-            let rejected = take(&server, "seconds=1");
-            let profile = profile.join().expect("a profile");
-            let text = take(&server, "seconds=3&debug=1");
-            is_over.store(true, Relaxed);
+            let _over = SetOnDrop(&is_over);
+            let [profile, rejected] = wait_for("two profiles overlap", || {
+                let both = [(); 2].map(|()| scope.spawn(|| take(&server, "seconds=3")));
+                let mut both = both.map(|it| it.join().expect("a response"));
+                both.sort();
+                (both[1].0 != 200).then_some(both)
+            });
+            let text = wait_for("a profile has a sample in the server's code", || {
+                let (status, text) = take(&server, "seconds=1&debug=1");
+                let text = String::from_utf8(text).expect("text");
+                assert_eq!(status, 200, "{text}");
+                text.contains(";cored::").then_some(text)
+            });
             (profile, rejected, text)
         });
         let read = |(status, body)| (status, String::from_utf8(body).expect("text"));
@@ -92,9 +99,7 @@ fn a_profile_names_functions_and_disturbs_no_request() {
         assert!(whole > profile.samples.len() / 2, "{profile:?}");
         let message = "Could not enable CPU profiling: cpu profiling already in use\n";
         assert_eq!(read(rejected), (500, message.to_owned()));
-        let (status, text) = read(text);
         let count = |line: &str| line.rsplit_once(' ')?.1.parse::<u64>().ok();
-        assert!(status == 200 && text.contains(";cored::"), "{text}");
         assert!(text.lines().all(|line| count(line) > Some(0)), "{text}");
         server.assert_serves();
     }

@@ -6,8 +6,9 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
 use crate::common::http::b64;
+use crate::common::wait::wait_until;
 use crate::common::writers::Writers;
 use crate::common::{self, Http, READY, ServerSetup, ctl};
 

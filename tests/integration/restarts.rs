@@ -1,8 +1,9 @@
 //! A member that restarts without its peers must expose everything it exposed before, or nothing.
 
 use crate::common::Http;
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
 use crate::common::http::{b64, number};
+use crate::common::wait::wait_until;
 use serde_json::{Value, json};
 
 const KEYS: usize = 50;
@@ -56,7 +57,7 @@ fn a_member_restarted_alone_serves_everything_it_served_before() {
 
 #[test]
 fn a_member_restarted_alone_still_requires_authentication() {
-    let mut cluster = Cluster::start_with("http", |_| vec!["--bcrypt-cost=4".to_owned()]);
+    let mut cluster = Cluster::start_many(3, |_| vec!["--bcrypt-cost=4".to_owned()]);
     call(&cluster, "/v3/kv/put", &json!({ "key": b64("secret"), "value": b64("x") }));
     cluster.wait_equal();
     // The latest checkpoint contains the key but no users.

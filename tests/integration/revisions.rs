@@ -2,7 +2,6 @@
 //! `CORED_TEST_BINARY=/path/to/etcd` runs the same tests with etcd as the source.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use cored_net::client::revisions::{
     Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
@@ -24,9 +23,9 @@ fn client_of(server: &Server) -> Rc<Client> {
         tls_by_default: false,
         credentials: None,
         token: None,
-        dial_timeout: Duration::from_secs(2),
+        dial_timeout: common::TIMEOUT,
         command_timeout: common::TIMEOUT,
-        keepalive: (Duration::from_secs(10), Duration::from_secs(10)),
+        keepalive: (common::TIMEOUT, common::TIMEOUT),
         send_bytes_max: 2 << 20,
         receive_bytes_max: 64 << 20,
     };

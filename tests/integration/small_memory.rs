@@ -4,11 +4,12 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common;
 use crate::common::cgroup::Cgroup;
 use crate::common::http::{b64, number};
+use crate::common::wait::Period;
 use crate::common::{Http, Process, Server};
 use serde_json::{Value, json};
 
@@ -27,14 +28,14 @@ const TXN_KEYS: usize = 100;
 
 /// Writes new keys until it is time to kill the member. Returns how many.
 fn write(port: u16, run: usize) -> usize {
-    let (written, end) = (AtomicUsize::new(0), Instant::now() + RUN);
+    let (written, period) = (AtomicUsize::new(0), Period::of(RUN));
     thread::scope(|scope| {
         for client in 0..CLIENTS {
-            let written = &written;
+            let (written, period) = (&written, &period);
             scope.spawn(move || {
                 let mut http = Http::connect(port);
                 for txn in 0.. {
-                    if Instant::now() > end || written.load(Relaxed) >= RUN_KEYS {
+                    if period.is_over() || written.load(Relaxed) >= RUN_KEYS {
                         return;
                     }
                     let put = |n| {
@@ -61,7 +62,7 @@ fn startup_without_enough_memory_reports_how_much_it_needs() {
     let mut server = Server::start();
     let value = "v".repeat(1 << 20);
     for n in 0..100 {
-        server.put(&n.to_string(), &value);
+        server.put_large(&n.to_string(), &value);
     }
     server.process.kill();
     let mut command = server.place.command();

@@ -10,9 +10,11 @@ use cored_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
 use crate::common::attack::{Attack, MIB, UnreadWatches, unread_ranges};
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
 use crate::common::network::LinkState;
-use crate::common::{Http, Server, ctl};
+use crate::common::wait::wait_until;
+use crate::common::workload::{RANGE, get};
+use crate::common::{Http, Server, ctl, grpc};
 
 fn standby(ports: &[u16], flags: &[&str]) -> Server {
     let urls: Vec<_> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
@@ -80,7 +82,9 @@ fn a_takeover_without_the_source_asks_every_member_and_works_without_a_majority(
     network.separate(&[0], LinkState::Lost);
     source.leader(&[1, 2]);
     wait_until("the lag is unknown", || metric(&standby, "cored_standby_lag_revisions").is_nan());
-    assert!(metric(&standby, "cored_standby_last_contact_seconds") > 1.0);
+    wait_until("the last contact ages", || {
+        metric(&standby, "cored_standby_last_contact_seconds") > 1.0
+    });
     let text = ctl::run(&[standby.port()], &["follow", "status"]).expect("a status");
     assert!(text.contains("lag unknown"), "{text}");
     let text = take_over(&standby, &["--without-source"]).expect_err("two members can write");
@@ -181,7 +185,7 @@ fn unread_streams_through_a_standby_use_bounded_memory_and_block_nobody() {
     assert_eq!(polite.next().expect("a message").expect("not the end")["result"]["created"], true);
     let value = "x".repeat(1 << 20);
     for _ in 0..10 {
-        source.put("polite", &value);
+        source.put_large("polite", &value);
         assert!(
             polite.next().expect("a message").expect("not the end")["result"]["events"].is_array()
         );
@@ -194,13 +198,14 @@ fn unread_streams_through_a_standby_use_bounded_memory_and_block_nobody() {
 fn one_client_that_reads_no_large_response_blocks_no_other() {
     let source = Server::start();
     let value = "x".repeat(1_400_000);
-    (0..8).for_each(|at| _ = source.put(&format!("large/{at}"), &value));
+    (0..8).for_each(|at| _ = source.put_large(&format!("large/{at}"), &value));
     let standby = standby(&[source.port()], &[]);
     let (key, range_end) = ("large/".into(), "large0".into());
     let mut unread =
         unread_ranges(&standby, &pb::RangeRequest { key, range_end, ..Default::default() }, 60);
     for _ in 0..20 {
-        assert_eq!(standby.get("large/0").map(|it| it.len()), Some(value.len()));
+        let range = grpc::unary::<pb::RangeResponse>(standby.port(), RANGE, &get("large/0"));
+        assert_eq!(range.expect("a response").kvs[0].value.len(), value.len());
     }
     unread.set_nonblocking(true).expect("a socket");
     let error = std::io::copy(&mut unread, &mut std::io::sink()).expect_err("still connected");

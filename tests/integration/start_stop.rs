@@ -6,16 +6,16 @@ use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
 
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::json;
 
 use crate::common;
 use crate::common::http::{b64, number};
-use crate::common::{Http, Process, Server, ServerSetup, free_port};
+use crate::common::wait::{hold_fault, wait_until};
+use crate::common::{Http, Process, Server, ServerSetup, SetOnDrop, free_port};
 
 /// Runs a command. It must fail and print all of `parts`.
 fn assert_fails(command: &mut Command, parts: &[&str]) -> String {
@@ -251,9 +251,9 @@ fn a_signal_stops_the_server_cleanly_under_load() {
             })
             .collect();
         // Wait until each writer has written something; otherwise its key may not exist.
-        while (0..4).any(|writer| server.get(&format!("stop/{writer}")).is_none()) {
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        wait_until("all have written", || {
+            (0..4).all(|writer| server.get(&format!("stop/{writer}")).is_some())
+        });
         server.process.signal(signal);
         let (status, text) = server.process.end();
         assert!(stopped_by(status, signal), "{status}:\n{text}");
@@ -387,60 +387,42 @@ fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
     assert!(status.success() && !text.contains("created a checkpoint"), "{status}:\n{text}");
 }
 
-/// The server must respond promptly after a 300 ms pause, as happens in virtual machines.
-/// `CORED_STOPS` sets the number of pauses; 150 catch an executor that sleeps with runnable tasks.
-/// `CORED_STOP_GAP_MS` sets the longest allowed delay after a pause. The goal is 100 ms, but the
-/// default is much higher because one write to a shared disk can take most of a second.
+/// Every client is served again after a 300 ms pause, as happens in virtual machines. `CORED_STOPS`
+/// sets the number of pauses. `perf/pauses.py` measures how soon.
 #[test]
-fn the_server_responds_promptly_after_a_pause() {
+fn the_server_responds_after_a_pause() {
     let stops = common::count("CORED_STOPS", 10);
-    let gap_max = Duration::from_millis(common::count("CORED_STOP_GAP_MS", 2000) as u64);
     // Two servers, with and without io_uring.
-    let worst = [stops.div_ceil(2), stops / 2].map(silence_after_stops);
-    println!("{stops} pauses; the longest time without a response after one was {worst:?}");
-    assert!(worst.iter().all(|worst| *worst <= gap_max), "no response for {worst:?} after a pause");
+    [stops.div_ceil(2), stops / 2].into_iter().for_each(pause_under_load);
 }
 
-/// Starts a server and pauses it `stops` times. Returns the longest wait for a response after a
-/// pause.
-fn silence_after_stops(stops: usize) -> Duration {
-    let server = Server::start();
-    let over = Arc::new(AtomicBool::new(false));
-    let started = Instant::now();
-    let writers: Vec<_> = (0..4)
-        .map(|writer| {
-            let (over, port) = (over.clone(), server.place.client);
-            std::thread::spawn(move || {
-                let mut http = Http::connect(port);
-                let mut responses = Vec::new();
-                while !over.load(Ordering::Relaxed) {
-                    http.put(&format!("stops/{writer}"), "v")
-                        .expect("a response")
-                        .expect("accepted");
-                    responses.push(started.elapsed());
-                }
-                responses
-            })
-        })
-        .collect();
-    let mut resumed = Vec::new();
-    for _ in 0..stops {
-        std::thread::sleep(Duration::from_millis(120));
-        server.process.signal(libc::SIGSTOP);
-        std::thread::sleep(Duration::from_millis(300));
-        server.process.signal(libc::SIGCONT);
-        resumed.push(started.elapsed());
-    }
-    std::thread::sleep(Duration::from_millis(200));
-    over.store(true, Ordering::Relaxed);
-    let mut worst = Duration::ZERO;
-    for writer in writers {
-        let responses = writer.join().expect("a writer");
-        for resumed in &resumed {
-            let first =
-                responses.iter().find(|at| *at > resumed).expect("a response after each pause");
-            worst = worst.max(*first - *resumed);
+fn pause_under_load(stops: usize) {
+    let (server, is_over) = (Server::start(), AtomicBool::new(false));
+    let written = [0; 4].map(AtomicUsize::new);
+    let counts = || written.each_ref().map(|count| count.load(SeqCst));
+    let wait_for_every_writer = || {
+        let before = counts();
+        // More than one response, because the first may have been sent before the pause.
+        wait_until("every writer is served", || {
+            counts().into_iter().zip(before).all(|(now, before)| now >= before + 10)
+        });
+    };
+    let write = |writer: usize| {
+        let mut http = server.http();
+        while !is_over.load(SeqCst) {
+            http.put(&format!("stops/{writer}"), "v").expect("a response").expect("accepted");
+            written[writer].fetch_add(1, SeqCst);
         }
-    }
-    worst
+    };
+    std::thread::scope(|scope| {
+        let _over = SetOnDrop(&is_over);
+        (0..written.len()).for_each(|writer| _ = scope.spawn(move || write(writer)));
+        wait_for_every_writer();
+        for _ in 0..stops {
+            server.process.signal(libc::SIGSTOP);
+            hold_fault(Duration::from_millis(300));
+            server.process.signal(libc::SIGCONT);
+            wait_for_every_writer();
+        }
+    });
 }

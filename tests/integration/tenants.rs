@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use crate::common::auth::{
     PASSWORD, call_with_token, enable_for_tenants, error_of, log_in, token_of,
 };
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
+use crate::common::wait::wait_until;
 use crate::common::{self, Http, Server, ServerSetup, grpc};
 
 fn start(flags: &[&str]) -> Server {
@@ -24,8 +25,7 @@ fn start(flags: &[&str]) -> Server {
 
 /// Runs `coredctl` as `user`. Returns its output, or its error.
 fn coredctl(port: u16, user: &str, line: &str) -> Result<String, String> {
-    let output = Command::new(env!("CARGO_BIN_EXE_coredctl"))
-        .env_clear()
+    let output = crate::common::ctl::without_timeouts()
         .env("ETCDCTL_USER", format!("{user}:{PASSWORD}"))
         .env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{port}"))
         .args(line.split(' '))
@@ -75,7 +75,7 @@ fn only_root_may_see_or_change_limits() {
 
 #[test]
 fn a_full_prefix_affects_only_its_own_growth_on_every_member() {
-    let cluster = Cluster::start_many(3, |_| vec!["--bcrypt-cost=4".to_owned()]);
+    let cluster = Cluster::start_with("http", |_| vec!["--bcrypt-cost=4".to_owned()]);
     let ports = cluster.ports();
     enable_for_tenants(ports[0]);
     assert_eq!(put(ports[0], &token_of(ports[0], "a"), "a/0", 1000), None);

@@ -6,7 +6,6 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -193,7 +192,7 @@ fn a_reconnecting_client_uses_renewed_certificates() {
     ];
     let mut server = start(place, &flags);
     server.put("key", "before");
-    let mut watch = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+    let mut watch = crate::common::ctl::without_timeouts();
     watch.args(["watch", "key", "--rev=1"]).args([
         format!("--endpoints=https://127.0.0.1:{}", server.place.client),
         flag("cacert", &trusted),

@@ -9,19 +9,13 @@
 //! ```
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use crate::common::cluster::{Cluster, wait_until};
+use crate::common::cluster::Cluster;
+use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
 use crate::common::{READY, TIMEOUT, binary};
 use serde_json::{Value, json};
-
-/// The longest acceptable gap between writes while a member is replaced. It is below the election
-/// timeout because a stopping leader transfers leadership. It takes about 0.1 s, but the machine
-/// may be busy.
-const PAUSE_MAX: Duration = Duration::from_secs(4);
-const ELECTION_TIMEOUT: &str = "--election-timeout=5000";
 
 fn next_release() -> PathBuf {
     let path = binary().with_file_name("cored-next");
@@ -59,7 +53,7 @@ fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
 #[ignore = "it needs another build"]
 fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     let (old, next) = (binary(), next_release());
-    let mut cluster = Cluster::start_with("http", |_| vec![ELECTION_TIMEOUT.to_owned()]);
+    let mut cluster = Cluster::start();
     (0..3).for_each(|at| grant(&cluster, at));
     // The `Workload` clients verify what they read and must see no errors. The `Writers` measure
     // the longest gap between writes.
@@ -107,7 +101,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     });
     let (longest, _) = writers.measured();
     println!("{longest:?} without a put");
-    assert!(longest < PAUSE_MAX, "{longest:?}");
+    assert_eq!(cluster.election_timeouts(), 0, "a stopping leader transfers leadership");
     assert_eq!(work.failures(), []);
     writers.end(&cluster, &[0, 1, 2]);
     work.end(&cluster);

@@ -2,17 +2,16 @@
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cored_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
 use super::grpc::frame;
-use super::{Http, Server, is_other_server};
+use super::wait::{Deadline, Period, Stopwatch};
+use super::{Http, Server, SetOnDrop, is_other_server};
 
 pub const MIB: u64 = 1 << 20;
 
@@ -74,31 +73,41 @@ impl Attack {
         assert!(grown < bytes || is_other_server(), "{what}: memory grew by {} MiB", grown / MIB);
     }
 
-    /// Runs `what` while another client repeatedly writes and reads a key on one connection. Also
-    /// returns how many rounds that client completed.
-    pub fn with_other_client<T>(&self, name: &str, what: impl FnOnce() -> T) -> (T, usize) {
-        let over = Arc::new(AtomicBool::new(false));
-        let (port, until) = (self.port(), Arc::clone(&over));
-        let user: JoinHandle<Vec<Duration>> = std::thread::spawn(move || {
-            let (mut http, mut took) = (Http::connect(port), Vec::new());
-            while !until.load(Ordering::Relaxed) {
-                let (value, began) = (took.len().to_string(), Instant::now());
-                http.put("other/n", &value).expect("a response").expect("accepted");
-                assert_eq!(http.get("other/n").expect("a response"), Some(value));
-                took.push(began.elapsed());
-            }
-            took
+    /// Runs `what` while another client repeatedly writes and reads a key on one connection.
+    pub fn with_other_client<T>(&self, name: &str, what: impl FnOnce() -> T) -> T {
+        let over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| self.run_other_client(name, |_| over.load(Ordering::Relaxed)));
+            let _over = SetOnDrop(&over);
+            what()
+        })
+    }
+
+    /// Runs that client for `duration`, and then until it has completed `rounds` in all. The caller
+    /// keeps up its attack meanwhile.
+    pub fn assert_other_client_completes(&self, name: &str, rounds: usize, duration: Duration) {
+        let (period, deadline) = (Period::of(duration), Deadline::start());
+        self.run_other_client(name, |completed| {
+            deadline.check("another client is served during the attack");
+            period.is_over() && completed >= rounds
         });
-        let outcome = what();
-        over.store(true, Ordering::Relaxed);
-        let mut took = user.join().expect("the other client was not served");
+    }
+
+    /// `is_done` gets the number of completed rounds.
+    fn run_other_client(&self, name: &str, is_done: impl Fn(usize) -> bool) {
+        let (mut http, mut took) = (Http::connect(self.port()), Vec::new());
+        while !is_done(took.len()) {
+            let (value, round) = (took.len().to_string(), Stopwatch::start());
+            http.put("other/n", &value).expect("a response").expect("accepted");
+            assert_eq!(http.get("other/n").expect("a response"), Some(value));
+            took.push(round.read());
+        }
         took.sort();
         let at = |share: usize| took.get(took.len() * share / 100);
         let (times, p50, p99, last) = (took.len(), at(50), at(99), took.last());
         println!(
             "{name}: another client, {times} puts and gets: p50 {p50:?}, p99 {p99:?}, max {last:?}"
         );
-        (outcome, times)
     }
 }
 

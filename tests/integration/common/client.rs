@@ -2,15 +2,15 @@
 //! another member if it was definitely not processed: the connection was refused, or a GOAWAY
 //! excluded the request.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
-use tokio::time::{sleep, timeout_at};
 
 use super::grpc::{self, Request, exchange_on};
+use super::wait::pace;
 
 /// The backoff after a round in which no member accepted a connection.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -64,7 +64,6 @@ impl Client {
         }
         let Client { runtime, ports, at, connection, timeout, .. } = self;
         let result = runtime.block_on(async {
-            let deadline = (Instant::now() + *timeout).into();
             let work = async {
                 loop {
                     match exchange(ports[*at % ports.len()], connection, &request).await {
@@ -74,14 +73,16 @@ impl Client {
                             *connection = None;
                             *at += 1;
                             if at.is_multiple_of(ports.len()) {
-                                sleep(PAUSE).await;
+                                pace(PAUSE);
+                                // Lets the timeout expire.
+                                tokio::task::yield_now().await;
                             }
                         }
                     }
                 }
             };
             let late = || Failure::Broken(format!("no response in {timeout:?}"));
-            timeout_at(deadline, work).await.unwrap_or_else(|_| Err(late()))
+            tokio::time::timeout(*timeout, work).await.unwrap_or_else(|_| Err(late()))
         });
         let response = result.and_then(|reply| match reply.code {
             0 => Ok(A::decode(reply.messages[0].clone()).expect("a response of this type")),

@@ -1,13 +1,16 @@
 //! A cluster under test: several members, each a process with its own directory and ports.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use super::http::number;
 use super::network::Network;
-use super::{Http, Process, READY, ServerSetup, TIMEOUT};
+use super::wait::wait_until;
+use super::{Http, Process, READY, ServerSetup};
+
+/// Keeps a busy machine from causing elections. A leader that exits is still replaced immediately.
+pub const LONG_ELECTION_TIMEOUT: &str = "--election-timeout=5000";
 
 pub struct Member {
     pub place: ServerSetup,
@@ -25,12 +28,18 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts three members and waits until each serves.
+    /// Starts three members with [`LONG_ELECTION_TIMEOUT`], and waits until each serves.
     pub fn start() -> Cluster {
         Cluster::start_with("http", |_| Vec::new())
     }
 
-    /// Like [`Cluster::start`], with an existing directory and extra flags for the first member.
+    /// Like [`Cluster::start`], for tests that wait for the election timeout. Any member can become
+    /// leader at any time.
+    pub fn start_with_default_timeouts() -> Cluster {
+        Cluster::start_many(3, |_| Vec::new())
+    }
+
+    /// Starts three members, the first with an existing directory and extra flags.
     pub fn start_in(place: ServerSetup, flags: &[&str]) -> Cluster {
         let places = vec![place, ServerSetup::new(), ServerSetup::new()];
         let peers = places.iter().map(|place| place.peer).collect();
@@ -43,6 +52,7 @@ impl Cluster {
     pub fn start_with(scheme: &str, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
         let places: Vec<ServerSetup> = (0..3).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| place.peer).collect();
+        let flags = |at| [vec![LONG_ELECTION_TIMEOUT.to_owned()], flags(at)].concat();
         Cluster::launch(places, peers, scheme, flags, |_| ())
     }
 
@@ -65,11 +75,19 @@ impl Cluster {
     /// Starts `count` members whose connections go through a network that the test controls. They
     /// have different numbers of cores.
     pub fn start_through_proxies(count: usize) -> (Cluster, Network) {
+        Cluster::start_through_proxies_with(count, &[])
+    }
+
+    /// The same, with extra flags.
+    pub fn start_through_proxies_with(count: usize, flags: &[&str]) -> (Cluster, Network) {
         let network = Network::default();
         let places: Vec<ServerSetup> = (0..count).map(|_| ServerSetup::new()).collect();
         let peers = places.iter().map(|place| network.before(place.peer)).collect();
-        let cores = |at: usize| vec![format!("--cores={}", [2, 4, 1][at % 3])];
-        let flags = |at| if super::is_other_server() { Vec::new() } else { cores(at) };
+        let flags = |at: usize| {
+            let cores =
+                (!super::is_other_server()).then(|| format!("--cores={}", [2, 4, 1][at % 3]));
+            flags.iter().map(ToString::to_string).chain(cores).collect()
+        };
         let cluster = Cluster::launch(places, peers, "http", flags, |_| ());
         network.set_ids((0..count).map(|at| cluster.id(at)).collect());
         (cluster, network)
@@ -139,7 +157,9 @@ impl Cluster {
         let (status, response) = self.call(through, "/v3/cluster/member/add", &body);
         assert_eq!(status, 200, "{response}");
         self.list += &format!(",m{at}={url}");
-        let flags = vec!["--initial-cluster-state=existing".to_owned()];
+        let mut flags = self.members[through].flags.clone();
+        flags.retain(|flag| flag == LONG_ELECTION_TIMEOUT);
+        flags.push("--initial-cluster-state=existing".to_owned());
         let process = launch(&place, at, &self.list, &flags, |_| ());
         self.members.push(Member { place, flags, process, before: String::new() });
         response["member"]["ID"].clone()
@@ -186,6 +206,12 @@ impl Cluster {
             found.is_some_and(|leader| all.iter().all(|it| it["leader"] == all[leader]["leader"]))
         });
         of[found.expect("just found")]
+    }
+
+    /// How often a member has logged that it lost its leader to the election timeout.
+    pub fn election_timeouts(&self) -> usize {
+        let logs = self.members.iter().map(|it| it.before.clone() + &it.process.output.text());
+        logs.map(|log| log.matches("for an election timeout").count()).sum()
     }
 
     /// Waits until all members have the same data at the latest revision.
@@ -236,12 +262,4 @@ fn launch(
     command.args(flags);
     change(&mut command);
     Process::spawn(&mut command)
-}
-
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }

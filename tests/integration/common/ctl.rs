@@ -2,8 +2,17 @@
 
 use std::process::{Command, Stdio};
 
-use super::cluster::wait_until;
+use super::wait::{TIMEOUT, wait_until};
 
+/// `coredctl` with timeouts that a slow machine does not reach. Only for members that respond.
+pub fn without_timeouts() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+    let timeouts = ["DIAL", "COMMAND", "KEEPALIVE"].map(|it| format!("ETCDCTL_{it}_TIMEOUT"));
+    command.env_clear().envs(timeouts.map(|name| (name, format!("{TIMEOUT:?}"))));
+    command
+}
+
+/// `coredctl` with its default timeouts, after which it gives up on a member that is down.
 pub fn command(ports: &[u16], arguments: &[&str]) -> Command {
     let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));

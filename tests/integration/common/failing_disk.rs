@@ -26,6 +26,7 @@ use rustix::net::{
 };
 
 use super::seccomp::{NUMBER, instruction};
+use super::wait::hold_fault;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -146,10 +147,10 @@ impl Disk {
     /// exited.
     fn wait(&self, fd: RawFd, call: u64) -> bool {
         if self.health.load(SeqCst) == Health::Slow as u8 {
-            thread::sleep(SLOW);
+            hold_fault(SLOW);
         }
         while self.health.load(SeqCst) == Health::Stalled as u8 {
-            thread::sleep(Duration::from_millis(5));
+            hold_fault(Duration::from_millis(5));
             // SAFETY: the kernel only reads the ID.
             if unsafe { libc::ioctl(fd, libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const call) } != 0
             {

@@ -13,7 +13,6 @@
 //!   revision counter.
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::Duration;
 
 /// A version of a key, with its revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,8 +53,9 @@ pub enum Outcome {
 
 #[derive(Clone, Debug)]
 pub struct Operation {
-    pub began: Duration,
-    pub ended: Duration,
+    /// Readings of a logical clock that all clients share.
+    pub began: u64,
+    pub ended: u64,
     pub action: Action,
     pub outcome: Outcome,
 }

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 use cored_random::Random;
 
+use super::wait::hold_fault;
+
 const PEER_PORT: u16 = 2380;
 
 /// A limited link drops packets that would wait longer than this.
@@ -162,7 +164,7 @@ fn switch(from: usize, devices: &Arc<[File]>, faults: &Mutex<Faults>) {
     let receivers = Arc::clone(devices);
     thread::spawn(move || {
         for (due, to, packet) in delayed {
-            thread::sleep(due.saturating_duration_since(Instant::now()));
+            hold_fault(due.saturating_duration_since(Instant::now()));
             let _ = (&receivers[to]).write(&packet);
         }
     });

@@ -32,17 +32,16 @@ use std::io::{BufRead, BufReader, Read};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
-use std::time::{Duration, Instant};
 
+use cored_proto::etcdserverpb as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+pub use cored_net::testing::wait::{self, TIMEOUT};
 pub use http::Http;
-
-/// The timeout for a server to start, stop or respond.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+use wait::Deadline;
 
 /// Part of the log line that reports readiness.
 pub const READY: &str = "ready to serve client requests";
@@ -143,13 +142,13 @@ impl Output {
     /// Waits until the output after byte `from` contains `part`. Returns false on timeout, or if
     /// the process closes its output first.
     pub fn wait_for(&self, part: &str, from: usize) -> bool {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Deadline::start();
         let mut printed = self.0.0.lock().unwrap();
         loop {
             if printed.text[from..].contains(part) {
                 return true;
             }
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = deadline.left();
             if printed.open == 0 || left.is_zero() {
                 return false;
             }
@@ -162,6 +161,26 @@ impl Output {
         while printed.open > 0 {
             printed = self.0.1.wait(printed).unwrap();
         }
+    }
+}
+
+/// Prints a process's output if the test fails while this exists.
+pub struct PrintOnPanic<'a>(pub &'a Output);
+
+impl Drop for PrintOnPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("the process printed:\n{}", self.0.text());
+        }
+    }
+}
+
+/// Sets the flag on drop, so that scoped threads also stop if the test fails.
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
     }
 }
 
@@ -185,21 +204,13 @@ impl Process {
         Process { child, output }
     }
 
-    /// Waits for the process to exit, and returns its status and output. Kills it and panics on
-    /// timeout.
+    /// Waits for the process to exit, and returns its status and output.
     pub fn end(&mut self) -> (ExitStatus, String) {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
-                self.output.wait_for_end();
-                return (status, self.output.text());
-            }
-            if Instant::now() > deadline {
-                self.kill();
-                panic!("the process did not exit; it printed:\n{}", self.output.text());
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        let _log = PrintOnPanic(&self.output);
+        let exited = || self.child.try_wait().expect("a child can be waited for");
+        let status = wait::wait_for("the process exits", exited);
+        self.output.wait_for_end();
+        (status, self.output.text())
     }
 
     pub fn signal(&self, signal: i32) {
@@ -370,6 +381,13 @@ impl Server {
     /// Writes a key and returns the revision.
     pub fn put(&self, key: &str, value: &str) -> i64 {
         self.http().put(key, value).expect("a response").expect("a put is accepted")
+    }
+
+    /// Like [`Server::put`], over gRPC. This unoptimized crate is slow to encode large JSON values.
+    pub fn put_large(&self, key: &str, value: &str) -> i64 {
+        let response = grpc::unary(self.port(), workload::PUT, &workload::put(key, value));
+        let pb::PutResponse { header, .. } = response.expect("a put is accepted");
+        header.expect("a header").revision
     }
 
     pub fn get(&self, key: &str) -> Option<String> {

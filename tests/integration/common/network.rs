@@ -13,6 +13,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use super::wait::hold_fault;
+
 /// The state of one direction of the link between two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkState {
@@ -176,7 +178,7 @@ impl Network {
                 LinkState::Open => return true,
                 LinkState::Slow(by) => {
                     drop(state);
-                    thread::sleep(by);
+                    hold_fault(by);
                     return true;
                 }
                 LinkState::Frozen => state = self.0.changed.wait(state).unwrap(),

@@ -4,11 +4,12 @@
 
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cored_proto::etcdserverpb as pb;
 
 use super::client::Client;
+use super::wait::{Stopwatch, Timing, pace};
 use super::workload::{PUT, put};
 
 /// The interval between writes to each member. Writes do not wait for earlier ones.
@@ -19,23 +20,26 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Writes to all members until it is dropped.
 pub struct Probe(Arc<Mutex<Pauses>>);
 
-struct Pauses {
-    /// When the current pause began.
-    since: Instant,
-    longest: Duration,
+/// Finds the longest time between two acknowledged writes.
+pub struct Pauses {
+    current: Stopwatch,
+    pub longest: Timing,
 }
 
 impl Pauses {
-    fn end_current(&mut self) {
-        self.longest = self.longest.max(self.since.elapsed());
-        self.since = Instant::now();
+    pub fn start() -> Pauses {
+        Pauses { current: Stopwatch::start(), longest: Timing::default() }
+    }
+
+    pub fn end_current(&mut self) {
+        self.longest = self.longest.max(self.current.read());
+        self.current = Stopwatch::start();
     }
 }
 
 impl Probe {
     pub fn start(ports: Vec<u16>) -> Probe {
-        let pauses = Pauses { since: Instant::now(), longest: Duration::ZERO };
-        let pauses = Arc::new(Mutex::new(pauses));
+        let pauses = Arc::new(Mutex::new(Pauses::start()));
         let weak = Arc::downgrade(&pauses);
         thread::spawn(move || {
             for &port in ports.iter().cycle().take_while(|_| weak.strong_count() > 0) {
@@ -48,14 +52,14 @@ impl Probe {
                         pauses.lock().unwrap().end_current();
                     }
                 });
-                thread::sleep(WRITE_INTERVAL / ports.len() as u32);
+                pace(WRITE_INTERVAL / ports.len() as u32);
             }
         });
         Probe(pauses)
     }
 
     /// The longest time without an acknowledged write since the last call.
-    pub fn take_longest_pause(&self) -> Duration {
+    pub fn take_longest_pause(&self) -> Timing {
         let mut pauses = self.0.lock().unwrap();
         pauses.end_current();
         std::mem::take(&mut pauses.longest)

@@ -10,7 +10,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cored_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -19,9 +19,10 @@ use pb::response_op::Response as OpResponse;
 use serde_json::{Value, json};
 
 use super::client::{Client, Failure};
-use super::cluster::{Cluster, wait_until};
+use super::cluster::Cluster;
 use super::history::{Action, History, Operation, Outcome, Version};
 use super::http::{b64, number, text};
+use super::wait::{pace, wait_until};
 use super::{Http, Process, TIMEOUT};
 
 pub const PUT: &str = "/etcdserverpb.KV/Put";
@@ -68,7 +69,8 @@ struct Shared {
     ports: Vec<u16>,
     /// The clients' request timeout.
     timeout: Duration,
-    began: Instant,
+    /// Orders the starts and ends of all operations.
+    clock: AtomicU64,
     /// Makes values unique.
     serial: AtomicU64,
     written: AtomicU64,
@@ -84,7 +86,7 @@ impl Workload {
             prefix: format!("{}/", STARTED.fetch_add(1, SeqCst)),
             ports,
             timeout,
-            began: Instant::now(),
+            clock: AtomicU64::new(0),
             serial: AtomicU64::new(0),
             written: AtomicU64::new(0),
             should_stop: AtomicBool::new(false),
@@ -197,9 +199,9 @@ impl Shared {
     }
 
     fn execute(&self, client: &mut Client, action: Action) -> Operation {
-        let began = self.began.elapsed();
+        let began = self.clock.fetch_add(1, SeqCst);
         let outcome = self.send(client, &action);
-        let ended = self.began.elapsed();
+        let ended = self.clock.fetch_add(1, SeqCst);
         if let Outcome::Wrote { .. } = outcome {
             self.written.fetch_add(1, SeqCst);
         }
@@ -258,7 +260,7 @@ impl Shared {
             let request = pb::TxnRequest { success: vec![read; READS], ..<_>::default() };
             // The result is ignored; the other clients check correctness.
             let _ = client.call::<pb::TxnResponse>(TXN, &request);
-            thread::sleep(READS_EVERY);
+            pace(READS_EVERY);
         }
     }
 }

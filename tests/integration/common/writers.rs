@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
-use super::cluster::{Cluster, wait_until};
+use super::cluster::Cluster;
 use super::http::{b64, number, text};
+use super::probe::Pauses;
+use super::wait::{Timing, wait_until};
 use super::{Http, TIMEOUT};
 
 /// How long a writer waits for a member that may be stalled.
@@ -30,12 +32,9 @@ struct Shared {
     /// How long a writer waits for a response before trying the next member.
     deadline: Duration,
     should_stop: AtomicBool,
-    began: Instant,
     /// Acknowledged keys with their revisions.
     acknowledged: Mutex<BTreeMap<String, i64>>,
-    /// The time since `began` of the latest acknowledgement, and the longest gap between two.
-    latest_us: AtomicU64,
-    longest_us: AtomicU64,
+    pauses: Mutex<Pauses>,
     /// Puts that returned an error or timed out.
     failed: AtomicU64,
 }
@@ -55,10 +54,8 @@ impl Writers {
             ports,
             deadline,
             should_stop: AtomicBool::new(false),
-            began: Instant::now(),
             acknowledged: Mutex::default(),
-            latest_us: AtomicU64::new(0),
-            longest_us: AtomicU64::new(0),
+            pauses: Mutex::new(Pauses::start()),
             failed: AtomicU64::new(0),
         });
         let write = |writer| {
@@ -77,14 +74,13 @@ impl Writers {
 
     /// Restarts the measurement of pauses and failures.
     pub fn measure(&self) {
-        self.shared.longest_us.store(0, SeqCst);
+        *self.shared.pauses.lock().unwrap() = Pauses::start();
         self.shared.failed.store(0, SeqCst);
     }
 
     /// The longest time without an acknowledged put, and the number of failed puts.
-    pub fn measured(&self) -> (Duration, u64) {
-        let longest = Duration::from_micros(self.shared.longest_us.load(SeqCst));
-        (longest, self.shared.failed.load(SeqCst))
+    pub fn measured(&self) -> (Timing, u64) {
+        (self.shared.pauses.lock().unwrap().longest, self.shared.failed.load(SeqCst))
     }
 
     /// Stops the writers. Checks that each of the members in `through` returns everything that was
@@ -140,8 +136,6 @@ impl Shared {
     fn acknowledge(&self, key: String, revision: i64) {
         let before = self.acknowledged.lock().unwrap().insert(key, revision);
         assert!(before.is_none());
-        let now_us = self.began.elapsed().as_micros() as u64;
-        let latest_us = self.latest_us.fetch_max(now_us, SeqCst);
-        self.longest_us.fetch_max(now_us.saturating_sub(latest_us), SeqCst);
+        self.pauses.lock().unwrap().end_current();
     }
 }

@@ -23,13 +23,13 @@ use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use cored_config::tls::Pair;
 use rustls::{ClientConnection, StreamOwned};
 
 use super::Subject;
 use crate::common::certificates::Authority;
+use crate::common::wait::wait_until;
 use crate::common::{self, Process, READY, Server, ServerSetup, TIMEOUT, free_port, seccomp};
 
 on_both!(installers, syntax, protection, flags);
@@ -189,14 +189,15 @@ fn expect_response(process: &mut Process, directory: &Path, authority: &Authorit
 /// Polls until `holds` returns true. Waiting for the readiness log line would not work, because a
 /// case may redirect the log. Panics with the server's output if it exits first.
 fn wait_for(process: &mut Process, what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        if process.child.try_wait().unwrap().is_some() {
-            panic!("{what}: the server exited\n{}", process.end().1);
+    let output = process.output.clone();
+    let _log = crate::common::PrintOnPanic(&output);
+    wait_until(what, || {
+        let is_done = holds();
+        if !is_done && process.child.try_wait().unwrap().is_some() {
+            panic!("{what}: the server exited with {}", process.end().0);
         }
-        assert!(Instant::now() < deadline, "{what}: timeout\n{}", process.output.text());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+        is_done
+    });
 }
 
 /// Returns the raw response, including its headers.

@@ -25,15 +25,12 @@ mod pair;
 mod requests;
 mod spelling;
 
-use crate::common;
+use crate::common::{self, TIMEOUT};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use client::Protocol;
 use pair::{Difference, Pair};
-
-/// The response timeout.
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The timeout while shrinking. It is short because the difference is often a missing response.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
