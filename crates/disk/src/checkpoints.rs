@@ -23,6 +23,7 @@ use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest, ManifestError};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::base::{Base, BlockRef, CorruptBlock, Image, MappedBlocks};
 use cored_store::mvcc::build::{self, Sink};
+use cored_store::probe::probe;
 use cored_store::redo::DecodeError;
 use cored_wal::Buffer;
 use cored_wal::disk::is_full;
@@ -241,6 +242,7 @@ impl Checkpoints {
 
     fn build_next(&mut self, build: &CheckpointBuild) -> Result<MappedCheckpoint, BuildError> {
         if self.is_replaced {
+            probe("a build follows a copied checkpoint");
             return Err(BuildError::Replaced);
         }
         self.check_in_place().map_err(failed_in(&self.data_dir))?;

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use cored_engine::PeerMessage;
 use cored_store::cluster::{self, Members};
 use cored_store::format_version::Release;
+use cored_store::probe::probe_if;
 use cored_store::redo::Configuration;
 
 pub use cluster_info::{CLUSTER_INFO_BYTES_MAX, ClusterInfo};
@@ -149,6 +150,7 @@ impl Greeter {
             // A removed member exits on receiving it, so its vote must not be needed again (R14).
             let is_safe = self.durable_version >= self.list.version
                 || self.list.members.iter().any(|member| member.id == theirs.from);
+            probe_if("a handshake withholds a removal that is not durable", !is_safe);
             let may_share =
                 is_safe && cluster::may_share(&self.list, theirs.from, theirs.data_identity);
             let bytes = may_share.then(|| self.cluster_info());

@@ -15,7 +15,7 @@
 //! txn             evaluates transactions             watch    watchers and their events
 //! lease           leases and their deadlines         auth     users, roles and permissions
 //! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
-//! tenants         limits per user and prefix
+//! tenants         limits per user and prefix         probe    marks rare branches for tests
 //! ```
 //!
 //! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
@@ -29,6 +29,7 @@ pub mod lease;
 pub mod limits;
 mod message_fields;
 pub mod mvcc;
+pub mod probe;
 pub mod redo;
 pub mod sizes;
 pub mod tenants;

@@ -19,6 +19,7 @@ use std::io::{self, Read};
 
 use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
+use cored_store::probe::probe_if;
 use cored_store::types::{LaneId, Position, Revision};
 
 use super::{BLOCKS, BuildError, Checkpoints, failed_in};
@@ -128,6 +129,10 @@ impl Request {
             }
             Purpose::Join { .. } | Purpose::Repair => true,
         };
+        probe_if(
+            "a peer has only an older checkpoint",
+            has_entries && manifest.position() < self.own,
+        );
         has_entries && manifest.position() >= self.own
     }
 }
@@ -140,6 +145,7 @@ impl Checkpoints {
         // A late message can report entries as missing that the member's own checkpoint contains.
         let is_late = matches!(purpose, Purpose::CatchUp { .. })
             && own.is_some_and(|own| request.is_met_by(own));
+        probe_if("an offer of a checkpoint is outdated", is_late);
         (!self.is_replaced && !is_late).then_some(request)
     }
 

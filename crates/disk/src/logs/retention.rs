@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use cored_engine::lane::Cut;
+use cored_store::probe::probe_if;
 use cored_store::types::LaneId;
 
 /// The last entry of each lane in each segment of one log.
@@ -63,6 +64,10 @@ impl SegmentRetention {
         };
         let first = self.segments.iter().find(|(_, lanes)| needed(lanes));
         let first = first.or(self.segments.last_key_value()).map(|(&segment, _)| segment)?;
+        probe_if(
+            "a segment is kept until its overwrite is durable",
+            self.overwritten.is_some_and(|(_, it)| it < first),
+        );
         Some(self.overwritten.map_or(first, |(_, oldest)| oldest.min(first)))
     }
 

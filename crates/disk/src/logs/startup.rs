@@ -13,6 +13,7 @@ use cored_engine::replay::{CheckpointState, RecoverError, Recovery, new_cluster}
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
 use cored_store::mvcc::{self, base::Base};
+use cored_store::probe::probe;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Retention};
 use cored_store::watch::HubConfig;
@@ -159,6 +160,7 @@ impl<L: LogDirectory> Startup<'_, L> {
         for log in next.clone() {
             let own = (0..).map(LaneId).zip(&lanes).skip(usize::from(log - first));
             if let Err(source) = self.write_log(log, own.step_by(self.cores.into())) {
+                probe("a rewrite of the logs fails");
                 self.directory.retain(current)?;
                 return Err(Error::Rewrite { source });
             }

@@ -4,6 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use cored_store::probe::probe_if;
+
 use crate::engine::transfer::disk_comparison::DiskComparison;
 use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
 use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
@@ -170,6 +172,7 @@ impl LogWriter {
         let is_logged = self.members_version >= core.members.configuration.version;
         if core.is_coordinator() && is_logged && core.members.voters.excludes(member) {
             let message = PeerMessage::Members(Arc::clone(&core.members.configuration));
+            probe_if("a removal notice waits for the disk", !self.is_idle());
             self.send_when_durable(member, message, fx);
         }
     }

@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
+use cored_store::probe::{probe, probe_if};
 use cored_store::redo::{Configuration, Reader, Record, RecordRef};
 use cored_store::types::CoreId;
 
@@ -65,6 +66,7 @@ impl MemberChanges {
         fx: &mut Effects,
     ) {
         self.waiting.push_back((origin, change));
+        probe_if("a membership change waits for another", self.pending_lanes > 0);
         self.proceed(core, fx);
     }
 
@@ -84,6 +86,7 @@ impl MemberChanges {
                 }
                 // A new leader may not have heard from all live members yet, so retry later.
                 Ok(changed) if has_live_quorum(core, &changed, may_reply) => {
+                    probe("a membership change waits to hear from a member");
                     return self.waiting.push_front((origin, change));
                 }
                 rejected => {
@@ -105,6 +108,7 @@ impl MemberChanges {
         if !changed.members.iter().any(|member| member.id == core.members.id) {
             // A leader does not remove itself: it transfers leadership, and the next leader makes
             // the change. A member that forwarded the request resends it there.
+            probe("a leader is asked to remove itself");
             core.order.leader().hand_to(None);
             core.want_turn();
             return core.respond(origin, Err(Error::NoLeader), fx);
@@ -355,6 +359,7 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
     fx.removed |= is_new && theirs.members.iter().all(|it| it.id != core.members.id);
     // A leader must not adopt a peer's configuration. It would apply the new quorum to
     // acknowledgements given under the old one, while the others may already have a new leader.
+    probe_if("a leader receives a newer membership", core.is_leading() && theirs.replaces(own));
     if !core.is_leading() && !core.lanes.first().is_some_and(|lane| lane.group.is_leader()) {
         send_configuration(core, (**theirs).clone(), fx);
     }

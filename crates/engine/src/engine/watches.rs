@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
+use cored_store::probe::probe;
 use cored_store::tenants::{Kind, WatcherQuota};
 use cored_store::types::{CoreId, KeyRange, Revision};
 use cored_store::watch::{
@@ -48,6 +49,7 @@ impl Watches {
         let queued = self.hub.pending_deliveries() / PENDING_TURNS;
         for MatchedEvent { event, watchers } in &mut events {
             if core.limits.exceeds_deliveries(queued, watchers.len()) && !event.is_placeholder() {
+                probe("too many events wait for the watermark");
                 *event = Event::overflow(event.revision);
             }
         }

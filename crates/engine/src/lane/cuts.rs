@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use cored_store::probe::probe_if;
 use cored_store::redo::{self, Epoch, RecordRef};
 use cored_store::types::{LaneId, Position};
 
@@ -53,6 +54,7 @@ impl Cuts {
         }
         let is_passed = |(cut, last): &mut (Cut, Position)| (cut.term, *last) <= (term, at);
         while let Some((cut, _)) = self.later.pop_front_if(is_passed) {
+            probe_if("a cut passes an entry of an earlier epoch", cut.term < term);
             if cut.term == term {
                 self.current = cut;
             }

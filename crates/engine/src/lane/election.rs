@@ -10,6 +10,7 @@
 //! the leader hears nothing  1.3 s   it steps down; its pre-vote tells the followers
 //! ```
 
+use cored_store::probe::{probe, probe_if};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
@@ -108,6 +109,7 @@ impl Group {
             // If both retried early, a slow network or disk could split every vote.
             let (own, theirs) = (self.last(), Cut { index, term: log_term });
             let is_better = own.is_ahead_of(theirs) || own == theirs && self.node.raft.id < from;
+            probe("a vote is split");
             self.election.split_term = if is_better { term } else { 0 };
         }
     }
@@ -162,6 +164,10 @@ impl Group {
     /// Campaigns for a pending leadership transfer, once all entries are durable. raft-rs ignores
     /// the message if the term has changed since.
     pub(super) fn accept_transfer(&mut self) {
+        probe_if(
+            "a transfer waits for the disk",
+            self.election.transfer.is_some() && !self.is_durable(),
+        );
         if self.is_durable()
             && let Some(message) = self.election.transfer.take()
         {

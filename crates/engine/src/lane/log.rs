@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{Buf, Bytes};
+use cored_store::probe::{probe, probe_if};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
@@ -138,6 +139,7 @@ impl RecoveredLane {
         if index == 0 || last.is_some_and(|last| index - 1 > last) {
             return Err(CorruptLane::Gap { index, last: last.unwrap_or(0) });
         }
+        probe_if("recovery finds overwritten entries", last.is_some_and(|last| index <= last));
         while self.entries.pop_back_if(|replaced| replaced.index >= index).is_some() {}
         if index <= self.cut.index {
             self.last_covered = Some(Cut { index, term });
@@ -152,6 +154,9 @@ impl RecoveredLane {
     /// Call after the last record. Fails if entries after the cut are missing.
     pub fn finish(&mut self) -> Result<(), CorruptLane> {
         if self.needs_rewrite() {
+            let is_at_cut = self.last_covered.is_some_and(|last| last.index == self.cut.index);
+            probe_if("a log ends before the cut of a copied checkpoint", !is_at_cut);
+            probe_if("a log conflicts with the cut of a copied checkpoint", is_at_cut);
             self.entries.clear();
         }
         let (commit, last) = (self.state.commit, self.last_index());
@@ -253,6 +258,7 @@ impl Storage {
         let RecoveredLane { mut state, cut, entries, .. } = recovered;
         state.commit = committed;
         if state.term < cut.term {
+            probe("a copied checkpoint raises the term");
             (state.term, state.vote) = (cut.term, 0);
         }
         let (forgotten, evicted_term) = (cut.index, cut.term);

@@ -17,6 +17,7 @@ mod validate;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
+use cored_store::probe::probe_if;
 use cored_store::redo::Configuration;
 use cored_store::types::LaneId;
 use raft::eraftpb::{
@@ -293,6 +294,10 @@ impl Group {
         if !validate::follow(previous, &entries) || (1..=log.committed).contains(&replaced) {
             return false;
         }
+        probe_if(
+            "fetched entries overwrite the log of a new leader",
+            replaced > 0 && replaced <= log.last_index(),
+        );
         log.maybe_append(previous.index, previous.term, 0, &entries).is_some()
     }
 
@@ -471,6 +476,7 @@ impl Group {
                 // Log a commit index below the new entries. If a crash loses them, recovery would
                 // otherwise treat the entries that they overwrite as committed.
                 let before = entries.first().map_or(u64::MAX, |first| first.index - 1);
+                probe_if("a new term arrives with committed entries", before < commit);
                 out.stored.push(LogRecord::hard_state(&state, commit.min(before)));
                 self.node.mut_store().set_hard_state(state);
             }

@@ -12,6 +12,7 @@
 //! A quorum that included such a member would hold fewer copies than it assumes, so the member must
 //! exit and be replaced.
 
+use cored_store::probe::probe;
 use cored_store::types::Position;
 use raft::StateRole;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -121,6 +122,7 @@ impl Group {
         if is_here && message.commit <= last {
             return Validation::Valid;
         }
+        probe("a member has lost acknowledged entries");
         let acknowledged = named.index.max(message.commit);
         Validation::Contradicts(Contradiction::Lost { lane: self.lane.0, acknowledged, last })
     }

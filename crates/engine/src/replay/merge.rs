@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
+use cored_store::probe::{probe, probe_if};
 use cored_store::redo::{self, Control, Epoch, Reader, Record, RecordRef};
 use cored_store::types::{LaneId, Position, Revision};
 
@@ -126,6 +127,7 @@ impl Merge {
             return Err(OutOfOrder { epoch: epoch.number, last: last.number });
         }
         self.epochs.push_back(epoch);
+        probe_if("several epochs wait to be applied", self.epochs.len() > 2);
         Ok(())
     }
 
@@ -154,6 +156,7 @@ impl Merge {
             // The cuts of the epoch's positions are its barriers or later entries, so they must be
             // in this member's log (R16).
             let has_barriers = self.lanes.iter().all(|lane| lane.last.term >= epoch.number);
+            probe_if("an epoch record arrives before a barrier", !has_barriers);
             if self.at >= upto || !has_barriers || !self.has_received(&epoch.barriers) {
                 return true;
             }
@@ -185,6 +188,7 @@ impl Merge {
             match record {
                 RecordRef::Write { writes, .. } if !writes.is_last_part() => {
                     if !self.complete.contains(&(term, at.revision)) {
+                        probe("a large revision lacks its last part");
                         break;
                     }
                 }

@@ -1,6 +1,7 @@
 //! Recovers a member's state from its checkpoint and logs. The member starts at the checkpoint's
 //! position, and then applies its entries as a follower does (R15).
 
+use cored_store::probe::probe_if;
 use cored_store::redo::{Configuration, Control, DecodeError, Reader, Record, RecordRef};
 use cored_store::types::{LaneId, Position};
 
@@ -155,6 +156,7 @@ impl Recovery {
             is_all_proven &= !is_visible(&record);
             true
         });
+        probe_if("recovery cannot prove what clients may have seen", !is_all_proven);
         let committed =
             CommittedState { proven, exposed: (held.epoch().number, held.at()), is_all_proven };
 

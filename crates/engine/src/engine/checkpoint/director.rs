@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cored_store::format_version::{Downgrade, Release};
 use cored_store::mvcc::base::{Base, CorruptBlock};
 use cored_store::mvcc::{Layer, ReplacedLayers};
+use cored_store::probe::probe;
 use cored_store::redo::{self, Record};
 use cored_store::types::{LaneId, Revision};
 
@@ -266,6 +267,7 @@ impl CheckpointDirector {
                 if retry_at_ms.is_some_and(|at| at <= core.now_ms()) =>
             {
                 *retry_at_ms = None;
+                probe("a failed build is retried");
                 build.compact(compacted);
                 fx.build = Some(Box::new(build.clone()));
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cored_store::mvcc::base::Base;
+use cored_store::probe::{probe, probe_if};
 use cored_store::redo::Epoch;
 use cored_store::types::{CoreId, LaneId, Position};
 
@@ -16,6 +17,7 @@ use crate::lane::Cut;
 /// the cuts of their lanes.
 pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
     let (mut layers, mut cuts) = (Vec::new(), Vec::new());
+    probe_if("a core is past the position that it freezes", core.position() > at);
     for state in &mut core.lanes {
         state.shard.freeze(at.revision);
         layers.extend(state.shard.store().frozen().cloned());
@@ -90,6 +92,7 @@ pub fn on_truncation(core: &mut Core, member: u64, lane: LaneId, kept: u64, fx: 
         core.send(CoreId(0), Message::NeedsCheckpoint(behind), fx);
     } else if let Some(message) = group.acknowledgement() {
         // This member has already copied a checkpoint with these entries; tell the leader.
+        probe("a member already has the entries of an offered checkpoint");
         fx.peers.push((message.to, PeerMessage::Raft(lane, message)));
     }
 }

@@ -27,6 +27,7 @@ use bytes::Bytes;
 use cored_store::auth::{self, ForbiddenKeys};
 use cored_store::lease;
 use cored_store::limits::Limits;
+use cored_store::probe::{probe, probe_if};
 use cored_store::redo::{self, Change, Control, Record, Write};
 use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, LaneId, LeaseId};
@@ -246,6 +247,7 @@ impl LeaseRevocations {
             return self.next_claim(core, fx);
         }
         let left = ending.leases.split_off(ending.listed);
+        probe_if("a revocation batch is cut short", !left.is_empty());
         for PendingRevocation { id, revoker, .. } in left.into_iter().rev() {
             self.waiting.push_front((id, revoker));
         }
@@ -297,6 +299,7 @@ impl LeaseRevocations {
         origin: Origin,
         rejection: auth::AuthError,
     ) {
+        probe("a revocation is rejected after its keys are listed");
         core.reply_state(origin, Err(rejection.into()));
         // If the lease has expired meanwhile, `Clock::expired` must report it again.
         self.clock.retry(lease);
@@ -323,6 +326,7 @@ impl LeaseRevocations {
     pub fn gone(&mut self, core: &mut Core, lease: LeaseId) {
         self.clock.revoke(lease);
         for by in self.ending.remove(&lease).unwrap_or_default() {
+            probe("a lease is revoked twice concurrently");
             core.reply_state(by.origin, Err(Error::Rejected(TxnError::LeaseNotFound)));
         }
     }
@@ -381,6 +385,7 @@ fn log_revocations(
     let mut records = Vec::new();
     for PendingRevocation { id, revoker, keys, has_more } in leases {
         if has_more {
+            probe("a lease is revoked in several revisions");
             // The lease keeps some keys for now. Log a TTL of 1 s for it, so that a new leader,
             // which knows nothing of the client's request, expires it.
             core.log_control(Control::Remaining(vec![(id, 1)]));

@@ -10,6 +10,7 @@ mod import;
 
 use std::sync::Arc;
 
+use cored_store::probe::{probe, probe_if};
 use cored_store::redo::Control;
 use cored_store::types::{CoreId, KeyRange, LaneId, Position, Revision};
 
@@ -232,6 +233,7 @@ impl Coordinator {
         let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
         let is_costly = reads_above_watermark && self.await_large_revision(core);
         if self.moves.is_moving() || can_move || is_costly {
+            probe_if("an operation over all shards waits for a move", !is_costly);
             return self.operations.waiting.push_back(operation);
         }
         self.operations.running += 1;
@@ -277,6 +279,7 @@ impl Coordinator {
     /// reaches it. Work that is O(versions above W) should wait until then (R12).
     fn await_large_revision(&mut self, core: &mut Core) -> bool {
         let Some(at) = core.order.applying(core.now_ms()) else { return false };
+        probe("the coordinator waits for a large revision");
         if self.awaited_large.replace(at) != Some(at) {
             core.waiting.push(at.into(), WaitAction::Turn);
         }
@@ -366,12 +369,17 @@ impl Coordinator {
     /// exclude each other, and none of them needs a quorum. Must directly follow `Engine::catch_up`.
     pub(super) fn rearrange_shards(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.moves.is_handing_over() {
+            probe_if("a checkpoint waits for a hand-over", self.checkpoint.is_wanted());
             return;
         }
         if self.checkpoint.is_wanted() && !self.await_large_revision(core) {
             self.checkpoint.freeze(core, fx);
         }
         self.checkpoint.swap(core, fx);
+        probe_if(
+            "a move waits for a checkpoint",
+            self.checkpoint.excludes_hand_overs() && self.moves.is_moving(),
+        );
         if !self.checkpoint.excludes_hand_overs() {
             self.moves.hand_over(core, fx);
         }

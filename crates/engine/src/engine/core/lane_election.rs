@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use cored_store::limits::Limits;
+use cored_store::probe::{probe, probe_if};
 
 use super::membership::Membership;
 use crate::engine::{peer_message::PeerMessage, turn::Effects};
@@ -63,6 +64,7 @@ impl LaneElection {
             self.won = was_won.then_some(take.term);
             self.taking = None;
             // If the lane is already lost, request a turn, so that the epoch ends promptly.
+            probe_if("a lane is lost during its election", !group.is_leader());
             return was_won && !group.is_leader();
         }
         let quorum = members.quorum();
@@ -117,6 +119,10 @@ pub fn entries_for(
     limits: Limits,
 ) -> PeerMessage {
     let (lane, last) = (group.lane(), group.last());
+    probe_if(
+        "a new leader has a longer but older log",
+        last.term > theirs.term && last.index < theirs.index,
+    );
     if !last.is_ahead_of(theirs) {
         let (previous, entries) = (Cut::default(), Vec::new());
         return PeerMessage::SendEntries { lane, term, previous, entries, last };
@@ -131,6 +137,9 @@ pub fn entries_for(
         Some((previous, entries)) => {
             PeerMessage::SendEntries { lane, term, previous, entries, last }
         }
-        None => PeerMessage::NeedsCheckpoint { lane, kept: group.evicted_index() },
+        None => {
+            probe("a new leader needs evicted entries");
+            PeerMessage::NeedsCheckpoint { lane, kept: group.evicted_index() }
+        }
     }
 }

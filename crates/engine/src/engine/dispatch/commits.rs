@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cored_store::probe::probe;
 use cored_store::redo::{Configuration, Control};
 use cored_store::types::{CoreId, LaneId, Position};
 
@@ -101,6 +102,7 @@ impl Engine {
             // An earlier leader may have removed this member. raft-rs drops proposals from a leader
             // that is not a member.
             if core.lanes.iter().any(|state| state.group.is_leader()) {
+                probe("a leader learns that it is no longer a voter");
                 core.set_step_down_reason("it is no longer a voter");
             }
             for state in &mut core.lanes {

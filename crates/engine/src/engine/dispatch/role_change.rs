@@ -11,6 +11,7 @@
 //!
 //! No message is sent between the barriers, so a message never needs to say which role it is of.
 
+use cored_store::probe::probe_if;
 use cored_store::types::{CoreId, Position};
 
 use crate::engine::core::LaneState;
@@ -65,6 +66,7 @@ impl Engine {
         // A member that loses a lane before its epoch starts remains a follower.
         let is_new = requests.role() != self.core.role();
         assert!(is_new || self.core.follows(), "a leader's only next role is following");
+        probe_if("a lane is lost before its epoch starts", !is_new);
         if is_new {
             self.requests.leave();
             self.reads.leave();
@@ -72,6 +74,14 @@ impl Engine {
         let mut kept = Vec::new();
         for (from, CoreMessage { message }) in messages {
             if precedes_change(&message) {
+                probe_if(
+                    "events are in flight at a role change",
+                    matches!(message, Message::Watches(_)),
+                );
+                probe_if(
+                    "a read is in flight at a role change",
+                    matches!(message, Message::Reads(_)),
+                );
                 self.message(from, message, fx);
             } else if !(is_new && message.is_epoch_scoped()) {
                 kept.push((from, message));
@@ -125,6 +135,7 @@ impl Engine {
     /// acknowledged, and may become void.
     fn roll_back(&mut self) {
         let (at, core) = (self.core.revision(), &mut self.core);
+        probe_if("a leader rolls back writes", core.order.counter().revision > at);
         core.waiting.leave();
         while core.feed.next(Position::MAX).is_some() {}
         self.watches.drop_above(at);

@@ -1,6 +1,7 @@
 //! The coordinator's side of starting an epoch. The parent module lists the steps and defines P, W
 //! and barriers.
 
+use cored_store::probe::probe;
 use cored_store::redo::{self, Control, Epoch};
 use cored_store::types::LaneId;
 
@@ -39,6 +40,7 @@ impl EpochStart {
             return;
         }
         if is_stopping && !core.members.is_alone {
+            probe("a stopping member wins lane 0");
             // This member is shutting down, but received lane 0 from another stopping member.
             return core.step_down_as_leader(None, "it is stopping", fx);
         }
@@ -56,6 +58,7 @@ impl EpochStart {
             let next =
                 others.max_by_key(|(member, matched)| (*matched, tie_breaker(*member, term)));
             if let Some((member, _)) = next {
+                probe("a new leader cannot take all lanes");
                 let reason = "it could not take over all logs within 5 s";
                 return core.step_down_as_leader(Some(member), reason, fx);
             }

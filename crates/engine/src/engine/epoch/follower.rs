@@ -17,6 +17,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use cored_store::probe::{probe, probe_if};
 use cored_store::redo::{CHUNK_BYTES, Control, Record, RecordRef, part_in};
 use cored_store::types::{CoreId, LaneId, Position};
 
@@ -139,6 +140,7 @@ impl Follower {
         if self.exposed.take_if(|exposed| (epoch, frontier.at) >= *exposed).is_some() {
             core.send_to_all(|| Message::Open { at: frontier.at }, fx);
         }
+        probe_if("a frontier is behind a restarted member", self.exposed.is_some());
         self.awaited.get_or_insert_with(|| (frontier.clone(), core.now_ms()));
         self.latest = Some((member, frontier));
     }
@@ -160,6 +162,7 @@ impl Follower {
             self.expected = self.expected.max(frontier.at);
         }
         if core.position() < *moved || has_move {
+            probe("a follower waits for a range move");
             return;
         }
         let (before, mut bytes, mut wakes) = (merge.at(), 0, None);

@@ -16,6 +16,7 @@ pub mod stop_notices;
 
 use std::collections::BTreeSet;
 
+use cored_store::probe::{probe, probe_if};
 use cored_store::types::{CoreId, Position};
 
 use crate::engine::core::replies::{FollowerRequest, Intake, RequestStage, is_forwarded};
@@ -116,6 +117,10 @@ impl Forwarding {
             Request::HashKv { .. } if is_forwarded(id) => Responder::ThisConfirmed,
             _ => responder(&waiting.request),
         };
+        probe_if(
+            "a linearizable read waits for a restarted member to open",
+            !is_open && self.leader.is_some() && matches!(responder, Responder::ThisConfirmed),
+        );
         match (responder, self.accepting_leader()) {
             (Responder::This, _) if serves_here || is_status && is_restored => {
                 waiting.stage = RequestStage::Runs;
@@ -185,6 +190,7 @@ impl Forwarding {
     ) -> Option<RequestId> {
         if requester.session != self.session {
             // A response to a request from before the last restart.
+            probe("a response arrives after a restart");
             return None;
         }
         let (id, position) =
@@ -222,6 +228,7 @@ impl Forwarding {
             }
             // That member did not execute the request.
             Err(Error::NoLeader) => {
+                probe("a forwarded request is rejected by a former leader");
                 waiting.stage = RequestStage::Waits;
                 self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
@@ -322,6 +329,7 @@ impl Forwarding {
         let waiting: Vec<_> = core.replies.as_follower.extract_if(.., is_here).collect();
         let mut replied = BTreeSet::new();
         for (id, reply) in replies {
+            probe("a new leader holds a reply of its predecessor");
             replied.insert(id);
             fx.replies.push((id, reply));
         }
@@ -340,6 +348,7 @@ impl Forwarding {
         let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms());
         let has_waited = core.now_ms() >= since_ms + ALONE_AFTER_MS;
         let is_new = !self.serves_alone && core.is_restored() && is_all_proven && has_waited;
+        probe_if("a restarted member serves without a leader", is_new);
         self.serves_alone |= is_new;
         is_new
     }
@@ -383,6 +392,7 @@ impl Forwarding {
         }
         let is_late = |sent: &mut ReadIndex| now_ms >= sent.sent_ms + RETRY_MS;
         if let Some(ReadIndex { reads, .. }) = self.read_index.take_if(is_late) {
+            probe("a read index is retried");
             self.slow_read_indexes += 1;
             self.unconfirmed.extend(reads);
         }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use cored_store::probe::probe;
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint};
 use cored_store::types::set::KeySet;
@@ -82,6 +83,7 @@ impl CrossShardTransactions {
         let to = core.core_of(lowest);
         if to != core.id {
             // Ranges have moved since this core was chosen.
+            probe("a transaction changes its core after a move");
             return core.post(to, Message::CrossShard { origin, request }, fx);
         }
         let claims = Claims::new(core, Vec::new());
@@ -109,6 +111,7 @@ impl CrossShardTransactions {
                 }
             }
             ClaimResult::WrongOwner => {
+                probe("a transaction restarts after a move");
                 let (origin, request) = self.end(core, op, fx);
                 return self.begin(core, origin, request, fx);
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_store::mvcc::{Digest, VersionId};
+use cored_store::probe::{probe, probe_if};
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, LeaseId, Revision};
 
@@ -220,6 +221,7 @@ impl ShardsOperations {
     ) -> OperationProgress {
         let read = self.reads.get_mut(&op).expect("a read in progress");
         if read.corrupt || read.began != digest_basis(core) {
+            probe_if("a digest restarts", !read.corrupt);
             let corrupt = read.corrupt;
             self.reads.remove(&op);
             core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Forget }, fx);
@@ -267,6 +269,7 @@ impl ShardsOperations {
         match read.operation {
             ShardsOperation::KeysOf { .. } if core.control.compacted > read.at => {
                 // The keys at that revision may be incomplete, so reread them at a newer one.
+                probe("a compaction overtakes the listing of a lease's keys");
                 return self.begin_read(core, read.operation, fx);
             }
             ShardsOperation::KeysOf { granted_s, ttl_s, origin, .. } => {

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
+use cored_store::probe::probe;
 use cored_store::txn::TxnError;
 use cored_store::types::{KeyRange, LaneId, Revision};
 
@@ -127,9 +128,11 @@ impl RangeReads {
             ShardReadReply::Compacted(_) if read.request.revision <= 0 => {
                 // A compaction has overtaken the revision being read. The client asked for the
                 // current revision, so retry at the new watermark.
+                probe("a compaction overtakes a current read");
                 return self.begin(core, read.id, Arc::unwrap_or_clone(read.request), fx);
             }
             ShardReadReply::Compacted(_) => {
+                probe("a compaction overtakes a read of the past");
                 return core.reply(read.id, Err(TxnError::Compacted.into()), fx);
             }
             ShardReadReply::Corrupt => return core.reply(read.id, Err(Error::Corrupt), fx),

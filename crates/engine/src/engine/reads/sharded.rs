@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use cored_store::mvcc::VersionId;
+use cored_store::probe::{probe, probe_if};
 use cored_store::types::{KeyRange, Revision};
 use cored_store::watch::WatcherId;
 
@@ -118,6 +119,7 @@ impl ShardedReads {
         let parts = self.reads.values_mut().flat_map(|running| &mut running.parts);
         for (_, part) in parts {
             if let Some(ShardReadReply::History(history)) = part {
+                probe_if("a watcher's read is rolled back", history.next.0 > at.next());
                 history.events.retain(|event| event.revision <= at);
                 history.next = history.next.min((at.next(), 0));
             }
@@ -138,6 +140,7 @@ impl ShardedReads {
         };
         running.missing -= 1;
         if let ShardReadReply::WrongOwner = found {
+            probe("a watcher's read follows a move");
             let range = running.parts[part].0.clone();
             self.add_parts(core, op, &range, fx);
         } else {

@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 
+use cored_store::probe::probe;
 use cored_store::txn::cost;
 
 use crate::control_state::cost_bytes;
@@ -82,6 +83,7 @@ impl Backpressure {
         if !is_used_up || core.is_leading() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
+        probe("a follower throttles entries");
         !self.take(message.version_bytes(), core.now_ms())
     }
 

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
+use cored_store::probe::{probe, probe_if};
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 
@@ -148,6 +149,7 @@ impl ShardRequests {
         let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
         let latches = &mut core.lanes[index].latches;
         if !latches.may_pass(&claim) {
+            probe_if("a write with a lease waits for a latch", !claim.binds.is_empty());
             return latches.wait(claim, LatchWaiter::Request(origin, request));
         }
         core.evaluate(index, origin, request, fx);
@@ -199,6 +201,7 @@ impl ShardRequests {
                 found.unwrap_or(ShardReadReply::Corrupt)
             }
             KeyLocation::Arriving => {
+                probe("a read waits for keys that are moving");
                 let part = reads::Message::Read(PartRead { op, part, lane, range, read });
                 return core.lanes[index].awaiting_keys.push((from, part.into()));
             }
@@ -248,6 +251,7 @@ impl ShardRequests {
                 let history = shard.history(range, from, through, previous, limits);
                 self.spend(history.events.len(), 0);
                 if history.next.0 <= through {
+                    probe("a watcher is too far behind to register");
                     return ShardReadReply::TooFar;
                 }
                 shard.registry().add(watcher, range.clone(), previous);

@@ -2,6 +2,7 @@
 //! allows sending them (R1). Requests for keys that have moved are deferred or sent back.
 
 use cored_proto::etcdserverpb as pb;
+use cored_store::probe::probe;
 use cored_store::txn::{self, Footprint, cost};
 use cored_store::types::{KeyRange, Revision};
 use pb::request_op::Request as Op;
@@ -64,6 +65,7 @@ impl Core {
         match self.locate(index, ranges) {
             KeyLocation::Here => return Some(request),
             KeyLocation::Arriving => {
+                probe("a request waits for keys that are moving");
                 let state = &mut self.lanes[index];
                 let message = Message::Request { id, lane: state.lane(), request };
                 state.awaiting_keys.push((core, message.into()));

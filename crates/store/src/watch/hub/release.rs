@@ -8,6 +8,7 @@ use super::super::run::id_len;
 use super::super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::super::{Event, MatchedEvent, MessageRun, StreamId};
 use super::{Action, Hub, NO_WATCH_ID, Now, pb, send};
+use crate::probe::{probe, probe_if};
 use crate::sizes;
 use crate::types::Revision;
 
@@ -108,6 +109,7 @@ impl Hub {
     /// Drops events above `w`, which are void because their epoch has ended (R7).
     pub fn drop_above(&mut self, w: Revision) {
         let void = self.pending.split_off(&(w.next(), 0));
+        probe_if("queued events are rolled back", !void.is_empty());
         self.pending_deliveries -= void.values().map(|it| it.watchers.len()).sum::<usize>();
         self.pins.retain(|revision| revision <= w);
         // The shards have dropped their void events too, so `Ahead` watchers can now register.
@@ -124,11 +126,13 @@ impl Hub {
             self.pending_deliveries -= watchers.len();
             for number in watchers {
                 let Some(index) = self.watchers.find(number) else {
+                    probe("an event arrives for a removed watcher");
                     unknown.push(number);
                     continue;
                 };
                 let watcher = self.watchers.at(index);
                 if let Phase::Registering { .. } = watcher.phase {
+                    probe("an event is due while its watcher registers");
                     self.hold(index, &event, out);
                 } else if event.revision >= watcher.next
                     && watcher.wants.accepts(&event)

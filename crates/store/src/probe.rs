@@ -1,0 +1,34 @@
+//! Code probes, as in FoundationDB. A probe marks a branch that exists only for a race or a
+//! recovery. The simulation fails if it never reaches one, and aims faults at those that it does.
+//!
+//! A probe never affects the code around it, and a build without debug assertions has none.
+
+use std::cell::RefCell;
+
+thread_local! {
+    /// The probes reached since the last call of [`take`], or `None` before the first.
+    static REACHED: RefCell<Option<Vec<&'static str>>> = const { RefCell::new(None) };
+}
+
+/// Marks a rare branch. `name` must be a string literal that is unique in the source, because the
+/// simulation's build script lists them.
+#[inline]
+pub fn probe(name: &'static str) {
+    if cfg!(debug_assertions) {
+        REACHED.with_borrow_mut(|reached| reached.iter_mut().for_each(|all| all.push(name)));
+    }
+}
+
+/// Like [`probe`], for a rare condition that has no branch of its own.
+#[inline]
+pub fn probe_if(name: &'static str, holds: bool) {
+    if holds {
+        probe(name);
+    }
+}
+
+/// Returns the probes that this thread has reached since its last call. A thread that never calls
+/// it records nothing.
+pub fn take() -> Vec<&'static str> {
+    REACHED.replace(Some(Vec::new())).unwrap_or_default()
+}
