@@ -34,12 +34,6 @@ impl Window<'_> {
             Err(Error::Member(error)) => self.allows_member_error(*error),
             // An import is compared with the counter, which the history does not contain.
             Err(_) if matches!(self.request, Request::Import(_)) => true,
-            // A compaction can overtake the revision at which a digest began.
-            Err(Error::Rejected(TxnError::Compacted))
-                if *self.request == (Request::HashKv { revision: 0 }) =>
-            {
-                self.points.iter().any(|point| point.control.compacted > self.points[0].at.revision)
-            }
             // An outdated permit is a valid reason even if the lease has no keys.
             Err(Error::Auth(error)) if matches!(self.request, Request::LeaseRevoke { .. }) => {
                 self.points.iter().any(|point| point.control.auth.admit(self.permit) == Err(*error))

@@ -28,9 +28,19 @@ pub enum ShardsOperation {
     KeysOf { lease: LeaseId, granted_s: i64, ttl_s: i64, origin: Origin },
     /// Check whether any of the leases has a forbidden key.
     Search { search: Arc<LeasedSearch>, origin: Origin },
-    /// Compute the digest at revision `at`. `kept_at` equals `at`, or the compaction revision if no
-    /// key is live at `at`; see [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
-    Hash { at: Revision, kept_at: Revision, origin: Origin },
+    /// Compute a digest.
+    Hash(DigestRequest),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct DigestRequest {
+    at: Revision,
+    /// Equals `at`, or the compaction revision if no key is live at `at`; see
+    /// [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
+    kept_at: Revision,
+    /// Whether the client named no revision, so that any later one serves as well.
+    is_current: bool,
+    origin: Origin,
 }
 
 #[derive(Default)]
@@ -76,7 +86,7 @@ pub enum OperationProgress {
 
 impl ShardsOperations {
     pub fn has_digest(&self) -> bool {
-        self.reads.values().any(|read| matches!(read.operation, ShardsOperation::Hash { .. }))
+        self.reads.values().any(|read| matches!(read.operation, ShardsOperation::Hash(_)))
     }
 
     /// Drops queued operations and lease revocations when the epoch ends. Reads continue.
@@ -91,17 +101,17 @@ impl ShardsOperations {
         let watermark = core.revision();
         let compact_revision = core.control.compacted.0;
         let reply = match revision {
-            0 => return Some(ShardsOperation::Hash { at: watermark, kept_at: watermark, origin }),
             ..0 => {
                 // There are no versions at negative revisions.
                 let hash = Digest::new().value();
                 Ok(ReplyBody::Hash { hash, compact_revision, hash_revision: revision })
             }
             at if at > watermark.0 => Err(TxnError::FutureRevision.into()),
-            at if at < compact_revision => Err(TxnError::Compacted.into()),
+            at if at != 0 && at < compact_revision => Err(TxnError::Compacted.into()),
             at => {
-                let at = Revision(at);
-                return Some(ShardsOperation::Hash { at, kept_at: at, origin });
+                let (at, is_current) = (if at == 0 { watermark } else { Revision(at) }, at == 0);
+                let request = DigestRequest { at, kept_at: at, is_current, origin };
+                return Some(ShardsOperation::Hash(request));
             }
         };
         core.reply_state(origin, reply);
@@ -119,9 +129,7 @@ impl ShardsOperations {
         let query = match &operation {
             ShardsOperation::KeysOf { lease, .. } => ShardsQuery::KeysOf(*lease, watermark),
             ShardsOperation::Search { search, .. } => ShardsQuery::Search(Arc::clone(search)),
-            ShardsOperation::Hash { at, kept_at, origin } => {
-                return self.begin_digest(core, *at, *kept_at, *origin, fx);
-            }
+            ShardsOperation::Hash(request) => return self.begin_digest(core, *request, fx),
             ShardsOperation::EndLeases | ShardsOperation::Import { .. } => {
                 unreachable!("not a read-only operation")
             }
@@ -133,19 +141,21 @@ impl ShardsOperations {
     fn begin_digest(
         &mut self,
         core: &mut Core,
-        at: Revision,
-        kept_at: Revision,
-        origin: Origin,
+        mut request: DigestRequest,
         fx: &mut Effects,
     ) -> OperationProgress {
-        let compacted = core.control.compacted;
-        if at < compacted {
-            // The revision was compacted while the digest was queued.
-            core.reply_state(origin, Err(Error::Rejected(TxnError::Compacted)));
-            return OperationProgress::Ended;
+        // The revision may have been compacted while the digest was queued or running.
+        if request.at < core.control.compacted {
+            if !request.is_current {
+                core.reply_state(request.origin, Err(Error::Rejected(TxnError::Compacted)));
+                return OperationProgress::Ended;
+            }
+            probe("a compaction overtakes the current revision of a digest");
+            (request.at, request.kept_at) = (core.revision(), core.revision());
         }
+        let DigestRequest { at, kept_at, .. } = request;
         let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
-        self.query_all(core, ShardsOperation::Hash { at, kept_at, origin }, at, query, fx);
+        self.query_all(core, ShardsOperation::Hash(request), at, query, fx);
         OperationProgress::Waits
     }
 
@@ -202,9 +212,7 @@ impl ShardsOperations {
             return OperationProgress::Waits;
         }
         match read.operation {
-            ShardsOperation::Hash { at, kept_at, origin } => {
-                self.continue_digest(core, op, at, kept_at, origin, fx)
-            }
+            ShardsOperation::Hash(request) => self.continue_digest(core, op, request, fx),
             _ => self.end_read(core, op, fx),
         }
     }
@@ -214,11 +222,10 @@ impl ShardsOperations {
         &mut self,
         core: &mut Core,
         op: u64,
-        at: Revision,
-        kept_at: Revision,
-        origin: Origin,
+        request: DigestRequest,
         fx: &mut Effects,
     ) -> OperationProgress {
+        let DigestRequest { at, kept_at, origin, .. } = request;
         let read = self.reads.get_mut(&op).expect("a read in progress");
         if read.corrupt || read.began != digest_basis(core) {
             probe_if("a digest restarts", !read.corrupt);
@@ -227,7 +234,9 @@ impl ShardsOperations {
             core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Forget }, fx);
             match corrupt {
                 true => core.respond(origin, Err(Error::Corrupt), fx),
-                false => self.waiting.push_back(ShardsOperation::Hash { at, kept_at: at, origin }),
+                false => self
+                    .waiting
+                    .push_back(ShardsOperation::Hash(DigestRequest { kept_at: at, ..request })),
             }
             return OperationProgress::Ended;
         }
@@ -252,7 +261,7 @@ impl ShardsOperations {
         }
         if !read.live && kept_at == at && (Revision::FIRST..at).contains(&compacted) {
             self.reads.remove(&op);
-            return self.begin_digest(core, at, compacted, origin, fx);
+            return self.begin_digest(core, DigestRequest { kept_at: compacted, ..request }, fx);
         }
         let (hash, compact_revision) = (read.digest.value(), compacted.0);
         self.reads.remove(&op);
@@ -282,7 +291,7 @@ impl ShardsOperations {
                 let reply = if read.found { Err(rejection.into()) } else { Ok(ReplyBody::Done) };
                 core.reply_state(origin, reply);
             }
-            ShardsOperation::Hash { .. }
+            ShardsOperation::Hash(_)
             | ShardsOperation::EndLeases
             | ShardsOperation::Import { .. } => {
                 unreachable!("these finish elsewhere")
