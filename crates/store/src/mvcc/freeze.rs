@@ -76,6 +76,7 @@ impl Store {
         assert!(empty, "the store has versions already");
         self.highest = self.highest.max(base.at());
         self.restart_tallies();
+        self.tallies.awaits_hand_over = false;
         self.base.set(base, self.collected.upto());
     }
 
@@ -90,7 +91,7 @@ impl Store {
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.restart_tallies();
         self.counts.keep_within(&ranges);
-        self.base.own(ranges, self.collected.upto());
+        self.tallies.awaits_hand_over = self.base.own(ranges, self.collected.upto());
     }
 
     /// Visits every key whose latest version in the base has a lease. Reads only blocks that

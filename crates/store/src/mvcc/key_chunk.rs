@@ -59,6 +59,7 @@ impl Store {
     /// Frozen versions are not copied and do not count towards `max_bytes`.
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> KeyChunk {
         self.restart_tallies();
+        self.tallies.awaits_hand_over = false;
         let frozen = self.frozen.as_mut().map_or(Vec::new(), |frozen| frozen.cut(range));
         let frozen_at = self.frozen.as_ref().map(|frozen| frozen.at);
         let mut chunk = KeyChunk { parts: Vec::new(), frozen, frozen_at, bytes: 0 };
@@ -88,6 +89,7 @@ impl Store {
     /// If the two stores are not frozen alike, or if both have frozen keys in the range.
     pub fn import(&mut self, chunk: KeyChunk) {
         self.restart_tallies();
+        self.tallies.awaits_hand_over = false;
         let frozen_at = self.frozen.as_ref().map(|frozen| frozen.at);
         assert_eq!(frozen_at, chunk.frozen_at, "both stores must be frozen at the same revision");
         if let Some(frozen) = &mut self.frozen {

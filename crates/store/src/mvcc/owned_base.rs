@@ -43,11 +43,13 @@ impl OwnedBase {
         before
     }
 
-    pub(super) fn own(&mut self, ranges: Vec<KeyRange>, collected: Revision) {
-        self.owned = ranges;
+    /// Returns whether the ranges have changed.
+    pub(super) fn own(&mut self, ranges: Vec<KeyRange>, collected: Revision) -> bool {
+        let before = std::mem::replace(&mut self.owned, ranges);
         self.owned.retain(|range| !range.is_empty());
         self.owned.sort_unstable();
         self.measure(collected);
+        self.owned != before
     }
 
     pub(super) fn get(&self) -> Option<&Arc<Base>> {

@@ -18,8 +18,8 @@ pub(super) struct Tallies {
     by_prefix: BTreeMap<Bytes, Tally>,
     /// The prefixes whose scan may not have ended.
     scanning: Vec<Bytes>,
-    /// Whether the scans were restarted since the last checkpoint.
-    was_restarted: bool,
+    /// Whether the store has gained or lost a range whose versions have not moved yet.
+    pub(super) awaits_hand_over: bool,
 }
 
 struct Tally {
@@ -132,15 +132,13 @@ impl Store {
     /// A new base normally has the same keys. During a range move, it also has those whose
     /// versions are in another store, or on their way there.
     pub(super) fn tally_new_base(&mut self) {
-        if self.tallies.was_restarted {
+        if self.tallies.awaits_hand_over {
             self.restart_tallies();
-            self.tallies.was_restarted = false;
         }
     }
 
     pub(super) fn restart_tallies(&mut self) {
-        let Tallies { by_prefix, scanning, was_restarted } = &mut self.tallies;
-        *was_restarted = true;
+        let Tallies { by_prefix, scanning, .. } = &mut self.tallies;
         *scanning = by_prefix.keys().cloned().collect();
         for (prefix, tally) in by_prefix {
             tally.set_next(Some(prefix.to_vec()));

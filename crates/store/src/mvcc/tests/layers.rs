@@ -176,14 +176,16 @@ fn a_store_reads_only_owned_keys_from_the_base() {
 }
 
 #[test]
-fn a_prefix_is_recounted_after_a_checkpoint_during_a_range_move() {
-    let (from, mut to) = (frozen_at_5(), empty_frozen_at(5));
+fn a_prefix_is_recounted_after_each_checkpoint_during_a_range_move() {
+    let (from, mut to) = (frozen_at_5(), empty_frozen_at(1));
     let mut table = Table::default();
     table.apply(&[Limit { kind: Kind::Keys.into(), max: 10, ..Limit::default() }]);
     let tenants = Tenants::new(&table, &MeterTable::default());
     to.set_tenants(&tenants);
     to.own(vec![range("b", "c")]);
+    drop(to.swap(Images::default().build(Revision(1), &[], Revision::ZERO)));
     assert!(!to.count_prefixes(usize::MAX));
+    to.freeze(Revision(5));
     let base = Images::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
     drop(to.swap(base));
     assert!(!to.count_prefixes(usize::MAX));
