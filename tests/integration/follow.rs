@@ -421,6 +421,12 @@ fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
         wait_until("the member has the last value", || read(at, true).as_deref() == Some("3"));
     }
     assert_eq!(read(0, false), None, "only the source knows whether it is the latest value");
+    let txn = |revision: i64| {
+        let read = json!({ "key": b64("w/a"), "serializable": true, "revision": revision });
+        standby.call(0, "/v3/kv/txn", &json!({ "failure": [{ "request_range": read }] })).0
+    };
+    assert_eq!(txn(0), 200);
+    assert_ne!(txn(-1), 200, "it is not read at one revision, so it could see half of an import");
     wait_until("the leader notices it", || state()["refusals"] != json!([]));
     let report = command(&standby, "POST", "/debug/take-over?without-source");
     assert_eq!((&report["revision"], &report["follows"]), (&json!(latest), &json!(false)));

@@ -27,6 +27,7 @@ use super::budget::UNCHARGED_BYTES;
 use super::gate::Call;
 use super::guard::Credential;
 use super::methods::{Effect, Handler, Place, properties};
+use super::read_txn::is_pinned_read;
 use super::status::{Code, Status};
 use super::stream::{Requests, Responses};
 use super::{Api, Caller, Response, precheck};
@@ -84,7 +85,10 @@ impl Api {
             Method::Range => {
                 pb::RangeRequest::decode(request.clone()).is_ok_and(|range| range.serializable)
             }
-            Method::Txn => self.is_txn(request, cost::is_serializable),
+            // Any other transaction would rely on latches, which imports ignore.
+            Method::Txn => {
+                self.is_txn(request, |it| cost::is_serializable(it) && is_pinned_read(it))
+            }
             _ => false,
         };
         let is_known = || matches!(self.identify(caller), Credential::User(_));
