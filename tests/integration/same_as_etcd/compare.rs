@@ -3,13 +3,14 @@
 
 use cored_proto::etcdserverpb as pb;
 use pb::range_request::SortTarget;
+use pb::request_op::Request;
 use prost::Message;
 use serde_json::{Value, json};
 
 /// Normalizes the response to `request`, a call of the method `name`.
 pub fn comparable(name: &str, request: &[u8], mut response: Value) -> Value {
     without_identity(&mut response);
-    if name.starts_with("KV/") {
+    if has_keys_only(name, request) {
         without_leases_of_keys_only(&mut response);
     }
     let Some(messages) = response.get_mut("messages").and_then(Value::as_array_mut) else {
@@ -59,6 +60,24 @@ pub fn without_identity(value: &mut Value) {
         }
         Value::Array(list) => list.iter_mut().for_each(without_identity),
         _ => {}
+    }
+}
+
+/// Whether the request has a range with `keys_only`.
+fn has_keys_only(name: &str, request: &[u8]) -> bool {
+    fn is_in(txn: &pb::TxnRequest) -> bool {
+        txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+            Some(Request::RequestRange(range)) => range.keys_only,
+            Some(Request::RequestTxn(nested)) => is_in(nested),
+            _ => false,
+        })
+    }
+    match name {
+        "KV/Range" | "KV/RangeStream" => {
+            pb::RangeRequest::decode(request).is_ok_and(|range| range.keys_only)
+        }
+        "KV/Txn" => pb::TxnRequest::decode(request).is_ok_and(|txn| is_in(&txn)),
+        _ => false,
     }
 }
 
