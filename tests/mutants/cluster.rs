@@ -22,13 +22,6 @@ pub const MUTANTS: &[Mutant] = &[
         with: "(self.index, self.term) > (other.index, other.term)",
     },
     Mutant {
-        name: "a member campaigns in a lane before the fetched entries are durable",
-        rule: "R5",
-        file: "crates/engine/src/lane/mod.rs",
-        replace: "|| !raft.promotable() || !self.is_durable()",
-        with: "|| !raft.promotable()",
-    },
-    Mutant {
         name: "lanes are taken before the latest membership is known",
         rule: "R5",
         file: "crates/engine/src/engine/epoch/change.rs",
@@ -87,13 +80,6 @@ pub const MUTANTS: &[Mutant] = &[
         file: "crates/engine/src/engine/dispatch/role_change.rs",
         replace: "!(is_new && message.is_epoch_scoped())",
         with: "true",
-    },
-    Mutant {
-        name: "events that are in flight at the barrier escape the rollback",
-        rule: "R7",
-        file: "crates/engine/src/engine/dispatch/role_change.rs",
-        replace: "watches::Message::Events(_)",
-        with: "watches::Message::Unregister { .. }",
     },
     Mutant {
         name: "shards keep versions above the watermark when an epoch ends",

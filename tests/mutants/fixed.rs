@@ -25,6 +25,15 @@ pub const BUGS: &[(&str, &str)] = &[
     ("learned of its removal in a handshake", "the handshake reports a removal"),
 ];
 
+/// Run with a single member.
+pub const SINGLE: &[Mutant] = &[Mutant {
+    name: "a manifest is published before the name of its block file is durable",
+    rule: "R15",
+    file: "crates/disk/src/checkpoints.rs",
+    replace: "self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;",
+    with: "",
+}];
+
 /// Run with three members.
 pub const CLUSTER: &[Mutant] = &[
     Mutant {
@@ -33,13 +42,6 @@ pub const CLUSTER: &[Mutant] = &[
         file: "crates/handshake/src/lib.rs",
         replace: "self.durable_version >= self.list.version",
         with: "true",
-    },
-    Mutant {
-        name: "a manifest is published before the name of its block file is durable",
-        rule: "R15",
-        file: "crates/disk/src/checkpoints.rs",
-        replace: "self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;",
-        with: "",
     },
     Mutant {
         name: "a leader adopts the membership of a peer",

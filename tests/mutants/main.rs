@@ -11,6 +11,8 @@
 //! ```text
 //! CORED_MUTANTS          'part of a name,part of another'; by default, all
 //! CORED_MUTANT_SECONDS   the CPU-seconds after which a mutant counts as not found
+//! CORED_MUTANT_SEED      the first seed; by default, 0
+//! CORED_MUTANT_PROFILE   cargo's profile; by default, `sim`. `dev` reuses the build of the tests
 //! CORED_MUTANTS_RECORD   if set, the results of all mutants are written into docs/
 //! ```
 
@@ -26,6 +28,7 @@ mod fixed;
 mod load;
 mod positions;
 mod report;
+mod survivors;
 mod table;
 
 use table::Mutant;
@@ -34,27 +37,29 @@ const BUDGET_S: u64 = 120;
 
 struct Simulation {
     flags: &'static [&'static str],
-    /// The test fails unless these are found.
-    required: &'static [Mutant],
-    /// These are only measured.
-    optional: &'static [Mutant],
+    /// The test fails unless these are found, or are known [survivors].
+    mutants: &'static [&'static [Mutant]],
 }
 
 const SIMULATIONS: &[Simulation] = &[
-    Simulation { flags: &[], required: table::MUTANTS, optional: &[] },
-    Simulation { flags: &["--members", "3"], required: cluster::MUTANTS, optional: fixed::CLUSTER },
-    Simulation { flags: &[], required: positions::MUTANTS, optional: &[] },
-    Simulation { flags: &["--members", "3"], required: positions::OF_CLUSTER, optional: &[] },
-    Simulation { flags: &["--members", "2"], required: cluster::TWO_MEMBERS, optional: &[] },
+    Simulation { flags: &[], mutants: &[table::MUTANTS, positions::MUTANTS, fixed::SINGLE] },
     Simulation {
-        flags: &["--members", "3", "--follow"],
-        required: cluster::FOLLOWING,
-        optional: &[],
+        flags: &["--members", "3"],
+        mutants: &[cluster::MUTANTS, positions::OF_CLUSTER, fixed::CLUSTER],
     },
-    Simulation { flags: &["--nonsense"], required: &[], optional: fixed::MALFORMED },
-    Simulation { flags: &["--load"], required: load::MUTANTS, optional: fixed::LOAD },
-    Simulation { flags: &["--load", "--members", "3"], required: load::OF_CLUSTER, optional: &[] },
+    Simulation { flags: &["--members", "2"], mutants: &[cluster::TWO_MEMBERS] },
+    Simulation { flags: &["--members", "3", "--follow"], mutants: &[cluster::FOLLOWING] },
+    Simulation { flags: &["--nonsense"], mutants: &[fixed::MALFORMED] },
+    Simulation { flags: &["--load"], mutants: &[load::MUTANTS, fixed::LOAD] },
+    Simulation { flags: &["--load", "--members", "3"], mutants: &[load::OF_CLUSTER] },
 ];
+
+/// How each mutant is searched for.
+struct Search {
+    first_seed: u64,
+    budget_s: u64,
+    profile: String,
+}
 
 struct Measurement {
     mutant: &'static Mutant,
@@ -76,6 +81,9 @@ fn every_mutant_still_applies() {
         assert!(!mutant.rule.is_empty(), "{} breaks no rule", mutant.name);
         assert_eq!(all_mutants().filter(|other| other.name == mutant.name).count(), 1);
     }
+    for (name, _) in survivors::SURVIVORS {
+        assert!(all_mutants().any(|mutant| mutant.name == *name), "no mutant is named {name:?}");
+    }
     changed_sources();
 }
 
@@ -89,11 +97,15 @@ fn the_simulation_finds_every_mutant() {
     }
     let records = env::var_os("CORED_MUTANTS_RECORD").is_some();
     assert!(!records || wanted.is_empty(), "CORED_MUTANTS_RECORD needs all mutants");
-    let budget_s = env::var("CORED_MUTANT_SECONDS");
-    let budget_s = budget_s.map_or(BUDGET_S, |text| text.parse().expect("a number of seconds"));
-    let binary = build();
+    let number = |name| env::var(name).ok().map(|text| text.parse().expect("a number"));
+    let search = Search {
+        first_seed: number("CORED_MUTANT_SEED").unwrap_or(0),
+        budget_s: number("CORED_MUTANT_SECONDS").unwrap_or(BUDGET_S),
+        profile: env::var("CORED_MUTANT_PROFILE").unwrap_or_else(|_| "sim".to_owned()),
+    };
+    let binary = build(&search.profile);
     let is_wanted = |mutant: &Mutant| wanted.split(',').any(|part| mutant.name.contains(part));
-    let mut measured = measure(&binary, is_wanted, budget_s);
+    let mut measured = measure(&binary, is_wanted, &search);
     let mut faults = Vec::new();
     for Measurement { mutant: Mutant { name, rule, .. }, simulation, found } in &measured {
         if let Some(Failure { seed, .. }) = found {
@@ -101,12 +113,12 @@ fn the_simulation_finds_every_mutant() {
             if let Some(Failure { violation, .. }) = simulate(&binary, "", &alone) {
                 faults.push(format!("{name}: {alone:?} also fails without it: {violation}"));
             }
-        } else if simulation.required.iter().any(|required| required.name == *name) {
+        } else if survivors::explanation(name).is_none() {
             faults.push(format!("{name} ({rule}) survives"));
         }
     }
     if records {
-        report::record(&mut measured, budget_s);
+        report::record(&mut measured, &search);
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
@@ -117,7 +129,7 @@ fn tree() -> &'static Path {
 
 impl Simulation {
     fn mutants(&self) -> impl Iterator<Item = &'static Mutant> + use<> {
-        self.required.iter().chain(self.optional)
+        self.mutants.iter().copied().flatten()
     }
 }
 
@@ -126,13 +138,17 @@ fn all_mutants() -> impl Iterator<Item = &'static Mutant> {
 }
 
 /// Runs one mutant per CPU at a time, and prints each result as it arrives.
-fn measure(binary: &Path, is_wanted: impl Fn(&Mutant) -> bool, budget_s: u64) -> Vec<Measurement> {
+fn measure(
+    binary: &Path,
+    is_wanted: impl Fn(&Mutant) -> bool,
+    search: &Search,
+) -> Vec<Measurement> {
     let all = SIMULATIONS.iter().flat_map(|it| it.mutants().map(move |mutant| (it, mutant)));
     let queue: Vec<_> = all.filter(|(_, mutant)| is_wanted(mutant)).collect();
     let queue = Mutex::new(queue.into_iter());
     let next = || queue.lock().expect("no run holds the lock").next();
-    let seconds = budget_s.to_string();
-    let batch = ["--seed", "0", "--seconds", &seconds, "--threads", "1", "--failures", "1"];
+    let (seed, seconds) = (search.first_seed.to_string(), search.budget_s.to_string());
+    let batch = ["--seed", &seed, "--seconds", &seconds, "--threads", "1", "--failures", "1"];
     let run = |(simulation, mutant): (&'static Simulation, &'static Mutant)| {
         let Mutant { name, rule, .. } = mutant;
         let found = simulate(binary, name, &[simulation.flags, &batch].concat());
@@ -230,7 +246,7 @@ fn changed_root(text: &str) -> String {
 }
 
 /// Builds the simulation with all mutants from a copy of the sources, and returns its path.
-fn build() -> PathBuf {
+fn build(profile: &str) -> PathBuf {
     let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let root = scratch.join("mutants");
     let read = |file| fs::read_to_string(tree().join(file)).expect("a file of the sources");
@@ -253,15 +269,18 @@ fn build() -> PathBuf {
     copy.extend(files.into_iter().map(|(file, text)| (file.into(), text.into_bytes())));
     update_directory(&root, &copy);
     let target = scratch.parent().expect("it is in the target directory");
+    // Select the same packages as the builds whose dependencies it reuses, for the same features.
+    let (packages, directory) =
+        if profile == "dev" { ("--workspace", "debug") } else { ("--package=cored-sim", profile) };
     let output = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--offline", "--workspace", "--bin", "mutant"])
+        .args(["build", "--quiet", "--offline", "--profile", profile, packages, "--bin", "mutant"])
         .current_dir(&root)
         .env("CARGO_TARGET_DIR", target)
         .output()
         .expect("cargo runs");
     let output_text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "the mutants do not build:\n{output_text}");
-    target.join("debug/mutant")
+    target.join(directory).join("mutant")
 }
 
 /// File contents, by relative path.

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use super::fixed::BUGS;
-use super::{Measurement, all_mutants, tree};
+use super::{Measurement, Search, all_mutants, survivors, tree};
 
 const PROOF: &str = "docs/proof.md";
 
@@ -34,7 +34,8 @@ fn split_last(row: &str) -> (&str, &str) {
 }
 
 /// `measured` must have every mutant.
-pub fn record(measured: &mut [Measurement], budget_s: u64) {
+pub fn record(measured: &mut [Measurement], search: &Search) {
+    let Search { first_seed, budget_s, profile } = search;
     let cpu_s = |it: &Measurement| it.found.as_ref().map_or(f64::INFINITY, |found| found.cpu_s);
     measured.sort_by(|a, b| cpu_s(b).total_cmp(&cpu_s(a)));
     let cell = |it: &Measurement| match &it.found {
@@ -44,12 +45,17 @@ pub fn record(measured: &mut [Measurement], budget_s: u64) {
     let found = measured.iter().filter(|it| it.found.is_some()).count();
     let mut page = format!(
         "# Mutants\n\nThe CPU-seconds of simulation until each [mutant](proof.md#mutants) is \
-         found, starting at seed 0. {found} of {} are found within {budget_s} s, half of all \
-         within {:.1} s. `tests/mutants` generates this page.\n\n\
-         | mutant | rule | flags | CPU-seconds |\n|---|---|---|--:|\n",
+         found, starting at seed {first_seed}, in the profile `{profile}`. {found} of {} are found \
+         within {budget_s} s, half of all within {:.1} s. `tests/mutants` generates this page.\n\n\
+         ## Survivors\n\n",
         measured.len(),
         cpu_s(&measured[measured.len() / 2]),
     );
+    for Measurement { mutant, .. } in measured.iter().filter(|it| it.found.is_none()) {
+        let why = survivors::explanation(mutant.name).unwrap_or("Not explained yet.");
+        writeln!(page, "- **{}.** {why}", mutant.name).expect("a string");
+    }
+    page += "\n## All mutants\n\n| mutant | rule | flags | CPU-seconds |\n|---|---|---|--:|\n";
     for it in &*measured {
         let (name, rule, flags) = (it.mutant.name, it.mutant.rule, it.simulation.flags.join(" "));
         writeln!(page, "| {name} | {rule} | {flags} | {} |", cell(it)).expect("a string");

@@ -90,6 +90,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "log.persisted <= log.last_index()",
     },
     Mutant {
+        name: "a member campaigns in a lane before the fetched entries are durable",
+        rule: "R5",
+        file: "crates/engine/src/lane/mod.rs",
+        replace: "|| !raft.promotable() || !self.is_durable()",
+        with: "|| !raft.promotable()",
+    },
+    Mutant {
         name: "the leader serves before the last barrier is committed",
         rule: "R6",
         file: "crates/engine/src/engine/epoch/change.rs",
@@ -112,6 +119,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "if !matches!(record, redo::Control::Epoch(_)) {
                 redo::encode_control(&mut control, at, &record, release);
             }",
+    },
+    Mutant {
+        name: "events that are in flight at the barrier escape the rollback",
+        rule: "R7",
+        file: "crates/engine/src/engine/dispatch/role_change.rs",
+        replace: "watches::Message::Events(_)",
+        with: "watches::Message::Unregister { .. }",
     },
     Mutant {
         name: "lanes are replayed in lane order instead of position order",

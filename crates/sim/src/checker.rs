@@ -384,7 +384,7 @@ impl Checker {
         if let Some(header) = &response.header {
             self.highest_seen = self.highest_seen.max(Revision(header.revision));
         }
-        watched.heard(response)
+        watched.heard(response, self.latest_compaction)
     }
 
     /// Called once the cluster is idle. Watchers must have received all events up to `watermark`.
@@ -412,8 +412,7 @@ impl Checker {
         }
         let others = states.writes.keys().filter(|at| **at > self.imported && !taken.contains(at));
         attribute(others.copied(), &self.unknown, states)?;
-        let compacted = self.latest_compaction;
-        self.watched.values().try_for_each(|watched| watched.finish(states, compacted))
+        self.watched.values().try_for_each(|watched| watched.finish(states))
     }
 }
 
@@ -450,6 +449,11 @@ fn as_response(body: &ReplyBody) -> Option<pb::TxnResponse> {
     };
     let responses = vec![pb::ResponseOp { response: Some(response) }];
     Some(pb::TxnResponse { succeeded: true, responses, ..Default::default() })
+}
+
+/// Whether the reply is that of a put, deletion or transaction that has taken a revision.
+pub(super) fn has_written(reply: &Reply) -> bool {
+    as_response(&reply.body).is_some_and(|response| wrote(&response))
 }
 
 fn wrote(response: &pb::TxnResponse) -> bool {

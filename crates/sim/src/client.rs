@@ -169,7 +169,7 @@ pub(super) enum Workload {
     /// Grant and revoke leases, and attach keys to them. These operations take several steps across
     /// shards, so it takes many to hit a conflict at every step.
     Leases,
-    /// Write one key at a time, with few range moves. Each lane then holds all writes to its keys.
+    /// Write one key at a time. Without range moves, each lane then holds all writes to its keys.
     SingleKeys,
     /// Compact often, and read revisions that will soon be compacted.
     OldRevisions,
@@ -235,10 +235,13 @@ fn keep_alive(random: &mut Random) -> Request {
 
 fn about_the_past(random: &mut Random, latest: i64) -> Request {
     let revision = (latest - random.below(4) as i64).max(1);
-    match random.below(8) {
-        0 | 1 => Request::Compact { revision, physical: random.one_in(2) },
-        2 | 3 => Request::HashKv { revision: 0 },
-        _ => {
+    match random.below(10) {
+        0 => Request::Compact { revision, physical: random.one_in(2) },
+        1 | 2 => Request::Compact { revision: latest.max(1), physical: random.one_in(2) },
+        3 => Request::HashKv { revision: 0 },
+        4 => Request::LeaseTimeToLive { id: lease(random), keys: true },
+        kind => {
+            let revision = if kind < 7 { 0 } else { revision };
             // Leave the range open-ended, so that it usually spans several cores.
             let (key, range_end) = (key(random), Bytes::from_static(b"\0"));
             Request::Range(pb::RangeRequest { key, range_end, revision, ..Default::default() })
@@ -267,12 +270,12 @@ fn about_one_key(random: &mut Random, value: u64, latest: i64) -> Request {
 
 fn about_leases(random: &mut Random, value: u64) -> Request {
     let id = lease(random);
-    match random.below(8) {
-        0 => Request::LeaseRevoke { id, forbidden: Arc::default() },
-        1 => Request::LeaseGrant { id, ttl_s: 2 + random.below(5) as i64, user: None },
-        2 => keep_alive(random),
-        3 => Request::LeaseTimeToLive { id, keys: true },
-        4 => Request::Put(leased(random, value)),
+    match random.below(12) {
+        0 | 1 => Request::LeaseRevoke { id, forbidden: Arc::default() },
+        2..=4 => Request::LeaseGrant { id, ttl_s: 2 + random.below(5) as i64, user: None },
+        5 => keep_alive(random),
+        6 => Request::LeaseTimeToLive { id, keys: true },
+        7 | 8 => Request::Put(leased(random, value)),
         _ => {
             let (one, other) = (leased(random, value), put(random, value, false));
             let puts = if one.key == other.key { vec![one] } else { vec![one, other] };

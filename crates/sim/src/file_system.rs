@@ -44,6 +44,8 @@ struct State {
     inodes: Vec<Inode>,
     /// A fault, and the number of calls that succeed before it.
     planned: Option<(u64, Fault)>,
+    /// The number of syncs that succeed before the power fails.
+    syncs_left: Option<u64>,
 }
 
 /// Atomically removes one name and adds another, in the same directory.
@@ -81,6 +83,7 @@ impl MemoryFileSystem {
             unsynced_names: Vec::new(),
             inodes: vec![Inode::default()],
             planned: None,
+            syncs_left: None,
         })))
     }
 
@@ -89,8 +92,15 @@ impl MemoryFileSystem {
         self.state().planned = Some((calls, fault));
     }
 
+    /// Schedules a power loss when it can lose the most: at the start of a sync, after `syncs`
+    /// others.
+    pub(super) fn plan_power_loss_at_sync(&self, syncs: u64) {
+        self.state().syncs_left = Some(syncs);
+    }
+
     /// Cancels the planned fault. Returns the crash, if the process has died.
     pub(super) fn end_plan(&self) -> Option<Crash> {
+        self.state().syncs_left = None;
         match self.state().planned.take() {
             Some((0, Fault::Crash(how))) => Some(how),
             _ => None,
@@ -119,6 +129,14 @@ impl MemoryFileSystem {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("one thread uses it")
+    }
+
+    fn count_sync(&self) {
+        let mut state = self.state();
+        if state.syncs_left == Some(0) {
+            state.planned = Some((0, Fault::Crash(Crash::Power)));
+        }
+        state.syncs_left = state.syncs_left.and_then(|left| left.checked_sub(1));
     }
 
     /// Starts a call, which fails if a fault is due.
@@ -286,6 +304,7 @@ impl FileSystem for MemoryFileSystem {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.count_sync();
         let mut state = self.call()?;
         state.find(path)?;
         let State { unsynced_names, durable_names, .. } = &mut *state;
@@ -332,6 +351,7 @@ impl File for MemoryFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        self.fs.count_sync();
         self.call(|inode| {
             inode.unsynced.clear();
             inode.durable = inode.content.clone();

@@ -61,6 +61,8 @@ struct Proposal {
 pub(super) struct Point {
     pub(super) at: Position,
     pub(super) control: Arc<ControlModel>,
+    /// The number of no-ops so far. One per lane follows each membership change.
+    pub(super) no_ops: usize,
 }
 
 /// The index of each entry with the position of its last record.
@@ -95,7 +97,7 @@ impl Default for History {
             resumed: Position::START,
             memberships: Vec::new(),
             membership_versions: BTreeMap::new(),
-            points: vec![Point { at: Position::START, control: Arc::default() }],
+            points: vec![Point { at: Position::START, control: Arc::default(), no_ops: 0 }],
             states: States::default(),
         }
     }
@@ -135,8 +137,9 @@ impl History {
         self.membership_versions.range((term, 0)..=(term, index)).next_back().map(|(_, it)| *it)
     }
 
-    /// Records the proposals in an entry. Fails if a new epoch would void a part of the history.
-    pub(super) fn logged(&mut self, entry: &LoggedEntry) -> Result<(), Violation> {
+    /// Records the proposals in an entry that the member with the ID `by` has logged. Fails if a new
+    /// epoch would void a part of the history, or if a leader changes the membership against R14.
+    pub(super) fn logged(&mut self, by: u64, entry: &LoggedEntry) -> Result<(), Violation> {
         let LoggedEntry { lane, term, index, ref data } = *entry;
         // An entry is first logged by its leader, and in order.
         let known = self.entries.entry((lane, term)).or_default();
@@ -155,6 +158,13 @@ impl History {
                     Proposal { at, control, writes: Vec::new(), ends: None, is_complete: true }
                 }
                 RecordRef::Other(Record::Members(membership)) => {
+                    let wrong = |what| Err(Violation::new(format!("member {by} {what}")));
+                    if membership.members.iter().all(|member| member.id != by) {
+                        return wrong("removes itself");
+                    }
+                    if self.membership_version_at(Cut { index, term }) >= Some(membership.version) {
+                        return wrong("changes the membership twice concurrently");
+                    }
                     self.membership_versions.insert((term, index), membership.version);
                     self.memberships.push(membership);
                     continue;
@@ -219,7 +229,8 @@ impl History {
         if record.control.is_none() {
             self.states.push(record.writes);
         }
-        self.points.push(Point { at: next, control });
+        let no_ops = self.latest().no_ops + usize::from(record.control == Some(Control::NoOp));
+        self.points.push(Point { at: next, control, no_ops });
         Ok(())
     }
 

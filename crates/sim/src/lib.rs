@@ -6,7 +6,8 @@
 //!
 //! A seed determines every choice (which core runs next, which write completes, when the power
 //! fails), so any failure can be reproduced from its seed. Afterwards, `checker` compares
-//! everything that clients observed with a model. The simulation treats the engine as a black box.
+//! everything that clients observed with a model. Invariants check the members'
+//! state and logs in between, and `world::triggers` aims faults at the moments that matter.
 //! Some runs upgrade and downgrade members between this release and the next (`Release::own`).
 //!
 //! A core's turn is split into steps, between which other cores can run, as in production: begin,
@@ -39,6 +40,7 @@ mod trace;
 mod transport;
 mod users;
 mod verdicts;
+mod wal_model;
 mod watch_checker;
 mod world;
 

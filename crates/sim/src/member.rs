@@ -7,21 +7,21 @@ use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::Senders;
 use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, EngineSettings, Logs};
+use cored_engine::lane::LogRecord;
 use cored_engine::order::Order;
 use cored_engine::{CoreMessage, Effects, Engine, Input};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
-use cored_store::types::CoreId;
-use cored_store::types::Position;
+use cored_store::types::{CoreId, LaneId, Position};
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
 
 use super::clock::Clock;
 use super::data_directory::{DataDirectory, StartupInput};
-use super::history::LoggedEntry;
 use super::limits::Sizes;
 use super::trace::{Actor, Trace};
 use super::transport::Transport;
+use super::wal_model::WalModel;
 use super::world::Job;
 use super::{Plan, Random};
 
@@ -48,8 +48,10 @@ pub(super) struct Core {
     pub(super) ticked_ms: u64,
     pub(super) fx: Effects,
     pub(super) mesh: VecDeque<(CoreId, CoreMessage)>,
-    /// The entries that the last step logged, for `World::check_step`.
-    pub(super) entries: Vec<LoggedEntry>,
+    /// For `World::check_step`: the turn and the records that the last step has logged, and the
+    /// turn that it has found durable.
+    pub(super) written: Option<(u64, Vec<(LaneId, LogRecord)>)>,
+    pub(super) persisted: Option<u64>,
     logged_bytes: u64,
     pub(super) turns: u64,
     /// The number of messages received from other cores.
@@ -77,7 +79,10 @@ impl Core {
     /// Runs the next step of a turn, except the last, in which `World::act` carries out the
     /// effects. Fails if the log has failed, and the member must then stop.
     pub(super) fn run(&mut self, now_ms: u64, trace: Trace) -> Result<(), cored_wal::Error> {
-        self.inputs.extend(self.log.take_durable(now_ms)?);
+        if let Some(input @ Input::Persisted(turn)) = self.log.take_durable(now_ms)? {
+            self.inputs.push_back(input);
+            self.persisted = Some(turn);
+        }
         match self.phase {
             Phase::Resting => {
                 if self.wants_turn() {
@@ -104,8 +109,8 @@ impl Core {
                 self.mesh.extend(self.fx.mesh.drain(..));
                 for (lane, record) in &self.fx.records {
                     trace.stored(self.who, *lane, record);
-                    self.entries.extend(LoggedEntry::of(*lane, record));
                 }
+                self.written = self.fx.turn.map(|turn| (turn, self.fx.records.clone()));
                 self.is_open |= std::mem::take(&mut self.fx.serves);
                 // Any error resurfaces in the core's next step.
                 let _ = self.log.write_turn(&mut self.fx, now_ms);
@@ -140,12 +145,17 @@ pub(super) struct Member {
     /// During shutdown, the cores that have drained.
     pub(super) stopping: Option<BTreeSet<usize>>,
     pub(super) stop_by_ms: u64,
+    /// The watermark when the shutdown began, if the member had peers then.
+    pub(super) stopped_at: Option<Position>,
+    /// Whether its data directory was ever replaced by an older copy.
+    pub(super) is_rolled_back: bool,
     lanes: u16,
     pub(super) order: Arc<Order>,
     pub(super) cores: Vec<Core>,
     pub(super) directory: DataDirectory,
     /// The disk of each core's log.
     pub(super) disks: Vec<MemoryDisk>,
+    pub(super) wal: WalModel,
     /// Whether the next start has `--force-new-cluster`.
     pub(super) is_forced: bool,
     pub(super) checkpoints: Checkpoints,
@@ -209,6 +219,8 @@ impl Member {
             is_replaced: false,
             stopping: None,
             stop_by_ms: 0,
+            stopped_at: None,
+            is_rolled_back: false,
             lanes,
             order: Arc::new(Order::new(lanes, 1, Position::START)),
             cores: Vec::new(),
@@ -217,6 +229,7 @@ impl Member {
             senders: Senders::default(),
             directory,
             disks: Vec::new(),
+            wal: WalModel::default(),
             is_forced: false,
             sizes,
             clock: Clock::default(),
@@ -235,6 +248,8 @@ impl Member {
     }
 
     fn begin(&mut self, plan: Plan, random: &mut Random) -> Option<Configuration> {
+        // A forced start drops entries on purpose.
+        let keeps_all = !self.is_forced && !plan.malformed && !plan.load;
         let logs = self.open_logs(plan, random);
         self.checkpoints.set_identity(&self.directory.identity());
         self.jobs.push_back(Job::TidyUp);
@@ -246,6 +261,13 @@ impl Member {
             }
         }
         let known = logs.recovery.start.members.clone();
+        let latest = known.as_ref().filter(|it| it.replaces(&self.configuration));
+        let configuration = latest.unwrap_or(&self.configuration).clone();
+        let recovered = WalModel::recovered(&logs.recovery.lanes, configuration.version);
+        let before = std::mem::replace(&mut self.wal, recovered);
+        if keeps_all && let Err(what) = self.wal.check_recovery(&before) {
+            panic!("member {}: {what}", self.id);
+        }
         self.order =
             Arc::new(Order::new(self.lanes, self.disks.len() as u16, logs.recovery.start.at));
         let session = random.number();
@@ -263,8 +285,6 @@ impl Member {
             auto_compaction: self.sizes.auto_compaction,
             limits: self.sizes.limits,
         });
-        let latest = known.as_ref().filter(|it| it.replaces(&self.configuration));
-        let configuration = latest.unwrap_or(&self.configuration).clone();
         let Member { id: member, directory_id, release, .. } = *self;
         let members = Members { cluster_id: 1, own_id: member, directory_id, configuration };
         self.transport = Transport::new(&members, self.lanes, session);
@@ -282,7 +302,8 @@ impl Member {
                 ticked_ms: 0,
                 fx: Effects::default(),
                 mesh: VecDeque::new(),
-                entries: Vec::new(),
+                written: None,
+                persisted: None,
                 logged_bytes: 0,
                 turns: 0,
                 messages: 0,
@@ -319,6 +340,16 @@ impl Member {
         let empty = Member::new(*id, configuration, *lanes, *sizes, random);
         let (addresses, former_addresses) = (self.addresses.clone(), self.former_addresses);
         *self = Member { binary: *binary, addresses, former_addresses, ..empty };
+    }
+
+    /// Replaces the data directory with an older `copy`. The process must be killed next.
+    pub(super) fn roll_back(&mut self, copy: DataDirectory) {
+        (self.directory, self.wal, self.is_rolled_back) = (copy, WalModel::default(), true);
+    }
+
+    /// The version of the membership that the member was created with.
+    pub(super) fn first_version(&self) -> u64 {
+        self.configuration.version
     }
 
     /// The latest membership that the engine has reported.

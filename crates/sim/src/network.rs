@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cored_engine::PeerMessage;
+use cored_store::types::LaneId;
 
 use super::Random;
 use super::settings::{Draws, log_uniform};
@@ -69,6 +70,10 @@ pub(super) struct Network {
     delayed: Vec<(u64, Packet)>,
     /// (from, core, to) triples whose messages are held back. `None` stands for all cores.
     stalled: BTreeSet<(usize, Option<usize>, usize)>,
+    /// Members whose messages about a lane are held back, in both directions.
+    stalled_lanes: BTreeSet<(usize, LaneId)>,
+    /// Members that receive only urgent messages, which have a connection of their own.
+    backlogged: BTreeSet<usize>,
     /// (from, to) pairs of members whose messages are dropped.
     interrupted: BTreeSet<(usize, usize)>,
     /// (from, core, to) triples whose messages are dropped, as when a single connection has closed.
@@ -144,10 +149,15 @@ impl Network {
         Some(packet)
     }
 
-    /// Takes all deliverable messages for member `to`.
-    pub(super) fn take_all(&mut self, to: usize) -> Vec<Packet> {
+    /// Takes all deliverable messages for `member`.
+    pub(super) fn take_all(&mut self, member: usize) -> Vec<Packet> {
+        self.take_where(|_, to| to == member)
+    }
+
+    /// Takes the deliverable messages for whose sender and recipient `is_taken` holds.
+    pub(super) fn take_where(&mut self, is_taken: impl Fn(usize, usize) -> bool) -> Vec<Packet> {
         let packets = std::mem::take(&mut self.packets);
-        let arrives = |it: &Packet| it.to == to && self.is_connected(it);
+        let arrives = |it: &Packet| is_taken(it.from, it.to) && self.is_connected(it);
         let (taken, rest) = packets.into_iter().partition(arrives);
         self.packets = rest;
         taken
@@ -167,8 +177,29 @@ impl Network {
         self.is_reachable(from, to) && !self.stalled.contains(&(from, None, to))
     }
 
-    fn is_stalled(&self, &Packet { from, core, to, .. }: &Packet) -> bool {
-        self.stalled.contains(&(from, None, to)) || self.stalled.contains(&(from, Some(core), to))
+    fn is_stalled(&self, &Packet { from, core, to, ref message }: &Packet) -> bool {
+        let is_lane_stalled = match *message {
+            PeerMessage::Raft(lane, _)
+            | PeerMessage::FetchEntries { lane, .. }
+            | PeerMessage::SendEntries { lane, .. } => {
+                [from, to].iter().any(|member| self.stalled_lanes.contains(&(*member, lane)))
+            }
+            _ => false,
+        };
+        is_lane_stalled
+            || self.backlogged.contains(&to) && !message.is_urgent()
+            || self.stalled.contains(&(from, None, to))
+            || self.stalled.contains(&(from, Some(core), to))
+    }
+
+    /// Holds back all future messages about `lane` from and to `member`.
+    pub(super) fn stall_lane(&mut self, member: usize, lane: LaneId) {
+        self.stalled_lanes.insert((member, lane));
+    }
+
+    /// Holds back all future messages to `member` that are not urgent.
+    pub(super) fn stall_bulk(&mut self, member: usize) {
+        self.backlogged.insert(member);
     }
 
     /// Holds back all future messages from `from`, or from one of its cores, to `to`.
@@ -190,6 +221,8 @@ impl Network {
         self.interrupted.clear();
         self.interrupted_cores.clear();
         self.stalled.clear();
+        self.stalled_lanes.clear();
+        self.backlogged.clear();
     }
 
     /// Drops all in-flight messages from and to `member`.

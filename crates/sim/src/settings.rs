@@ -9,7 +9,7 @@ use std::fmt;
 
 use super::limits::Sizes;
 use super::network::Behavior;
-use super::world::Fault;
+use super::world::{Fault, Triggers};
 use super::{Plan, Random};
 
 /// Core and lane counts. Most are small, because such runs are fast and find most bugs.
@@ -25,7 +25,7 @@ pub struct Draws {
 impl Draws {
     /// The values that `seed` draws.
     pub fn of(seed: u64, mut plan: Plan) -> Draws {
-        Settings::draw(seed, &mut plan).1
+        Settings::draw(seed, &mut plan).2
     }
 
     pub fn contains(&self, name: &str) -> bool {
@@ -103,18 +103,39 @@ pub(super) struct Settings {
     pub(super) skew_period: u64,
     /// Something else runs after one in this many parts of a core's turn.
     pub(super) preemption: u64,
+    /// After one in this many preemptions, the core stays descheduled for many steps.
+    pub(super) deschedule_period: u64,
+    /// The share of the kinds of cross-core messages before which that often happens to the sender.
+    pub(super) late_kinds_percent: u64,
+    /// Determines those kinds, and the kinds of requests that are rare.
+    pub(super) kinds_seed: u64,
+    /// Some kinds of requests are up to 2 to this power times rarer than in the workload.
+    pub(super) request_skew: u64,
     /// A process's clock is slow by up to this many parts per million.
     pub(super) drift_ppm: u64,
     pub(super) request_period: u64,
+    /// Up to this many clients send their requests at the same time.
+    pub(super) burst_max: u64,
+    /// Whether clients return to a member as soon as it has restarted.
+    pub(super) reconnects: bool,
     pub(super) watch_period: u64,
     pub(super) move_period: u64,
+    /// Ranges move much more often while there are fewer than this many.
+    pub(super) ranges_min: usize,
+    /// How often a member is asked for a checkpoint.
+    pub(super) checkpoint_period: u64,
+    pub(super) member_change_period: u64,
     /// How often a member's background work, such as a checkpoint build, advances.
     pub(super) background_period: u64,
+    /// One in this many of its jobs has a fault.
+    pub(super) job_fault_period: u64,
     pub(super) has_serializable_reads: bool,
     pub(super) fault_period: u64,
     /// The number of faults that can be active at the same time.
     pub(super) faults_max: usize,
     pub(super) fault_ms_max: u64,
+    /// The share of faults that last for much of the run, one at a time.
+    pub(super) long_fault_percent: u64,
     /// The share of exits after which a member stays down for a while.
     pub(super) downtime_percent: u64,
     /// Each kind of fault, as many times as its weight.
@@ -123,7 +144,7 @@ pub(super) struct Settings {
 
 impl Settings {
     /// Also turns off some of the faults that `plan` allows.
-    pub(super) fn draw(seed: u64, plan: &mut Plan) -> (Settings, Draws) {
+    pub(super) fn draw(seed: u64, plan: &mut Plan) -> (Settings, Triggers, Draws) {
         let mut draws = Draws { seed, overrides: plan.overrides, values: Vec::new() };
         plan.crashes &= draws.flag("crashes", 75);
         plan.disk_faults &= draws.flag("disk_faults", 50);
@@ -152,19 +173,30 @@ impl Settings {
             skew: draws.one_of("skew", &[0, 2, 4, 7]),
             skew_period: draws.period("skew_period", 0, 30, 3000),
             preemption: draws.one_of("preemption", &[2, 4, 16, 1000]),
+            deschedule_period: draws.period("deschedule_period", 40, 2, 50),
+            late_kinds_percent: draws.one_of("late_kinds_percent", &[0, 10, 25]),
+            kinds_seed: draws.by("kinds", Random::number),
+            request_skew: draws.one_of("request_skew", &[0, 3, 5]),
             drift_ppm: draws.one_of("drift_ppm", &[0, 1000, 50_000]),
             request_period: draws.period("request_period", 0, 5, 100),
-            watch_period: draws.period("watch_period", 25, 40, 1000),
-            move_period: draws.period("move_period", 25, 40, 3000),
+            burst_max: draws.one_of("burst_max", &[1, 1, 3, 8]),
+            reconnects: draws.flag("reconnects", 50),
+            watch_period: draws.period("watch_period", 25, 15, 1000),
+            move_period: draws.period("move_period", 25, 20, 3000),
+            ranges_min: draws.one_of("ranges_min", &[0, 3, 5]) as usize,
+            checkpoint_period: draws.period("checkpoint_period", 60, 20, 1000),
+            member_change_period: draws.period("member_change_period", 70, 100, 2000),
             background_period: draws.period("background_period", 0, 5, 1000),
+            job_fault_period: draws.period("job_fault_period", 40, 2, 16),
             has_serializable_reads: draws.flag("serializable_reads", 50),
             fault_period: draws.period("fault_period", 0, 150 * scale, 3000 * scale),
             faults_max: draws.one_of("faults_max", &[1, 2, 2, 3, 5]) as usize,
             fault_ms_max: draws.one_of("fault_ms_max", &[300, 3000, 3000, 10_000]),
+            long_fault_percent: draws.one_of("long_fault_percent", &[0, 0, 10, 50]),
             downtime_percent: draws.one_of("downtime_percent", &[0, 30, 80]),
             faults: Fault::draw_weights(&mut draws, *plan),
         };
-        (settings, draws)
+        (settings, Triggers::draw(&mut draws, *plan), draws)
     }
 }
 

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
+use crate::Random;
+
 /// The counts of one run, or their sums over many.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
@@ -18,6 +20,8 @@ pub struct Statistics {
     pub epochs: u64,
     /// Faults that the random phase injected.
     pub faults: u64,
+    /// Events that a fault was aimed at.
+    pub triggers: u64,
     /// Exits of a member, for any reason.
     pub crashes: u64,
     pub responses: u64,
@@ -37,20 +41,52 @@ pub enum Category {
     Error,
     Job,
     Dial,
+    /// Records that a core has appended to its log.
+    Logged,
+    /// Records that have become durable.
+    Synced,
+    Role,
+    Probe,
 }
+
+/// The `count`th occurrence of a kind in a run.
+#[derive(Clone, Copy)]
+pub(super) struct Event {
+    pub(super) category: Category,
+    pub(super) name: Name,
+    pub(super) count: u64,
+}
+
+/// The names of all [probes](cored_store::probe), in ascending order.
+pub(super) const PROBES: &[&str] = include!(concat!(env!("OUT_DIR"), "/probes.rs"));
 
 impl Statistics {
     /// Counts the variant of `value`. The name comes from `Debug`, so that a new variant is counted
     /// without any change here, and the engine's private messages stay private.
-    pub(super) fn count(&mut self, category: Category, value: &impl fmt::Debug) {
+    pub(super) fn count(&mut self, category: Category, value: &impl fmt::Debug) -> Event {
         let levels = match category {
-            Category::CoreMessage | Category::LogEvent | Category::Error | Category::Dial => 2,
-            _ => 1,
+            Category::Fault | Category::PeerMessage | Category::RaftMessage => 1,
+            _ => 2,
         };
-        let mut writer = NameWriter { name: Name([0; 48]), len: 0, levels };
-        // The writer fails once it has the name, so the rest is never formatted.
-        let _ = write!(writer, "{value:?}");
-        *self.kinds.entry((category, writer.name)).or_default() += 1;
+        self.count_name(category, Name::of(value, levels))
+    }
+
+    pub(super) fn count_probe(&mut self, probe: &str) -> Event {
+        let mut name = Name::EMPTY;
+        name.push(probe);
+        self.count_name(Category::Probe, name)
+    }
+
+    fn count_name(&mut self, category: Category, name: Name) -> Event {
+        let count = self.kinds.entry((category, name)).or_default();
+        *count += 1;
+        Event { category, name, count: *count }
+    }
+
+    /// The probes that were never reached.
+    pub fn missed_probes(&self) -> impl Iterator<Item = &'static str> {
+        let is_missed = |probe: &&str| self.kinds(Category::Probe).all(|(it, _)| it != *probe);
+        PROBES.iter().copied().filter(is_missed)
     }
 
     /// The names that have occurred, such as `Frontier` or `Reads::Read`, with their counts.
@@ -70,6 +106,7 @@ impl Statistics {
         self.revisions += other.revisions;
         self.epochs += other.epochs;
         self.faults += other.faults;
+        self.triggers += other.triggers;
         self.crashes += other.crashes;
         self.responses += other.responses;
         self.errors += other.errors;
@@ -95,6 +132,7 @@ impl Statistics {
             ("revisions", self.revisions),
             ("epochs", self.epochs),
             ("faults", self.faults),
+            ("triggers", self.triggers),
             ("exits", self.crashes),
             ("responses", self.responses),
             ("errors", self.errors),
@@ -114,7 +152,7 @@ impl Statistics {
                 write!(out, "{}\n{category:?}:", if column > 0 { "\n" } else { "" })?;
                 column = usize::MAX;
             }
-            let text = format!("  {} {count}", name.as_str());
+            let text = format!("  {name} {count}");
             if column > 100 - text.len() {
                 writeln!(out)?;
                 column = 0;
@@ -122,24 +160,57 @@ impl Statistics {
             column += text.len();
             out.write_str(&text)?;
         }
-        writeln!(out)
+        writeln!(out)?;
+        if seeds > 1 {
+            writeln!(out, "\nProbes that were never reached:")?;
+            self.missed_probes().try_for_each(|probe| writeln!(out, "  {probe}"))?;
+        }
+        Ok(())
     }
 }
 
-/// A variant's name, padded with zeros. Counting a message thus allocates nothing.
+/// The name of a variant or probe, padded with zeros. Counting it thus allocates nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Name([u8; 48]);
+pub(super) struct Name {
+    bytes: [u8; 64],
+    len: usize,
+}
 
 impl Name {
+    const EMPTY: Name = Name { bytes: [0; 64], len: 0 };
+
+    /// The name of a value's variant, and those of up to `levels - 1` variants inside it.
+    pub(super) fn of(value: &impl fmt::Debug, levels: usize) -> Name {
+        let mut writer = NameWriter { name: Name::EMPTY, levels };
+        // The writer fails once it has the name, so the rest is never formatted.
+        let _ = write!(writer, "{value:?}");
+        writer.name
+    }
+
+    /// A generator that depends only on this name and `seed`, for what a seed decides per kind.
+    pub(super) fn random(&self, seed: u64) -> Random {
+        Random::stream(seed, crc32c::crc32c(&self.bytes).into())
+    }
+
     fn as_str(&self) -> &str {
-        str::from_utf8(&self.0).expect("names are ASCII").trim_end_matches('\0')
+        str::from_utf8(&self.bytes[..self.len]).expect("it consists of strings")
+    }
+
+    fn push(&mut self, text: &str) {
+        self.bytes[self.len..][..text.len()].copy_from_slice(text.as_bytes());
+        self.len += text.len();
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(self.as_str())
     }
 }
 
 /// Reads `Outer::Inner` from `Outer(Inner…`. A derived `Debug` writes each name in one call.
 struct NameWriter {
     name: Name,
-    len: usize,
     /// How many more nested names to read.
     levels: usize,
 }
@@ -149,12 +220,10 @@ impl fmt::Write for NameWriter {
         // `CoreMessage` only wraps the enum.
         let is_name = part.starts_with(|c: char| c.is_ascii_uppercase()) && part != "CoreMessage";
         if !is_name {
-            return if self.len == 0 || part == "(" { Ok(()) } else { Err(fmt::Error) };
+            return if self.name.len == 0 || part == "(" { Ok(()) } else { Err(fmt::Error) };
         }
-        for text in [if self.len == 0 { "" } else { "::" }, part] {
-            self.name.0[self.len..][..text.len()].copy_from_slice(text.as_bytes());
-            self.len += text.len();
-        }
+        self.name.push(if self.name.len == 0 { "" } else { "::" });
+        self.name.push(part);
         self.levels -= 1;
         if self.levels > 0 { Ok(()) } else { Err(fmt::Error) }
     }

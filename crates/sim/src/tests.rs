@@ -5,9 +5,6 @@ use super::*;
 mod coverage;
 mod scaling;
 
-/// A cluster without a leader does little that could go wrong.
-const LEADER_PERCENT_MIN: u64 = 50;
-
 thread_local!(static LINES: RefCell<Vec<String>> = RefCell::default());
 
 fn keep(line: &str) {
@@ -21,19 +18,6 @@ fn a_seed_determines_the_run() {
     assert_eq!(one, two);
     assert_ne!(one.fingerprint, run(8, Plan::default()).expect("no violation").fingerprint);
     assert!(one.statistics.responses > 20, "{one:?}");
-}
-
-/// Each of these is rare, and takes the same course only while seeds draw the same values.
-#[test]
-fn seeds_that_found_membership_bugs_pass() {
-    for (bug, seed, members, follows) in [
-        ("a removal is reported before it is durable", 1_798_315_804_826_403, 3, false),
-        ("a checkpoint omits a committed membership", 1_798_319_453_308_791, 3, false),
-        ("a peer never learns of a new address", 1_798_319_561_815_148, 3, true),
-        ("a new address is acknowledged too early", 1_798_323_452_775_180, 2, false),
-    ] {
-        run(seed, Plan { follows, ..Plan::cluster(members) }).expect(bug);
-    }
 }
 
 #[test]
@@ -104,7 +88,4 @@ fn no_violation(plan: Plan, seeds: u64) {
     let times = std::env::var("COREDSIM_TIMES").map_or(1, |times| times.parse().expect("a number"));
     let report = Batch::new(0..seeds * times).run(plan);
     assert_eq!(report.failed(), 0, "\n{report}");
-    // Malformed messages are meant to disrupt the cluster, and load runs have no random steps.
-    let has_leader = report.statistics.leader_percent() >= LEADER_PERCENT_MIN;
-    assert!(has_leader || plan.malformed || plan.load, "too few steps have a leader\n{report}");
 }

@@ -5,10 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cored_engine::request::Request;
+use cored_engine::request::{Reply, Request};
 use cored_store::auth::{Command, Hash, Permit, Principal, ROOT, Store};
+use cored_store::types::Revision;
 
 use super::Violation;
+use super::checker::has_written;
 
 #[derive(Default)]
 pub(super) struct Users {
@@ -21,6 +23,10 @@ pub(super) struct Users {
     outdated: Option<Permit>,
     /// Requests that were sent with an invalidated permit.
     must_reject: BTreeSet<u64>,
+    /// The permit of each in-flight request.
+    permits: BTreeMap<u64, Permit>,
+    /// For each invalidated permit, the revision of the response that first said so.
+    invalidated_at: BTreeMap<Permit, Revision>,
 }
 
 impl Users {
@@ -69,7 +75,7 @@ impl Users {
                 self.must_reject.insert(id);
                 permit
             }
-            _ => auth.permit(),
+            _ => *self.permits.entry(id).or_insert(auth.permit()),
         }
     }
 
@@ -77,15 +83,23 @@ impl Users {
         &mut self,
         id: u64,
         request: Option<&Request>,
-        is_done: bool,
+        reply: Option<&Reply>,
     ) -> Result<(), Violation> {
-        if self.must_reject.remove(&id) && is_done {
+        let (before, permit) = (self.changing.remove(&id), self.permits.remove(&id));
+        let must_reject = self.must_reject.remove(&id);
+        let Some(reply) = reply else { return Ok(()) };
+        // A write can be concurrent with a change, but must not appear after its response (R13).
+        let invalidated_at = permit.and_then(|permit| self.invalidated_at.get(&permit));
+        let is_late = has_written(reply) && invalidated_at.is_some_and(|at| reply.revision > *at);
+        if must_reject || is_late {
             let text = "executed, although users had changed since it was authorized";
             return Err(Violation::new(format!("{request:?} was {text}")));
         }
-        let before = self.changing.remove(&id);
-        if let Some(Request::Auth { command, .. }) = request.filter(|_| is_done) {
-            self.outdated = before.or(self.outdated);
+        if let Some(Request::Auth { command, .. }) = request {
+            if let Some(before) = before {
+                self.outdated = Some(before);
+                self.invalidated_at.entry(before).or_insert(reply.revision);
+            }
             if let Command::UserAdd { name, .. } = command {
                 self.added.insert(name.clone());
             }

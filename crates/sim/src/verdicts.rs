@@ -25,6 +25,7 @@ pub(super) struct Window<'a> {
     pub(super) states: &'a States,
     /// The memberships that may have been current.
     pub(super) memberships: Vec<&'a Configuration>,
+    pub(super) lanes: usize,
 }
 
 impl Window<'_> {
@@ -64,6 +65,10 @@ impl Window<'_> {
             (Request::LeaseKeepAlive { ids }, ReplyBody::Ttls(ttls_s)) => {
                 let mut renewed = ids.iter().zip(ttls_s).filter(|(_, ttl_s)| **ttl_s > 0);
                 renewed.all(|(id, _)| self.points.iter().any(|point| has(&point.control, id)))
+            }
+            // Every lane must have committed an entry under the new membership (R14).
+            (Request::Members(_), _) => {
+                self.points[self.points.len() - 1].no_ops >= self.points[0].no_ops + self.lanes
             }
             (Request::Auth { command, .. }, _) => {
                 let is_done = |point: &Point| point.control.auth.change(command) == Ok(None);

@@ -15,7 +15,8 @@ pub(super) struct WatchChecker {
     create: pb::WatchCreateRequest,
     /// The first watched revision, known once the watcher is created.
     from: Option<Revision>,
-    heard: Vec<Event>,
+    /// Each event, with the latest compaction that had been requested when it arrived.
+    heard: Vec<(Event, Revision)>,
     /// The watcher must have received all events up to this revision.
     complete: Revision,
     closed: bool,
@@ -48,7 +49,12 @@ impl WatchChecker {
         self.cancel_requested = true;
     }
 
-    pub(super) fn heard(&mut self, response: pb::WatchResponse) -> Result<(), Violation> {
+    /// `compacted` is the latest compaction that anybody has requested so far.
+    pub(super) fn heard(
+        &mut self,
+        response: pb::WatchResponse,
+        compacted: Revision,
+    ) -> Result<(), Violation> {
         let header = Revision(response.header.as_ref().map_or(0, |header| header.revision));
         if self.canceled {
             return Err(self.violation("sent after it was canceled"));
@@ -65,8 +71,14 @@ impl WatchChecker {
             return Ok(());
         }
         let Some(from) = self.from else { return Err(self.violation("sent before created")) };
+        // All events up to `complete` must already have arrived.
+        let last = self.last_heard().unwrap_or(from.prev()).max(self.complete);
         if response.canceled {
             if response.compact_revision > 0 {
+                let at = Revision(response.compact_revision);
+                if at > compacted || at <= self.last_heard().unwrap_or(from.prev()).next() {
+                    return Err(self.violation(format!("canceled by a compaction at {at}")));
+                }
                 self.ended = true;
                 return Ok(());
             }
@@ -76,8 +88,6 @@ impl WatchChecker {
             self.canceled = true;
             return Ok(());
         }
-        // All events up to `complete` must already have arrived.
-        let last = self.heard.last().map_or(from.prev(), modified).max(self.complete);
         let first = response.events.first().map(modified);
         if first.is_some_and(|first| first <= last) {
             return Err(self.violation(format!("{first:?} after {last:?}")));
@@ -91,8 +101,12 @@ impl WatchChecker {
         if response.events.is_empty() {
             self.complete = self.complete.max(header);
         }
-        self.heard.extend(response.events);
+        self.heard.extend(response.events.into_iter().map(|event| (event, compacted)));
         Ok(())
+    }
+
+    fn last_heard(&self) -> Option<Revision> {
+        self.heard.last().map(|(event, _)| modified(event))
     }
 
     pub(super) fn at_rest(&mut self, watermark: Revision) -> Result<(), Violation> {
@@ -107,23 +121,23 @@ impl WatchChecker {
     }
 
     /// Checks all events from the first watched revision to the last known one.
-    pub(super) fn finish(&self, states: &States, compacted: Revision) -> Result<(), Violation> {
+    pub(super) fn finish(&self, states: &States) -> Result<(), Violation> {
         let Some(from) = self.from else { return Ok(()) };
-        let through = self.heard.last().map_or(Revision::ZERO, modified).max(self.complete);
+        let through = self.last_heard().unwrap_or_default().max(self.complete);
         let range = KeyRange::from_request(&self.create.key, &self.create.range_end);
         let mut heard = self.heard.iter();
         // Use `filter`, because `range` panics if `from` is above `through`, as it is when watching
         // future revisions.
         for (at, writes) in states.writes.iter().filter(|(at, _)| **at >= from && **at <= through) {
             for write in writes.iter().filter(|write| self.wants(&range, write)) {
-                let Some(event) = heard.next() else {
+                let Some((event, compacted)) = heard.next() else {
                     return Err(self.violation(format!("no event for {:?} at {at}", write.key)));
                 };
-                self.compare(event, *at, write, states, compacted)?;
+                self.compare(event, *at, write, states, *compacted)?;
             }
         }
         match heard.next() {
-            Some(event) => Err(self.violation(format!("got {event:?}, not in the history"))),
+            Some((event, _)) => Err(self.violation(format!("got {event:?}, not in the history"))),
             None => Ok(()),
         }
     }
@@ -167,7 +181,7 @@ impl WatchChecker {
         let is_new = matches!(write.change, Change::Put { create, .. } if create == at);
         let previous = previous.filter(|_| !is_new);
         let reported = &event.prev_kv;
-        let gone = reported.is_none() && compacted >= at.prev();
+        let gone = reported.is_none() && compacted >= at;
         if self.create.prev_kv && !gone && *reported != previous {
             return Err(self.violation(format!("previous {reported:?}, expected {previous:?}")));
         }

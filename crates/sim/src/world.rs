@@ -9,6 +9,7 @@ use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request, Requ
 use cored_engine::{Input, LogEvent, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
+use cored_store::probe;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, Revision};
 use cored_store::watch::{StreamId, WatchInput};
@@ -30,6 +31,7 @@ use super::{Outcome, Plan, Random};
 mod background;
 mod clients;
 mod connections;
+mod durability;
 mod failures;
 mod faults;
 mod finish;
@@ -44,6 +46,7 @@ mod scaling;
 mod scenarios;
 mod scheduler;
 mod standby;
+mod triggers;
 
 pub(crate) use background::Job;
 pub(super) use faults::Fault;
@@ -54,6 +57,7 @@ use releases::Operator;
 pub use scaling::count_work;
 use scheduler::Scheduler;
 use standby::Standby;
+pub(super) use triggers::Triggers;
 
 /// Member index and core index.
 type CoreIndex = (usize, usize);
@@ -64,6 +68,7 @@ pub struct World {
     settings: Settings,
     scheduler: Scheduler,
     faults: Faults,
+    triggers: Triggers,
     lanes: u16,
     members: Vec<Member>,
     /// The latest membership that any member has reported.
@@ -112,7 +117,9 @@ impl World {
     /// Creates a cluster from a seed. Its members start in [`World::run`].
     pub fn new(seed: u64, mut plan: Plan) -> World {
         let mut random = Random::new(seed);
-        let (settings, draws) = Settings::draw(seed, &mut plan);
+        // Discard the probes of an earlier run that has failed.
+        probe::take();
+        let (settings, triggers, draws) = Settings::draw(seed, &mut plan);
         let trace = Trace { now_ms: 0, to: plan.trace };
         if plan.trace.is_some() {
             draws.lines().for_each(|line| trace.line(Actor::Seed, format_args!("{line}")));
@@ -132,6 +139,7 @@ impl World {
             settings,
             scheduler: Scheduler::default(),
             faults: Faults::default(),
+            triggers,
             lanes,
             members,
             configuration,
@@ -176,6 +184,11 @@ impl World {
         self.statistics.revisions = latest.0 as u64 - 1;
         self.statistics.simulated_ms = self.now_ms;
         Ok(Outcome { fingerprint: self.fingerprint, statistics: self.statistics })
+    }
+
+    /// Whether the run has a history, against which members and responses are checked.
+    fn is_checked(&self) -> bool {
+        !self.plan.malformed && !self.plan.load
     }
 
     fn trace(&self) -> Trace {
@@ -309,7 +322,7 @@ impl World {
     fn record_log_events(&mut self, (member, core): CoreIndex) {
         let (trace, core) = (self.trace(), &mut self.members[member].cores[core]);
         for event in core.fx.log_events.drain(..) {
-            self.statistics.count(Category::LogEvent, &event);
+            self.triggers.observe(self.statistics.count(Category::LogEvent, &event));
             if let LogEvent::AutoCompaction { at, step: Step::Starting, .. } = event {
                 trace.line(core.who, format_args!("compacts automatically below {at}"));
                 self.checker.on_compaction(at);
@@ -356,7 +369,7 @@ impl World {
         let who = cores[at].who;
         if let Some((to, message)) = cores[at].mesh.pop_front() {
             trace.line(who, format_args!("sends to core {}: {}", to.0, Brief(&message)));
-            self.statistics.count(Category::CoreMessage, &message);
+            self.triggers.observe(self.statistics.count(Category::CoreMessage, &message));
             let from = CoreId(at as u16);
             cores[usize::from(to.0)].inbox.push_back((from, message));
             return Ok(());
@@ -365,15 +378,18 @@ impl World {
             cores[usize::from(core.0)].woken = true;
         }
         self.check_knowledge(place)?;
+        if self.is_checked() {
+            self.check_durability(place)?;
+        }
         self.queue_jobs(place);
         let Member { cores, transport, .. } = &mut self.members[member];
         transport.greeter.set_version(cores[at].engine.version().release);
         transport.greeter.note_durable(cores[at].engine.durable_members_version().unwrap_or(0));
         for (to, message) in std::mem::take(&mut cores[at].fx.peers) {
             trace.line(who, format_args!("sends to member {to}: {}", Brief(&message)));
-            self.statistics.count(Category::PeerMessage, &message);
+            self.triggers.observe(self.statistics.count(Category::PeerMessage, &message));
             if let PeerMessage::Raft(_, raft) = &message {
-                self.statistics.count(Category::RaftMessage, &raft.msg_type);
+                self.triggers.observe(self.statistics.count(Category::RaftMessage, &raft.msg_type));
             }
             self.send(place, to, message);
         }
@@ -401,7 +417,7 @@ impl World {
             trace.line(Actor::Watch(stream.0), format_args!("gets {}", Brief(&response)));
             let shown = response.header.as_ref().map_or(0, |header| header.revision);
             self.restarts.saw(member, Revision(shown));
-            if !self.plan.malformed && !self.plan.load {
+            if self.is_checked() {
                 self.check_published(place, Revision(shown))?;
                 self.checker.watched(stream.0, response)?;
             }
@@ -416,6 +432,12 @@ impl World {
         match fx.contradiction.take() {
             // End the run: the member has logged two contradictory epochs, and could not restart.
             Some(Contradiction::Epoch { .. }) if self.plan.malformed => self.plan.until_ms = 0,
+            Some(Contradiction::Lost { .. }) if member.is_rolled_back => {
+                trace.line(who, format_args!("notices that it has lost entries"));
+                member.is_removed = true;
+                self.crash(place.0, Crash::Kill);
+                return Ok(());
+            }
             Some(contradiction) if !self.plan.malformed => {
                 return Err(Violation::new(format!("member {}: {contradiction}", member.id)));
             }
@@ -423,15 +445,18 @@ impl World {
         }
         let recycle = fx.recycle.take();
         let core = &mut member.cores[at];
-        if let Some(cuts) = recycle {
+        if let Some(cuts) = &recycle {
             // Any error resurfaces in the core's next step.
-            let _ = core.log.recycle(&cuts);
+            let _ = core.log.recycle(cuts);
             let first = core.log.oldest_segment();
             trace.line(who, format_args!("removes the segments of its log below {first}"));
         }
         core.phase = Phase::Resting;
         let configuration = core.fx.members.take();
         let removed = std::mem::take(&mut core.fx.removed);
+        if let Some(cuts) = recycle {
+            self.check_recycling(place, &cuts)?;
+        }
         if let Some(configuration) = configuration {
             let ids: Vec<u64> = configuration.members.iter().map(|member| member.id).collect();
             trace.line(who, format_args!("learns that the members are {ids:?}"));
@@ -447,12 +472,14 @@ impl World {
             finished.insert(place.1);
             if finished.len() == member.cores.len() {
                 member.close_logs();
+                self.check_shutdown(place.0)?;
                 self.crash(place.0, Crash::Kill);
                 return Ok(());
             }
         }
         if removed {
             trace.line(who, format_args!("learns that this member was removed"));
+            self.check_removal(place.0)?;
             self.members[place.0].is_removed = true;
             self.crash(place.0, Crash::Kill);
             if self.plan.crashes && self.random.one_in(2) {
@@ -486,7 +513,7 @@ impl World {
         );
         if let Err(error) = &reply {
             self.statistics.errors += 1;
-            self.statistics.count(Category::Error, error);
+            self.triggers.observe(self.statistics.count(Category::Error, error));
             self.failed_requests.insert(id.number);
         } else if !self.plan.malformed {
             self.move_member(id.number);
@@ -501,12 +528,12 @@ impl World {
             self.digests.push((*compact_revision, *hash));
         }
         self.written.on_reply(id.number, reply.as_ref().ok().map(|reply| reply.revision));
-        if self.plan.malformed || self.plan.load {
+        if !self.is_checked() {
             return Ok(());
         }
         self.check_response(place, id.number, &reply)?;
         let request = self.checker.request(id.number);
-        self.users.on_reply(id.number, request, reply.is_ok())?;
+        self.users.on_reply(id.number, request, reply.as_ref().ok())?;
         self.restarts.on_reply(id.number, &reply)?;
         if let [member] = &self.members[..] {
             let serving = member.cores.iter().filter(|core| core.engine.is_serving());

@@ -10,7 +10,7 @@ thread_local! {
     static REACHED: RefCell<Option<Vec<&'static str>>> = const { RefCell::new(None) };
 }
 
-/// Marks a rare branch. `name` must be a string literal that is unique in the source, because the
+/// Marks a rare branch. `name` must be a string literal of at most 64 bytes, because the
 /// simulation's build script lists them.
 #[inline]
 pub fn probe(name: &'static str) {

@@ -1,9 +1,11 @@
-//! Checks that the simulation reaches every kind of fault, message, log event and error. The kinds
-//! are read from the enums' source text, so a new variant must occur or be listed here.
+//! Checks that the simulation reaches every probe, and every kind of fault, message, record, log
+//! event and error. All are read from the source text, so a new one must occur or be listed here.
 
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
+use crate::statistics::PROBES;
 use crate::{Batch, Category, Plan, Statistics};
 
 /// Kinds that cannot occur in the simulation, each with the reason.
@@ -14,28 +16,57 @@ const EXCEPTIONS: &[(Category, &str, &str)] = &[
     (Category::CoreMessage, "Control::Revoked", "core 0 sends it only to itself, within a turn"),
 ];
 
+/// Probes that are reached in fewer than one of 500 seeds. Only a long batch shows them.
+const RARE_PROBES: &[&str] =
+    &["an offer of a checkpoint is outdated", "fetched entries overwrite the log of a new leader"];
+
+/// Any change to the engine changes the course of all seeds. The test therefore runs rounds of seeds
+/// until everything has occurred, and gives up only after so many that chance is no explanation.
+const ROUNDS: RangeInclusive<u64> = 3..=30;
+
+/// A cluster without a leader does little that could go wrong.
+const LEADER_PERCENT_MIN: u64 = 50;
+
 #[test]
-#[ignore = "takes a minute of CPU time"]
-fn every_kind_of_message_and_error_occurs() {
-    let mut total = Statistics::default();
+#[ignore = "takes a few minutes of CPU time"]
+fn every_kind_of_event_and_every_probe_occurs() {
     let standby = Plan { follows: true, ..Plan::cluster(3) };
-    for (plan, seeds) in [(Plan::cluster(3), 500), (Plan::cluster(5), 100), (standby, 100)] {
-        // The other tests start at seed 0.
-        let report = Batch::new(1_000_000..1_000_000 + seeds).run(plan);
-        assert_eq!(report.failed(), 0, "{plan:?}\n{report}");
-        total.add(&report.statistics);
+    let plans =
+        [(Plan::cluster(3), 150), (Plan::cluster(5), 30), (standby, 30), (Plan::default(), 400)];
+    let mut totals = plans.map(|_| Statistics::default());
+    for round in 1..=*ROUNDS.end() {
+        for ((plan, seeds), total) in plans.iter().zip(&mut totals) {
+            // The other tests start at seed 0.
+            let report = Batch::new(round * 1_000_000..round * 1_000_000 + seeds).run(*plan);
+            assert_eq!(report.failed(), 0, "{plan:?}\n{report}");
+            total.add(&report.statistics);
+        }
+        let missing = missing(&totals);
+        println!("round {round}: {missing:#?}");
+        if missing.is_empty() && ROUNDS.contains(&round) {
+            let percent = totals[0].leader_percent();
+            assert!(percent >= LEADER_PERCENT_MIN, "only {percent} % of the steps have a leader");
+            return;
+        }
     }
-    let mut wrong = Vec::new();
+    panic!("{}", missing(&totals).join("\n"));
+}
+
+fn missing(totals: &[Statistics]) -> Vec<String> {
+    let mut total = Statistics::default();
+    totals.iter().for_each(|part| total.add(part));
+    let probes = total.missed_probes().filter(|probe| !RARE_PROBES.contains(probe));
+    let mut missing: Vec<_> = probes.map(|probe| format!("never reached: {probe}")).collect();
     for (category, name) in declared_kinds() {
         let nested = format!("{name}::");
         let occurs = total.kinds(category).any(|(it, _)| it == name || it.starts_with(&nested));
-        match (occurs, EXCEPTIONS.iter().any(|it| (it.0, it.1) == (category, &name))) {
-            (false, false) => wrong.push(format!("{category:?} {name} never occurs")),
-            (true, true) => wrong.push(format!("{category:?} {name} needs no exception")),
-            _ => {}
-        }
+        let is_exception = EXCEPTIONS.iter().any(|it| (it.0, it.1) == (category, &name));
+        assert!(!(occurs && is_exception), "{category:?} {name} needs no exception");
+        missing.extend(
+            (!occurs && !is_exception).then(|| format!("{category:?} {name} never occurs")),
+        );
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    missing
 }
 
 #[test]
@@ -43,6 +74,7 @@ fn the_counted_names_are_those_in_the_source() {
     let declared = declared_kinds();
     let is_declared = |category, name: &str| declared.contains(&(category, name.to_owned()));
     assert!(EXCEPTIONS.iter().all(|(category, name, _)| is_declared(*category, name)));
+    assert!(RARE_PROBES.iter().all(|probe| PROBES.contains(probe)));
     let statistics = Batch::new(0..3).run(Plan::cluster(3)).statistics;
     for (category, _) in &declared {
         assert!(statistics.kinds(*category).next().is_some(), "no {category:?}");
@@ -58,6 +90,7 @@ fn declared_kinds() -> Vec<(Category, String)> {
     for (category, file, name) in [
         (Category::Fault, "sim/src/world/faults.rs", "Fault"),
         (Category::Job, "sim/src/world/background.rs", "JobOutcome"),
+        (Category::Logged, "sim/src/wal_model.rs", "Logged"),
         (Category::PeerMessage, "engine/src/engine/peer_message.rs", "PeerMessage"),
         (Category::LogEvent, "engine/src/engine/turn/log_event.rs", "LogEvent"),
         (Category::Error, "engine/src/request/mod.rs", "Error"),

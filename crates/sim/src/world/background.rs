@@ -14,17 +14,19 @@ use cored_handshake::CHECKPOINT;
 use cored_wal::disk::memory::Crash;
 
 use super::{CoreIndex, World};
-use crate::Random;
 use crate::file_system::Fault;
 use crate::member::Member;
 use crate::statistics::Category;
 use crate::trace::{Actor, Trace};
+use crate::{Plan, Random};
 
 /// A copy fails after this long without progress, as in the server.
 const IO_TIMEOUT_MS: u64 = 20_000;
 
-/// The number of file system calls of a member's first build. Most jobs have fewer.
+/// The number of file system calls of a member's first build, and of the syncs among them. Most
+/// jobs have fewer.
 const CALLS_MAX: u64 = 18;
+const SYNCS_MAX: u64 = 6;
 
 /// Jobs run one at a time, in order.
 pub(crate) enum Job {
@@ -88,35 +90,43 @@ impl World {
     /// Runs a member's jobs until one has to wait for the network.
     pub(super) fn run_jobs(&mut self, at: usize, may_fail: bool) {
         while self.members[at].has_job() && !self.members[at].builds_stalled {
-            let fault = (may_fail && self.random.one_in(3)).then(|| self.any_file_fault());
+            let has_fault = may_fail && self.is_due(self.settings.job_fault_period);
+            let has_fault = has_fault && self.plan_file_fault(at);
             let (trace, member) = (self.trace(), &mut self.members[at]);
-            if let Some(fault) = fault {
-                member.directory.fs.plan(self.random.below(CALLS_MAX), fault);
-            }
             let job = member.jobs.pop_front().expect("it has a job");
             let result = { member.release }.run(|| member.run_job(job, trace));
             let crash = member.directory.fs.end_plan();
             let outcome = match result {
                 _ if crash.is_some() => JobOutcome::Crashed,
                 Ok(outcome) => outcome,
-                Err(BuildError::Io { .. }) if fault.is_some() => JobOutcome::Failed,
+                Err(BuildError::Io { .. }) if has_fault => JobOutcome::Failed,
                 Err(BuildError::Corrupt(_) | BuildError::ReadBack { .. }) if self.is_corrupt => {
                     JobOutcome::Failed
                 }
                 Err(BuildError::Replaced) => JobOutcome::Failed,
                 Err(error) => panic!("a checkpoint fails without a fault: {error}"),
             };
-            self.statistics.count(Category::Job, &outcome);
+            self.triggers.observe(self.statistics.count(Category::Job, &outcome));
             if let Some(how) = crash {
                 return self.crash(at, how);
             }
         }
     }
 
-    fn any_file_fault(&mut self) -> Fault {
-        let faults =
-            [Fault::Error, Fault::Full, Fault::Crash(Crash::Kill), Fault::Crash(Crash::Power)];
-        faults[self.random.index(if self.plan.crashes { 4 } else { 2 })]
+    /// Plans a fault in a member's next job. Returns false if this run has no such faults.
+    fn plan_file_fault(&mut self, member: usize) -> bool {
+        let (fs, Plan { crashes, disk_faults, .. }) =
+            (&self.members[member].directory.fs, self.plan);
+        let call = self.random.below(CALLS_MAX);
+        match self.random.below(6) {
+            0 if disk_faults => fs.plan(call, Fault::Error),
+            1 if disk_faults => fs.plan(call, Fault::Full),
+            2 if crashes => fs.plan(call, Fault::Crash(Crash::Kill)),
+            3 if crashes => fs.plan(call, Fault::Crash(Crash::Power)),
+            4.. if crashes => fs.plan_power_loss_at_sync(self.random.below(SYNCS_MAX)),
+            _ => return false,
+        }
+        true
     }
 
     /// Starts or continues a member's copy of a checkpoint, if it is the next job.

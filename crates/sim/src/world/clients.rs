@@ -4,34 +4,49 @@ use cored_engine::Input;
 use cored_engine::request::{Request, RequestId};
 use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
-use cored_store::types::{KeyRange, LaneId};
+use cored_store::types::KeyRange;
 use cored_store::watch::{StreamId, WatchInput};
 use pb::watch_request::RequestUnion;
 
 use super::{CoreIndex, World};
-use crate::client::{self, Workload};
+use crate::client;
+use crate::settings::Settings;
+use crate::statistics::Name;
 use crate::trace::{Actor, Brief};
 use crate::users::Users;
 
 /// Clients send no further request while this many have no response, even after a timeout.
 const PENDING_MAX: usize = 40;
 
+const BURST_MAX: u64 = 8;
+
+/// More open streams would cost time without adding new cases.
+const STREAMS_MAX: usize = 12;
+
 impl World {
     pub(super) fn client_acts(&mut self) {
+        let member = self.any_member();
+        self.client_acts_at(member);
+    }
+
+    pub(super) fn send_burst(&mut self, member: usize) {
+        (0..2 + self.random.below(BURST_MAX - 1)).for_each(|_| self.client_acts_at(member));
+    }
+
+    fn client_acts_at(&mut self, member: usize) {
         let client = self.random.index(self.clients.len());
         // Clients time out, so that a paused member cannot block them all.
         let times_out = self.faults.is_injecting && self.pending.len() < PENDING_MAX;
         if self.clients[client].is_some() && !(times_out && self.random.one_in(8)) {
             return;
         }
-        let latest = self.checker.highest_seen().0;
-        let mut request = client::request(&mut self.random, self.workload, self.next, latest);
+        let mut request = self.any_request();
         if let Request::Range(range) = &mut request {
             range.serializable = self.settings.has_serializable_reads && self.random.one_in(3);
         }
         let Some(request) = self.route_request(request) else { return };
-        let place = self.any_core();
-        if self.is_down(place.0) {
+        let place = (member, self.random.index(self.members[member].cores.len()));
+        if self.is_down(member) {
             return;
         }
         // A standby takes its users from the source.
@@ -39,6 +54,19 @@ impl World {
         let auth = self.members[place.0].cores[place.1].engine.auth();
         let change = has_users.then(|| self.users.change(self.next, auth)).flatten();
         self.send_request_to(place, client, change.unwrap_or(request));
+    }
+
+    /// A request of the workload. The seed makes some kinds rarer, so that the others collide more.
+    fn any_request(&mut self) -> Request {
+        let Settings { kinds_seed, request_skew, .. } = self.settings;
+        let latest = self.checker.highest_seen().0;
+        loop {
+            let request = client::request(&mut self.random, self.workload, self.next, latest);
+            let rarity = Name::of(&request, 1).random(kinds_seed).below(request_skew + 1);
+            if self.random.one_in(1 << rarity) {
+                return request;
+            }
+        }
     }
 
     pub(super) fn send_request(&mut self, client: usize, request: Request) {
@@ -71,7 +99,7 @@ impl World {
     }
 
     pub(super) fn watcher_acts(&mut self) {
-        if self.streams.len() > 3 && self.random.one_in(2) {
+        if self.streams.len() >= STREAMS_MAX || self.streams.len() > 3 && self.random.one_in(2) {
             let at = self.random.index(self.streams.len());
             let (&stream, &place) = self.streams.iter().nth(at).expect("an index below the length");
             let (what, input) = match self.random.below(4) {
@@ -114,18 +142,14 @@ impl World {
     }
 
     pub(super) fn move_a_range(&mut self) {
-        if self.workload == Workload::SingleKeys && !self.random.one_in(8) {
-            return;
-        }
         let bound = |random: &mut Random| {
             let at = random.index(client::KEYS.len() + 1);
             client::KEYS.get(at).map(|key| key.as_bytes().to_vec())
         };
         let start = bound(&mut self.random).unwrap_or_default();
         let end = bound(&mut self.random).filter(|end| *end > start);
-        let to = LaneId(self.random.below(u64::from(self.lanes)) as u16);
-        let range = KeyRange { start, end };
-        let member = self.any_member();
+        let (range, to) = (KeyRange { start, end }, self.any_lane());
+        let (member, _) = self.fault_target();
         let who = Actor::Member(self.members[member].id);
         self.log(who, format_args!("is told to move {} to lane {}", Brief(&range), to.0));
         self.input((member, 0), Input::Move { range, to });

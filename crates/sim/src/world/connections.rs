@@ -65,7 +65,7 @@ impl World {
             link.retry_at_ms = u64::MAX;
         }
         let is_removed = link.retry_at_ms == u64::MAX;
-        self.statistics.count(Category::Dial, &error);
+        self.triggers.observe(self.statistics.count(Category::Dial, &error));
         transport.is_rejected |= matches!(error, DialError::Rejected(Rejection::Replaced));
         if is_removed && to < self.members.len() {
             // As in the server, a removed peer's own connections are closed, so that it redials.
@@ -116,13 +116,25 @@ impl World {
         }
         let exchanged = match (&concluded.exchange, &accepted.exchange) {
             (Exchange::Nothing, Exchange::Nothing) => Ok(()),
-            (Exchange::Send(list), Exchange::Receive) => self.members[to].receive(hello.from, list),
-            (Exchange::Receive, Exchange::Send(list)) => self.members[from].receive(peer, list),
+            (Exchange::Send(list), Exchange::Receive) => self.pass_membership(from, to, list),
+            (Exchange::Receive, Exchange::Send(list)) => self.pass_membership(to, from, list),
             both => panic!("the two sides of a handshake disagree: {both:?}"),
         };
         assert!(exchanged.is_ok() || self.plan.malformed, "invalid membership: {exchanged:?}");
         reply.verdict().map_err(DialError::Rejected)?;
         if concluded.checked.is_ok() && exchanged.is_ok() { Ok(()) } else { Err(DialError::Closed) }
+    }
+
+    /// Passes the encoded membership that follows the hellos, which is empty if it is withheld.
+    fn pass_membership(&mut self, from: usize, to: usize, bytes: &[u8]) -> io::Result<()> {
+        let (sender, receiver) = (self.members[from].id, self.members[to].id);
+        let is_durable = self.may_send_membership(from, receiver, self.members[from].list());
+        assert!(
+            is_durable || bytes.is_empty() || !self.is_checked(),
+            "member {sender} tells member {receiver} of its removal before it is durable"
+        );
+        let Member { release, transport, .. } = &mut self.members[to];
+        release.run(|| transport.greeter.receive(sender, bytes))
     }
 
     /// Records the addresses in the latest membership. A member listens at all of its addresses
@@ -181,9 +193,5 @@ impl Member {
         inputs.extend(greeting.release.map(|release| Input::Release { member, release }));
         let directory_id = greeting.directory_id;
         inputs.extend(directory_id.map(|directory_id| Input::DirectoryId { member, directory_id }));
-    }
-
-    fn receive(&mut self, from: u64, list: &[u8]) -> io::Result<()> {
-        self.release.run(|| self.transport.greeter.receive(from, list))
     }
 }

@@ -128,6 +128,8 @@ impl World {
         self.disconnect_clients(member);
         self.members[member].stopping = Some(BTreeSet::new());
         self.members[member].stop_by_ms = self.now_ms + SHUTDOWN_TIMEOUT_MS;
+        let has_peers = self.members[member].list().members.len() > 1;
+        self.members[member].stopped_at = has_peers.then(|| self.members[member].order.position());
         // The server requests a leadership transfer before it stops. Sometimes skip that, to
         // simulate a member that became leader only afterwards.
         if self.random.one_in(2) {

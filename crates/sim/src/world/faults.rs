@@ -10,7 +10,8 @@ use crate::settings::{Draws, log_uniform};
 use crate::statistics::Category;
 use crate::trace::Actor;
 
-/// A fault expires after this many steps at the latest, so that it cannot take up the whole run.
+/// An ordinary fault expires after this many steps at the latest, so that it cannot take up the
+/// whole run.
 const STEPS_MAX: u64 = 2500;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,6 +41,10 @@ pub(crate) enum Fault {
     StallConnection,
     StallIncoming,
     StallOutgoing,
+    /// The member's messages about one lane, in both directions, arrive only after the fault.
+    StallLane,
+    /// Only urgent messages reach the member. The others arrive after the fault.
+    StallBulk,
     ResetConnections,
     StallDisk,
     StallDisks,
@@ -49,10 +54,13 @@ pub(crate) enum Fault {
     TransferLeadership,
     ChangeMembers,
     RequestCheckpoint,
+    MoveRange,
+    /// Several clients send a request to the member at the same time.
+    RequestBurst,
 }
 
 /// Each kind, with the name of its weight, and whether it needs several members.
-const KINDS: [(Fault, &str, bool); 23] = [
+const KINDS: [(Fault, &str, bool); 27] = [
     (Fault::Kill, "kill", false),
     (Fault::PowerLoss, "power_loss", false),
     (Fault::Stop, "stop", false),
@@ -68,6 +76,8 @@ const KINDS: [(Fault, &str, bool); 23] = [
     (Fault::StallConnection, "stall_connection", true),
     (Fault::StallIncoming, "stall_incoming", true),
     (Fault::StallOutgoing, "stall_outgoing", true),
+    (Fault::StallLane, "stall_lane", true),
+    (Fault::StallBulk, "stall_bulk", true),
     (Fault::ResetConnections, "reset_connections", true),
     (Fault::StallDisk, "stall_disk", false),
     (Fault::StallDisks, "stall_disks", false),
@@ -76,6 +86,8 @@ const KINDS: [(Fault, &str, bool); 23] = [
     (Fault::TransferLeadership, "transfer_leadership", true),
     (Fault::ChangeMembers, "change_members", true),
     (Fault::RequestCheckpoint, "request_checkpoint", false),
+    (Fault::MoveRange, "move_range", false),
+    (Fault::RequestBurst, "request_burst", false),
 ];
 
 impl Fault {
@@ -83,7 +95,7 @@ impl Fault {
     pub(crate) fn draw_weights(draws: &mut Draws, plan: Plan) -> Vec<Fault> {
         let percent_on = draws.one_of("fault_kinds_percent", &[15, 30, 50]);
         let mut faults = Vec::new();
-        for (fault, name, _) in KINDS.into_iter().filter(|kind| plan.changes || !kind.2) {
+        for (fault, name, _) in KINDS.into_iter().filter(|kind| kind.0.is_allowed_by(plan)) {
             // These kinds have found the most bugs, and a single member has few others.
             let is_favored = !plan.changes
                 || matches!(
@@ -95,13 +107,16 @@ impl Fault {
             let weight = draws.by(name, |random| {
                 if random.percent(factor * percent_on) { factor << random.below(4) } else { 0 }
             });
-            let is_exit =
-                matches!(fault, Fault::Kill | Fault::PowerLoss | Fault::Stop | Fault::ExitAll);
-            if plan.crashes || !is_exit {
-                faults.extend((0..weight).map(|_| fault));
-            }
+            faults.extend((0..weight).map(|_| fault));
         }
         faults
+    }
+
+    pub(super) fn is_allowed_by(self, plan: Plan) -> bool {
+        let is_exit = matches!(self, Fault::Kill | Fault::PowerLoss | Fault::Stop | Fault::ExitAll);
+        let needs_peers =
+            KINDS.iter().any(|(fault, _, needs_peers)| *fault == self && *needs_peers);
+        (plan.crashes || !is_exit) && (plan.changes || !needs_peers)
     }
 }
 
@@ -112,6 +127,8 @@ struct ActiveFault {
     place: CoreIndex,
     /// The other member, for a fault between two.
     peer: usize,
+    /// The lane, for a fault of one.
+    lane: LaneId,
     until_ms: u64,
     until_step: u64,
     /// Once this many epochs have started, the fault expires within a few steps.
@@ -133,8 +150,14 @@ impl World {
             return;
         }
         let fault = self.settings.faults[self.random.index(self.settings.faults.len())];
-        let (place, peer) = self.fault_target();
-        let member = place.0;
+        let place = self.fault_target();
+        self.inject(fault, place, self.settings.faults_max);
+    }
+
+    /// Injects a fault at a core of a running member. One that lasts is skipped if `active_max` are
+    /// active.
+    pub(super) fn inject(&mut self, fault: Fault, place: CoreIndex, active_max: usize) {
+        let (member, peer) = (place.0, self.any_peer(place.0));
         if self.is_down(member) {
             return;
         }
@@ -148,7 +171,7 @@ impl World {
             }
             Fault::ResetConnections => self.reset_connections(member, peer),
             Fault::LoseLane => {
-                let lane = LaneId(self.random.below(u64::from(self.lanes)) as u16);
+                let lane = self.any_lane();
                 self.lose(member, lane);
             }
             Fault::TransferLeadership => {
@@ -163,19 +186,30 @@ impl World {
                 self.members[member].order.request_checkpoint();
                 self.members[member].cores[0].woken = true;
             }
+            Fault::MoveRange => self.move_a_range(),
+            Fault::RequestBurst => self.send_burst(member),
             Fault::FillDisks if self.members[member].is_full => return,
+            _ if self.faults.active.len() >= active_max => return,
             _ => return self.start_temporary_fault(fault, place, peer),
         }
         self.count_fault(fault);
     }
 
-    /// A core, and another member if there is one.
-    pub(super) fn fault_target(&mut self) -> (CoreIndex, usize) {
+    /// A random core, half of the time one of the leader.
+    pub(super) fn fault_target(&mut self) -> CoreIndex {
         let any = self.any_member();
         let member = self.leader().filter(|_| self.random.coin()).unwrap_or(any);
+        (member, self.random.index(self.members[member].cores.len()))
+    }
+
+    /// Another member, if there is one.
+    pub(super) fn any_peer(&mut self, member: usize) -> usize {
         let others: Vec<_> = self.present().filter(|other| *other != member).collect();
-        let peer = others.get(self.random.index(others.len().max(1))).copied().unwrap_or(member);
-        ((member, self.random.index(self.members[member].cores.len())), peer)
+        others.get(self.random.index(others.len().max(1))).copied().unwrap_or(member)
+    }
+
+    pub(super) fn any_lane(&mut self) -> LaneId {
+        LaneId(self.random.below(u64::from(self.lanes)) as u16)
     }
 
     fn count_fault(&mut self, fault: Fault) {
@@ -196,11 +230,14 @@ impl World {
             self.faults.active.retain(|it| !ends(it));
             self.apply_faults();
         }
-        if self.faults.is_injecting
-            && !is_removed
-            && self.random.percent(self.settings.downtime_percent)
-        {
+        if !self.faults.is_injecting || is_removed {
+            return;
+        }
+        let has_room = self.faults.active.len() < self.settings.faults_max;
+        if has_room && self.random.percent(self.settings.downtime_percent) {
             self.start_temporary_fault(Fault::Down, (member, 0), member);
+        } else if self.settings.reconnects {
+            self.send_burst(member);
         }
     }
 
@@ -209,14 +246,16 @@ impl World {
     }
 
     /// Starts a fault that expires after a time, after a number of steps, or soon after the next
-    /// epoch has started. Does nothing if too many are active.
+    /// epoch has started.
     fn start_temporary_fault(&mut self, fault: Fault, place: CoreIndex, peer: usize) {
-        if self.faults.active.len() >= self.settings.faults_max {
-            return;
-        }
+        // A cluster tolerates one such fault, and can change much while the member is away.
+        let may_be_long = self.plan.members > 2 && self.faults.active.is_empty();
         let (mut ms, mut steps, mut until_epochs) =
             (self.settings.fault_ms_max, STEPS_MAX, u64::MAX);
         match self.random.below(3) {
+            _ if may_be_long && self.random.percent(self.settings.long_fault_percent) => {
+                (ms, steps) = (u64::MAX / 2, self.random.below(self.plan.steps));
+            }
             0 => ms = log_uniform(&mut self.random, 20, ms),
             1 => steps = log_uniform(&mut self.random, 5, steps),
             // Leave enough time for an election.
@@ -226,12 +265,30 @@ impl World {
             _ => steps = log_uniform(&mut self.random, 5, 200),
         }
         let (until_ms, until_step) = (self.now_ms + ms, self.scheduler.step + steps);
-        self.start_fault(ActiveFault { fault, place, peer, until_ms, until_step, until_epochs });
+        let lane = self.any_lane();
+        self.start_fault(ActiveFault {
+            fault,
+            place,
+            peer,
+            lane,
+            until_ms,
+            until_step,
+            until_epochs,
+        });
     }
 
-    pub(super) fn start_permanent_fault(&mut self, fault: Fault, place: CoreIndex, peer: usize) {
+    pub(super) fn start_permanent_fault(&mut self, fault: Fault, place: CoreIndex) {
         let (until_ms, until_step, until_epochs) = (u64::MAX, u64::MAX, u64::MAX);
-        self.start_fault(ActiveFault { fault, place, peer, until_ms, until_step, until_epochs });
+        let (peer, lane) = (self.any_peer(place.0), self.any_lane());
+        self.start_fault(ActiveFault {
+            fault,
+            place,
+            peer,
+            lane,
+            until_ms,
+            until_step,
+            until_epochs,
+        });
     }
 
     fn start_fault(&mut self, active: ActiveFault) {
@@ -246,9 +303,10 @@ impl World {
         self.apply_faults();
     }
 
-    fn log_fault(&self, ActiveFault { fault, place, peer, .. }: ActiveFault, what: &str) {
+    fn log_fault(&self, ActiveFault { fault, place, peer, lane, .. }: ActiveFault, what: &str) {
         let who = Actor::Core(self.members[place.0].id, place.1);
-        self.log(who, format_args!("fault {fault:?} {what} (peer {})", self.members[peer].id));
+        let (peer, lane) = (self.members[peer].id, lane.0);
+        self.log(who, format_args!("fault {fault:?} {what} (peer {peer}, lane {lane})"));
     }
 
     pub(super) fn expire_faults(&mut self) {
@@ -290,7 +348,7 @@ impl World {
         for member in &mut self.members {
             (member.disks_stalled, member.builds_stalled) = (false, false);
         }
-        for &ActiveFault { fault, place, peer, .. } in &self.faults.active {
+        for &ActiveFault { fault, place, peer, lane, .. } in &self.faults.active {
             let (member, network) = (place.0, &mut self.network);
             for other in (0..self.members.len()).filter(|other| *other != member) {
                 if matches!(fault, Fault::Down | Fault::Isolate | Fault::DropIncoming) {
@@ -321,6 +379,8 @@ impl World {
                 }
                 Fault::CutCore => network.interrupt_core(place, peer),
                 Fault::StallConnection => network.stall(member, Some(place.1), peer),
+                Fault::StallLane => network.stall_lane(member, lane),
+                Fault::StallBulk => network.stall_bulk(member),
                 _ => {}
             }
         }

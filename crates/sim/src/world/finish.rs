@@ -84,8 +84,7 @@ impl World {
         if self.digests.windows(2).any(differ) {
             return Err(Violation::new(format!("members differ: {:?}", self.digests)).into());
         }
-        let leader = self.leader().expect("there is a leader after all work");
-        self.crash(leader, Crash::Kill);
+        self.fail_over()?;
         self.run_until_idle()?;
         for lease in 1..=client::LEASES {
             let id = LeaseId(lease as i64);
@@ -109,17 +108,18 @@ impl World {
             self.run_until_idle()?;
         }
         if self.configuration.members.len() > 1 {
-            match self.random.below(12) {
+            match self.random.below(14) {
                 0 | 1 => self.corrupt_checkpoint()?,
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
                 3 | 4 => self.fill_disks()?,
-                5 if self.random.one_in(3) => self.slow_down_disks()?,
                 5 => self.stall_disks()?,
                 6 => self.lose_disk()?,
                 7 => self.stall_new_leader()?,
                 8 | 9 => self.read_from_isolated_members()?,
                 10 => self.need_member_that_is_behind()?,
+                11 => self.slow_down_disks()?,
+                12 => self.restore_old_copy()?,
                 _ => self.hear_old_leader()?,
             }
             self.run_until_idle()?;
@@ -157,6 +157,7 @@ impl World {
             }
             self.run_core((member, core))?;
         }
+        self.count_probes();
         Ok(had_work)
     }
 

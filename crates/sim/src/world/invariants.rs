@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use cored_engine::control_state::ControlState;
-use cored_engine::order::Order;
+use cored_engine::order::{Order, Role};
 use cored_engine::replay::CheckpointState;
 use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_engine::{CheckpointBuild, PeerMessage};
@@ -21,7 +21,7 @@ use super::finish::EarlyStop;
 use super::{CoreIndex, World};
 use crate::checker::{Rows, Violation, expect_equal};
 use crate::history::{History, LoggedEntry, Point};
-use crate::member::Phase;
+use crate::member::{Core, Member, Phase};
 use crate::model::ControlModel;
 use crate::trace::Brief;
 use crate::verdicts::Window;
@@ -40,6 +40,8 @@ pub(super) struct Invariants {
     pub(super) early_compactions: BTreeSet<Revision>,
     /// The highest watermark of any leader.
     published: Option<Position>,
+    /// The same, including leaders that are about to step down.
+    led: Position,
     /// What each core had when it was last compared with the history.
     compared: BTreeMap<CoreIndex, Comparison>,
     requests: BTreeMap<u64, RequestStart>,
@@ -74,10 +76,15 @@ impl World {
     /// Called after each step of a core. Extends the history and, at the end of a turn, compares
     /// the core with it.
     pub(super) fn check_step(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
-        let entries = std::mem::take(&mut self.members[member].cores[core].entries);
+        if !self.is_checked() {
+            return Ok(());
+        }
+        let records = self.members[member].cores[core].written.iter().flat_map(|(_, all)| all);
+        let entries: Vec<_> = records.filter_map(|(lane, it)| LoggedEntry::of(*lane, it)).collect();
+        self.update_wal_model((member, core))?;
         if let Some(unplaced) = &mut self.invariants.unplaced {
             unplaced.extend(entries);
-        } else if !self.plan.malformed && !self.plan.load {
+        } else {
             self.extend_history(member, &entries)?;
             let stepped = &self.members[member].cores[core];
             if stepped.phase == Phase::Acting {
@@ -100,18 +107,26 @@ impl World {
     }
 
     fn extend_history(&mut self, member: usize, entries: &[LoggedEntry]) -> Result<(), Violation> {
-        let Invariants { history, published, .. } = &mut self.invariants;
-        entries.iter().try_for_each(|entry| history.logged(entry))?;
-        let watermark = self.members[member].order.position();
-        if self.members[member].cores[0].engine.is_serving() {
+        let Invariants { history, published, led, .. } = &mut self.invariants;
+        let Member { id, order, cores, .. } = &self.members[member];
+        entries.iter().try_for_each(|entry| history.logged(*id, entry))?;
+        let watermark = order.position();
+        if cores[0].engine.is_serving() {
             *published = Some(watermark).max(*published);
+        }
+        if cores[0].engine.role() != Role::Following {
+            *led = watermark.max(*led);
         }
         history.extend_to(watermark)
     }
 
     /// Checks that a core's control state, keys and checkpoints are those of the history (R13).
     fn compare_core(&mut self, (member, core): CoreIndex) -> Result<(), Violation> {
-        let (order, stepped) = (&self.members[member].order, &self.members[member].cores[core]);
+        let Member { order, cores, wal, .. } = &self.members[member];
+        let stepped = &cores[core];
+        if stepped.is_open {
+            self.check_behind_leader((member, core))?;
+        }
         let Invariants { history, compared, early_compactions, .. } = &mut self.invariants;
         let (engine, last) = (&stepped.engine, compared.entry((member, core)).or_default());
         if last.order.as_ptr() != Arc::as_ptr(order) {
@@ -122,6 +137,11 @@ impl World {
             last.at = at;
             last.lanes.clear();
             compare_control("the control state", at, control, history, early_compactions)?;
+            if !wal.is_durable(&history.cuts(at)?) {
+                return Err(Violation::new(format!(
+                    "position {at} is not durable in its own logs"
+                )));
+            }
         }
         if let Some(build) = &stepped.fx.build {
             compare_manifest(build, history, early_compactions)?;
@@ -174,8 +194,16 @@ impl World {
         let RequestStart { at, membership, permit } = requests.remove(&id).expect("it was sent");
         let request = self.checker.request(id).expect("it was sent");
         let later = history.memberships().iter().filter(|it| it.version > membership.version);
-        let (points, memberships) = (history.since(at)?, later.chain([&membership]).collect());
-        let window = Window { request, permit, points, states: history.states(), memberships };
+        let (mut points, memberships) = (history.since(at)?, later.chain([&membership]).collect());
+        // The client's next request at this member must see the effect, even if it is serializable.
+        // A renewal waits for no entries, and a member that was removed gets no more.
+        let is_waiting = !matches!(request, Request::LeaseKeepAlive { .. } | Request::Members(_));
+        if reply.is_ok() && is_waiting {
+            let reached = self.members[place.0].order.position();
+            points = &points[..points.partition_point(|point| point.at <= reached).max(1)];
+        }
+        let (states, lanes) = (history.states(), self.lanes.into());
+        let window = Window { request, permit, points, states, memberships, lanes };
         if !window.allows(reply) {
             let (request, reply, last) = (Brief(request), Brief(reply), &points[points.len() - 1]);
             return Err(Violation::new(format!(
@@ -183,6 +211,9 @@ impl World {
                  from {at} {:?} to {} {:?}",
                 points[0].control, last.at, last.control
             )));
+        }
+        if reply.is_ok() && matches!(request, Request::Range(_)) && needs_leader(request) {
+            self.check_behind_leader(place)?;
         }
         // A member that has found no leader since its start serves what its own logs prove (R4).
         match reply {
@@ -203,6 +234,52 @@ impl World {
         }
         let text = format!("responds at revision {at}, but no leader has published more than");
         Err(Violation::new(format!("member {} {text} {published}", place.0 + 1)))
+    }
+
+    /// The same for the position of a core that serves linearizable reads, since these also see
+    /// users and compactions (R8).
+    fn check_behind_leader(&self, (member, core): CoreIndex) -> Result<(), Violation> {
+        let at = self.members[member].cores[core].engine.position();
+        let led = self.invariants.led.max(self.invariants.history.resumed());
+        if at <= led {
+            return Ok(());
+        }
+        Err(Violation::new(format!("member {} serves at {at}, ahead of {led}", member + 1)))
+    }
+
+    /// Called when a member exits because a peer has told it to.
+    pub(super) fn check_removal(&self, member: usize) -> Result<(), Violation> {
+        let (id, first) = (self.members[member].id, self.members[member].first_version());
+        let removes =
+            |it: &Configuration| it.version > first && it.members.iter().all(|it| it.id != id);
+        if !self.is_checked() || self.invariants.history.memberships().iter().any(removes) {
+            return Ok(());
+        }
+        Err(Violation::new(format!("member {id} exits, although it was never removed")))
+    }
+
+    /// If none of a member's cores has work, gives one an extra turn at the same time. That turn must
+    /// have nothing for a client. Otherwise a wake-up was lost, which the next tick would hide.
+    pub(super) fn check_wake_ups(&mut self, member: usize) -> Result<(), Violation> {
+        let Member { cores, release, .. } = &mut self.members[member];
+        let sleeps =
+            |it: &Core| it.phase == Phase::Resting && !it.wants_turn() && !it.is_at_barrier();
+        if !cores.iter().all(sleeps) {
+            return Ok(());
+        }
+        let at = self.random.index(cores.len());
+        if self.paused.contains(&(member, at)) {
+            return Ok(());
+        }
+        let Core { who, engine, fx, phase, .. } = &mut cores[at];
+        engine.begin();
+        // The engine's time never goes backward.
+        release.run(|| engine.flush(0, fx));
+        *phase = Phase::Stepped;
+        if fx.replies.is_empty() && fx.watch.is_empty() {
+            return Ok(());
+        }
+        Err(Violation::new(format!("{who} sleeps, although it has a response for a client")))
     }
 
     /// Lets time pass without requests. Each lease must expire within its TTL, counted from the

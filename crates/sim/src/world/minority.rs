@@ -1,5 +1,6 @@
-//! A liveness check. From whatever state the random phase has left, a minority stays faulty
-//! permanently, and the other voters must accept writes.
+//! Liveness checks. From whatever state the random phase has left, a minority stays faulty
+//! permanently, and the other voters must accept writes. A healthy cluster must also replace its
+//! leader promptly.
 
 use bytes::Bytes;
 use cored_engine::lane::Voters;
@@ -16,11 +17,15 @@ use crate::trace::Actor;
 
 const WRITE_WITHIN_MS: u64 = 60_000;
 
+/// A healthy cluster has a new leader within this time: an election timeout, a second one after a
+/// split vote, and the delays of voters that campaign late.
+const FAILOVER_MS: u64 = 4000;
+
 /// A client retries after this long without a response, and after `RETRY_MS` if it got an error.
 const TIMEOUT_MS: u64 = 8000;
 const RETRY_MS: u64 = 200;
 
-const FAULTS: [Fault; 12] = [
+const FAULTS: [Fault; 13] = [
     Fault::Down,
     Fault::Down,
     Fault::Down,
@@ -33,6 +38,7 @@ const FAULTS: [Fault; 12] = [
     Fault::StallDisks,
     Fault::CutBothWays,
     Fault::CutCore,
+    Fault::StallLane,
 ];
 
 /// A client that writes through one member until it succeeds.
@@ -45,15 +51,7 @@ struct Writer {
 impl World {
     /// Does nothing if the cluster cannot tolerate a faulty member.
     pub(super) fn write_with_faulty_minority(&mut self) -> Result<(), EarlyStop> {
-        // Only faults of the minority remain, and all parts are equally fast.
-        self.end_faults();
-        self.plan.disk_faults = false;
-        let disks = self.members.iter().flat_map(|member| &member.disks);
-        disks.for_each(|disk| disk.set_odds(FaultRates::default()));
-        self.network.behavior = Behavior::RELIABLE;
-        self.settings.step_us = self.settings.step_us.min(100);
-        (self.settings.skew, self.settings.background_period) = (0, 5);
-
+        self.calm_down();
         let (faulty, faults) = self.disable_minority();
         let voters = Voters::from(&self.configuration).voters;
         let is_healthy =
@@ -82,11 +80,45 @@ impl World {
         Ok(())
     }
 
+    /// Kills the leader of an idle cluster. If the others are a quorum, it may stay down, and they
+    /// must not need a timeout other than the election's to replace it.
+    pub(super) fn fail_over(&mut self) -> Result<(), EarlyStop> {
+        let old = self.leader().expect("there is a leader after all work");
+        self.crash(old, Crash::Kill);
+        if !self.has_quorum_without(&[old]) || self.random.coin() {
+            return Ok(());
+        }
+        self.calm_down();
+        self.start_permanent_fault(Fault::Down, (old, 0));
+        let by_ms = self.now_ms + FAILOVER_MS;
+        while self.leader().is_none() {
+            if self.now_ms > by_ms {
+                return Err(self.stuck("a healthy cluster is slow to replace its leader").into());
+            }
+            self.advance()?;
+        }
+        self.end_faults();
+        Ok(())
+    }
+
+    /// Ends all faults, and makes all parts reliable and equally fast.
+    fn calm_down(&mut self) {
+        self.end_faults();
+        self.plan.disk_faults = false;
+        let disks = self.members.iter().flat_map(|member| &member.disks);
+        disks.for_each(|disk| disk.set_odds(FaultRates::default()));
+        self.network.behavior = Behavior::RELIABLE;
+        let settings = &mut self.settings;
+        settings.step_us = settings.step_us.min(100);
+        (settings.skew, settings.background_period) = (0, 5);
+        (settings.deschedule_period, settings.late_kinds_percent) = (0, 0);
+    }
+
     /// Gives up to two members a permanent fault. Returns the members and their faults.
     fn disable_minority(&mut self) -> (Vec<usize>, Vec<Fault>) {
         let (mut faulty, mut faults) = (Vec::new(), Vec::new());
         for _ in 0..2 {
-            let ((member, core), peer) = self.fault_target();
+            let (member, core) = self.fault_target();
             if faulty.contains(&member)
                 || !self.has_quorum_without(&[&faulty, &[member][..]].concat())
             {
@@ -97,7 +129,7 @@ impl World {
             if fault == Fault::Down {
                 self.crash(member, Crash::Kill);
             }
-            self.start_permanent_fault(fault, (member, core), peer);
+            self.start_permanent_fault(fault, (member, core));
             faulty.push(member);
             faults.push(fault);
         }
@@ -105,7 +137,7 @@ impl World {
     }
 
     /// Whether the other members are a quorum in every membership that some member knows.
-    fn has_quorum_without(&self, faulty: &[usize]) -> bool {
+    pub(super) fn has_quorum_without(&self, faulty: &[usize]) -> bool {
         let is_quorum = |list: &Configuration| {
             // A founding member whose directory ID is not yet recorded cannot vote (R14).
             let can_vote = |id: &&u64| {

@@ -4,6 +4,7 @@ use cored_engine::order::Role;
 
 use super::World;
 use crate::member::{Core, Member, Phase};
+use crate::statistics::Category;
 use crate::trace::Actor;
 
 impl Core {
@@ -37,6 +38,7 @@ impl World {
         // The role changes nowhere else, so this holds in every turn.
         assert!(cores.iter().all(|core| core.engine.role() == role), "all cores have one role");
         self.statistics.epochs += u64::from(matches!(role, Role::Leading(_)));
+        self.triggers.observe(self.statistics.count(Category::Role, &role));
         match (before, role) {
             (_, Role::Leading(epoch)) => trace.line(who, format_args!("leads epoch {epoch}")),
             (Role::Leading(epoch), _) => trace.line(who, format_args!("leaves epoch {epoch}")),

@@ -412,6 +412,24 @@ impl World {
         Ok(())
     }
 
+    /// An operator replaces a follower's data directory with an older copy. It must exit if it has
+    /// lost entries that the leader counts on, and catch up otherwise.
+    pub(super) fn restore_old_copy(&mut self) -> Result<(), EarlyStop> {
+        let leader = self.leader().expect("there is a leader after all work");
+        let Some((member, _)) = self.two_followers(leader) else { return Ok(()) };
+        if self.members[member].is_removed || !self.has_quorum_without(&[leader]) {
+            return Ok(());
+        }
+        let copy = self.members[member].directory.crash(Crash::Kill);
+        self.write_at(leader)?;
+        self.run_until_idle()?;
+        self.log(Actor::Member(self.members[member].id), format_args!("gets an old copy"));
+        self.members[member].roll_back(copy);
+        self.crash(member, Crash::Kill);
+        self.restarts.lost_disk(member);
+        Ok(())
+    }
+
     /// All members restart in isolation. Each must expose at least what it did before, or nothing.
     /// A member that had time to log its commit indexes must serve reads.
     pub(super) fn read_from_isolated_members(&mut self) -> Result<(), EarlyStop> {

@@ -5,14 +5,18 @@ use cored_engine::Input;
 use cored_wal::Disk as _;
 
 use super::finish::EarlyStop;
-use super::{CoreIndex, World};
+use super::{CoreIndex, Fault, World};
 use crate::Random;
 use crate::checker::Violation;
 use crate::member::Phase;
+use crate::settings::{Settings, log_uniform};
+use crate::statistics::Name;
 use crate::trace::Actor;
 
 /// Timers fire at this interval. Each core gets a tick in every fifth slot, so every 100 ms.
 const SLOT_MS: u64 = 20;
+
+const DESCHEDULED_STEPS_MAX: u64 = 200;
 
 /// Something that can run.
 #[derive(Clone, Copy)]
@@ -31,6 +35,8 @@ pub(super) struct Scheduler {
     slot: u64,
     /// Determines the speed of each task, until it is drawn again.
     speeds: u64,
+    /// A core that was preempted in a turn, and until this step runs only if nothing else can.
+    descheduled: Option<(CoreIndex, u64)>,
     /// The tasks that have work, each with the sum of the weights up to and including it.
     runnable: Vec<(u64, Task)>,
 }
@@ -54,6 +60,7 @@ impl World {
         self.network.behavior = self.settings.network;
         self.faults.is_injecting = true;
         for _ in 0..self.plan.steps {
+            self.triggers.step = Some(self.scheduler.step);
             self.disturb();
             let had_work = self.advance()?;
             if !had_work && self.random.one_in(4) {
@@ -62,7 +69,7 @@ impl World {
             self.statistics.steps += 1;
             self.statistics.steps_with_leader += u64::from(self.has_running_leader());
         }
-        self.faults.is_injecting = false;
+        (self.faults.is_injecting, self.triggers.step) = (false, None);
         Ok(())
     }
 
@@ -72,7 +79,7 @@ impl World {
     }
 
     /// True once in `period` calls on average, and never if it is 0.
-    fn is_due(&mut self, period: u64) -> bool {
+    pub(super) fn is_due(&mut self, period: u64) -> bool {
         period > 0 && self.random.one_in(period)
     }
 
@@ -81,14 +88,21 @@ impl World {
         if self.following.is_some() {
             self.replicator_acts();
         }
-        if self.is_due(self.settings.request_period) {
-            self.client_acts();
+        if self.is_due(self.settings.request_period * self.settings.burst_max.div_ceil(2)) {
+            (0..=self.random.below(self.settings.burst_max)).for_each(|_| self.client_acts());
         }
         if self.is_due(self.settings.watch_period) {
             self.watcher_acts();
         }
-        if self.is_due(self.settings.move_period) {
+        if self.is_due(self.settings.move_period) || self.is_due(5) && self.has_few_ranges() {
             self.move_a_range();
+        }
+        if self.is_due(self.settings.checkpoint_period) {
+            let place = self.any_core();
+            self.inject(Fault::RequestCheckpoint, place, 0);
+        }
+        if self.plan.changes && self.is_due(self.settings.member_change_period) {
+            self.change_members();
         }
         if self.plan.releases && self.is_due(300) {
             self.operate(true);
@@ -96,6 +110,12 @@ impl World {
         if self.is_due(self.settings.fault_period) {
             self.inject_fault();
         }
+        self.inject_follow_ups();
+    }
+
+    fn has_few_ranges(&self) -> bool {
+        let ranges = |at: usize| self.members[at].cores[0].engine.control().map.starts().len();
+        self.lanes > 1 && self.leader().is_some_and(|at| ranges(at) < self.settings.ranges_min)
     }
 
     /// Runs one task and advances the time. Returns whether any task had work.
@@ -111,7 +131,8 @@ impl World {
         }
         if self.is_due(self.settings.background_period) {
             let member = self.any_member();
-            self.run_jobs(member, self.plan.disk_faults);
+            self.run_jobs(member, self.faults.is_injecting);
+            self.fire_triggers((member, 0));
         }
         let task = self.choose_task();
         match task {
@@ -136,19 +157,24 @@ impl World {
     fn choose_task(&mut self) -> Option<Task> {
         let skew = self.settings.skew;
         self.scheduler.runnable.clear();
+        let step = self.scheduler.step;
+        let descheduled = self.scheduler.descheduled.filter(|(_, until)| *until > step);
         if !self.network.is_empty() {
             self.scheduler.add(Task::Network, self.network.len().min(64) as u64, skew);
         }
         for member in 0..self.members.len() {
             for core in 0..self.members[member].cores.len() {
                 let place = (member, core);
-                if self.core_has_work(place) {
+                if self.core_has_work(place) && descheduled.is_none_or(|(it, _)| it != place) {
                     self.scheduler.add(Task::Core(place), 1, skew);
                 }
                 if self.disk_has_work(place) {
                     self.scheduler.add(Task::Disk(place), 1, skew);
                 }
             }
+        }
+        if self.scheduler.runnable.is_empty() && self.scheduler.descheduled.take().is_some() {
+            return self.choose_task();
         }
         let runnable = &self.scheduler.runnable;
         let drawn = self.random.below(runnable.last()?.0);
@@ -181,13 +207,37 @@ impl World {
         let crashes = self.statistics.crashes;
         loop {
             self.run_core(place)?;
-            if self.statistics.crashes != crashes
-                || self.members[place.0].cores[place.1].phase == Phase::Resting
-                || self.is_due(self.settings.preemption)
-            {
+            if self.fire_triggers(place) || self.statistics.crashes != crashes {
+                return Ok(());
+            }
+            if self.members[place.0].cores[place.1].phase == Phase::Resting {
+                return if self.is_due(4) { self.check_wake_ups(place.0) } else { Ok(()) };
+            }
+            if self.sends_late(place) {
+                self.deschedule(place);
+                return Ok(());
+            }
+            if self.is_due(self.settings.preemption) {
+                if self.is_due(self.settings.deschedule_period) {
+                    self.deschedule(place);
+                }
                 return Ok(());
             }
         }
+    }
+
+    /// Whether the next message that a core sends to another is of a kind that this seed delays.
+    fn sends_late(&mut self, (member, core): CoreIndex) -> bool {
+        let Settings { late_kinds_percent, kinds_seed, .. } = self.settings;
+        let next = self.members[member].cores[core].mesh.front();
+        next.filter(|_| late_kinds_percent > 0 && self.random.coin()).is_some_and(|(_, message)| {
+            Name::of(message, 2).random(kinds_seed).percent(late_kinds_percent)
+        })
+    }
+
+    fn deschedule(&mut self, place: CoreIndex) {
+        let steps = log_uniform(&mut self.random, 4, DESCHEDULED_STEPS_MAX);
+        self.scheduler.descheduled = Some((place, self.scheduler.step + steps));
     }
 
     /// Completes one of a disk's operations, in any order.
@@ -203,6 +253,7 @@ impl World {
         self.network.release(self.now_ms);
         for member in self.present() {
             self.run_threads(member);
+            self.fire_triggers((member, 0));
             for core in 0..self.members[member].cores.len() {
                 let last = self.members[member].cores[core].inputs.back();
                 let has_tick = matches!(last, Some(Input::Tick { .. }));
