@@ -270,10 +270,13 @@ fn build(profile: &str) -> PathBuf {
     update_directory(&root, &copy);
     let target = scratch.parent().expect("it is in the target directory");
     // Select the same packages as the builds whose dependencies it reuses, for the same features.
-    let (packages, directory) =
-        if profile == "dev" { ("--workspace", "debug") } else { ("--package=cored-sim", profile) };
+    let (packages, directory) = match profile {
+        "dev" => (&["--workspace", "--examples"][..], "debug"),
+        _ => (&["--package=cored-sim"][..], profile),
+    };
     let output = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--offline", "--profile", profile, packages, "--bin", "mutant"])
+        .args(["build", "--quiet", "--offline", "--profile", profile, "--bin", "mutant"])
+        .args(packages)
         .current_dir(&root)
         .env("CARGO_TARGET_DIR", target)
         .output()

@@ -104,8 +104,8 @@ pub const SUITES: &[Suite] = &[
         steps: &[
             // Five times the default seeds: 1,450 for a single member and 675 for clusters.
             "COREDSIM_TIMES=${COREDSIM_TIMES:-5} tests --lib no_violation",
-            // 700 more cluster seeds, in which every kind of fault, message and error must occur.
-            "tests --lib every_kind_of_message -- --ignored",
+            // More seeds, until every probe and every kind of fault, message and error has occurred.
+            "tests --lib every_kind_of_event -- --ignored --nocapture",
         ],
     },
     Suite {
@@ -183,6 +183,7 @@ pub const SUITES: &[Suite] = &[
         // CORED_MUTANTS='' runs the whole table.
         steps: &["CORED_MUTANTS=${CORED_MUTANTS-before its gate,does not latch the keys,\
              with a stalled disk,serves its checkpoint} \
+             CORED_MUTANT_PROFILE=${CORED_MUTANT_PROFILE:-dev} \
              tests --test mutants -- --ignored --nocapture"],
     },
     Suite {
