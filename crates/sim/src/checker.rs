@@ -194,7 +194,7 @@ pub(super) struct Checker {
     watched: BTreeMap<u64, WatchChecker>,
     highest_seen: Revision,
     latest_compaction: Revision,
-    leases: Leases,
+    pub(super) leases: Leases,
     /// Whether the cluster always has one member.
     is_alone: bool,
     /// Number of requests and responses so far, used to order those within one millisecond.
@@ -287,7 +287,7 @@ impl Checker {
                     Request::Range(range) => !range.serializable,
                     // Each member serves these from its own state, at whatever revision it has
                     // reached.
-                    Request::HashKv { .. } | Request::Status => self.is_alone,
+                    Request::HashKv { .. } | Request::Status | Request::Checkpoint => self.is_alone,
                     // As in etcd, the leader renews, but the header is the member's own.
                     Request::LeaseKeepAlive { .. } => self.is_alone,
                     _ => true,
@@ -358,8 +358,13 @@ impl Checker {
         Ok(())
     }
 
-    pub(super) fn watch_opened(&mut self, stream: u64, create: pb::WatchCreateRequest) {
-        self.watched.insert(stream, WatchChecker::new(create));
+    pub(super) fn watch_opened(
+        &mut self,
+        stream: u64,
+        create: pb::WatchCreateRequest,
+        is_forbidden: bool,
+    ) {
+        self.watched.insert(stream, WatchChecker::new(create, is_forbidden));
     }
 
     pub(super) fn watch_closed(&mut self, stream: u64) {

@@ -215,6 +215,8 @@ pub(super) fn request(random: &mut Random, workload: Workload, value: u64, lates
             physical: random.one_in(2),
         },
         18 if random.one_in(4) => limit(random),
+        18 if random.one_in(3) => Request::Checkpoint,
+        18 if random.one_in(4) => Request::Status,
         18 => Request::HashKv { revision: 0 },
         _ => Request::LeaseTimeToLive { id: lease(random), keys: true },
     }
@@ -237,7 +239,11 @@ fn about_the_past(random: &mut Random, latest: i64) -> Request {
     let revision = (latest - random.below(4) as i64).max(1);
     match random.below(10) {
         0 => Request::Compact { revision, physical: random.one_in(2) },
-        1 | 2 => Request::Compact { revision: latest.max(1), physical: random.one_in(2) },
+        // The next revision may be committed before its client learns of it.
+        kind @ (1 | 2) => Request::Compact {
+            revision: latest.max(1) + kind as i64 - 1,
+            physical: random.one_in(2),
+        },
         3 => Request::HashKv { revision: 0 },
         4 => Request::LeaseTimeToLive { id: lease(random), keys: true },
         kind => {

@@ -116,7 +116,7 @@ impl History {
         &self.memberships
     }
 
-    fn latest(&self) -> &Point {
+    pub(super) fn latest(&self) -> &Point {
         self.points.last().expect("the start at least")
     }
 

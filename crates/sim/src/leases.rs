@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use cored_store::lease::LoggedLease;
 use cored_store::types::LeaseId;
 
 use super::checker::Violation;
+use super::model::ControlModel;
 
 /// A point in time, with its position among all requests and responses.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +56,25 @@ impl Leases {
     /// The time until which the lease is currently guaranteed to live.
     pub(super) fn until_ms(&self, id: LeaseId) -> Option<u64> {
         self.0.get(&id)?.until_ms
+    }
+
+    /// Checks the remaining TTLs in the replicated state, with which a new leader would continue.
+    pub(super) fn check_logged(
+        &self,
+        control: &ControlModel,
+        now_ms: u64,
+    ) -> Result<(), Violation> {
+        for (id, LoggedLease { left_s, .. }) in
+            control.leases.iter().filter(|(_, it)| it.left_s > 0)
+        {
+            // The logged seconds are rounded.
+            if self.until_ms(*id) > Some(now_ms + 1000 * (*left_s as u64 + 1)) {
+                return Err(Violation::new(format!(
+                    "{id:?} was renewed, but has {left_s} s logged"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Checks a response saying that the lease has `left_s` seconds left, or does not exist

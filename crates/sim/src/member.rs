@@ -9,6 +9,7 @@ use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, EngineSettings, Logs};
 use cored_engine::lane::LogRecord;
 use cored_engine::order::Order;
+use cored_engine::request::{Request, RequestId};
 use cored_engine::{CoreMessage, Effects, Engine, Input};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
@@ -42,6 +43,9 @@ pub(super) struct Core {
     pub(super) inputs: VecDeque<Input>,
     pub(super) inbox: VecDeque<(CoreId, CoreMessage)>,
     pub(super) woken: bool,
+    /// The IDs of the requests to this core. As in the server, its engine knows them by numbers that
+    /// restart with the process: request `n` is at index `n - 1`.
+    pub(super) requests: Vec<u64>,
     /// Whether the core has started serving clients.
     pub(super) is_open: bool,
     /// The time of the last tick, by the member's clock.
@@ -69,6 +73,18 @@ impl Core {
             && !self.is_at_barrier()
             && !self.log.pending()
             && self.log.unpersisted_turns() == 0
+    }
+
+    /// Queues the request with this ID.
+    pub(super) fn request(&mut self, id: RequestId, request: Request) {
+        self.requests.push(id.number);
+        let number = self.requests.len() as u64;
+        self.inputs.push_back(Input::Request(RequestId { number, ..id }, request));
+    }
+
+    /// The ID of the request that the engine knows as `id`.
+    pub(super) fn request_id(&self, id: RequestId) -> Option<u64> {
+        self.requests.get(id.number.checked_sub(1)? as usize).copied()
     }
 
     pub(super) fn take_logged_bytes(&mut self) -> u64 {
@@ -298,6 +314,7 @@ impl Member {
                 inputs: VecDeque::new(),
                 inbox: VecDeque::new(),
                 woken: true,
+                requests: Vec::new(),
                 is_open: false,
                 ticked_ms: 0,
                 fx: Effects::default(),

@@ -56,6 +56,11 @@ impl Restarts {
         if auth.is_enabled() {
             self.guarded.insert(member);
         }
+        // An operator can ask for the status of a member that does not serve yet. It shows how far
+        // the member has caught up, and exposes no data.
+        if matches!(request, Request::Status) {
+            return;
+        }
         let reads = matches!(request, Request::Range(_));
         let is_forbidden = reads && !auth.is_enabled() && self.guarded_before.contains(&member);
         let floor = self.shown.get(&member).copied().unwrap_or_default();

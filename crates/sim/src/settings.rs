@@ -116,6 +116,8 @@ pub(super) struct Settings {
     pub(super) request_period: u64,
     /// Up to this many clients send their requests at the same time.
     pub(super) burst_max: u64,
+    /// A client that is due to send gives up its last request one in this many times.
+    pub(super) patience: u64,
     /// Whether clients return to a member as soon as it has restarted.
     pub(super) reconnects: bool,
     pub(super) watch_period: u64,
@@ -180,6 +182,7 @@ impl Settings {
             drift_ppm: draws.one_of("drift_ppm", &[0, 1000, 50_000]),
             request_period: draws.period("request_period", 0, 5, 100),
             burst_max: draws.one_of("burst_max", &[1, 1, 3, 8]),
+            patience: draws.one_of("patience", &[1, 8]),
             reconnects: draws.flag("reconnects", 50),
             watch_period: draws.period("watch_period", 25, 15, 1000),
             move_period: draws.period("move_period", 25, 20, 3000),

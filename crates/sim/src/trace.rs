@@ -111,10 +111,10 @@ impl fmt::Display for Brief<'_, PeerMessage> {
                 write!(out, "Frontier of epoch {} at revision {}", frontier.epoch, frontier.at)
             }
             PeerMessage::Forward { requester, request } => {
-                write!(out, "Forward of request {}: {}", requester.id.number, Brief(request))
+                write!(out, "Forward of #{}: {}", requester.id.number, Brief(request))
             }
             PeerMessage::Reply { requester, reply, .. } => {
-                write!(out, "Reply to request {}: {}", requester.id.number, Brief(reply))
+                write!(out, "Reply to #{}: {}", requester.id.number, Brief(reply))
             }
             other => out.write_str(first_word(&debug_prefix(other))),
         }

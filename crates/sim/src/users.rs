@@ -34,10 +34,15 @@ impl Users {
         Users { change: seed % 4 == 1, ..Users::default() }
     }
 
-    /// The user of all watch streams. It has the highest possible auth revision, so that no auth
+    /// The user of most watch streams. It has the highest possible auth revision, so that no auth
     /// change invalidates it.
     pub(super) fn root() -> Principal {
         Principal { user: ROOT.into(), revision: u64::MAX }
+    }
+
+    /// A user that no longer exists.
+    pub(super) fn former() -> Principal {
+        Principal { user: "former".into(), revision: 1 }
     }
 
     /// Returns an auth change, if request `id` should be one.

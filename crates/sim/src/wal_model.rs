@@ -151,6 +151,21 @@ impl WalModel {
         }
     }
 
+    /// Whether an acknowledgement names the entry that its `leader` has there, as far as both logs
+    /// still tell.
+    pub(super) fn agrees_with(
+        &self,
+        leader: &WalModel,
+        lane: LaneId,
+        message: &RaftMessage,
+    ) -> bool {
+        let logs = [&self.durable, &leader.written].map(|lanes| &lanes[usize::from(lane.0)]);
+        let terms = logs.map(|log| log.term_at(message.index).filter(|_| log.term == message.term));
+        let is_acknowledgement =
+            message.msg_type == MessageType::MsgAppendResponse && !message.reject;
+        !is_acknowledgement || terms.contains(&None) || terms[0] == terms[1]
+    }
+
     /// Whether each lane is durable up to its entry in `cuts`.
     pub(super) fn is_durable(&self, cuts: &[Cut]) -> bool {
         self.durable.iter().zip(cuts).all(|(log, cut)| log.has(*cut))

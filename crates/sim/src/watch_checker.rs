@@ -13,6 +13,8 @@ use super::checker::{States, Violation, to_kv};
 /// A watch stream with one watcher.
 pub(super) struct WatchChecker {
     create: pb::WatchCreateRequest,
+    /// Whether its user may not read the keys, so that it must be canceled before any event.
+    is_forbidden: bool,
     /// The first watched revision, known once the watcher is created.
     from: Option<Revision>,
     /// Each event, with the latest compaction that had been requested when it arrived.
@@ -28,9 +30,10 @@ pub(super) struct WatchChecker {
 }
 
 impl WatchChecker {
-    pub(super) fn new(create: pb::WatchCreateRequest) -> WatchChecker {
+    pub(super) fn new(create: pb::WatchCreateRequest, is_forbidden: bool) -> WatchChecker {
         WatchChecker {
             create,
+            is_forbidden,
             from: None,
             heard: Vec::new(),
             complete: Revision::ZERO,
@@ -82,11 +85,14 @@ impl WatchChecker {
                 self.ended = true;
                 return Ok(());
             }
-            if !self.cancel_requested {
+            if !self.cancel_requested && !self.is_forbidden {
                 return Err(self.violation("canceled without a reason"));
             }
             self.canceled = true;
             return Ok(());
+        }
+        if self.is_forbidden && !response.events.is_empty() {
+            return Err(self.violation("sent events to a user without permission"));
         }
         let first = response.events.first().map(modified);
         if first.is_some_and(|first| first <= last) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cored_engine::lane::Contradiction;
-use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request, RequestId};
+use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request};
 use cored_engine::{Input, LogEvent, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
@@ -397,11 +397,15 @@ impl World {
         let (replies, failed) = (std::mem::take(&mut fx.replies), fx.failed.take());
         let watch = std::mem::take(&mut fx.watch);
         for (id, reply) in replies {
-            self.deliver(id, reply)?;
+            match self.members[member].cores[at].request_id(id) {
+                Some(id) => self.deliver(id, reply)?,
+                None => assert!(self.plan.malformed, "{who} responds to an unknown request"),
+            }
         }
         if let Some((latest, error)) = failed {
+            let latest = self.members[member].cores[at].request_id(latest);
             let is_lost = |(id, (_, of)): (&u64, &(usize, CoreIndex))| {
-                (*of == place && *id <= latest.number).then_some(RequestId::of_member(*id))
+                (*of == place && Some(*id) <= latest).then_some(*id)
             };
             let lost: Vec<_> = self.pending.iter().filter_map(is_lost).collect();
             for id in lost {
@@ -490,51 +494,53 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, id: RequestId, reply: Result<Reply, Error>) -> Result<(), Violation> {
-        let Some((client, place)) = self.pending.remove(&id.number) else {
+    fn deliver(&mut self, id: u64, reply: Result<Reply, Error>) -> Result<(), Violation> {
+        let Some((client, place)) = self.pending.remove(&id) else {
             // A read is retried if its member becomes the leader. The first response counts.
-            let read = |request| matches!(request, &Request::Range(_) | &Request::HashKv { .. });
+            let read = |request: &Request| {
+                matches!(
+                    request,
+                    Request::Range(_)
+                        | Request::HashKv { .. }
+                        | Request::Status
+                        | Request::Checkpoint
+                )
+            };
             if self.plan.malformed
-                || self.failed_requests.contains(&id.number)
-                || self.checker.request(id.number).is_some_and(read)
+                || self.failed_requests.contains(&id)
+                || self.checker.request(id).is_some_and(read)
             {
                 return Ok(());
             }
-            return Err(Violation::new(format!(
-                "there is no request {} for this response",
-                id.number
-            )));
+            return Err(Violation::new(format!("request {id} gets a second response")));
         };
         self.note(reply.as_ref().map_or(7, |reply| reply.revision.0 as u64));
         let shown = Brief(&reply);
-        self.log(
-            Actor::Client(client),
-            format_args!("gets response to request {}, {shown}", id.number),
-        );
+        self.log(Actor::Client(client), format_args!("gets response to request {id}, {shown}"));
         if let Err(error) = &reply {
             self.statistics.errors += 1;
             self.triggers.observe(self.statistics.count(Category::Error, error));
-            self.failed_requests.insert(id.number);
+            self.failed_requests.insert(id);
         } else if !self.plan.malformed {
-            self.move_member(id.number);
+            self.move_member(id);
         }
         match (self.clients.get_mut(client), &mut self.following) {
-            (Some(waits), _) => drop(waits.take_if(|awaited| *awaited == id.number)),
-            (None, Some(following)) => following.on_reply(id.number, &reply),
+            (Some(waits), _) => drop(waits.take_if(|awaited| *awaited == id)),
+            (None, Some(following)) => following.on_reply(id, &reply),
             (None, None) => unreachable!("there is no such client"),
         }
         self.statistics.responses += 1;
         if let Ok(Reply { body: ReplyBody::Hash { hash, compact_revision, .. }, .. }) = &reply {
             self.digests.push((*compact_revision, *hash));
         }
-        self.written.on_reply(id.number, reply.as_ref().ok().map(|reply| reply.revision));
+        self.written.on_reply(id, reply.as_ref().ok().map(|reply| reply.revision));
         if !self.is_checked() {
             return Ok(());
         }
-        self.check_response(place, id.number, &reply)?;
-        let request = self.checker.request(id.number);
-        self.users.on_reply(id.number, request, reply.as_ref().ok())?;
-        self.restarts.on_reply(id.number, &reply)?;
+        self.check_response(place, id, &reply)?;
+        let request = self.checker.request(id);
+        self.users.on_reply(id, request, reply.as_ref().ok())?;
+        self.restarts.on_reply(id, &reply)?;
         if let [member] = &self.members[..] {
             let serving = member.cores.iter().filter(|core| core.engine.is_serving());
             self.users.known(serving.map(|core| &**core.engine.auth()))?;
@@ -550,10 +556,10 @@ impl World {
         };
         self.rejected += usize::from(matches!(reply, Err(Error::NoSpace)));
         if is_rejected {
-            self.checker.lost(id.number, self.now_ms);
+            self.checker.lost(id, self.now_ms);
             return Ok(());
         }
-        self.checker.on_reply(id.number, reply, self.now_ms)
+        self.checker.on_reply(id, reply, self.now_ms)
     }
 
     fn tick_all(&mut self, ms: u64) {

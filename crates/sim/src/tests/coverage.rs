@@ -17,8 +17,11 @@ const EXCEPTIONS: &[(Category, &str, &str)] = &[
 ];
 
 /// Probes that are reached in fewer than one of 500 seeds. Only a long batch shows them.
-const RARE_PROBES: &[&str] =
-    &["an offer of a checkpoint is outdated", "fetched entries overwrite the log of a new leader"];
+const RARE_PROBES: &[&str] = &[
+    "a compaction overtakes a current read",
+    "an offer of a checkpoint is outdated",
+    "fetched entries overwrite the log of a new leader",
+];
 
 /// Any change to the engine changes the course of all seeds. The test therefore runs rounds of seeds
 /// until everything has occurred, and gives up only after so many that chance is no explanation.

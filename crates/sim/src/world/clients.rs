@@ -37,7 +37,7 @@ impl World {
         let client = self.random.index(self.clients.len());
         // Clients time out, so that a paused member cannot block them all.
         let times_out = self.faults.is_injecting && self.pending.len() < PENDING_MAX;
-        if self.clients[client].is_some() && !(times_out && self.random.one_in(8)) {
+        if self.clients[client].is_some() && !(times_out && self.is_due(self.settings.patience)) {
             return;
         }
         let mut request = self.any_request();
@@ -82,8 +82,10 @@ impl World {
     ) -> u64 {
         let id = self.next;
         self.next += 1;
-        let (shown, core) = (Brief(&request), self.members[place.0].cores[place.1].who);
-        self.log(Actor::Client(client), format_args!("asks {core}, request {id}: {shown}"));
+        let (shown, core) = (Brief(&request), &self.members[place.0].cores[place.1]);
+        let (who, number) = (core.who, core.requests.len() + 1);
+        let what = format_args!("asks {who}, request {id} (#{number} there): {shown}");
+        self.log(Actor::Client(client), what);
         self.checker.on_request(id, request.clone(), self.now_ms);
         // Higher client numbers belong to replicators.
         if let Some(waits) = self.clients.get_mut(client) {
@@ -94,7 +96,7 @@ impl World {
         self.restarts.pending(id, place.0, &request, auth);
         let permit = self.users.permit(id, &request, auth);
         self.record_request(place, RequestId { number: id, permit }, &request);
-        self.input(place, Input::Request(RequestId { number: id, permit }, request));
+        self.members[place.0].cores[place.1].request(RequestId { number: id, permit }, request);
         id
     }
 
@@ -130,14 +132,17 @@ impl World {
         let create = client::watch(&mut self.random, self.checker.highest_seen().0);
         let core = self.members[place.0].cores[place.1].who;
         self.log(Actor::Watch(stream), format_args!("opens at {core}: {}", Brief(&create)));
-        self.checker.watch_opened(stream, create.clone());
+        // The server has authorized this user with users that have changed since.
+        let has_auth = self.members[place.0].cores[place.1].engine.auth().is_enabled();
+        let is_forbidden = has_auth && self.random.one_in(4);
+        self.checker.watch_opened(stream, create.clone(), is_forbidden);
         self.streams.insert(stream, place);
         let request = watch_request(RequestUnion::CreateRequest(create));
         // Every two streams share a connection.
         let open = WatchInput::Open { client: stream / 2, owner: stream / 4 };
         self.input(place, Input::Watch(StreamId(stream), open));
-        let root = WatchInput::Identified(Users::root());
-        self.input(place, Input::Watch(StreamId(stream), root));
+        let user = if is_forbidden { Users::former() } else { Users::root() };
+        self.input(place, Input::Watch(StreamId(stream), WatchInput::Identified(user)));
         self.input(place, Input::Watch(StreamId(stream), WatchInput::Request(request)));
     }
 

@@ -38,12 +38,16 @@ impl World {
         let wrong = |what: String| Err(Violation::new(format!("{} {what}", core.who)));
         for (to, message) in &core.fx.peers {
             let is_durable = match message {
-                PeerMessage::Raft(lane, raft) => wal.backs(*lane, raft),
+                PeerMessage::Raft(lane, raft) => {
+                    let mut peer = self.members.iter().filter(|peer| peer.id == *to);
+                    wal.backs(*lane, raft)
+                        && peer.all(|peer| wal.agrees_with(&peer.wal, *lane, raft))
+                }
                 PeerMessage::Members(list) => self.may_send_membership(member, *to, list),
                 _ => true,
             };
             if !is_durable {
-                return wrong(format!("sends {} before it is durable", Brief(message)));
+                return wrong(format!("sends {}, which its log does not back", Brief(message)));
             }
         }
         // A quorum of another membership could commit what the others have overwritten (R14).

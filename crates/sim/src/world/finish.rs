@@ -226,7 +226,12 @@ impl World {
             if is_done && self.leader().is_some() {
                 return Ok(());
             }
-            if self.members.len() == 1 && !stops {
+            // A failed build is retried after a while.
+            let builds = self
+                .pending
+                .keys()
+                .any(|id| self.checker.request(*id) == Some(&Request::Checkpoint));
+            if self.members.len() == 1 && !stops && !builds {
                 let what = if is_done { "it never serves" } else { "a request gets no response" };
                 return Err(self.stuck(what).into());
             }

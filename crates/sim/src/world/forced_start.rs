@@ -9,6 +9,7 @@ use super::World;
 use super::finish::EarlyStop;
 use crate::checker::{Checker, Violation};
 use crate::history::LoggedEntry;
+use crate::leases::Leases;
 use crate::trace::Actor;
 use crate::users::Users;
 
@@ -40,6 +41,8 @@ impl World {
         let how = if self.random.coin() { Crash::Power } else { Crash::Kill };
         self.crash(survivor, how);
         self.checker.finish(self.invariants.history.states())?;
+        // The survivor may not have the renewals that the others acknowledged.
+        self.checker.leases = Leases::default();
         self.end_faults();
         self.configuration = self.members[survivor].list().clone();
         self.invariants.unplaced = Some(Vec::new());

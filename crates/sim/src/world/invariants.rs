@@ -117,7 +117,8 @@ impl World {
         if cores[0].engine.role() != Role::Following {
             *led = watermark.max(*led);
         }
-        history.extend_to(watermark)
+        history.extend_to(watermark)?;
+        self.checker.leases.check_logged(&history.latest().control, self.now_ms)
     }
 
     /// Checks that a core's control state, keys and checkpoints are those of the history (R13).
@@ -212,8 +213,20 @@ impl World {
                 points[0].control, last.at, last.control
             )));
         }
-        if reply.is_ok() && matches!(request, Request::Range(_)) && needs_leader(request) {
-            self.check_behind_leader(place)?;
+        let member = &self.members[place.0];
+        match request {
+            _ if reply.is_err() => {}
+            Request::Range(_) if needs_leader(request) => self.check_behind_leader(place)?,
+            // A standby takes its users, and their revision, from the source.
+            Request::Range(_) if !self.plan.follows => {
+                self.restarts.served(place.0, &member.cores[place.1].engine)?;
+            }
+            Request::Checkpoint
+                if member.checkpoints.latest().is_none_or(|it| it.manifest.position() < at) =>
+            {
+                return Err(Violation::new(format!("request {id} gets no checkpoint of {at}")));
+            }
+            _ => {}
         }
         // A member that has found no leader since its start serves what its own logs prove (R4).
         match reply {
@@ -343,7 +356,9 @@ impl World {
 fn needs_leader(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
-        Request::Status | Request::HashKv { .. } | Request::Watermark => false,
+        Request::Status | Request::HashKv { .. } | Request::Watermark | Request::Checkpoint => {
+            false
+        }
         _ => true,
     }
 }

@@ -60,7 +60,7 @@ impl Bench {
         let id = self.world.next;
         self.world.next += 1;
         self.world.pending.insert(id, (0, place));
-        self.world.input(place, Input::Request(RequestId::of_member(id), request));
+        self.world.members[place.0].cores[place.1].request(RequestId::of_member(id), request);
     }
 
     /// Runs `work` right after a tick, and until the cluster is idle. Returns the cost for the
