@@ -30,6 +30,7 @@ mod positions;
 mod report;
 mod survivors;
 mod table;
+mod windows;
 
 use table::Mutant;
 
@@ -42,10 +43,13 @@ struct Simulation {
 }
 
 const SIMULATIONS: &[Simulation] = &[
-    Simulation { flags: &[], mutants: &[table::MUTANTS, positions::MUTANTS, fixed::SINGLE] },
+    Simulation {
+        flags: &[],
+        mutants: &[table::MUTANTS, positions::MUTANTS, fixed::SINGLE, windows::SINGLE],
+    },
     Simulation {
         flags: &["--members", "3"],
-        mutants: &[cluster::MUTANTS, positions::OF_CLUSTER, fixed::CLUSTER],
+        mutants: &[cluster::MUTANTS, positions::OF_CLUSTER, fixed::CLUSTER, windows::CLUSTER],
     },
     Simulation { flags: &["--members", "2"], mutants: &[cluster::TWO_MEMBERS] },
     Simulation { flags: &["--members", "3", "--follow"], mutants: &[cluster::FOLLOWING] },
