@@ -263,7 +263,7 @@ impl Engine {
         // pending.
         let is_settled = self.update_awaited() && self.requests.is_empty();
         let has_entries = self.coordinator.as_ref().is_some_and(|it| it.follower.has_new_entries);
-        if !is_settled || self.has_batch() || has_entries {
+        if !is_settled || self.has_batch() || has_entries || self.core.replies.has_drained() {
             self.core.want_turn();
         }
         if self.core.is_changing_role() && self.core.is_leading() {

@@ -131,10 +131,15 @@ impl Replies {
         self.intake = Intake::Draining;
     }
 
-    /// Returns true exactly once: when new requests are being held back and all earlier ones have
-    /// been replied to.
+    /// Whether new requests are being held back and all earlier ones have been replied to, but
+    /// [`Self::finish_draining`] has not reported it yet.
+    pub fn has_drained(&self) -> bool {
+        self.intake == Intake::Draining && self.confirming.is_idle()
+    }
+
+    /// Returns true exactly once, when the core [has drained](Self::has_drained).
     pub fn finish_draining(&mut self) -> bool {
-        let drained = self.intake == Intake::Draining && self.confirming.is_idle();
+        let drained = self.has_drained();
         if drained {
             self.intake = Intake::Drained;
         }
