@@ -118,7 +118,8 @@ impl ProposedState {
             Err(rejection) => (Control::NoOp, Err(rejection.into())),
         };
         if control == Control::NoOp && records.is_empty() {
-            return core.reply_state(origin, reply);
+            // An earlier, equal change may still be waiting for the writes that it forbids.
+            return core.reply_after_writes(origin, reply);
         }
         records.log(core, control, OnEffect::Reply(origin, reply));
     }

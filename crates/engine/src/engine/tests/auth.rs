@@ -88,6 +88,26 @@ fn a_request_authorized_before_an_auth_change_is_rejected_after_it() {
 }
 
 #[test]
+fn no_unauthorized_write_appears_after_the_response_to_a_repeated_change() {
+    let mut node = Node::new(1, 1);
+    for command in [user(ROOT), grant(ROOT, ROOT)] {
+        node.change_users(0, ROOT, command).expect("changed");
+    }
+    let by = Some(Principal { user: ROOT.into(), revision: node.engines[0].auth().revision() });
+    let enable = || Request::Auth { by: by.clone(), command: Command::Enable };
+    node.send(0, enable());
+    let only_the_change = node.written[0].drain(..).map(Input::Persisted).collect();
+    let write = node.send(0, put("x"));
+    node.turn(0, only_the_change);
+    node.turn(0, Vec::new());
+    assert!(node.engines[0].auth().is_enabled() && !node.replies.contains_key(&write));
+
+    let repeated = node.call(0, enable()).expect("enabled");
+    let written = node.replies.remove(&write).expect("a reply").expect("written");
+    assert_eq!(repeated.revision, written.revision);
+}
+
+#[test]
 fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
     let mut node = node_with_auth();
     let by = Some(Principal { user: ROOT.into(), revision: 0 });
