@@ -298,7 +298,10 @@ impl Checker {
                         recorded.request, reply.revision, recorded.floor
                     )));
                 }
-                self.highest_seen = self.highest_seen.max(reply.revision);
+                // The status of a restarted member can show a commit before the leader does.
+                if recorded.request != Request::Status {
+                    self.highest_seen = self.highest_seen.max(reply.revision);
+                }
                 recorded.reply = Some(reply);
             }
             Err(

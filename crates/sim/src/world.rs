@@ -260,8 +260,13 @@ impl World {
             }),
         };
         // Removing the last member on the old release would raise the cluster version in the middle
-        // of a downgrade.
-        if !self.plan.releases || !matches!(change, MemberChange::Remove(_)) {
+        // of a downgrade. And the server never reuses an ID, as a late second addition would.
+        let adds = |id: &u64| {
+            let Some(Request::Members(change)) = self.checker.request(*id) else { return false };
+            matches!(change, MemberChange::Add(added) if added.id == any)
+        };
+        let may_remove = !self.plan.releases && !self.pending.keys().any(adds);
+        if may_remove || !matches!(change, MemberChange::Remove(_)) {
             self.send_request(client, Request::Members(change));
         }
     }
