@@ -147,6 +147,7 @@ impl World {
         let elapsed_us = self.scheduler.fraction_us + self.settings.step_us;
         self.now_ms += elapsed_us / 1000;
         self.scheduler.fraction_us = elapsed_us % 1000;
+        self.check_time()?;
         if self.now_ms / SLOT_MS > self.scheduler.slot {
             self.scheduler.slot = self.now_ms / SLOT_MS;
             self.fire_timers();
