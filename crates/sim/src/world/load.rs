@@ -66,7 +66,10 @@ impl World {
         }
         for member in 0..self.members.len() {
             for core in 0..self.members[member].cores.len() {
-                self.members[member].disks[core].finish_all();
+                // The member may just have restarted with fewer cores.
+                if let Some(disk) = self.members[member].disks.get_mut(core) {
+                    disk.finish_all();
+                }
                 for _ in 0..12 {
                     if core < self.members[member].cores.len() {
                         self.run_core((member, core))?;
