@@ -265,30 +265,20 @@ impl World {
             _ => steps = log_uniform(&mut self.random, 5, 200),
         }
         let (until_ms, until_step) = (self.now_ms + ms, self.scheduler.step + steps);
-        let lane = self.any_lane();
-        self.start_fault(ActiveFault {
-            fault,
-            place,
-            peer,
-            lane,
-            until_ms,
-            until_step,
-            until_epochs,
-        });
+        let permanent = self.permanent_fault(fault, place, peer);
+        self.start_fault(ActiveFault { until_ms, until_step, until_epochs, ..permanent });
     }
 
     pub(super) fn start_permanent_fault(&mut self, fault: Fault, place: CoreIndex) {
+        let peer = self.any_peer(place.0);
+        let permanent = self.permanent_fault(fault, place, peer);
+        self.start_fault(permanent);
+    }
+
+    fn permanent_fault(&mut self, fault: Fault, place: CoreIndex, peer: usize) -> ActiveFault {
         let (until_ms, until_step, until_epochs) = (u64::MAX, u64::MAX, u64::MAX);
-        let (peer, lane) = (self.any_peer(place.0), self.any_lane());
-        self.start_fault(ActiveFault {
-            fault,
-            place,
-            peer,
-            lane,
-            until_ms,
-            until_step,
-            until_epochs,
-        });
+        let lane = self.any_lane();
+        ActiveFault { fault, place, peer, lane, until_ms, until_step, until_epochs }
     }
 
     fn start_fault(&mut self, active: ActiveFault) {
