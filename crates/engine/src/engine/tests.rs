@@ -16,6 +16,7 @@ mod balance;
 mod checkpointing;
 mod corruption;
 mod cross_shard;
+mod elections;
 mod follower;
 mod imports;
 mod large_ranges;

@@ -29,13 +29,19 @@ const LISTEN_TICKS: usize = 2;
 
 /// This member's pending reasons to campaign early.
 pub struct LeaderReplacement {
-    /// The lane 0 leader that exited, and when that was noticed. Cleared once there is a new
-    /// leader.
-    exited_leader: Option<(u64, u64)>,
+    exited_leader: Option<ExitedLeader>,
     planned: Option<PlannedCampaigns>,
     /// The latest pre-vote request that arrived while there was a leader, and so was ignored. Its
     /// sender may have noticed the leader's exit a moment before this member.
     ignored_pre_vote: Option<RaftMessage>,
+}
+
+/// The lane 0 leader of `term`, whose exit was noticed at `since_ms`.
+#[derive(Clone, Copy)]
+struct ExitedLeader {
+    member: u64,
+    term: u64,
+    since_ms: u64,
 }
 
 /// Campaigns planned for the next Raft ticks, valid while there is no leader and no new term.
@@ -56,16 +62,20 @@ impl LeaderReplacement {
     }
 
     /// Handles a member that has exited or is unreachable. Called repeatedly while that lasts, so
-    /// each voter campaigns after its staggered delay and retries if it is not elected.
+    /// each voter campaigns after its staggered delay and retries if its pre-vote fails. Once a new
+    /// term has begun, the group's timers take over: the voters redial in step with each other, so
+    /// they would split every further vote.
     /// Returns a message that lane 0 must receive again.
     pub fn member_gone(&mut self, core: &mut Core, gone: u64) -> Option<RaftMessage> {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();
             core.set_step_down_reason("its process has exited or is unreachable");
-            self.exited_leader = Some((gone, core.now_ms()));
+            let (term, since_ms) = (core.term(), core.now_ms());
+            self.exited_leader = Some(ExitedLeader { member: gone, term, since_ms });
         }
-        let (_, since_ms) = self.exited_leader.filter(|(member, _)| *member == gone)?;
-        if !can_campaign(core) {
+        let ExitedLeader { term, since_ms, .. } =
+            self.exited_leader.filter(|it| it.member == gone)?;
+        if !can_campaign(core) || term != core.term() {
             self.exited_leader = None;
         } else if core.now_ms()
             >= since_ms + CAMPAIGN_STAGGER_MS * steps_to_wait(core, Some(gone)) as u64

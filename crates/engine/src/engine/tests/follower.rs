@@ -7,24 +7,24 @@ use raft::eraftpb::{Entry, MessageType};
 use super::corruption::build_corrupt_checkpoint;
 use super::*;
 use crate::engine::message::{Message, Origin, checkpoint, transfer};
-use crate::lane::{Cut, ELECTION_TICKS, RaftMessage};
+use crate::lane::{ELECTION_TICKS, RaftMessage};
 use crate::request::{MemberChange, MemberError};
 
-const LEADER: u64 = 2;
+pub(super) const LEADER: u64 = 2;
 
 /// A caught-up follower with the given checkpoint.
-fn following(base: Option<Arc<Base>>) -> Node {
+pub(super) fn following(base: Option<Arc<Base>>) -> Node {
     let mut node = starting(base);
     node.receive_leader_frontier();
     node
 }
 
 /// The same member before it has heard from the leader.
-fn starting(base: Option<Arc<Base>>) -> Node {
+pub(super) fn starting(base: Option<Arc<Base>>) -> Node {
     Node::start_among(three(), 1, 1, vec![Vec::new()], base)
 }
 
-fn three() -> Configuration {
+pub(super) fn three() -> Configuration {
     let members = [1, LEADER, 3].map(|id| pb::Member { id, ..Default::default() });
     Configuration { members: members.into(), ..Configuration::default() }
 }
@@ -37,7 +37,7 @@ impl Node {
         self.hear(LEADER, PeerMessage::Frontier(frontier));
     }
 
-    fn hear(&mut self, from: u64, message: PeerMessage) {
+    pub(super) fn hear(&mut self, from: u64, message: PeerMessage) {
         self.turn(0, vec![Input::Peer(from, message)]);
         self.settle();
     }
@@ -448,6 +448,33 @@ fn a_member_that_has_only_heard_of_a_removal_does_not_tell_the_removed_one() {
 }
 
 #[test]
+fn a_voter_without_a_leader_sends_its_membership() {
+    let mut node = starting(None);
+    (0..ELECTION_TICKS).for_each(|_| node.tick(100));
+    let is_membership = |(_, it): &&(u64, PeerMessage)| matches!(it, PeerMessage::Members(_));
+    let told: Vec<_> = node.sent.iter().filter(is_membership).map(|(to, _)| *to).collect();
+    assert_eq!(told, [LEADER, 3]);
+}
+
+#[test]
+fn a_member_that_declines_a_checkpoint_acknowledges_only_committed_entries() {
+    let mut node = starting(None);
+    let append = RaftMessage {
+        msg_type: MessageType::MsgAppend,
+        from: LEADER,
+        to: 1,
+        term: 1,
+        entries: [1, 2].map(|index| Entry { index, term: 1, ..Entry::default() }).to_vec().into(),
+        commit: 1,
+        ..RaftMessage::default()
+    };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(0), append));
+    let group = &node.engines[0].core.lanes[0].group;
+    assert_eq!(group.last().index, 2);
+    assert_eq!(group.acknowledgement().map(|it| it.index), Some(1), "entry 2 may conflict");
+}
+
+#[test]
 fn a_new_member_is_not_removed_by_a_membership_from_before_it_was_added() {
     let list = Configuration { version: 2, ..three() };
     let mut node = Node::start_among(list, 1, 1, vec![Vec::new()], None);
@@ -629,71 +656,4 @@ fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
         members.proceed(core, &mut fx);
     }
     panic!("the change was not rejected");
-}
-
-/// Advances one Raft tick and returns whether the member campaigned.
-fn campaigns_on_next_tick(node: &mut Node) -> bool {
-    node.tick(100);
-    std::mem::take(&mut node.has_campaigned)
-}
-
-/// A pre-vote request from a member whose last entry in lane 0 is `last`.
-fn pre_vote(from: u64, to: u64, last: Cut) -> PeerMessage {
-    let (msg_type, Cut { index, term: log_term }) = (MessageType::MsgRequestPreVote, last);
-    let term = log_term + 1;
-    let message = RaftMessage { msg_type, from, to, term, index, log_term, ..Default::default() };
-    PeerMessage::Raft(LaneId(0), message)
-}
-
-#[test]
-fn a_starting_member_without_a_leader_campaigns_before_the_election_timeout() {
-    let mut node = starting(None);
-    assert_eq!([(); 4].map(|()| campaigns_on_next_tick(&mut node)), [false, false, true, true]);
-    node.turn(0, vec![Input::Stop]);
-    assert!(!campaigns_on_next_tick(&mut node), "it would not lead for long");
-}
-
-#[test]
-fn a_member_campaigns_early_if_its_log_is_ahead_of_the_candidates() {
-    let mut before = two();
-    before.put(0, "a", "a");
-    let mut node = Node::start_among(three(), 2, 2, before.log.clone(), None);
-    let last = node.engines[0].core.lanes[0].group.last();
-    // The member hears from a leader once after startup, and then never again.
-    let (msg_type, term) = (MessageType::MsgHeartbeat, last.term);
-    let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term, ..Default::default() };
-    node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
-    assert!(!campaigns_on_next_tick(&mut node));
-    node.engines[0].lose(LaneId(0));
-    node.hear(3, pre_vote(3, 1, last));
-    assert!(!campaigns_on_next_tick(&mut node), "the other one can be elected");
-    node.hear(3, pre_vote(3, 1, Cut { index: last.index - 1, ..last }));
-    assert_eq!([(); 2].map(|()| campaigns_on_next_tick(&mut node)), [true, false]);
-}
-
-#[test]
-fn a_member_campaigns_early_if_its_leader_campaigns() {
-    let mut node = starting(None);
-    let msg_type = MessageType::MsgHeartbeat;
-    let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term: 1, ..Default::default() };
-    node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
-    assert!(!campaigns_on_next_tick(&mut node));
-    node.hear(LEADER, pre_vote(LEADER, 1, Cut { index: 1, term: 1 }));
-    assert_eq!([(); 2].map(|()| campaigns_on_next_tick(&mut node)), [false, true]);
-}
-
-#[test]
-fn a_lagging_member_lets_others_campaign_first() {
-    let mut node = following(None);
-    let frontier = Frontier {
-        epoch: 5,
-        at: node.order.position().next_write(),
-        commits: [9].into(),
-        replicated: [0].into(),
-    };
-    node.hear(LEADER, PeerMessage::Frontier(frontier));
-    node.tick(999);
-    assert!(!node.engines[0].core.lanes[0].group.campaigns_late());
-    node.tick(1);
-    assert!(node.engines[0].core.lanes[0].group.campaigns_late());
 }
