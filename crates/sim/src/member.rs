@@ -172,9 +172,13 @@ pub(super) struct Member {
     /// The disk of each core's log.
     pub(super) disks: Vec<MemoryDisk>,
     pub(super) wal: WalModel,
+    /// The epoch and the position at which the gap-free history in the logs ended at startup.
+    pub(super) recovered: (u64, Position),
     /// Whether the next start has `--force-new-cluster`.
     pub(super) is_forced: bool,
     pub(super) checkpoints: Checkpoints,
+    /// The requests to freeze or to swap that its cores have not completed yet.
+    pub(super) checkpoint_steps: usize,
     /// The queue of the background thread.
     pub(super) jobs: VecDeque<Job>,
     pub(super) senders: Senders,
@@ -247,6 +251,8 @@ impl Member {
             disks: Vec::new(),
             wal: WalModel::default(),
             is_forced: false,
+            checkpoint_steps: 0,
+            recovered: Default::default(),
             sizes,
             clock: Clock::default(),
             is_full: false,
@@ -286,6 +292,7 @@ impl Member {
         }
         self.order =
             Arc::new(Order::new(self.lanes, self.disks.len() as u16, logs.recovery.start.at));
+        self.recovered = logs.recovery.start.committed.exposed;
         let session = random.number();
         let cores = logs.into_cores(&EngineSettings {
             member: self.id,
@@ -303,6 +310,7 @@ impl Member {
         });
         let Member { id: member, directory_id, release, .. } = *self;
         let members = Members { cluster_id: 1, own_id: member, directory_id, configuration };
+        self.checkpoint_steps = 0;
         self.transport = Transport::new(&members, self.lanes, session);
         self.cores = cores
             .into_iter()

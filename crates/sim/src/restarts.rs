@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cored_engine::Engine;
 use cored_engine::request::{Error, Reply, ReplyBody, Request};
 use cored_store::auth::Store;
-use cored_store::types::Revision;
+use cored_store::types::{Position, Revision};
 
 use super::Violation;
 
@@ -24,6 +24,9 @@ pub(super) struct Restarts {
     /// `control_before` holds the one from before it.
     control: BTreeMap<usize, Control>,
     control_before: BTreeMap<usize, Control>,
+    /// The same for the position of cores that have heard from a leader.
+    position: BTreeMap<usize, Position>,
+    position_before: BTreeMap<usize, Position>,
     pending: BTreeMap<u64, PendingRequest>,
 }
 
@@ -113,11 +116,24 @@ impl Restarts {
         Ok(())
     }
 
+    /// Checks the position of a core of `member` that serves all kinds of requests. Unlike one that
+    /// serves without a leader, it must also have its leases and range moves again.
+    pub(super) fn opened_at(&mut self, member: usize, at: Position) -> Result<(), Violation> {
+        if let Some(before) = self.position_before.get(&member).filter(|before| **before > at) {
+            let text = format!("serves at {at}, but had reached {before} before its restart");
+            return Err(Violation::new(format!("member {} {text}", member + 1)));
+        }
+        let latest = self.position.entry(member).or_insert(at);
+        *latest = at.max(*latest);
+        Ok(())
+    }
+
     /// Resets a member that restarts without data.
     pub(super) fn lost_disk(&mut self, member: usize) {
         self.shown.remove(&member);
         self.guarded_before.remove(&member);
         self.control_before.remove(&member);
+        self.position_before.remove(&member);
     }
 
     pub(super) fn ended(&mut self, member: usize) {
@@ -125,5 +141,6 @@ impl Restarts {
             self.guarded_before.insert(member);
         }
         self.control_before.extend(self.control.remove_entry(&member));
+        self.position_before.extend(self.position.remove_entry(&member));
     }
 }

@@ -192,7 +192,7 @@ impl Name {
         Random::stream(seed, crc32c::crc32c(&self.bytes).into())
     }
 
-    fn as_str(&self) -> &str {
+    pub(super) fn as_str(&self) -> &str {
         str::from_utf8(&self.bytes[..self.len]).expect("it consists of strings")
     }
 

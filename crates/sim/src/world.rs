@@ -374,10 +374,10 @@ impl World {
         let who = cores[at].who;
         if let Some((to, message)) = cores[at].mesh.pop_front() {
             trace.line(who, format_args!("sends to core {}: {}", to.0, Brief(&message)));
-            self.triggers.observe(self.statistics.count(Category::CoreMessage, &message));
-            let from = CoreId(at as u16);
-            cores[usize::from(to.0)].inbox.push_back((from, message));
-            return Ok(());
+            let event = self.statistics.count(Category::CoreMessage, &message);
+            self.triggers.observe(event);
+            cores[usize::from(to.0)].inbox.push_back((CoreId(at as u16), message));
+            return self.check_core_message(member, event.name.as_str());
         }
         for core in std::mem::take(&mut cores[at].fx.wake) {
             cores[usize::from(core.0)].woken = true;

@@ -42,6 +42,8 @@ pub(super) struct Invariants {
     published: Option<Position>,
     /// The same, including leaders that are about to step down.
     led: Position,
+    /// The latest epoch in which a leader has served.
+    served_epoch: u64,
     /// What each core had when it was last compared with the history.
     compared: BTreeMap<CoreIndex, Comparison>,
     requests: BTreeMap<u64, RequestStart>,
@@ -68,6 +70,7 @@ struct Comparison {
 /// The earliest state in which a request may be evaluated.
 struct RequestStart {
     at: Position,
+    epoch: u64,
     membership: Configuration,
     permit: Permit,
 }
@@ -107,12 +110,13 @@ impl World {
     }
 
     fn extend_history(&mut self, member: usize, entries: &[LoggedEntry]) -> Result<(), Violation> {
-        let Invariants { history, published, led, .. } = &mut self.invariants;
+        let Invariants { history, published, led, served_epoch, .. } = &mut self.invariants;
         let Member { id, order, cores, .. } = &self.members[member];
         entries.iter().try_for_each(|entry| history.logged(*id, entry))?;
         let watermark = order.position();
         if cores[0].engine.is_serving() {
             *published = Some(watermark).max(*published);
+            *served_epoch = order.epoch().max(*served_epoch);
         }
         if cores[0].engine.role() != Role::Following {
             *led = watermark.max(*led);
@@ -180,7 +184,9 @@ impl World {
             true => self.invariants.published.unwrap_or(Position::START),
             false => self.members[place.0].cores[place.1].engine.position(),
         };
-        let start = RequestStart { at, membership: self.configuration.clone(), permit: id.permit };
+        let epoch = if needs_leader(request) { self.invariants.served_epoch } else { 0 };
+        let (membership, permit) = (self.configuration.clone(), id.permit);
+        let start = RequestStart { at, epoch, membership, permit };
         self.invariants.requests.insert(id.number, start);
     }
 
@@ -192,7 +198,8 @@ impl World {
         reply: &Result<Reply, Error>,
     ) -> Result<(), Violation> {
         let Invariants { history, requests, .. } = &mut self.invariants;
-        let RequestStart { at, membership, permit } = requests.remove(&id).expect("it was sent");
+        let RequestStart { at, epoch, membership, permit } =
+            requests.remove(&id).expect("it was sent");
         let request = self.checker.request(id).expect("it was sent");
         let later = history.memberships().iter().filter(|it| it.version > membership.version);
         let (mut points, memberships) = (history.since(at)?, later.chain([&membership]).collect());
@@ -214,8 +221,15 @@ impl World {
             )));
         }
         let member = &self.members[place.0];
+        let role = member.cores[place.1].engine.role();
+        let is_replaced = matches!(role, Role::Leading(own) if own < epoch);
         match request {
             _ if reply.is_err() => {}
+            // The state may not have changed since, but the new leader's leases run out (R4).
+            _ if is_replaced => {
+                let text = format!("request {id} succeeds at a leader that had been replaced");
+                return Err(Violation::new(text));
+            }
             Request::Range(_) if needs_leader(request) => self.check_behind_leader(place)?,
             // A standby takes its users, and their revision, from the source.
             Request::Range(_) if !self.plan.follows => {
@@ -319,6 +333,26 @@ impl World {
         }
     }
 
+    /// Called when a core sends another a message of this `kind`. No keys may change shards while
+    /// only some of the shards have frozen, or switched to a new checkpoint (R10).
+    pub(super) fn check_core_message(
+        &mut self,
+        member: usize,
+        kind: &str,
+    ) -> Result<(), Violation> {
+        let Member { id, checkpoint_steps: steps, .. } = &mut self.members[member];
+        match kind {
+            "Checkpoint::Freeze" | "Checkpoint::Swap" => *steps += 1,
+            "Checkpoint::Frozen" | "Checkpoint::Swapped" => *steps -= 1,
+            "Moves::HandOver" | "Moves::Chunk" if *steps > 0 => {
+                let text = "hands over keys between shards that may have different layers";
+                return Err(Violation::new(format!("member {id} {text}")));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     /// Records that a member has reported this membership version as committed.
     pub(super) fn record_committed_membership(&mut self, version: u64) {
         let first_cores = self.members.iter().filter_map(|member| member.cores.first());
@@ -336,6 +370,15 @@ impl World {
         // A standby takes its users, and their revision, from the source.
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
+        }
+        if core.is_open {
+            let (at, recovered) = (core.engine.position(), self.members[member].recovered);
+            self.restarts.opened_at(member, at)?;
+            // It cannot know how much of its log clients have seen (R15).
+            if (core.engine.control().epoch.number, at) < recovered {
+                let text = format!("serves at {at}, but has started with {}", recovered.1);
+                return Err(Violation::new(format!("member {} {text}", member + 1)));
+            }
         }
         let known = core.engine.membership_version();
         for (_, message) in &core.fx.peers {
