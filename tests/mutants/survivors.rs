@@ -12,8 +12,33 @@ pub const SURVIVORS: &[(&str, &str)] = &[
     ),
     (
         "startup trusts an identity file that is not durable yet",
-        "Opening the checkpoints syncs the same directory just before. Both syncs stay: each module makes \
- durable what it relies on, for one system call per startup.",
+        "Opening the checkpoints syncs the same directory just before. Both syncs stay: each \
+         module makes durable what it relies on, for one system call per startup.",
+    ),
+    (
+        "a voter without a leader never tells its peers of a new address",
+        "The handshake is a second guard: it passes the newer membership on whenever a connection \
+         is made, and a member that moves has to reconnect. Both stay, because the handshake does \
+         nothing for a connection that is older than the membership. \
+         `a_voter_without_a_leader_sends_its_membership` tests the engine's.",
+    ),
+    (
+        "the handshake does not tell a removed member that has logged its own removal",
+        "The state is too rare: the member must learn from Raft that its removal is committed, \
+         although the leader stops sending to it then, and must also miss the notice that follows. \
+         `a_member_that_has_logged_its_own_removal_is_still_told` tests it.",
+    ),
+    (
+        "a member that declines a checkpoint acknowledges entries that may conflict",
+        "The state is too rare: a member that is offered a checkpoint, and turns out not to need \
+         it, must also have uncommitted entries of an older leader. The model of the logs would \
+         notice. `a_member_that_declines_a_checkpoint_acknowledges_only_committed_entries` tests it.",
+    ),
+    (
+        "a registration in progress keeps events above the watermark when an epoch ends",
+        "The state is too rare: a watcher must be registered in one shard but not in another when \
+         the leader steps down, and the first must have returned a write that then becomes void. \
+         `a_registration_that_spans_the_barrier_drops_events_above_the_watermark` tests it.",
     ),
 ];
 

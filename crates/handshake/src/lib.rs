@@ -211,6 +211,17 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_has_logged_its_own_removal_is_still_told() {
+        let (mut one, mut two) = (greeter(1), greeter(2));
+        let members = one.list().members[..1].to_vec();
+        let list = Configuration { version: 4, members, ..Configuration::default() };
+        one.set_list(&list);
+        two.set_list(&list);
+        one.note_durable(4);
+        assert_eq!(one.accept(two.hello(1, 0)).exchange, Exchange::Send(one.cluster_info()));
+    }
+
+    #[test]
     fn a_removed_member_is_told_only_of_a_durable_removal() {
         let (mut one, hello) = (greeter(1), greeter(2).hello(1, 0));
         let members = one.list().members[..1].to_vec();

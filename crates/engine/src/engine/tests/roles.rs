@@ -54,6 +54,27 @@ fn an_event_above_the_watermark_that_is_in_flight_at_the_barrier_is_dropped() {
     assert_eq!(values, ["kept"]);
 }
 
+#[test]
+fn a_registration_that_spans_the_barrier_drops_events_above_the_watermark() {
+    let mut node = two();
+    node.engines[1].lose(LaneId(1));
+    node.turn_alone(1, Vec::new());
+    let (key, range_end) = ("a".into(), "z".into());
+    let create = pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let request = WatchInput::Request(pb::WatchRequest { request_union });
+    let watch = [WatchInput::Open { client: 1, owner: 1 }, request];
+    // Core 0 evaluates the put and reads its own shard, while core 1 already waits.
+    let mut inputs = vec![Input::Request(RequestId::of_member(7), put("a"))];
+    inputs.extend(watch.map(|input| Input::Watch(StreamId(1), input)));
+    node.turn(0, inputs);
+    node.settle();
+    assert_eq!(node.put(0, "a", "kept"), 2);
+    let events = node.watch.iter().flat_map(|(_, response)| &response.events);
+    let values: Vec<_> = events.map(|event| &event.kv.as_ref().expect("a key").value).collect();
+    assert_eq!(values, ["kept"]);
+}
+
 /// Runs until core 0 waits at the barrier to lead, and core 1 has not noticed that yet.
 fn about_to_lead() -> Node {
     let mut node = two();
