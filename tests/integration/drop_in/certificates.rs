@@ -90,7 +90,11 @@ const CORPUS: &[(&str, ValidRoles, &str)] = &[
     ("unknown-extension", Both, "leaf $HOST 1.2.3.4=ASN1:NULL"),
     ("unknown-critical", Neither, "leaf $HOST 1.2.3.4=critical,ASN1:NULL"),
     ("unknown-critical-root", Neither, "root $CA nsCertType=critical,sslCA; leaf $HOST"),
+    ("ca-is-not-der", Neither, "intermediate basicConstraints=critical,DER:3003010101; leaf $HOST"),
+    ("malformed-key-identifier", Neither, "leaf $HOST 2.5.29.14=DER:02020102"),
+    ("malformed-distribution-points", Neither, "leaf $HOST 2.5.29.31=critical,DER:0500"),
     // Policies.
+    ("malformed-policies", Neither, "leaf $HOST certificatePolicies=1.2.3,1.2.3"),
     ("critical-policy", Both, "intermediate $CA certificatePolicies=critical,1.2.3; leaf $HOST certificatePolicies=critical,1.2.4"),
     ("required-policy", Both, "intermediate $CA certificatePolicies=1.2.3 policyMappings=1.2.3:1.2.4 policyConstraints=critical,requireExplicitPolicy:0
         leaf $HOST certificatePolicies=1.2.4"),
@@ -107,6 +111,16 @@ const CORPUS: &[(&str, ValidRoles, &str)] = &[
     ("wildcard-excluded", Neither, "intermediate $CA 'nameConstraints=excluded;DNS:b.a.test'; leaf $HOST,DNS:*.a.test"),
     ("uri-not-permitted", Neither, "intermediate $CA 'nameConstraints=permitted;URI:a.test'; leaf $HOST,URI:https://a.test@b.test/"),
     ("mailbox-not-permitted", Neither, "intermediate $CA 'nameConstraints=permitted;email:b@a.test'; leaf $HOST,email:c@a.test"),
+    ("mask-with-gaps", Neither, "intermediate $CA 'nameConstraints=permitted;IP:127.0.0.0/255.0.255.0'; leaf $HOST"),
+    ("mailbox-with-two-domains", Neither, "intermediate $CA 'nameConstraints=permitted;email:a.test'; leaf $HOST,email:x@b.test@a.test"),
+    // The address is `"x"@a.test`, and the URI `https://b\@a.test`.
+    ("quoted-mailbox-excluded", Neither, "intermediate $CA 'nameConstraints=excluded;email:x@a.test'
+        leaf subjectAltName=DER:301287047f000001810a22782240612e74657374"),
+    ("malformed-uri-user", Neither, "leaf subjectAltName=DER:301987047f000001861168747470733a2f2f625c40612e74657374"),
+    ("malformed-uri-port", Neither, "leaf $HOST,URI:https://a.test:b.test/"),
+    ("malformed-uri", Neither, "leaf $HOST,URI:https://a.test/%zz"),
+    // It excludes a name of the unknown kind [9], and then 127.0.0.0/8.
+    ("excluded-after-unknown-kind", Neither, "intermediate $CA nameConstraints=DER:3013a1113003890178300a87087f000000ff000000; leaf $HOST"),
     ("directory-constraint", Both, "intermediate $CA 'nameConstraints=permitted;dirName:d\\n[d]\\nO=x'; leaf $HOST"),
     ("critical-directory-constraint", Neither, "intermediate $CA 'nameConstraints=critical,permitted;dirName:d\\n[d]\\nO=x'; leaf $HOST"),
 ];
@@ -169,8 +183,9 @@ fn check(subject: Subject, corpus: &Path) -> Vec<String> {
             wrong.push(format!("{kind} from a client: {output}"));
         }
     }
-    // Skip the 1024-bit key for cored, which rejects it as its own key and so cannot present it.
-    for &(kind, valid, _) in CORPUS.iter().filter(|it| is_etcd || it.0 != "rsa-1024") {
+    // No server loads a malformed certificate as its own, and cored no key of 1024 bits.
+    let loads = |kind: &str| !kind.starts_with("malformed-") && (is_etcd || kind != "rsa-1024");
+    for &(kind, valid, _) in CORPUS.iter().filter(|it| loads(it.0)) {
         serve(kind);
         // The CLIs retry until they time out, so use a short timeout if a rejection is expected.
         let is_valid = is_valid(valid, ValidRoles::Server);

@@ -9,16 +9,15 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer};
 use rustls::{CertificateError, DigitallySignedStruct, OtherError};
 use webpki::RawPublicKeyEntity;
-use x509_parser::asn1_rs::{Oid, Tag};
+use x509_parser::asn1_rs::Oid;
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::{
-    BasicConstraints, ExtendedKeyUsage, GeneralName, ParsedExtension, X509Extension,
-};
+use x509_parser::extensions::{BasicConstraints, ExtendedKeyUsage, ParsedExtension, X509Extension};
 use x509_parser::oid_registry::{OID_PKIX_AUTHORITY_INFO_ACCESS, OID_SIG_ED25519};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::PublicKey;
-use x509_parser::x509::{AttributeTypeAndValue, X509Version};
+use x509_parser::x509::X509Version;
 
+use super::der;
 use super::names::{Constraints, Name};
 use super::policies::Policies;
 
@@ -48,10 +47,14 @@ pub(super) fn invalid(why: impl Into<String>) -> CertificateError {
 
 impl<'a> Certificate<'a> {
     /// Parses exactly one certificate in DER.
-    pub(super) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, CertificateError> {
-        let Ok(([], x509)) = X509Certificate::from_der(der) else {
+    pub(super) fn parse(bytes: &'a [u8]) -> Result<Certificate<'a>, CertificateError> {
+        let Ok(([], x509)) = X509Certificate::from_der(bytes) else {
             return Err(CertificateError::BadEncoding);
         };
+        let has_names = [x509.subject(), x509.issuer()].iter().all(|it| der::is_name(it.as_raw()));
+        if !has_names || !der::is_strict(bytes) {
+            return Err(CertificateError::BadEncoding);
+        }
         if x509.version().0 > X509Version::V3.0 || x509.signature != x509.signature_algorithm {
             return Err(CertificateError::BadEncoding);
         }
@@ -91,6 +94,22 @@ impl<'a> Certificate<'a> {
 
     /// Records an extension. Returns whether Go handles it, or `None` if it is malformed.
     fn read(&mut self, extension: &X509Extension<'a>) -> Option<bool> {
+        der::check_extension(extension.oid.as_bytes(), extension.value)?;
+        // These two are read from their bytes, so that no name in them is skipped.
+        match extension.oid.as_bytes() {
+            [0x55, 0x1d, 17] => {
+                for element in der::sequence(extension.value)? {
+                    self.names.extend(Name::of(element)?);
+                }
+                let is_valid = self.names.iter().all(Name::is_well_formed);
+                return is_valid.then_some(!self.names.is_empty());
+            }
+            [0x55, 0x1d, 30] => {
+                let constraints = Constraints::of(extension.value)?;
+                return Some(self.name_constraints.insert(constraints).is_complete);
+            }
+            _ => {}
+        }
         match extension.parsed_extension() {
             ParsedExtension::BasicConstraints(it) => self.basic_constraints = Some(it.clone()),
             ParsedExtension::KeyUsage(it) => {
@@ -99,18 +118,10 @@ impl<'a> Certificate<'a> {
             // An empty list restricts nothing.
             ParsedExtension::ExtendedKeyUsage(_) if extension.value == [0x30, 0] => {}
             ParsedExtension::ExtendedKeyUsage(it) => self.extended_key_usage = Some(it.clone()),
-            ParsedExtension::SubjectAlternativeName(it) => {
-                self.names = it.general_names.iter().filter_map(Name::of).collect();
-                let is_corrupt = |name| matches!(name, &GeneralName::Invalid(Tag(1 | 2 | 6), _));
-                let is_valid = self.names.iter().all(Name::is_well_formed);
-                return (is_valid && !it.general_names.iter().any(is_corrupt))
-                    .then_some(!self.names.is_empty());
-            }
-            ParsedExtension::NameConstraints(it) => {
-                return Some(self.name_constraints.insert(Constraints::of(it)?).is_complete);
-            }
             ParsedExtension::CertificatePolicies(it) => {
                 self.policies.asserted = it.iter().map(|it| it.policy_id.clone()).collect();
+                let distinct: HashSet<_> = it.iter().map(|it| it.policy_id.as_bytes()).collect();
+                return (distinct.len() == der::sequence(extension.value)?.len()).then_some(true);
             }
             ParsedExtension::PolicyMappings(it) => self.policies.mappings.clone_from(&it.mappings),
             ParsedExtension::PolicyConstraints(it) => {
@@ -123,7 +134,7 @@ impl<'a> Certificate<'a> {
             _ => {
                 return match extension.oid.as_bytes() {
                     // The OID is one of those handled above (2.5.29.x), so parsing failed.
-                    [0x55, 0x1d, 15 | 17 | 19 | 30 | 32 | 33 | 36 | 37 | 54] => None,
+                    [0x55, 0x1d, 15 | 19 | 32 | 33 | 36 | 37 | 54] => None,
                     // CRL distribution points.
                     [0x55, 0x1d, 31] => Some(true),
                     // RFC 5280 forbids critical key identifiers and authority information.
@@ -150,7 +161,9 @@ impl<'a> Certificate<'a> {
 
     /// The common name, or the last one if there are several, as in Go.
     pub(super) fn common_name(&self) -> Option<String> {
-        text(self.x509.subject().iter_common_name().last()?).filter(|name| !name.is_empty())
+        let name = self.x509.subject().iter_common_name().last()?;
+        let tag = u8::try_from(name.attr_value().tag().0).ok()?;
+        der::text((tag, name.as_slice())).filter(|name| !name.is_empty())
     }
 
     /// The public key. Fails if it is too weak or unsupported.
@@ -242,20 +255,5 @@ impl<'a> Certificate<'a> {
             true => Ok(()),
             false => Err(CertificateError::BadSignature),
         }
-    }
-}
-
-/// Decodes an attribute value in any string type that Go supports.
-fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
-    let bytes = attribute.as_slice();
-    match attribute.attr_value().tag() {
-        // Go reads it as Latin-1.
-        Tag::T61String => Some(bytes.iter().copied().map(char::from).collect()),
-        Tag::BmpString => {
-            let (units, []) = bytes.as_chunks::<2>() else { return None };
-            let units = units.strip_suffix(&[[0, 0]]).unwrap_or(units);
-            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
-        }
-        _ => attribute.as_str().ok().map(str::to_owned),
     }
 }

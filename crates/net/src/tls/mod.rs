@@ -7,6 +7,7 @@
 //! client_verifier  verifies client certificates
 //! client           client configuration; verifies server certificates
 //! certificate      parses a certificate, and checks signatures
+//! der              checks a certificate's encoding
 //! chain            validates certificate chains by Go's rules
 //! names            host names and name constraints
 //! policies         certificate policies
@@ -21,6 +22,7 @@ mod certificate;
 mod chain;
 mod client;
 mod client_verifier;
+mod der;
 mod files;
 mod handshake;
 mod names;

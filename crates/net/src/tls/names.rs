@@ -2,12 +2,12 @@
 //! `crypto/x509`, so the common name never counts as a host.
 
 use std::fmt;
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs as _};
 
 use cored_config::tls::CertificateFilter;
-use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
 
 use super::certificate::Certificate;
+use super::der::{self, Element};
 
 /// A subject alternative name, or a constraint on such names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,20 +20,22 @@ pub(super) enum Name<'a> {
 }
 
 impl<'a> Name<'a> {
-    /// `None` for the kinds that Go ignores.
-    pub(super) fn of(name: &GeneralName<'a>) -> Option<Name<'a>> {
-        match *name {
-            GeneralName::DNSName(name) => Some(Name::Dns(name)),
-            GeneralName::IPAddress(octets) => Some(Name::Ip(octets)),
-            GeneralName::RFC822Name(address) => Some(Name::Email(address)),
-            GeneralName::URI(uri) => Some(Name::Uri(uri)),
+    /// Reads a `GeneralName`. `None` if it is malformed, `Some(None)` for the kinds that Go ignores.
+    pub(super) fn of((tag, contents): Element<'a>) -> Option<Option<Name<'a>>> {
+        let text = || str::from_utf8(contents).ok().filter(|text| text.is_ascii());
+        Some(match tag {
+            0x81 => Some(Name::Email(text()?)),
+            0x82 => Some(Name::Dns(text()?)),
+            0x86 => Some(Name::Uri(text()?)),
+            0x87 => Some(Name::Ip(contents)),
             _ => None,
-        }
+        })
     }
 
     pub(super) fn is_well_formed(&self) -> bool {
         match self {
-            Name::Dns(text) | Name::Email(text) | Name::Uri(text) => text.is_ascii(),
+            Name::Dns(_) | Name::Email(_) => true,
+            Name::Uri(uri) => host_of(uri).is_some(),
             Name::Ip(_) => self.address().is_some(),
         }
     }
@@ -48,13 +50,11 @@ impl<'a> Name<'a> {
     fn domain(&self) -> Option<&'a str> {
         let domain = match *self {
             Name::Dns(name) => name,
-            Name::Email(address) => address.rsplit_once('@')?.1,
+            Name::Email(address) => mailbox(address)?.1,
             Name::Uri(uri) => {
-                let authority = uri.split_once(':')?.1.strip_prefix("//")?;
-                let host = authority.split(['/', '?', '#']).next()?.rsplit('@').next()?;
-                let host = host.split(':').next()?;
-                let is_address = host.starts_with('[') || host.parse::<IpAddr>().is_ok();
-                (!host.is_empty() && !is_address && !host.contains('%')).then_some(host)?
+                let host = host_of(uri)?;
+                let is_address = host.contains(':') || host.parse::<IpAddr>().is_ok();
+                (!host.is_empty() && !is_address).then_some(host)?
             }
             Name::Ip(_) => return None,
         };
@@ -148,27 +148,32 @@ pub(super) struct Constraints<'a> {
 
 impl<'a> Constraints<'a> {
     /// `None` if the extension is empty or malformed.
-    pub(super) fn of(extension: &NameConstraints<'a>) -> Option<Constraints<'a>> {
-        let lists = [&extension.permitted_subtrees, &extension.excluded_subtrees];
-        let lists = lists.map(|list| list.as_deref().unwrap_or_default());
-        let known = |list: &[GeneralSubtree<'a>]| -> Vec<Name<'a>> {
-            list.iter().filter_map(|subtree| Name::of(&subtree.base)).collect()
-        };
-        let [permitted, excluded] = lists.map(known);
+    pub(super) fn of(extension: &'a [u8]) -> Option<Constraints<'a>> {
+        let lists = der::sequence(extension)?;
+        let (mut names, mut rest, mut count) = ([Vec::new(), Vec::new()], &lists[..], 0);
+        for (field, names) in (der::FIELD_0..).zip(&mut names) {
+            let Some(((_, list), later)) = rest.split_first().filter(|(it, _)| it.0 == field)
+            else {
+                continue;
+            };
+            rest = later;
+            for base in der::heads(list)? {
+                names.extend(Name::of(base)?);
+                count += 1;
+            }
+        }
         let is_valid = |constraint: &Name<'_>| match *constraint {
-            Name::Ip(range) => matches!(range.len(), 8 | 32),
+            Name::Ip(range) => matches!(range.len(), 8 | 32) && is_mask(&range[range.len() / 2..]),
             Name::Email(address) if address.contains('@') => constraint.domain().is_some(),
+            Name::Uri(domain) if domain.parse::<IpAddr>().is_ok() => false,
             Name::Dns(domain) | Name::Email(domain) | Name::Uri(domain) => {
                 domain != "." && is_domain(domain.strip_prefix('.').unwrap_or(domain))
             }
         };
-        let count = lists[0].len() + lists[1].len();
+        let is_valid = rest.is_empty() && count > 0 && names.iter().flatten().all(is_valid);
+        let [permitted, excluded] = names;
         let is_complete = permitted.len() + excluded.len() == count;
-        (count > 0 && permitted.iter().chain(&excluded).all(is_valid)).then_some(Constraints {
-            permitted,
-            excluded,
-            is_complete,
-        })
+        is_valid.then_some(Constraints { permitted, excluded, is_complete })
     }
 
     /// Whether a certificate below the CA may have this name.
@@ -195,9 +200,10 @@ fn covers(constraint: &Name<'_>, name: &Name<'_>, partly: bool) -> bool {
             let mut octets = address.iter().zip(network).zip(mask);
             address.len() == network.len() && octets.all(|((a, b), mask)| (a ^ b) & mask == 0)
         }
-        (Name::Email(mailbox), Name::Email(address)) if mailbox.contains('@') => {
-            let local = address.len() - domain.len();
-            mailbox.eq_ignore_ascii_case(address) && mailbox[..local] == address[..local]
+        (Name::Email(wanted), Name::Email(address)) if wanted.contains('@') => {
+            let parts =
+                |it| mailbox(it).map(|(local, domain)| (local, domain.to_ascii_lowercase()));
+            parts(wanted) == parts(address)
         }
         (Name::Dns(base) | Name::Email(base) | Name::Uri(base), _) => {
             let base = base.to_ascii_lowercase();
@@ -212,6 +218,64 @@ fn covers(constraint: &Name<'_>, name: &Name<'_>, partly: bool) -> bool {
         }
         (Name::Ip(_), _) => false,
     }
+}
+
+/// Whether all ones come before all zeros.
+fn is_mask(mask: &[u8]) -> bool {
+    let mut rest = mask.iter().skip_while(|octet| **octet == 0xff);
+    rest.next().is_none_or(|it| it.leading_ones() == it.count_ones()) && rest.all(|it| *it == 0)
+}
+
+/// Splits an address (RFC 5321, 4.1.2) into its local part, without quoting, and its domain.
+fn mailbox(address: &str) -> Option<(String, &str)> {
+    let quoted = address.strip_prefix('"');
+    let (mut characters, mut local) = (quoted.unwrap_or(address).chars(), String::new());
+    loop {
+        let next = match (characters.next()?, quoted) {
+            ('"', Some(_)) if characters.next()? == '@' => break,
+            ('@', None) if local.split('.').all(|atom| !atom.is_empty()) => break,
+            ('\\', _) => characters.next()?,
+            (next, Some(_)) if next != '"' && next != '\t' => next,
+            (next, None) if next.is_ascii_graphic() && !"\"(),:;<>@[]".contains(next) => next,
+            _ => return None,
+        };
+        local.push(Some(next).filter(|next| !"\0\n\r".contains(*next))?);
+    }
+    Some((local, characters.as_str()))
+}
+
+/// The host of a URI, without port and brackets, or "" if it has none. `None` if Go's `url.Parse`
+/// would reject the URI, or the host is no valid domain.
+fn host_of(uri: &str) -> Option<&str> {
+    let is_escaped = |text: &str| {
+        let is_code = |code: &[u8]| code.iter().all(u8::is_ascii_hexdigit);
+        text.split('%').skip(1).all(|rest| rest.as_bytes().get(..2).is_some_and(is_code))
+    };
+    let has_only = |text: &str, others: &str| {
+        text.chars().all(|it| it.is_ascii_alphanumeric() || others.contains(it))
+    };
+    let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
+    if uri.contains(|it: char| it.is_ascii_control()) || !is_escaped(fragment) {
+        return None;
+    }
+    let uri = uri.split('?').next()?;
+    let rest = match uri.split_once(':').filter(|(scheme, _)| !scheme.contains('/')) {
+        None => uri,
+        Some((scheme, _)) if !scheme.starts_with(char::is_alphabetic) => return None,
+        Some((scheme, _)) if !has_only(scheme, "+-.") => return None,
+        Some((_, opaque)) if !opaque.starts_with('/') => return Some(""),
+        Some((_, rest)) => rest,
+    };
+    let authority = rest.strip_prefix("//").unwrap_or("").split('/').next()?;
+    let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+    let (host, port) = match address.strip_prefix('[') {
+        Some(literal) => literal.split_once(']').filter(|it| it.0.parse::<Ipv6Addr>().is_ok())?,
+        None => Some(address.split_at(address.find(':').unwrap_or(address.len())))
+            .filter(|(host, _)| has_only(host, "-._~!$&'()*+,;=<>\"") && is_domain(host))?,
+    };
+    let is_number = |digits: &str| digits.bytes().all(|it| it.is_ascii_digit());
+    let is_port = port.is_empty() || port.strip_prefix(':').is_some_and(is_number);
+    (is_port && is_escaped(rest) && has_only(user, "-._~!$&'()*+,;=:%@")).then_some(host)
 }
 
 /// Whether a name is empty, or consists of labels of printable ASCII.
