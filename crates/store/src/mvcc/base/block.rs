@@ -12,7 +12,7 @@ use rkyv::{Archive, Serialize};
 use super::super::index::{common_prefix_len, hint};
 use super::super::version::{VersionId, VersionRef};
 use super::Base;
-use super::checksum::{self, Checksum, Sums};
+use super::checksum::{self, Checksum, ROOT_BYTES, Sums};
 use super::row::{BlockRef, BlockStats, CorruptionKind};
 use crate::types::{LeaseId, Revision};
 
@@ -78,7 +78,7 @@ pub(in crate::mvcc) struct VersionPlace {
 }
 
 const _: () = assert!(size_of::<ArchivedVersionPlace>() == 16, "must match the documented layout");
-const _: () = assert!(size_of::<ArchivedBlock>() == 62, "must match the documented layout");
+const _: () = assert!(size_of::<ArchivedBlock>() == ROOT_BYTES, "must match the documented layout");
 
 pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
     hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
@@ -130,11 +130,12 @@ impl<'a> BlockView<'a> {
     #[inline]
     pub(super) fn trusted(base: &'a Base, number: usize, sums: &'a Sums) -> Option<BlockView<'a>> {
         let bytes = base.bytes_of(number);
-        if root_sum(bytes) != sums.root {
+        if bytes.last_chunk() != Some(&sums.root) {
             return None;
         }
-        // SAFETY: `BlockView::check` includes rkyv's validation of the archive. All its pointers and
-        // lengths are in the root, which is unchanged, and any bytes are valid in the columns.
+        // SAFETY: `BlockView::check` has validated the archive's bounds with rkyv. All its pointers
+        // and lengths are in the root, which is the same byte for byte, and any bytes are valid in
+        // the columns.
         #[allow(unsafe_code)]
         let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(bytes) };
         let checksum = Checksum { base: Some(base), block: number as u32, value: 0 };
@@ -178,7 +179,7 @@ impl<'a> BlockView<'a> {
             self.decode(k, v).map_or([0; 2], sums)
         };
         Sums {
-            root: root_sum(bytes),
+            root: *bytes.last_chunk().expect("an archive ends with its root"),
             versions: (0..self.versions()).map(of_version).collect(),
             hint_groups: self.block.hints.chunks(GROUP).map(hints_sum).collect(),
         }
@@ -544,11 +545,6 @@ impl<'a> BlockView<'a> {
         }
         Some(true)
     }
-}
-
-#[inline]
-fn root_sum(bytes: &[u8]) -> u16 {
-    checksum::of_bytes(&bytes[bytes.len().saturating_sub(size_of::<ArchivedBlock>())..])
 }
 
 fn hints_sum(hints: &[ArchivedU32]) -> u16 {

@@ -4,22 +4,25 @@
 //! CRC-32C would cost 15 µs per read. So verifying a block also records 16-bit sums of its parts in
 //! memory, and each part is verified when it is used:
 //!
-//! - the archive's root, whenever the block is opened,
 //! - a version's key and numbers, whenever it is decoded,
 //! - its value, when it is copied or compared,
 //! - a group of hints, when a search ends there without finding its key.
 //!
-//! As in TCP, a sum misses about one in 65,535 changes.
+//! As in TCP, a sum misses about one in 65,535 changes. That is not enough for the archive's root,
+//! on whose bounds memory safety depends. It is compared with a copy whenever the block is opened.
 
 use std::sync::Arc;
 
 use super::super::version::VersionRef;
 use super::Base;
 
+/// The size of an archive's root.
+pub(super) const ROOT_BYTES: usize = 62;
+
 /// The sums of a verified block.
 #[derive(Clone)]
 pub(super) struct Sums {
-    pub(super) root: u16,
+    pub(super) root: [u8; ROOT_BYTES],
     /// For each version, the sums of its fields and of its value.
     pub(super) versions: Arc<[[u16; 2]]>,
     pub(super) hint_groups: Arc<[u16]>,

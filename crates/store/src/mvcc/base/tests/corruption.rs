@@ -374,3 +374,20 @@ fn no_read_overlooks_a_bit_that_flipped_after_verification() {
     }
     assert!(detected > part.len() / 3, "{detected}");
 }
+
+/// The two changes cancel out in a sum of 64-bit words.
+#[test]
+fn a_root_whose_lengths_change_after_verification_is_not_used() {
+    let (rows, before, at) = without_parts();
+    let mut after = before.clone();
+    let root = rows[0].part().end - 62;
+    // The high bytes of the lengths of `heap` and `order`.
+    (after[root + 7], after[root + 15]) = (0x80, 0x80);
+    let file = Arc::new(Decaying { before, after, has_decayed: false.into() });
+    let files = [(rows[0].file, Arc::clone(&file) as MappedBlocks)].into();
+    let base = Base::open(at, rows.clone(), files).expect("intact");
+    base.touch(&KeyRange::all()).expect("intact");
+    file.has_decayed.store(true, Relaxed);
+    let read = base.latest(&rows[0].first_key);
+    assert_eq!(read.err().map(|corrupt| corrupt.why), Some(CorruptionKind::Archive));
+}
