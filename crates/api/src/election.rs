@@ -2,7 +2,7 @@
 //! belongs to the leader and holds the proclaimed value.
 
 use bytes::Bytes;
-use cored_engine::request::{Request, validate};
+use cored_engine::request::validate;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::{KeyValue, event::EventType};
 use cored_proto::v3electionpb as electionpb;
@@ -12,7 +12,7 @@ use cored_store::types::{LeaseId, Revision};
 use pb::request_op::Request as Op;
 
 use super::gate::Call;
-use super::key_queue::{KeyQueue, SendOnDrop, created_at, op, read_at};
+use super::key_queue::{Head, KeyQueue, created_at, delete_if, op};
 use super::memory::Reservation;
 use super::status::Status;
 use super::stream::Responses;
@@ -26,34 +26,12 @@ impl Api {
     ) -> Result<electionpb::CampaignResponse, Status> {
         let electionpb::CampaignRequest { name, lease, value } = request;
         let lease = self.session(caller, LeaseId(lease)).await?;
-        let keys = KeyQueue::new(&name);
-        let key = keys.key_of(lease);
-        let put = put(&key, &value, lease);
-        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let txn = pb::TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![put],
-            failure: vec![op(Op::RequestRange(get))],
-        };
-        let response = self.checked_txn(caller, txn).await?;
-        let header = response.header.unwrap_or_default();
-        let found = read_at(&response, 0).filter(|_| !response.succeeded);
-        let rev = found.map_or(header.revision, |kv| kv.create_revision);
-        let leader = electionpb::LeaderKey { name, key, rev, lease: lease.0 };
-
-        // Resign if the call fails or is cancelled before the candidate is elected.
-        let on_disconnect = SendOnDrop::new(&self.queue, Request::Txn(resignation(&leader)));
-        let has_other_value = found.is_some_and(|kv| kv.value != value);
-        drop(response);
-        if has_other_value {
-            self.proclaim(caller, Some(leader.clone()), value).await?;
-        }
-        let elected = self.wait_until_first(caller, &keys, &leader.key, Revision(rev)).await?;
-        on_disconnect.cancel();
+        let head = self.acquire(caller, &KeyQueue::new(&name), lease, value).await?;
         // The candidate's key is gone, e.g. because its lease expired. etcd would still report it
         // as elected, together with the next candidate.
-        elected.ok_or(Status::ELECTION_NOT_LEADER)?;
-        Ok(electionpb::CampaignResponse { header: Some(header), leader: Some(leader) })
+        let Head { key, created, entered, .. } = head.ok_or(Status::ELECTION_NOT_LEADER)?;
+        let leader = Some(electionpb::LeaderKey { name, key, rev: created.0, lease: lease.0 });
+        Ok(electionpb::CampaignResponse { header: Some(self.queue.header(entered.0)), leader })
     }
 
     pub(super) async fn serve_proclaim(
@@ -103,7 +81,7 @@ impl Api {
     ) -> Result<electionpb::ResignResponse, Status> {
         let leader = request.leader.ok_or(Status::ELECTION_LEADER_MISSING)?;
         // Resigning is not an error if leadership was already lost.
-        let resignation = resignation(&leader);
+        let resignation = delete_if(created_at(&leader.key, leader.rev));
         validate::txn(&resignation, self.settings.max_txn_ops)?;
         let (response, _) =
             self.txn(&self.identify(caller), resignation, Reservation::default()).await?;
@@ -199,15 +177,6 @@ async fn send_leader(
         drop(held);
     }
     Ok(responses.ready().await)
-}
-
-fn resignation(leader: &electionpb::LeaderKey) -> pb::TxnRequest {
-    let delete = pb::DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
-    pb::TxnRequest {
-        compare: vec![created_at(&leader.key, leader.rev)],
-        success: vec![op(Op::RequestDeleteRange(delete))],
-        failure: Vec::new(),
-    }
 }
 
 fn put(key: &Bytes, value: &Bytes, lease: LeaseId) -> pb::RequestOp {

@@ -13,6 +13,7 @@ use cored_store::txn::cost;
 use cored_store::types::{LeaseId, Revision, prefix_end};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request as Op;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use prost::Message;
@@ -89,12 +90,33 @@ pub(super) fn created_at(key: &Bytes, create_revision: i64) -> pb::Compare {
     }
 }
 
-pub(super) fn op(request: pb::request_op::Request) -> pb::RequestOp {
+pub(super) fn op(request: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
+/// Deletes the compared key if the compare holds.
+pub(super) fn delete_if(compare: pb::Compare) -> pb::TxnRequest {
+    let delete = pb::DeleteRangeRequest { key: compare.key.clone(), ..Default::default() };
+    let success = vec![op(Op::RequestDeleteRange(delete))];
+    pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() }
+}
+
+fn modified_at(key: &Bytes, mod_revision: i64) -> pb::Compare {
+    let target_union = Some(TargetUnion::ModRevision(mod_revision));
+    pb::Compare { target: CompareTarget::Mod as i32, target_union, ..created_at(key, 0) }
+}
+
+/// A key that is at the head of its queue.
+pub(super) struct Head {
+    pub(super) key: Bytes,
+    pub(super) created: Revision,
+    /// When the call wrote the key, and when it saw the key at the head.
+    pub(super) entered: Revision,
+    pub(super) seen: Revision,
+}
+
 /// Returns the first row read by the operation at `index`, if any.
-pub(super) fn read_at(response: &pb::TxnResponse, index: usize) -> Option<&KeyValue> {
+fn read_at(response: &pb::TxnResponse, index: usize) -> Option<&KeyValue> {
     match response.responses.get(index)?.response.as_ref()? {
         pb::response_op::Response::ResponseRange(range) => range.kvs.first(),
         _ => None,
@@ -146,26 +168,67 @@ impl Api {
         Ok((revision, response.kvs.into_iter().next(), held))
     }
 
-    /// Waits until no key in the queue is older than `key`, which was created at revision `mine`.
-    /// Returns the revision at which `key` was seen at the head, or `None` if it was deleted in the
-    /// meantime, for example because its lease expired.
-    pub(super) async fn wait_until_first(
+    /// Puts the key of `lease` into the queue, where it keeps its place if it exists, and waits until
+    /// it is at the head. Returns `None` if it was deleted in the meantime, for example because its
+    /// lease expired.
+    ///
+    /// A call that fails or is cancelled deletes the key, so that the others need not wait for its
+    /// lease. That can happen at any later time, when a retry on another member may hold the lock.
+    /// So a call deletes the key only if it was the last to write it, and succeeds only after a
+    /// write that disarms all other calls that could be waiting.
+    pub(super) async fn acquire(
         &self,
         caller: &Caller,
         keys: &KeyQueue,
-        key: &Bytes,
+        lease: LeaseId,
+        value: Bytes,
+    ) -> Result<Option<Head>, Status> {
+        let key = keys.key_of(lease);
+        let put = pb::PutRequest { key: key.clone(), lease: lease.0, ..Default::default() };
+        let get = pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
+        let first = pb::RangeRequest { keys_only: true, ..keys.first() };
+        let enter = Op::RequestPut(pb::PutRequest { value, ..put.clone() });
+        let success =
+            [enter, Op::RequestRange(get.clone()), Op::RequestRange(first)].map(op).into();
+        let txn = pb::TxnRequest { success, ..Default::default() };
+        let response = self.checked_txn(caller, txn).await?;
+        let entered = Revision(response.header.unwrap_or_default().revision);
+        let [created, oldest] = [1, 2].map(|index| {
+            read_at(&response, index).map_or(entered, |kv| Revision(kv.create_revision))
+        });
+        drop(response);
+        if oldest == created {
+            return Ok(Some(Head { key, created, entered, seen: entered }));
+        }
+
+        let leave = Request::Txn(delete_if(modified_at(&key, entered.0)));
+        let on_disconnect = SendOnDrop { queue: &self.queue, request: Some(leave) };
+        self.wait_for_older_keys(caller, keys, created).await?;
+        let (seen, own, _) = self.read_one(caller, get).await?;
+        // Another call with the same lease may have recreated the key further back in the queue.
+        let is_head = match own.filter(|own| own.create_revision == created.0) {
+            Some(own) if own.mod_revision != entered.0 => {
+                let touch = Op::RequestPut(pb::PutRequest { ignore_value: true, ..put });
+                let (compare, success) = (vec![created_at(&key, created.0)], vec![op(touch)]);
+                let txn = pb::TxnRequest { compare, success, failure: Vec::new() };
+                self.checked_txn(caller, txn).await?.succeeded
+            }
+            own => own.is_some(),
+        };
+        on_disconnect.cancel();
+        Ok(is_head.then_some(Head { key, created, entered, seen }))
+    }
+
+    /// Waits until no key in the queue was created before revision `mine`.
+    async fn wait_for_older_keys(
+        &self,
+        caller: &Caller,
+        keys: &KeyQueue,
         mine: Revision,
-    ) -> Result<Option<Revision>, Status> {
+    ) -> Result<(), Status> {
         loop {
             let (revision, predecessor, _) = self.read_one(caller, keys.last(mine.prev())).await?;
-            let Some(predecessor) = predecessor else {
-                let get =
-                    pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
-                let (revision, kv, _) = self.read_one(caller, get).await?;
-                // Another call with the same lease may have recreated the key further back in the
-                // queue.
-                return Ok(kv.filter(|kv| kv.create_revision == mine.0).map(|_| revision));
-            };
+            let Some(predecessor) = predecessor else { return Ok(()) };
             let (key, next) = (predecessor.key, revision.next());
             let mut changes = self.changes(caller, key, Bytes::new(), next, true)?;
             // If the watch is cancelled by a compaction, read again.
@@ -238,20 +301,14 @@ impl Changes {
     }
 }
 
-/// Sends a cleanup request on drop. Locks and elections use it to delete the key of a caller that
-/// disconnects while waiting, so that later waiters need not wait for its lease to expire.
-pub(super) struct SendOnDrop<'a> {
+/// Sends a request to the engine on drop, unless it was cancelled.
+struct SendOnDrop<'a> {
     queue: &'a RequestQueue,
     request: Option<Request>,
 }
 
-impl<'a> SendOnDrop<'a> {
-    /// Sends `request` to the engine on drop, unless [`SendOnDrop::cancel`] was called.
-    pub(super) fn new(queue: &'a RequestQueue, request: Request) -> SendOnDrop<'a> {
-        SendOnDrop { queue, request: Some(request) }
-    }
-
-    pub(super) fn cancel(mut self) {
+impl SendOnDrop<'_> {
+    fn cancel(mut self) {
         self.request = None;
     }
 }

@@ -99,9 +99,6 @@ fn campaigning_again_updates_the_leaders_value() {
     let again = campaign(&mut world, 1, "new");
     assert_eq!(elected(&world, &first), elected(&world, &again));
     assert_eq!(leader(&mut world), Ok("new".to_owned()));
-    let revision = world.model.revision();
-    campaign(&mut world, 1, "new");
-    assert_eq!(world.model.revision(), revision, "the same value is not written again");
 }
 
 #[test]
