@@ -62,8 +62,10 @@ impl ControlModel {
     ) -> Result<(), String> {
         match control {
             Control::Grant { lease, ttl_s } => {
-                if self.leases.insert(*lease, LoggedLease { ttl_s: *ttl_s, left_s: 0 }).is_some() {
-                    return Err(format!("{lease:?} is granted twice"));
+                // A TTL of 0 starts the revocation of an existing lease.
+                let before = self.leases.insert(*lease, LoggedLease { ttl_s: *ttl_s, left_s: 0 });
+                if before.is_some() != (*ttl_s == 0) {
+                    return Err(format!("{lease:?} is granted {ttl_s} s after {before:?}"));
                 }
             }
             Control::Revoke(leases) => {

@@ -330,8 +330,8 @@ fn leases(database: &Database<'_>) -> Result<lease::Table, Error> {
         });
         let LeaseRecord { id, ttl, remaining } =
             record.ok_or_else(|| invalid("lease", entry, "invalid lease record"))?;
-        // As in etcd, the TTL is at least one second.
-        let ttl_s = ttl.max(1);
+        // A TTL of 0 marks a lease that is partly revoked. etcd never grants it.
+        let ttl_s = ttl.max(0);
         leases.insert(LeaseId(id), LoggedLease { ttl_s, left_s: remaining.clamp(0, ttl_s) });
         Ok(())
     })?;

@@ -60,7 +60,7 @@ pub struct Clock {
 impl Clock {
     /// Adds a lease with `left_s` seconds left; 0 means the full TTL.
     pub fn grant(&mut self, id: LeaseId, ttl_s: i64, left_s: i64, now_ms: u64) {
-        let logged_s = if left_s > 0 { left_s } else { ttl_s };
+        let logged_s = if left_s > 0 { left_s.min(ttl_s) } else { ttl_s };
         let deadline_ms = now_ms.saturating_add(millis(logged_s));
         let lease = Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_expiring: false };
         self.insert(id, lease);

@@ -18,7 +18,7 @@
 //!
 //! Only one operation runs at a time; leases queued meanwhile wait for the next. To keep turns
 //! short, a lease with very many keys takes several operations: each deletes a batch, and the last
-//! one removes the lease.
+//! one removes the lease. The first also sets its TTL to 0, so the revocation survives its leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -386,9 +386,9 @@ fn log_revocations(
     for PendingRevocation { id, revoker, keys, has_more } in leases {
         if has_more {
             probe("a lease is revoked in several revisions");
-            // The lease keeps some keys for now. Log a TTL of 1 s for it, so that a new leader,
-            // which knows nothing of the client's request, expires it.
-            core.log_control(Control::Remaining(vec![(id, 1)]));
+            // The lease keeps some keys for now. With a TTL of 0, no later leader renews it, and
+            // the next one completes the revocation as an expiry.
+            core.log_control(Control::Grant { lease: id, ttl_s: 0 });
             records.extend((!keys.is_empty()).then(|| log_deletion(core, keys, None)));
             waiting.push_back((id, revoker.map(|by| Revoker { has_begun: true, ..by })));
             continue;

@@ -117,6 +117,25 @@ fn a_lease_with_very_many_keys_is_revoked_in_several_steps() {
     assert!(matches!(reply.body, ReplyBody::Leases(leases) if leases.is_empty()));
 }
 
+#[test]
+fn the_next_leader_completes_a_revocation_and_rejects_renewals() {
+    let mut node = two();
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600, user: None }).expect("a grant");
+    for key in ["a", "b", "c", "d", "e", "f", "g", "x", "y", "z"] {
+        node.put_leased(0, key, "1", 7).expect("attached");
+    }
+    let before = node.order.watermark();
+    node.send(0, revoke(7));
+    while node.order.watermark() == before {
+        (0..2).for_each(|core| node.persist_and_turn(core));
+    }
+    assert!(node.engines[0].core.control.leases.contains(LeaseId(7)), "it has more keys");
+    let mut node = node.restart();
+    let reply = node.call(0, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] }).expect("a reply");
+    assert!(matches!(&reply.body, ReplyBody::Ttls(ttls) if *ttls == [0]), "{reply:?}");
+    assert_eq!(node.all(0), "");
+}
+
 /// A transaction latches the lease only in the shard of its lowest key, here lane 1. The revocation
 /// first queries lane 0, which has none of the lease's keys yet.
 #[test]
