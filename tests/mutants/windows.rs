@@ -175,8 +175,8 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a late response to an earlier read index confirms later reads",
         rule: "R4",
         file: "crates/engine/src/engine/forwarding/mod.rs",
-        replace: "self.read_index.take_if(|sent| sent.id == id)?",
-        with: "self.read_index.take()?",
+        replace: "self.read_indexes.drain(..=at)",
+        with: "self.read_indexes.drain(..)",
     },
     Mutant {
         name: "a response from before a restart is used for a new request",

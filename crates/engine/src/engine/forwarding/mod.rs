@@ -14,7 +14,7 @@
 pub mod digests;
 pub mod stop_notices;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use cored_store::probe::{probe, probe_if};
 use cored_store::types::{CoreId, Position};
@@ -65,8 +65,11 @@ pub struct Forwarding {
     over: u64,
     /// Set only during shutdown.
     stop_notices: Option<StopNotices>,
-    /// The in-flight request for a confirmed position.
-    read_index: Option<ReadIndex>,
+    /// The requests for a confirmed position that are in flight, oldest first. A retry adds one and
+    /// cancels none, or no read would complete over a link that is slower than the retries. Their
+    /// number is bounded because the reads of the oldest time out.
+    read_indexes: VecDeque<ReadIndex>,
+    retry_at_ms: u64,
     /// Reads that need the next confirmed position.
     unconfirmed: Vec<RequestId>,
     digests: PeerDigests,
@@ -84,7 +87,7 @@ pub struct Forwarding {
 
 struct ReadIndex {
     id: RequestId,
-    sent_ms: u64,
+    /// The reads that arrived since the previous request. A response also confirms all earlier ones.
     reads: Vec<RequestId>,
 }
 
@@ -145,22 +148,27 @@ impl Forwarding {
     }
 
     /// Requests a confirmed position from the leader, if reads need one and no request is in
-    /// flight.
+    /// flight, or the latest may have been lost.
     pub fn request_read_index(&mut self, core: &Core, fx: &mut Effects) {
-        let is_idle = self.read_index.is_some() || self.unconfirmed.is_empty();
-        if is_idle || !core.follows() {
+        let is_retry = !self.read_indexes.is_empty();
+        let is_due =
+            if is_retry { core.now_ms() >= self.retry_at_ms } else { !self.unconfirmed.is_empty() };
+        if !is_due || !core.follows() {
             return;
         }
         let Some(leader) = self.accepting_leader() else { return };
         // Some may have timed out.
         self.unconfirmed.retain(|id| core.replies.as_follower.contains_key(id));
-        if self.unconfirmed.is_empty() {
+        if self.unconfirmed.is_empty() && !is_retry {
             return;
         }
+        probe_if("a read index is retried", is_retry);
+        self.slow_read_indexes += u64::from(is_retry);
+        self.retry_at_ms = core.now_ms() + RETRY_MS;
         self.numbers += 1;
         let id = RequestId::of_member(READ_INDEX | self.numbers);
         let reads = std::mem::take(&mut self.unconfirmed);
-        self.read_index = Some(ReadIndex { id, sent_ms: core.now_ms(), reads });
+        self.read_indexes.push_back(ReadIndex { id, reads });
         let requester = RemoteOrigin { session: self.session, core: core.id, id };
         fx.peers.push((leader, PeerMessage::Forward { requester, request: Request::ReadIndex }));
     }
@@ -200,10 +208,10 @@ impl Forwarding {
             return None;
         }
         if id.number & READ_INDEX != 0 {
-            let ReadIndex { reads, .. } = self.read_index.take_if(|sent| sent.id == id)?;
+            let at = self.read_indexes.iter().position(|sent| sent.id == id)?;
             match reply {
                 Ok(reply) => {
-                    for read in reads {
+                    for read in self.read_indexes.drain(..=at).flat_map(|sent| sent.reads) {
                         core.waiting.push(position(&reply), WaitAction::Read(read));
                     }
                 }
@@ -211,9 +219,10 @@ impl Forwarding {
                 Err(_) => {
                     self.failed_read_indexes += 1;
                     self.has_rejected = true;
-                    self.unconfirmed.extend(reads);
+                    self.unconfirmed.extend(self.read_indexes.remove(at)?.reads);
                 }
             }
+            self.drop_unneeded_read_indexes(core);
             core.want_turn();
             return None;
         }
@@ -264,10 +273,13 @@ impl Forwarding {
     fn set_leader(&mut self, core: &Core, leader: Option<(u64, u64)>) {
         (self.leader, self.replaced_ms) = (leader, Some(core.now_ms()));
         self.has_rejected = false;
-        if let Some(ReadIndex { reads, .. }) = self.read_index.take() {
-            self.failed_read_indexes += 1;
-            self.unconfirmed.extend(reads);
-        }
+        self.failed_read_indexes += u64::from(!self.read_indexes.is_empty());
+        self.unconfirmed.extend(self.read_indexes.drain(..).flat_map(|sent| sent.reads));
+    }
+
+    fn drop_unneeded_read_indexes(&mut self, core: &Core) {
+        let waits = |id: &RequestId| core.replies.as_follower.contains_key(id);
+        while self.read_indexes.pop_front_if(|sent| !sent.reads.iter().any(waits)).is_some() {}
     }
 
     /// Handles a member that has exited or is unreachable. Requests sent to it fail instead of
@@ -355,12 +367,11 @@ impl Forwarding {
 
     /// Whether [`Forwarding::tick`] has nothing to do, other than for waiting requests.
     pub fn is_idle(&self) -> bool {
-        self.read_index.is_none() && !self.has_rejected && self.digests.is_empty()
+        self.read_indexes.is_empty() && !self.has_rejected && self.digests.is_empty()
     }
 
-    /// Times out requests, and retries a request for a confirmed position that may have been lost.
-    /// Returns true if the leader has rejected requests, which the caller must restart. Progress on
-    /// a large revision restarts the timeouts.
+    /// Times out requests. Returns true if the leader has rejected requests, which the caller must
+    /// restart. Progress on a large revision restarts the timeouts.
     pub fn tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) -> bool {
         let (now_ms, last_part_ms) = (core.now_ms(), core.order.last_part_ms());
         let wait_ms = REQUEST_TIMEOUT_MS + 2 * crate::lane::ELECTION_TICKS as u64 * raft_tick_ms;
@@ -390,12 +401,7 @@ impl Forwarding {
             let leader = self.leader();
             core.replies.fail_sent(|to| leader != Some(to), fx);
         }
-        let is_late = |sent: &mut ReadIndex| now_ms >= sent.sent_ms + RETRY_MS;
-        if let Some(ReadIndex { reads, .. }) = self.read_index.take_if(is_late) {
-            probe("a read index is retried");
-            self.slow_read_indexes += 1;
-            self.unconfirmed.extend(reads);
-        }
+        self.drop_unneeded_read_indexes(core);
         std::mem::take(&mut self.has_rejected)
     }
 

@@ -341,6 +341,21 @@ fn a_read_completes_across_an_epoch_that_never_starts() {
 }
 
 #[test]
+fn a_late_confirmation_completes_only_the_reads_that_preceded_its_request() {
+    let mut node = following(None);
+    let early = node.send(0, Request::Range(everything()));
+    let (_, first, _) = node.forwarded();
+    let late = node.send(0, Request::Range(everything()));
+    node.tick(500);
+    let (_, retry, _) = node.forwarded();
+    for (requester, expected) in [(first, [true, false]), (retry, [true, true])] {
+        let reply = Ok(Reply { revision: Revision::FIRST, body: ReplyBody::Done });
+        node.hear(LEADER, PeerMessage::Reply { requester, reply, others: 0 });
+        assert_eq!([early, late].map(|id| node.replies.contains_key(&id)), expected);
+    }
+}
+
+#[test]
 fn a_follower_retries_a_request_that_the_leader_rejected() {
     let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
     let read = Request::Range(everything());
