@@ -12,3 +12,8 @@
 pub mod follow;
 pub mod node;
 mod storage;
+
+/// How long this member waits for the others.
+fn timeouts(config: &cored_config::Config) -> cored_engine::timeouts::Timeouts {
+    cored_engine::timeouts::Timeouts::new(config.election.as_millis() as u64)
+}

@@ -50,9 +50,13 @@ pub enum Error {
 pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     let config = &*discovery::find(config)?;
     let members = initial_cluster::members(config)?;
-    let responses = members
-        .others()
-        .map(|member| cored_peer::fetch_cluster_info(&member.peer_ur_ls, &config.peer_tls));
+    let responses = members.others().map(|member| {
+        cored_peer::fetch_cluster_info(
+            &member.peer_ur_ls,
+            &config.peer_tls,
+            crate::timeouts(config),
+        )
+    });
     let (mut found, mut errors) = (Vec::new(), Vec::new());
     for response in responses {
         match response {

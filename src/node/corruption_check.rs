@@ -27,10 +27,7 @@ use cored_store::auth::Permit;
 use super::executor::Shared;
 use super::failure::Failure;
 
-/// Per-peer timeout of the initial check, as in etcd. It is short because clients are waiting.
-const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(7);
-
-/// Per-peer timeout of later checks. Hashing a large store is slow.
+/// Per-peer timeout of the checks after startup. Hashing a large store is slow.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The pause after a compaction check is at least this multiple of the check's duration. This keeps
@@ -57,7 +54,9 @@ type PeerDigest = (u64, Option<Digest>);
 pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<(), Failure> {
     let member = shared.identity.member;
     let local = id(member);
-    let timeout = format!("{}s", INITIAL_CHECK_TIMEOUT.as_secs());
+    // Shorter than for later checks, because clients are waiting.
+    let per_peer = Duration::from_millis(crate::timeouts(&shared.config).request_ms);
+    let timeout = format!("{}s", per_peer.as_secs());
     tracing::info!("local-member-id" = local, timeout, "starting initial corruption check");
     let own = match digest(queue, 0).await {
         Ok(own) => own,
@@ -68,7 +67,7 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
         }
     };
     let mut differs = false;
-    for (other, theirs) in peer_digests(queue, member, own.revision, INITIAL_CHECK_TIMEOUT).await {
+    for (other, theirs) in peer_digests(queue, member, own.revision, per_peer).await {
         let Some(theirs) = theirs.filter(|theirs| theirs.hash != own.hash) else { continue };
         let is_comparable = theirs.compact_revision == own.compact_revision;
         differs |= is_comparable;

@@ -16,13 +16,11 @@ use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::Purpose;
+use cored_engine::timeouts::Timeouts;
 use cored_store::cluster::Members;
 
 use super::Failure;
 use crate::storage::background;
-
-/// How long to insist on the leader's checkpoint. After that, any member's will do.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bounds of the exponential backoff between rounds, for example during an election.
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -38,11 +36,13 @@ pub(super) fn copy_checkpoint(
     follows: bool,
 ) -> Result<(), Failure> {
     let (began, mut retry) = (Instant::now(), RETRY_MIN);
+    let timeouts = crate::timeouts(config);
     let mut last_errors = BTreeMap::new();
     while members.own().is_some() {
         for member in members.others() {
             // A new standby cluster has no leader yet, so any member will do.
-            let must_lead = !follows && began.elapsed() < LEADER_TIMEOUT;
+            let must_lead =
+                !follows && began.elapsed() < Duration::from_millis(timeouts.leaders_checkpoint_ms);
             let from = format!("{:016x}", member.id);
             let peer = (member.id, &member.peer_ur_ls[..]);
             let copied = background::copy(checkpoints, peers, Purpose::Join { must_lead }, peer);
@@ -61,16 +61,16 @@ pub(super) fn copy_checkpoint(
         }
         thread::sleep(retry);
         retry = RETRY_MAX.min(2 * retry);
-        update(&mut members, tls);
+        update(&mut members, tls, timeouts);
     }
     Err(cored_disk::Error::Removed { path: config.data_dir.clone() }.into())
 }
 
 /// Refreshes the membership from the peers, which may be replaced while this member waits.
-fn update(members: &mut Members, tls: &Tls) {
-    let found = members
-        .others()
-        .filter_map(|member| cored_peer::fetch_cluster_info(&member.peer_ur_ls, tls).ok());
+fn update(members: &mut Members, tls: &Tls, timeouts: Timeouts) {
+    let found = members.others().filter_map(|member| {
+        cored_peer::fetch_cluster_info(&member.peer_ur_ls, tls, timeouts).ok()
+    });
     let lists = found.filter(|it| it.cluster_id == members.cluster_id).map(|it| it.configuration);
     let latest = lists.max_by_key(|list| list.version);
     if let Some(list) = latest.filter(|list| list.version > members.configuration.version) {

@@ -143,8 +143,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let bell = || meshes[0].bell();
     reserve_thread.start(ring(bell())).map_err(system("start the disk reserve thread"))?;
     let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
-    let lanes = data_dir.identity().lanes;
-    let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls));
+    let (lanes, timeouts) = (data_dir.identity().lanes, crate::timeouts(&config));
+    let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls), timeouts);
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.source(Arc::clone(&order));
@@ -234,8 +234,16 @@ fn start_links(
     let outgoing =
         Box::new(move |mut peer, release| source.serve(&mut peer, release, clock, &ring));
     let numbers = (shared.config.cores, shared.identity.lanes);
-    cored_peer::start(&shared.members, numbers, logs::salt(), listeners, tls, outgoing)
-        .map_err(system("start the peer connection threads"))
+    cored_peer::start(
+        &shared.members,
+        numbers,
+        logs::salt(),
+        listeners,
+        tls,
+        crate::timeouts(&shared.config),
+        outgoing,
+    )
+    .map_err(system("start the peer connection threads"))
 }
 
 fn start_acceptor(

@@ -54,7 +54,12 @@ impl StoredState {
         if data_dir.joins_cluster() || follows {
             let members = data_dir.members(config, &InitialState::default())?;
             let lanes = data_dir.identity().lanes;
-            let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(peer_tls));
+            let peers = cored_peer::CheckpointClient::new(
+                &members,
+                lanes,
+                Arc::clone(peer_tls),
+                crate::timeouts(config),
+            );
             let peers = (&peers, &**peer_tls);
             join::copy_checkpoint(&mut checkpoints, peers, members, config, follows)?;
             data_dir.note_checkpoint();

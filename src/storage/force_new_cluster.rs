@@ -25,7 +25,11 @@ pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure>
     let incarnation = members.configuration.incarnation;
     let is_same = |theirs: u64| theirs == incarnation || theirs == 0 || incarnation == 0;
     let responds = |member: &&pb::Member| {
-        let found = cored_peer::fetch_cluster_info(&member.peer_ur_ls, &config.peer_tls);
+        let found = cored_peer::fetch_cluster_info(
+            &member.peer_ur_ls,
+            &config.peer_tls,
+            crate::timeouts(config),
+        );
         found.is_ok_and(|found| {
             found.cluster_id == members.cluster_id && is_same(found.configuration.incarnation)
         })

@@ -32,8 +32,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a member that cannot take all lanes keeps lane 0",
         rule: "R5",
         file: "crates/engine/src/engine/epoch/change.rs",
-        replace: "if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS &&",
-        with: "if core.now_ms() >= self.since_ms.max(u64::MAX - EPOCH_START_TIMEOUT_MS) + EPOCH_START_TIMEOUT_MS &&",
+        replace: "core.timeouts.epoch_start_ms && !self.is_logged",
+        with: "core.timeouts.epoch_start_ms && !self.is_logged && term == 0",
     },
     Mutant {
         name: "members with a leader reject votes in the other lanes",

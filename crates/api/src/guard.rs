@@ -17,10 +17,6 @@ use super::status::Status;
 use super::tokens::SignedToken;
 use super::{Api, Caller};
 
-/// How long a request waits for its token to arrive from the member that issued it, which usually
-/// takes a millisecond. Invalid tokens are rejected only after this timeout.
-const TOKEN_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(200);
-
 /// The caller's identity, from its token or certificate.
 #[derive(Clone, Debug)]
 pub(super) enum Credential {
@@ -112,7 +108,8 @@ impl Api {
         let token = caller.token.as_deref().unwrap_or_default();
         let Some(arrival) = self.tokens.issuer().arrival(token) else { return Credential::Invalid };
         let timeout = async {
-            (self.settings.sleep)(TOKEN_ARRIVAL_TIMEOUT).await;
+            let timeout_ms = self.settings.timeouts().token_arrival_ms;
+            (self.settings.sleep)(Duration::from_millis(timeout_ms)).await;
             false
         };
         let has_arrived = future::or(arrival, timeout).await;

@@ -85,6 +85,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cored_engine::order::{Leader, Pins, Usage};
 use cored_engine::request::{Reply, ReplyBody, Request};
+use cored_engine::timeouts::Timeouts;
 use cored_metrics::slow_requests::SlowRequest;
 use cored_proto::etcdserverpb::ResponseHeader;
 use cored_store::auth::Permit;
@@ -176,6 +177,12 @@ pub struct Settings {
     pub follow_reads_locally: bool,
     /// Profiles the process's CPU usage for the given duration. `None` without `--enable-pprof`.
     pub profile: Option<fn(Duration, ProfileFormat) -> ProfileFuture>,
+}
+
+impl Settings {
+    fn timeouts(&self) -> Timeouts {
+        Timeouts::new(self.election.as_millis() as u64)
+    }
 }
 
 /// One core's instance of the services.

@@ -18,9 +18,6 @@ use super::gate::Call;
 use super::status::{Code, Status};
 use super::{Api, ETCD_CLUSTER_VERSION, Settings};
 
-/// A leadership transfer times out after this plus two election timeouts, as in etcd.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How often to poll for a leader change.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -90,8 +87,8 @@ impl Api {
 
     /// Waits for a leader whose ID satisfies `is_new`.
     pub(super) async fn wait_for_leader(&self, is_new: impl Fn(u64) -> bool) -> Result<(), Status> {
-        let Settings { leader, election, sleep, .. } = &self.settings;
-        let tries = (TRANSFER_TIMEOUT + 2 * *election).as_millis() / POLL_INTERVAL.as_millis();
+        let Settings { leader, sleep, .. } = &self.settings;
+        let tries = self.settings.timeouts().request_ms / POLL_INTERVAL.as_millis() as u64;
         for _ in 0..tries {
             if leader.id().is_some_and(&is_new) {
                 return Ok(());

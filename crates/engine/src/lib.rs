@@ -16,6 +16,7 @@
 //! request            requests, replies and errors       replay   merges lanes in revision order
 //! control_state      leases, users, alarms, range map   codec    encodes messages between members
 //! checkpoint_format  manifests and snapshots            engine   the protocols built on these
+//! timeouts           how long members wait for others
 //! ```
 #![forbid(unsafe_code)]
 
@@ -28,6 +29,7 @@ pub mod replay;
 pub mod request;
 pub mod route;
 pub mod shard;
+pub mod timeouts;
 
 mod engine;
 

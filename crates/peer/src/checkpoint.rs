@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cored_config::tls::Tls;
+use cored_engine::timeouts::Timeouts;
 use cored_handshake::{CHECKPOINT, Greeter};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
@@ -13,9 +14,7 @@ use cored_store::format_version::Release;
 use super::connect::connect;
 use super::socket::Connection;
 
-const IO_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// A blocking connection on which a read or write fails after 20 s without progress.
+/// A blocking connection on which a read or write fails after [`Timeouts::copy_ms`] without progress.
 pub struct CheckpointStream(Connection);
 
 impl Read for CheckpointStream {
@@ -36,7 +35,7 @@ impl Write for CheckpointStream {
 
 impl CheckpointStream {
     pub(super) fn new(mut connection: Connection) -> io::Result<CheckpointStream> {
-        connection.set_io_timeout(IO_TIMEOUT)?;
+        connection.set_io_timeout(Duration::from_millis(connection.timeouts.copy_ms))?;
         Ok(CheckpointStream(connection))
     }
 }
@@ -50,19 +49,25 @@ pub struct CheckpointClient {
     /// Has the membership at startup.
     greeter: Greeter,
     tls: Arc<Tls>,
+    timeouts: Timeouts,
 }
 
 impl CheckpointClient {
-    pub fn new(members: &Members, lanes: u16, tls: Arc<Tls>) -> CheckpointClient {
+    pub fn new(
+        members: &Members,
+        lanes: u16,
+        tls: Arc<Tls>,
+        timeouts: Timeouts,
+    ) -> CheckpointClient {
         // The session ID only detects restarts on core connections, so 0 will do here.
-        CheckpointClient { greeter: Greeter::new(members, lanes, 0), tls }
+        CheckpointClient { greeter: Greeter::new(members, lanes, 0), tls, timeouts }
     }
 
     /// Connects to `member` at `urls`. Fails if it is unreachable or not a member of this cluster.
     pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<CheckpointStream> {
         let own = self.greeter.hello(member, CHECKPOINT);
         let (connection, theirs) =
-            connect(urls, &own, &self.tls, &|_| ()).map_err(io::Error::other)?;
+            connect(urls, &own, &self.tls, self.timeouts, &|_| ()).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
         self.greeter
             .conclude(own, theirs)

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
+use cored_engine::timeouts::Timeouts;
 use cored_handshake::{CORES_MAX, Hello, Rejection};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
@@ -19,8 +20,6 @@ use super::error::Error;
 use super::events::{Event, EventQueues};
 use super::member_list::MemberList;
 use super::socket::Connection;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Initial backoff between connection attempts, doubled after each failure. The first attempt after
 /// a disconnect is immediate: "connection refused" then reveals that the peer's process has exited.
@@ -192,7 +191,8 @@ impl Connector {
         while let Some(core) = missing.first().copied() {
             let own = self.list.greeter().hello(self.to, core);
             let resolved = |found: &[_]| self.list.add_addresses(self.to, found);
-            let (mut connection, theirs) = connect(&urls, &own, &self.tls, &resolved)?;
+            let (mut connection, theirs) =
+                connect(&urls, &own, &self.tls, self.list.timeouts, &resolved)?;
             let greeting = self.list.greeter().conclude(own, theirs)?;
             let exchanged = self.list.follow_up(&mut connection, &greeting, &self.events);
             theirs.verdict()?;
@@ -215,6 +215,7 @@ pub(super) fn connect(
     urls: &[String],
     own: &Hello,
     tls: &Tls,
+    timeouts: Timeouts,
     resolved: &dyn Fn(&[SocketAddr]),
 ) -> Result<(Connection, Hello), Error> {
     let mut last = Error::Io(io::ErrorKind::AddrNotAvailable.into());
@@ -238,8 +239,10 @@ pub(super) fn connect(
         resolved(addresses.as_slice());
         let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
         for address in addresses {
-            let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-            match socket.map_err(Error::from).and_then(|socket| handshake(socket, host, tls, own)) {
+            let socket =
+                TcpStream::connect_timeout(&address, Duration::from_millis(timeouts.connect_ms));
+            let opened = socket.and_then(|socket| Connection::new(socket, None, timeouts));
+            match opened.map_err(Error::from).and_then(|it| handshake(it, host, tls, own)) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => last = error,
             }
@@ -249,12 +252,11 @@ pub(super) fn connect(
 }
 
 fn handshake(
-    socket: TcpStream,
+    mut connection: Connection,
     host: &str,
     tls: Option<&Tls>,
     own: &Hello,
 ) -> Result<(Connection, Hello), Error> {
-    let mut connection = Connection::new(socket, None)?;
     let mut exchange = || {
         if let Some(tls) = tls {
             connection.secure(tls, host)?;

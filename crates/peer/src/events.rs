@@ -153,7 +153,7 @@ mod tests {
         let connect = || {
             let socket = TcpStream::connect(address).expect("it listens");
             drop(listener.accept().expect("connected"));
-            Connection::new(socket, None).expect("a socket")
+            Connection::new(socket, None, Default::default()).expect("a socket")
         };
         let queues = EventQueues::new(2);
         for _ in 0..100 {

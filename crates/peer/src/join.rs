@@ -11,6 +11,7 @@
 use std::io::{self, Read as _, Write as _};
 
 use cored_config::tls::Tls;
+use cored_engine::timeouts::Timeouts;
 use cored_handshake::{CLUSTER_INFO_BYTES_MAX, ClusterInfo, Greeter, Hello, JOIN};
 
 use super::connect::connect;
@@ -18,9 +19,14 @@ use super::error::Error;
 use super::socket::Connection;
 
 /// Queries the member at `urls`. Fails if it is unreachable or not part of a cluster.
-pub fn fetch_cluster_info(urls: &[String], tls: &Tls) -> io::Result<ClusterInfo> {
+pub fn fetch_cluster_info(
+    urls: &[String],
+    tls: &Tls,
+    timeouts: Timeouts,
+) -> io::Result<ClusterInfo> {
     let own = Hello::without_id(JOIN);
-    let (mut connection, _) = connect(urls, &own, tls, &|_| ()).map_err(io::Error::other)?;
+    let (mut connection, _) =
+        connect(urls, &own, tls, timeouts, &|_| ()).map_err(io::Error::other)?;
     ClusterInfo::decode(&read_framed(&mut connection)?)
 }
 

@@ -50,6 +50,7 @@ use std::io;
 use std::sync::Arc;
 
 use cored_config::tls::Tls;
+use cored_engine::timeouts::Timeouts;
 use cored_handshake::Greeter;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
@@ -83,6 +84,7 @@ pub fn start(
     session: u64,
     listeners: Vec<Listener>,
     tls: &Arc<Tls>,
+    timeouts: Timeouts,
     checkpoints: CheckpointServer,
 ) -> io::Result<Vec<LinksSetup>> {
     let greeter = Greeter::new(members, lanes, session);
@@ -90,7 +92,7 @@ pub fn start(
     let events = Arc::new(EventQueues::new(cores));
     events.push(0, Event::DirectoryId(members.own_id, members.directory_id));
     events.push(0, Event::Release(members.own_id, Release::OWN));
-    let list = MemberList::new(greeter);
+    let list = MemberList::new(greeter, timeouts);
     let listening = Acceptor::start(&list, &events, listeners, checkpoints)?;
     let connect = |member: &pb::Member| {
         let (peer, connector) = Peer::new(member, tls, &list, &events);

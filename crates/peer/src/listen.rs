@@ -4,7 +4,7 @@
 //! hands the connection to a core. With TLS, [`Handshakes`] runs first. It prioritizes members'
 //! addresses, so that strangers can neither delay nor abort their handshakes.
 //!
-//! Anyone can connect, so every stage is bounded:
+//! Anyone can connect, so every stage is bounded. The times grow with the election timeout:
 //!
 //! ```text
 //! TLS handshake   5 s    HANDSHAKES_MAX; beyond that, evicts one from the busiest address
@@ -33,7 +33,7 @@ use super::error::Error;
 use super::events::EventQueues;
 use super::join;
 use super::member_list::MemberList;
-use super::socket::{Connection, HANDSHAKE_TIMEOUT};
+use super::socket::Connection;
 
 const GREETING_MAX: usize = 64;
 
@@ -106,7 +106,8 @@ impl Acceptor {
             last_errors: Mutex::default(),
         });
         for (number, server) in servers.into_iter().enumerate() {
-            let start = |server| Handshakes::start(server, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX);
+            let timeout = Duration::from_millis(list.timeouts.handshake_ms);
+            let start = |server| Handshakes::start(server, timeout, HANDSHAKES_MAX);
             let handshakes = server.map(start).transpose()?;
             let listening = Arc::clone(&listening);
             let accept = move || listening.accept(number, handshakes.as_ref());
@@ -197,7 +198,7 @@ impl Acceptor {
         place: ConnectionSlot<Source>,
         member: &mut u64,
     ) -> Result<(), Error> {
-        let mut connection = Connection::new(socket, session)?;
+        let mut connection = Connection::new(socket, session, self.list.timeouts)?;
         let theirs = connection.receive_hello()?;
         if theirs.core == JOIN {
             let greeter = self.list.greeter().clone();

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use cored_engine::timeouts::Timeouts;
 use cored_handshake::{Exchange, Greeter, Greeting, Rejection};
 
 use super::events::{Event, EventQueues};
@@ -19,14 +20,20 @@ pub(super) struct MemberList {
     /// The addresses that each peer's URLs resolved to, most recent last.
     addresses: Mutex<BTreeMap<u64, Vec<IpAddr>>>,
     foreign_handshakes: AtomicU64,
+    pub(super) timeouts: Timeouts,
 }
 
 const ADDRESSES_MAX: usize = 16;
 
 impl MemberList {
-    pub(super) fn new(greeter: Greeter) -> Arc<MemberList> {
+    pub(super) fn new(greeter: Greeter, timeouts: Timeouts) -> Arc<MemberList> {
         let (addresses, foreign_handshakes) = Default::default();
-        Arc::new(MemberList { greeter: Mutex::new(greeter), addresses, foreign_handshakes })
+        Arc::new(MemberList {
+            greeter: Mutex::new(greeter),
+            addresses,
+            foreign_handshakes,
+            timeouts,
+        })
     }
 
     /// Counts a failed handshake, in either direction, if the other side is the same cluster with

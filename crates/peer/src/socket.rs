@@ -6,18 +6,12 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
+use cored_engine::timeouts::Timeouts;
 use cored_handshake::{HELLO_BYTES, Hello};
 use cored_net::tls::{self, Session};
 use socket2::{SockRef, TcpKeepalive};
 
 use super::error::Error;
-
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The kernel closes a connection if data or keepalive probes go unacknowledged for this long.
-const USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE: Duration = Duration::from_secs(5);
@@ -28,29 +22,34 @@ pub(super) struct Connection {
     pub(super) session: Option<Box<Session>>,
     /// Deadline for all reads and writes. If `None`, only the socket's timeouts apply.
     deadline: Option<Instant>,
+    pub(super) timeouts: Timeouts,
 }
 
 impl Connection {
     /// Prepares a socket for the exchange of hellos.
-    pub(super) fn new(tcp: TcpStream, session: Option<Box<Session>>) -> io::Result<Connection> {
+    pub(super) fn new(
+        tcp: TcpStream,
+        session: Option<Box<Session>>,
+        timeouts: Timeouts,
+    ) -> io::Result<Connection> {
         tcp.set_nodelay(true)?;
         let socket = SockRef::from(&tcp);
         socket.set_tcp_keepalive(
             &TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE),
         )?;
         // With a user timeout, the kernel ignores the keepalive probe count, so that is not set.
-        socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-        Ok(Connection { tcp, session, deadline: Some(Instant::now() + HELLO_TIMEOUT) })
+        socket.set_tcp_user_timeout(Some(Duration::from_millis(timeouts.unacknowledged_ms)))?;
+        Ok(Connection { tcp, session, deadline: after(timeouts.hello_ms), timeouts })
     }
 
     /// Performs the client side of the TLS handshake with `host`. The files of `tls` are reloaded
     /// for every connection.
     pub(super) fn secure(&mut self, tls: &Tls, host: &str) -> Result<(), Error> {
         let config = tls::member(tls)?;
-        let deadline = Some(Instant::now() + HANDSHAKE_TIMEOUT);
+        let deadline = after(self.timeouts.handshake_ms);
         self.session =
             Some(tls::connect(config, host, &mut DeadlineSocket { tcp: &self.tcp, deadline })?);
-        self.deadline = Some(Instant::now() + HELLO_TIMEOUT);
+        self.deadline = after(self.timeouts.hello_ms);
         Ok(())
     }
 
@@ -77,6 +76,10 @@ impl Connection {
         self.tcp.set_write_timeout(None)?;
         self.tcp.set_nonblocking(true)
     }
+}
+
+fn after(ms: u64) -> Option<Instant> {
+    Some(Instant::now() + Duration::from_millis(ms))
 }
 
 impl Read for Connection {

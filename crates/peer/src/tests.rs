@@ -48,8 +48,15 @@ impl TestMember {
         tls: Tls,
     ) -> TestMember {
         let (numbers, tls) = ((cores, LANES), Arc::new(tls));
-        let links_setups =
-            start(members, numbers, session, vec![listener], &tls, Box::new(|_, _| Ok(())));
+        let links_setups = start(
+            members,
+            numbers,
+            session,
+            vec![listener],
+            &tls,
+            Timeouts::default(),
+            Box::new(|_, _| Ok(())),
+        );
         let links_setups = links_setups.expect("threads");
         let links: Vec<_> = links_setups.into_iter().map(Links::new).collect();
         let heard = links.iter().map(|_| Vec::new()).collect();

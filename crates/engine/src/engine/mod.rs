@@ -65,10 +65,11 @@ use cored_store::watch::{Counts, Hub};
 
 use self::core::{Core, LaneState, Membership};
 use crate::control_state::ControlState;
-use crate::lane::Group;
+use crate::lane::{ELECTION_TICKS, Group};
 use crate::order::{Order, Role};
 use crate::replay::{InitialState, Merge};
 use crate::shard::Shard;
+use crate::timeouts::Timeouts;
 use checkpoint::director::CheckpointDirector;
 use checkpoint::growth::GrowthMeter;
 use control::compaction::Compaction;
@@ -156,8 +157,8 @@ impl Engine {
         let merge = Merge::new(at, control.epoch.clone(), &cuts);
         let has_garbage = control.compacted > Revision::ZERO;
         let counts = (setup.cores, setup.lanes);
-        let mut core =
-            Core::new(setup.core, counts, setup.limits, setup.order, members, control, lanes);
+        let bounds = (setup.limits, Timeouts::new(ELECTION_TICKS as u64 * setup.raft_tick_ms));
+        let mut core = Core::new(setup.core, counts, bounds, setup.order, members, control, lanes);
         core.update_tenants(&[]);
         let is_coordinator = core.is_coordinator();
         let members_version = core.members.configuration.version;

@@ -183,7 +183,7 @@ fn many_strangers_cannot_abort_a_members_handshake() {
             0,
             "its handshake is aborted"
         );
-        let mut member = Connection::new(member, None).expect("a socket");
+        let mut member = Connection::new(member, None, Timeouts::default()).expect("a socket");
         member.secure(&second, "127.0.0.1").expect("its handshake continues");
     });
 }
@@ -210,10 +210,22 @@ fn a_checkpoint_is_copied_with_and_without_tls() {
         let all = [&url, &url];
         let tls = Arc::new(first.clone());
         let numbers = (1, LANES);
-        let _contacts =
-            start(&members(1, &all), numbers, 11, vec![listener], &tls, Box::new(serve_mebibytes))
-                .expect("threads");
-        let checkpoints = CheckpointClient::new(&members(2, &all), LANES, Arc::new(second.clone()));
+        let _contacts = start(
+            &members(1, &all),
+            numbers,
+            11,
+            vec![listener],
+            &tls,
+            Timeouts::default(),
+            Box::new(serve_mebibytes),
+        )
+        .expect("threads");
+        let checkpoints = CheckpointClient::new(
+            &members(2, &all),
+            LANES,
+            Arc::new(second.clone()),
+            Timeouts::default(),
+        );
         let mut peer = checkpoints.connect(1, &[url]).expect("accepted");
         peer.write_all(&[3]).expect("sent");
         let mut bytes = Vec::new();

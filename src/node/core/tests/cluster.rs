@@ -40,6 +40,7 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
                 own_id,
                 listeners,
                 &tls,
+                Default::default(),
                 Box::new(|_, _| Ok(())),
             );
             let links_setups = links_setups.expect("threads").into_iter().map(Some).collect();

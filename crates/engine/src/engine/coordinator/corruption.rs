@@ -17,10 +17,9 @@ use super::{Coordinator, Leadership};
 use crate::engine::core::Core;
 use crate::engine::turn::{Effects, LogEvent};
 
-/// How often, and at what interval, this member tries to transfer its leadership before it raises
+/// How often this member tries to transfer its leadership before it raises
 /// the alarm. If a majority is intact, one of the attempts reaches an intact member, which keeps it.
 const TRANSFERS_MAX: usize = 5;
-const TRANSFER_RETRY_MS: u64 = 1500;
 
 /// How often a peer is asked for its checkpoint before moving on to the next peer. It may have to
 /// create a newer one first.
@@ -80,7 +79,8 @@ impl Coordinator {
             // The best successor may be corrupt too, and pass the leadership back.
             let to = Some(others[*transfers % others.len()]).filter(|_| *transfers > 0);
             core.order.leader().hand_to(to.filter(|to| core.lanes[0].has_responded(*to)));
-            (*transfers, *transfer_due_ms) = (*transfers + 1, core.now_ms() + TRANSFER_RETRY_MS);
+            (*transfers, *transfer_due_ms) =
+                (*transfers + 1, core.now_ms() + core.timeouts.transfer_retry_ms);
         } else if std::mem::take(needs_alarm) {
             let Leadership { proposed, records, .. } = &mut self.leading;
             proposed.raise(core, records, self.member_id, AlarmType::Corrupt as i32);

@@ -11,9 +11,6 @@ use super::membership::Membership;
 use crate::engine::{peer_message::PeerMessage, turn::Effects};
 use crate::lane::{CommittedEntry, Cut, Group};
 
-/// Retry interval for querying the voters: a third of the default election timeout.
-const RETRY_MS: u64 = 300;
-
 /// This member's election state for one lane.
 #[derive(Default)]
 pub struct LaneElection {
@@ -53,7 +50,7 @@ impl LaneElection {
         &mut self,
         group: &mut Group,
         members: &Membership,
-        now_ms: u64,
+        (now_ms, retry_ms): (u64, u64),
         fx: &mut Effects,
     ) -> bool {
         let Some(take) = &mut self.taking else { return false };
@@ -76,7 +73,7 @@ impl LaneElection {
         if now_ms < take.retry_at_ms {
             return false;
         }
-        take.retry_at_ms = now_ms + RETRY_MS;
+        take.retry_at_ms = now_ms + retry_ms;
         take.has_campaigned = false;
         take.not_ahead.clear();
         let (lane, term) = (group.lane(), take.term);

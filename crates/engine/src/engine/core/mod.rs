@@ -26,6 +26,7 @@ use crate::engine::{peer_message::PeerMessage, turn::Effects};
 use crate::order::{Feed, Order, Role, RoleRequests};
 use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
+use crate::timeouts::Timeouts;
 use lanes::Lanes;
 use replies::Replies;
 use wait_queue::WaitQueue;
@@ -59,6 +60,7 @@ pub(super) struct Core {
     pub(super) core_count: u16,
     pub(super) lane_count: u16,
     pub(super) limits: Limits,
+    pub(super) timeouts: Timeouts,
     pub(super) order: Arc<Order>,
     pub(super) members: Membership,
     /// Leader only: a position that no member can reach without knowing `members` (R14).
@@ -107,7 +109,7 @@ impl Core {
     pub(super) fn new(
         id: CoreId,
         (core_count, lane_count): (u16, u16),
-        limits: Limits,
+        (limits, timeouts): (Limits, Timeouts),
         order: Arc<Order>,
         members: Membership,
         control: ControlState,
@@ -122,6 +124,7 @@ impl Core {
             core_count,
             lane_count,
             limits,
+            timeouts,
             order,
             members,
             configured_at: Position::default(),

@@ -52,9 +52,9 @@ impl Engine {
     /// Advances the elections of the lanes that are not won yet.
     pub(crate) fn take_lanes(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        let (mut has_more, now_ms) = (false, core.now_ms());
+        let (mut has_more, times) = (false, (core.now_ms(), core.timeouts.lane_retry_ms));
         for LaneState { election, group, .. } in core.lanes.active_mut() {
-            has_more |= election.proceed(group, &core.members, now_ms, fx);
+            has_more |= election.proceed(group, &core.members, times, fx);
         }
         core.want_turn_if(has_more);
     }

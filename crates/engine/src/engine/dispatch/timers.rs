@@ -64,7 +64,7 @@ impl Engine {
         if self.log.is_stalled(core.now_ms(), raft_tick_ms) {
             core.order.note_stall(core.now_ms());
         }
-        if self.forwarding.tick(core, raft_tick_ms, fx) || serves_alone {
+        if self.forwarding.tick(core, fx) || serves_alone {
             self.start_waiting(fx);
         }
         self.garbage.tick();

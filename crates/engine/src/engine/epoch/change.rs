@@ -11,10 +11,6 @@ use crate::engine::transfer::tie_breaker;
 use crate::engine::{core::Core, turn::Effects};
 use crate::replay::Merge;
 
-/// If lane 0's leader cannot log the epoch record within this time, it transfers lane 0 to another
-/// voter.
-const EPOCH_START_TIMEOUT_MS: u64 = 5000;
-
 #[derive(Default)]
 pub struct EpochStart {
     /// The term in which this member leads lane 0, and since when.
@@ -50,7 +46,7 @@ impl EpochStart {
             *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
             core.lanes[0].election.won = Some(term);
         }
-        if core.now_ms() >= self.since_ms + EPOCH_START_TIMEOUT_MS && !self.is_logged {
+        if core.now_ms() >= self.since_ms + core.timeouts.epoch_start_ms && !self.is_logged {
             // Another voter may have entries that this member cannot fetch, so let it try.
             self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
@@ -59,7 +55,7 @@ impl EpochStart {
                 others.max_by_key(|(member, matched)| (*matched, tie_breaker(*member, term)));
             if let Some((member, _)) = next {
                 probe("a new leader cannot take all lanes");
-                let reason = "it could not take over all logs within 5 s";
+                let reason = "it could not take over all logs in time";
                 return core.step_down_as_leader(Some(member), reason, fx);
             }
         }

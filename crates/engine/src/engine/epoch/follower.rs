@@ -27,9 +27,6 @@ use crate::engine::{peer_message::Frontier, turn::Effects};
 use crate::lane::{CommittedEntry, Contradiction, Cut};
 use crate::replay::{CommittedState, Merge, OutOfOrder, Source};
 
-/// A member that has been waiting this long for the leader's entries should not be elected.
-const LAG_THRESHOLD_MS: u64 = 1000;
-
 /// The coordinator's follower state.
 pub struct Follower {
     /// Committed records that are not dispatched yet.
@@ -238,7 +235,7 @@ impl Follower {
     /// Whether this member is missing entries, in any lane, that the leader committed a while ago.
     pub fn is_lagging(&self, core: &Core) -> bool {
         let awaited = self.awaited.as_ref().filter(|_| core.follows());
-        awaited.is_some_and(|(_, since_ms)| core.now_ms() >= since_ms + LAG_THRESHOLD_MS)
+        awaited.is_some_and(|(_, since_ms)| core.now_ms() >= since_ms + core.timeouts.lag_ms)
     }
 
     /// Starts following again, once all cores have left the last epoch and removed everything above

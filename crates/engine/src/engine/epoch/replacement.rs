@@ -20,10 +20,6 @@ use raft::eraftpb::MessageType;
 use crate::engine::core::Core;
 use crate::lane::{ELECTION_TICKS, RaftMessage};
 
-/// The stagger after the leader exits: the first voter campaigns immediately, the second after this
-/// delay, the third after three times this delay, and so on.
-const CAMPAIGN_STAGGER_MS: u64 = 100;
-
 /// How many Raft ticks a member waits for a heartbeat after startup.
 const LISTEN_TICKS: usize = 2;
 
@@ -78,7 +74,7 @@ impl LeaderReplacement {
         if !can_campaign(core) || term != core.term() {
             self.exited_leader = None;
         } else if core.now_ms()
-            >= since_ms + CAMPAIGN_STAGGER_MS * steps_to_wait(core, Some(gone)) as u64
+            >= since_ms + core.timeouts.stagger_ms * steps_to_wait(core, Some(gone)) as u64
         {
             start_campaign(core);
         }

@@ -29,26 +29,12 @@ use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder, res
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
 
-/// A request times out after this long plus two election timeouts, as in etcd.
-const REQUEST_TIMEOUT_MS: u64 = 5000;
-
 /// The timeout for a digest requested by another member, which is slow to compute on a large store.
 const DIGEST_TIMEOUT_MS: u64 = 600_000;
-
-/// How long a replaced leader has to respond to requests that were forwarded to it. A client
-/// of a silent leader waits this long on top of the election.
-const OLD_LEADER_GRACE_TICKS: u64 = 4;
-
-/// If a member finds no leader for this long after startup, it serves what it can from local data
-/// (R15). It waits first because the others may have newer data.
-const ALONE_AFTER_MS: u64 = 1000;
 
 /// With a stalled disk, this member cannot apply the revisions that requests are waiting for. They
 /// fail after this long, so that their clients try other members.
 const STALLED_DISK_TIMEOUT_MS: u64 = 1000;
-
-/// Retry interval for requesting a confirmed position from the leader.
-const RETRY_MS: u64 = 500;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
 /// revision. The requests themselves are in `Replies::as_follower`.
@@ -164,7 +150,7 @@ impl Forwarding {
         }
         probe_if("a read index is retried", is_retry);
         self.slow_read_indexes += u64::from(is_retry);
-        self.retry_at_ms = core.now_ms() + RETRY_MS;
+        self.retry_at_ms = core.now_ms() + core.timeouts.read_retry_ms;
         self.numbers += 1;
         let id = RequestId::of_member(READ_INDEX | self.numbers);
         let reads = std::mem::take(&mut self.unconfirmed);
@@ -358,7 +344,7 @@ impl Forwarding {
             return false;
         }
         let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms());
-        let has_waited = core.now_ms() >= since_ms + ALONE_AFTER_MS;
+        let has_waited = core.now_ms() >= since_ms + core.timeouts.serve_alone_ms;
         let is_new = !self.serves_alone && core.is_restored() && is_all_proven && has_waited;
         probe_if("a restarted member serves without a leader", is_new);
         self.serves_alone |= is_new;
@@ -372,9 +358,9 @@ impl Forwarding {
 
     /// Times out requests. Returns true if the leader has rejected requests, which the caller must
     /// restart. Progress on a large revision restarts the timeouts.
-    pub fn tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) -> bool {
+    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         let (now_ms, last_part_ms) = (core.now_ms(), core.order.last_part_ms());
-        let wait_ms = REQUEST_TIMEOUT_MS + 2 * crate::lane::ELECTION_TICKS as u64 * raft_tick_ms;
+        let wait_ms = core.timeouts.request_ms;
         if core.order.is_stalled(now_ms) {
             let is_late = |id: &RequestId| {
                 let waiting = core.replies.as_follower.get(id);
@@ -396,7 +382,7 @@ impl Forwarding {
         for id in old.filter(is_late).map(|(id, _)| *id).collect::<Vec<_>>() {
             core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
         }
-        let grace_ms = OLD_LEADER_GRACE_TICKS * raft_tick_ms;
+        let grace_ms = core.timeouts.old_leader_ms;
         if self.replaced_ms.take_if(|at_ms| now_ms >= *at_ms + grace_ms).is_some() {
             let leader = self.leader();
             core.replies.fail_sent(|to| leader != Some(to), fx);

@@ -16,16 +16,13 @@ use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
 use crate::engine::{core::Core, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
 
-/// How long to wait for the acknowledgements.
-const ACK_TIMEOUT_MS: u64 = 1000;
-
 pub fn is_stop_notice(id: RequestId) -> bool {
     id.number & STOP_NOTICE != 0
 }
 
 pub struct StopNotices {
     open: BTreeMap<RequestId, StopNotice>,
-    sent_ms: u64,
+    deadline_ms: u64,
 }
 
 struct StopNotice {
@@ -45,7 +42,7 @@ impl StopNotices {
             let requester = RemoteOrigin { session, core: core.id, id };
             fx.peers.push((to, PeerMessage::Forward { requester, request: Request::ReadIndex }));
         }
-        StopNotices { open, sent_ms: core.now_ms() }
+        StopNotices { open, deadline_ms: core.now_ms() + core.timeouts.stop_notice_ms }
     }
 
     /// A core's acknowledgement of a stop notice. Its revision field carries the member's core
@@ -70,7 +67,7 @@ impl StopNotices {
 
     /// Whether all peers have acknowledged, or the timeout has passed.
     pub fn have_replies(&self, now_ms: u64) -> bool {
-        self.open.is_empty() || now_ms >= self.sent_ms + ACK_TIMEOUT_MS
+        self.open.is_empty() || now_ms >= self.deadline_ms
     }
 }
 
@@ -83,14 +80,14 @@ mod tests {
         let id = |count| RequestId::of_member(STOP_NOTICE | count);
         let notice = |to| StopNotice { to, missing: None };
         let open = [(id(0), notice(2)), (id(1), notice(3)), (id(2), notice(4))].into();
-        let mut notices = StopNotices { open, sent_ms: 100 };
+        let mut notices = StopNotices { open, deadline_ms: 1100 };
         let of_cores = |cores| Ok(Reply { revision: Revision(cores), body: ReplyBody::Done });
         notices.on_reply(id(0), &of_cores(3));
         notices.on_reply(id(1), &of_cores(1));
         notices.on_reply(id(0), &of_cores(3));
         notices.member_gone(4);
         assert!(!notices.have_replies(101), "a core of member 2 has not acknowledged");
-        assert!(notices.have_replies(100 + ACK_TIMEOUT_MS), "the wait times out");
+        assert!(notices.have_replies(1100), "the wait times out");
         notices.on_reply(id(0), &of_cores(3));
         assert!(notices.have_replies(101));
     }

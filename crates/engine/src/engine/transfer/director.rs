@@ -5,9 +5,6 @@ use crate::engine::core::Core;
 use crate::engine::message::transfer::Message;
 use crate::engine::turn::{Effects, LogEvent};
 
-/// How long to wait for earlier requests to drain. The rest fail with "leader changed".
-const DRAIN_TIMEOUT_MS: u64 = 1000;
-
 /// A slow disk triggers a transfer only after leading this long, so that leadership does not flap
 /// when disks are intermittently slow.
 const MIN_TENURE_MS: u64 = 10_000;
@@ -85,7 +82,7 @@ impl LeaderTransfer {
             && self.is_idle()
             && successor(core, is_full, to).is_some()
         {
-            let deadline_ms = core.now_ms() + DRAIN_TIMEOUT_MS;
+            let deadline_ms = core.now_ms() + core.timeouts.drain_ms;
             self.progress = Some(TransferProgress { to, deadline_ms, drained: 0 });
             core.send_to_all(|| Message::HoldRequests, fx);
             return true;
