@@ -158,7 +158,7 @@ impl Connector {
                     self.last_error = None;
                 }
                 Err(error) => {
-                    self.events.disconnected(self.to);
+                    self.events.disconnected(self.to, error.cause());
                     if self.addresses.is_removed.load(SeqCst) {
                         let removed = |core| self.events.push(core, Event::Removed(self.to));
                         return (0..self.events.cores()).for_each(removed);
@@ -244,6 +244,7 @@ pub(super) fn connect(
             let opened = socket.and_then(|socket| Connection::new(socket, None, timeouts));
             match opened.map_err(Error::from).and_then(|it| handshake(it, host, tls, own)) {
                 Ok(connection) => return Ok(connection),
+                Err(Error::Io(error)) if is_disconnect(&error) => last = Error::Closed,
                 Err(error) => last = error,
             }
         }
@@ -257,21 +258,14 @@ fn handshake(
     tls: Option<&Tls>,
     own: &Hello,
 ) -> Result<(Connection, Hello), Error> {
-    let mut exchange = || {
-        if let Some(tls) = tls {
-            connection.secure(tls, host)?;
-        }
-        connection.send_hello(own)?;
-        let theirs = connection.receive_hello()?;
-        match theirs.verdict() {
-            Ok(()) | Err(Rejection::UnknownMember) => Ok(theirs),
-            Err(rejection) => Err(rejection.into()),
-        }
-    };
-    match exchange() {
-        Ok(theirs) => Ok((connection, theirs)),
-        Err(Error::Io(error)) if is_disconnect(&error) => Err(Error::Closed),
-        Err(error) => Err(error),
+    if let Some(tls) = tls {
+        connection.secure(tls, host)?;
+    }
+    connection.send_hello(own)?;
+    let theirs = connection.receive_hello()?;
+    match theirs.verdict() {
+        Ok(()) | Err(Rejection::UnknownMember) => Ok((connection, theirs)),
+        Err(rejection) => Err(rejection.into()),
     }
 }
 

@@ -5,6 +5,8 @@ use std::io;
 use cored_handshake::Rejection;
 use cored_net::tls;
 
+use super::events::Cause;
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
@@ -23,4 +25,16 @@ pub(super) enum Error {
     Certificates(#[from] tls::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+impl Error {
+    /// A proxy in front of an exited member accepts a connection and then closes it, and so does
+    /// the kernel for a moment. Silence and local errors prove nothing.
+    pub(super) fn cause(&self) -> Cause {
+        match self {
+            Error::Io(error) if error.kind() != io::ErrorKind::ConnectionRefused => Cause::Unknown,
+            Error::Certificates(_) => Cause::Unknown,
+            _ => Cause::Exit,
+        }
+    }
 }

@@ -30,16 +30,25 @@ pub(super) enum Event {
     /// The member rejected us because it knows us with a different data directory.
     Replaced(u64),
     /// A connection with the member closed or could not be opened. Messages may be lost.
-    Disconnected(u64),
+    Disconnected(u64, Cause),
     /// A removed member is unreachable, and is not dialed again.
     Removed(u64),
+}
+
+/// What a disconnection proves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    /// Nothing: a proxy may have closed the connection, or the network may be down.
+    Unknown,
+    /// The member's address has rejected a connection, or the member has restarted.
+    Exit,
 }
 
 impl Event {
     /// Whether this event opens or closes a connection with `member`.
     fn is_connection_of(&self, member: u64) -> bool {
         match self {
-            Event::Connected(of, ..) | Event::Accepted(of, ..) | Event::Disconnected(of) => {
+            Event::Connected(of, ..) | Event::Accepted(of, ..) | Event::Disconnected(of, _) => {
                 *of == member
             }
             Event::Joined(_)
@@ -85,9 +94,9 @@ impl EventQueues {
                 events.retain(|it| !matches!(it, Event::Release(of, _) if of == member));
             }
             Event::Replaced(_) => events.retain(|it| !matches!(it, Event::Replaced(_))),
-            Event::Disconnected(member) => {
+            Event::Disconnected(member, cause) => {
                 let latest = events.iter().rev().find(|it| it.is_connection_of(*member));
-                if let Some(Event::Disconnected(_)) = latest {
+                if matches!(latest, Some(Event::Disconnected(_, known)) if known >= cause) {
                     return;
                 }
             }
@@ -112,12 +121,12 @@ impl EventQueues {
         self.push(core, Event::Accepted(member, from, connection));
         if has_lost {
             // The replaced connection was never read, so its messages are lost.
-            self.disconnected(member);
+            self.disconnected(member, Cause::Unknown);
         }
     }
 
-    pub(super) fn disconnected(&self, member: u64) {
-        (0..self.cores()).for_each(|core| self.push(core, Event::Disconnected(member)));
+    pub(super) fn disconnected(&self, member: u64, cause: Cause) {
+        (0..self.cores()).for_each(|core| self.push(core, Event::Disconnected(member, cause)));
     }
 
     pub(super) fn joined(&self, peer: &Peer) {
@@ -157,21 +166,22 @@ mod tests {
         };
         let queues = EventQueues::new(2);
         for _ in 0..100 {
-            queues.disconnected(2);
+            queues.disconnected(2, Cause::Exit);
+            queues.disconnected(2, Cause::Unknown);
             queues.push(0, Event::Members(2, Arc::default()));
         }
         let shown = |core| format!("{:?}", queues.take(core));
-        assert_eq!(shown(1), "[Disconnected(2)]");
+        assert_eq!(shown(1), "[Disconnected(2, Exit)]");
         assert_eq!(queues.take(0).len(), 2);
         for core in [0, 1, 2, 2, 2] {
             queues.accepted(2, core, connect());
         }
-        queues.disconnected(3);
+        queues.disconnected(3, Cause::Unknown);
         // Messages on the replaced connections are lost.
         let events = queues.take(0);
         let is = |wanted: fn(&Event) -> bool| events.iter().filter(|it| wanted(it)).count();
         assert_eq!(is(|it| matches!(it, Event::Accepted(2, 0 | 2, _))), 2);
-        assert_eq!(is(|it| matches!(it, Event::Disconnected(2))), 2);
-        assert!(matches!(events[..], [.., Event::Disconnected(2), Event::Disconnected(3)]));
+        assert_eq!(is(|it| matches!(it, Event::Disconnected(2, _))), 2);
+        assert!(matches!(events[..], [.., Event::Disconnected(2, _), Event::Disconnected(3, _)]));
     }
 }

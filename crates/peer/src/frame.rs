@@ -39,13 +39,23 @@ pub(super) fn end(out: &mut Vec<u8>, at: usize) {
     if payload.is_empty() {
         return out.truncate(at);
     }
+    let head = head_of(payload);
+    out[at..at + HEAD_BYTES].copy_from_slice(&head);
+}
+
+/// A frame without messages.
+pub(super) fn empty() -> [u8; HEAD_BYTES] {
+    head_of(&[])
+}
+
+fn head_of(payload: &[u8]) -> [u8; HEAD_BYTES] {
     let len = u32::try_from(payload.len()).expect("payloads are at most 1 GiB long");
-    let crc = crc32c::crc32c(payload);
-    let head = &mut out[at..at + HEAD_BYTES];
+    let (crc, mut head) = (crc32c::crc32c(payload), [0; HEAD_BYTES]);
     head[0..4].copy_from_slice(&len.to_le_bytes());
     head[4..8].copy_from_slice(&crc.to_le_bytes());
     let crc = crc32c::crc32c(&head[0..8]);
     head[8..12].copy_from_slice(&crc.to_le_bytes());
+    head
 }
 
 /// Assembles frames from received bytes.

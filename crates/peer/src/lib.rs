@@ -27,7 +27,7 @@
 //! Each core has its own connections to each other member, and is the only sender on them. Messages
 //! arrive whole and at most once. They keep their order, except that urgent ones overtake a backlog.
 //! When a connection closes, every core is notified, because any of them may be waiting for a lost
-//! response.
+//! response. Only a rejected redial or a new session tells them that the peer has exited.
 
 #![forbid(unsafe_code)]
 

@@ -36,6 +36,10 @@ const STALL_MS: u64 = 250;
 
 const PING_INTERVAL_MS: u64 = 500;
 
+/// Proxies close idle connections, and do not see TCP's keepalive probes. An idle core ticks once a
+/// second, so a connection is silent for at most four.
+const KEEP_ALIVE_INTERVAL_MS: u64 = 1500;
+
 pub(super) struct Link {
     pub(super) member: u64,
     pub(super) counts: Arc<cored_metrics::Peer>,
@@ -51,6 +55,7 @@ pub(super) struct Link {
     ticked_offset: u64,
     retransmissions: Retransmissions,
     pinged_ms: u64,
+    kept_alive_ms: u64,
     /// When the peer's last ping or pong arrived.
     heard_ms: u64,
     /// The latest round-trip times, in microseconds. Their minimum excludes delays by busy cores.
@@ -78,6 +83,7 @@ impl Link {
             ticked_offset: 0,
             retransmissions: Retransmissions::default(),
             pinged_ms: 0,
+            kept_alive_ms: now_ms(),
             heard_ms: now_ms(),
             round_trips_us: [u64::MAX; 8],
         }
@@ -163,13 +169,18 @@ impl Link {
         self.data.end_offset() - self.data.delivered_offset()
     }
 
-    /// Detects a stall, and updates the link's metrics.
+    /// Keeps the connections alive, detects a stall, and updates the link's metrics.
     pub(super) fn tick(&mut self) {
         let (now_ms, end_offset) = (now_ms(), self.data.end_offset());
         let elapsed_ms = now_ms - std::mem::replace(&mut self.ticked_ms, now_ms);
         let ticked_offset = std::mem::replace(&mut self.ticked_offset, end_offset);
         self.counts.silent_ms.set(now_ms - self.heard_ms);
-        if self.undelivered_bytes() == 0 {
+        let is_delivered = self.undelivered_bytes() == 0;
+        if now_ms >= self.kept_alive_ms + KEEP_ALIVE_INTERVAL_MS {
+            self.kept_alive_ms = now_ms;
+            [&mut self.data, &mut self.control].into_iter().for_each(Outgoing::keep_alive);
+        }
+        if is_delivered {
             return;
         }
         self.data.measure();

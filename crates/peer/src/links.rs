@@ -12,7 +12,7 @@ use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
 use super::connect::Peer;
-use super::events::{Event, EventQueues};
+use super::events::{Cause, Event, EventQueues};
 use super::incoming::Incoming;
 use super::link::Link;
 use super::listen::Acceptor;
@@ -256,16 +256,19 @@ impl Links {
                 // it was removed.
                 Event::Removed(member) => self.from.retain(|from| from.member != member),
                 Event::Replaced(by) => self.rejected_by = Some(by),
-                Event::Disconnected(member) => {
+                Event::Disconnected(member, cause) => {
                     let to = self.to.iter_mut().filter(|to| to.member == member);
                     let unsent = to
                         .flat_map(|to| to.data.take_waiting_requests())
                         .map(|unsent| (member, unsent));
-                    // These requests were definitely not executed. They must precede `PeerGone`,
+                    // These requests were definitely not executed. They must precede the notice,
                     // after which the engine assumes that any outstanding request may have been
                     // executed.
                     unsent.for_each(|unsent| visit(rejected(unsent)));
-                    visit(Input::PeerGone(member));
+                    visit(match cause {
+                        Cause::Unknown => Input::Disconnected(member),
+                        Cause::Exit => Input::PeerGone(member),
+                    });
                 }
             }
         }
@@ -315,7 +318,7 @@ impl LinksSetup {
     fn lost(&self, member: u64, error: &io::Error) {
         let peer = format!("{member:016x}");
         tracing::debug!(peer, core = self.core, %error, "a connection with a member closed");
-        self.events.disconnected(member);
+        self.events.disconnected(member, Cause::Unknown);
     }
 }
 

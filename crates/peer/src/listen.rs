@@ -30,7 +30,7 @@ use socket2::SockRef;
 use super::checkpoint::{CheckpointServer, CheckpointStream};
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
 use super::error::Error;
-use super::events::EventQueues;
+use super::events::{Cause, EventQueues};
 use super::join;
 use super::member_list::MemberList;
 use super::socket::Connection;
@@ -226,7 +226,7 @@ impl Acceptor {
         let known = sessions.insert(theirs.from, theirs.session);
         if known.is_some_and(|session| session != theirs.session) {
             // The peer has restarted, so requests sent to it earlier are lost.
-            self.events.disconnected(theirs.from);
+            self.events.disconnected(theirs.from, Cause::Exit);
         }
         self.events.accepted(theirs.from, theirs.core, connection);
         Ok(())

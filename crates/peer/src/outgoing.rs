@@ -94,6 +94,8 @@ pub(super) struct Outgoing {
     /// The bytes written to the socket, and how many of them the peer is known to have received.
     written: u64,
     delivered: u64,
+    /// The end of the stream at the last [`Outgoing::keep_alive`].
+    kept_alive_offset: u64,
 }
 
 struct QueuedMessage {
@@ -135,6 +137,7 @@ impl Outgoing {
             open: None,
             written: 0,
             delivered: 0,
+            kept_alive_offset: 0,
         }
     }
 
@@ -168,6 +171,15 @@ impl Outgoing {
 
     pub(super) fn retransmissions(&self) -> Option<tcp::Retransmissions> {
         tcp::retransmissions(&self.socket.as_ref()?.direct).ok()
+    }
+
+    /// Sends an empty frame with the next flush, unless the connection was used since the last call.
+    pub(super) fn keep_alive(&mut self) {
+        if self.is_connected() && self.end_offset() == self.kept_alive_offset {
+            self.end_frame();
+            self.out.extend_from_slice(&frame::empty());
+        }
+        self.kept_alive_offset = self.end_offset();
     }
 
     /// Switches to a new connection and sends the queued messages.

@@ -82,6 +82,11 @@ impl TestMember {
     }
 
     fn has_lost(&self, member: u64) -> bool {
+        let lost = |input: &Input| matches!(input, Input::Disconnected(of) if *of == member);
+        self.heard.iter().all(|heard| heard.iter().any(lost)) || self.has_seen_exit(member)
+    }
+
+    fn has_seen_exit(&self, member: u64) -> bool {
         let gone = |input: &Input| matches!(input, Input::PeerGone(of) if *of == member);
         self.heard.iter().all(|heard| heard.iter().any(gone))
     }
@@ -226,6 +231,24 @@ fn messages_arrive_once_whole_and_in_order() {
 }
 
 #[test]
+fn every_idle_connection_carries_bytes_but_no_message() {
+    run(async {
+        let (mut one, mut two) = pair(2).await;
+        let received = two.links[0].counts().remove(0);
+        let deadline = Deadline::start();
+        while received.received_bytes.get() < 2 * frame::HEAD_BYTES as u64 {
+            deadline.next_poll("both connections of core 1 are kept alive").await;
+            one.links[1].tick();
+            one.send(1, 2, []);
+            until([&mut one, &mut two], |_| true).await;
+        }
+        let link = &one.links[1].to[0];
+        assert!(link.data.end_offset() > 0 && link.control.end_offset() > 0);
+        assert!(two.messages(0).is_empty() && !two.has_lost(1));
+    });
+}
+
+#[test]
 fn a_large_batch_of_entries_is_sent_in_consecutive_parts() {
     run(async {
         let (mut one, mut two) = pair(1).await;
@@ -273,7 +296,7 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
         connected(&mut one, &mut two).await;
         drop(two);
         let is_closed = |links: &Links| !links.to[0].data.is_connected();
-        until([&mut one], |[one]| one.has_lost(2) && one.links.iter().all(is_closed)).await;
+        until([&mut one], |[one]| one.has_seen_exit(2) && one.links.iter().all(is_closed)).await;
         // Without a connection, the request fails and the other message is dropped.
         one.send(0, 2, [fetch_entries(1), forward(1)]);
         until([&mut one], |[one]| !one.messages(0).is_empty()).await;
@@ -481,6 +504,8 @@ fn an_invalid_message_closes_only_the_connection() {
             two.heard[0].clear();
             // The sender notices the close too, and reconnects.
             until([&mut one, &mut two], |[one, _]| one.has_lost(2)).await;
+            connected(&mut one, &mut two).await;
+            assert!(!one.has_seen_exit(2) && !two.has_seen_exit(1));
             one.heard[0].clear();
         }
         connected(&mut one, &mut two).await;

@@ -212,6 +212,7 @@ impl Engine {
             Input::Watch(stream, input) => self.watches.input(core, reads, stream, input, fx),
             Input::Mesh(from, message) => self.message(from, message.message, fx),
             Input::Peer(from, message) => self.peer_message(from, message, fx),
+            Input::Disconnected(member) => self.forwarding.disconnected(core, member, fx),
             Input::PeerGone(member) => self.peer_gone(member, fx),
             Input::DirectoryId { member, directory_id } => {
                 core.directory_ids.insert(member, directory_id);

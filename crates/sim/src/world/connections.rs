@@ -69,7 +69,7 @@ impl World {
         transport.is_rejected |= matches!(error, DialError::Rejected(Rejection::Replaced));
         if is_removed && to < self.members.len() {
             // As in the server, a removed peer's own connections are closed, so that it redials.
-            self.report_gone(from, to);
+            self.report_closed(from, to, Input::Disconnected);
         }
         self.log(Actor::Network, format_args!("cannot connect {} → {peer}: {error:?}", from + 1));
         for (core, request) in requests {

@@ -67,7 +67,7 @@ impl World {
         }
         // Its connections close, and their messages are lost.
         self.network.disconnect(member);
-        self.present().for_each(|other| self.report_gone(member, other));
+        self.present().for_each(|other| self.report_closed(member, other, Input::PeerGone));
         self.update_faults_after_exit(member);
     }
 
@@ -103,18 +103,18 @@ impl World {
         self.log(Actor::Network, format_args!("resets {} ↔ {}", one + 1, other + 1));
         self.network
             .drop_where(|from, to| (from, to) == (one, other) || (to, from) == (one, other));
-        self.report_gone(one, other);
-        self.report_gone(other, one);
+        self.report_closed(one, other, Input::Disconnected);
+        self.report_closed(other, one, Input::Disconnected);
     }
 
     /// Tells the cores of member `to` that they have lost their connections to `gone`.
-    pub(super) fn report_gone(&mut self, gone: usize, to: usize) {
+    pub(super) fn report_closed(&mut self, gone: usize, to: usize, notice: fn(u64) -> Input) {
         let gone_id = self.members[gone].id;
         self.members[to].transport.disconnect(gone_id);
         self.members[to].break_download(gone_id);
         if gone != to && !self.is_down(to) {
             for core in 0..self.members[to].cores.len() {
-                self.input((to, core), Input::PeerGone(gone_id));
+                self.input((to, core), notice(gone_id));
             }
         }
     }

@@ -57,7 +57,7 @@ impl LeaderReplacement {
         LeaderReplacement { exited_leader: None, planned: Some(planned), ignored_pre_vote: None }
     }
 
-    /// Handles a member that has exited or is unreachable. Called repeatedly while that lasts, so
+    /// Handles a member that has exited. Called repeatedly while that lasts, so
     /// each voter campaigns after its staggered delay and retries if its pre-vote fails. Once a new
     /// term has begun, the group's timers take over: the voters redial in step with each other, so
     /// they would split every further vote.

@@ -268,16 +268,24 @@ impl Forwarding {
         while self.read_indexes.pop_front_if(|sent| !sent.reads.iter().any(waits)).is_some() {}
     }
 
-    /// Handles a member that has exited or is unreachable. Requests sent to it fail instead of
-    /// being retried, since they may have been executed.
+    /// Handles the possible loss of messages to and from `member`. Requests sent to it fail instead
+    /// of being retried, since they may have been executed.
+    pub fn disconnected(&mut self, core: &mut Core, member: u64, fx: &mut Effects) {
+        if self.leader() == Some(member) {
+            self.retry_at_ms = 0;
+        }
+        core.replies.fail_sent(|to| to == member, fx);
+        self.digests.member_gone(member, fx);
+    }
+
+    /// Handles a member that has exited.
     pub fn member_gone(&mut self, core: &mut Core, member: u64, fx: &mut Effects) {
         if self.leader() == Some(member) {
             self.set_leader(core, None);
             core.send(CoreId(0), epoch::Message::LeaderGone, fx);
         }
-        core.replies.fail_sent(|to| to == member, fx);
+        self.disconnected(core, member, fx);
         self.stop_notices.iter_mut().for_each(|notices| notices.member_gone(member));
-        self.digests.member_gone(member, fx);
     }
 
     /// At shutdown, sends stop notices as soon as this member is no longer the leader.

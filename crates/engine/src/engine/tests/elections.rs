@@ -58,6 +58,17 @@ fn a_member_campaigns_early_if_its_leader_campaigns() {
 }
 
 #[test]
+fn a_closed_connection_to_the_leader_starts_no_campaign() {
+    let mut node = starting(None);
+    let msg_type = MessageType::MsgHeartbeat;
+    let heartbeat = RaftMessage { msg_type, from: LEADER, to: 1, term: 1, ..Default::default() };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(0), heartbeat));
+    node.turn(0, vec![Input::Disconnected(LEADER)]);
+    assert!(!campaigns_on_next_tick(&mut node));
+    assert_eq!(node.engines[0].core.lanes[0].group.leader(), Some(LEADER));
+}
+
+#[test]
 fn a_failed_redial_of_the_old_leader_does_not_disturb_the_next_election() {
     let mut node = starting(None);
     let raft = |msg_type, from, term| {

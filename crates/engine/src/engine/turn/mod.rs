@@ -84,7 +84,10 @@ pub enum Input {
         member: u64,
         release: Release,
     },
-    /// A peer has exited or is unreachable. Messages to and from it may be lost.
+    /// A connection with a peer has closed, or could not be opened. Messages to and from it may be
+    /// lost, but it may still be running.
+    Disconnected(u64),
+    /// Likewise, and its process has exited: its address rejects connections, or it has restarted.
     PeerGone(u64),
     /// All records up to and including this turn are durable.
     Persisted(u64),
