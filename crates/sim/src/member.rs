@@ -26,6 +26,9 @@ use super::wal_model::WalModel;
 use super::world::Job;
 use super::{Plan, Random};
 
+/// A tenth of the default election timeout.
+pub(super) const RAFT_TICK_MS: u64 = 100;
+
 /// A core's progress through its turn.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub(super) enum Phase {
@@ -176,6 +179,8 @@ pub(super) struct Member {
     pub(super) recovered: (u64, Position),
     /// Whether the next start has `--force-new-cluster`.
     pub(super) is_forced: bool,
+    /// For the next start.
+    pub(super) raft_tick_ms: u64,
     pub(super) checkpoints: Checkpoints,
     /// The requests to freeze or to swap that its cores have not completed yet.
     pub(super) checkpoint_steps: usize,
@@ -251,6 +256,7 @@ impl Member {
             disks: Vec::new(),
             wal: WalModel::default(),
             is_forced: false,
+            raft_tick_ms: RAFT_TICK_MS,
             checkpoint_steps: 0,
             recovered: Default::default(),
             sizes,
@@ -303,7 +309,7 @@ impl Member {
             scales_wal_limit: true,
             memory_bytes_max: self.sizes.memory_bytes,
             chunk_bytes: self.sizes.chunk_bytes,
-            raft_tick_ms: 100,
+            raft_tick_ms: self.raft_tick_ms,
             hub: self.sizes.hub,
             auto_compaction: self.sizes.auto_compaction,
             limits: self.sizes.limits,

@@ -32,6 +32,8 @@ pub(super) struct Behavior {
     window: usize,
     /// Whether the messages from one core to one member keep their order, as with TCP.
     is_ordered: bool,
+    /// How long every message takes.
+    latency_ms: u64,
 }
 
 impl Behavior {
@@ -41,7 +43,12 @@ impl Behavior {
         delay_period: 0,
         window: 12,
         is_ordered: true,
+        latency_ms: 0,
     };
+
+    pub(super) fn with_latency(latency_ms: u64) -> Behavior {
+        Behavior { latency_ms, ..Behavior::RELIABLE }
+    }
 
     pub(super) fn draw(draws: &mut Draws) -> Behavior {
         Behavior {
@@ -50,6 +57,7 @@ impl Behavior {
             delay_period: draws.one_of("delay_period", &[0, 0, 500, 30]),
             window: draws.one_of("reorder_window", &[2, 12, 200]) as usize,
             is_ordered: draws.flag("ordered", 60),
+            latency_ms: 0,
         }
     }
 }
@@ -89,8 +97,12 @@ impl Network {
         self.packets.len()
     }
 
-    pub(super) fn send(&mut self, packet: Packet) {
-        if self.is_stalled(&packet) { self.delay(0, packet) } else { self.packets.push(packet) }
+    pub(super) fn send(&mut self, packet: Packet, now_ms: u64) {
+        match self.behavior.latency_ms {
+            0 if self.is_stalled(&packet) => self.delay(0, packet),
+            0 => self.packets.push(packet),
+            latency_ms => self.delay(now_ms + latency_ms, packet),
+        }
     }
 
     fn delay(&mut self, until_ms: u64, packet: Packet) {
@@ -114,7 +126,7 @@ impl Network {
         if self.packets.is_empty() {
             return None;
         }
-        let Behavior { loss_period, duplicate_period, delay_period, window, is_ordered } =
+        let Behavior { loss_period, duplicate_period, delay_period, window, is_ordered, .. } =
             self.behavior;
         let mut at = random.index(self.packets.len().min(window));
         if is_ordered {

@@ -31,6 +31,7 @@ use super::{Outcome, Plan, Random};
 mod background;
 mod clients;
 mod connections;
+mod distance;
 mod durability;
 mod failures;
 mod faults;

@@ -108,7 +108,7 @@ impl World {
             self.run_until_idle()?;
         }
         if self.configuration.members.len() > 1 {
-            match self.random.below(14) {
+            match self.random.below(15) {
                 0 | 1 => self.corrupt_checkpoint()?,
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
@@ -120,6 +120,7 @@ impl World {
                 10 => self.need_member_that_is_behind()?,
                 11 => self.slow_down_disks()?,
                 12 => self.restore_old_copy()?,
+                13 => self.spread_members()?,
                 _ => self.hear_old_leader()?,
             }
             self.run_until_idle()?;

@@ -38,7 +38,7 @@ impl World {
         let decoded = receiver.release.run(|| {
             codec::decode(&self.frame, sender.id, peer, |message| {
                 message.check(self.lanes)?;
-                self.network.send(Packet { from, core, to, message });
+                self.network.send(Packet { from, core, to, message }, self.now_ms);
                 Ok::<_, Box<dyn Error>>(())
             })
         });
