@@ -21,7 +21,7 @@ use cored_engine::order::Pin;
 use cored_engine::request::{LargeRange, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
-use cored_store::types::set::KeySet;
+use cored_store::txn::WriteSet;
 use cored_store::types::{KeyRange, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
@@ -42,7 +42,7 @@ struct ResponseBuilder<'a> {
     before: Pin,
     after: Pin,
     /// Keys written by the operations processed so far.
-    written: KeySet,
+    written: WriteSet,
     held: Reservation,
 }
 
@@ -83,6 +83,7 @@ impl Api {
         let (response, held) = self.call_txn(permit, Request::Txn(sent.clone()), held).await?;
         let mut completion =
             ResponseBuilder::new(self, response.header, has_written(&response), held);
+        completion.written = WriteSet::for_txn(&txn);
         let parts = completion.txn(&txn, &sent, response).await?;
         parts.respond(&self.queue, completion.held).await
     }
@@ -104,15 +105,14 @@ impl Api {
 fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> bool) {
     let mut operations = Vec::new();
     flatten(branch, &mut operations);
-    let mut written = KeySet::default();
+    let empty = WriteSet::for_operations(operations.iter().map(|operation| &**operation));
+    let mut written = empty.clone();
     let mut is_written_later = Vec::new();
     for operation in operations.iter().rev() {
         is_written_later.push(written.overlaps(&keys_of(operation)));
-        if !matches!(operation, Op::RequestRange(_)) {
-            written.add(keys_of(operation));
-        }
+        add_write(&mut written, operation);
     }
-    let (mut written, mut put_keys) = (KeySet::default(), KeySet::default());
+    let (mut written, mut put_keys) = (empty.clone(), empty);
     for (operation, is_written_later) in
         operations.into_iter().zip(is_written_later.into_iter().rev())
     {
@@ -126,15 +126,14 @@ fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> boo
             }
             Op::RequestPut(put) => {
                 put.prev_kv = false;
-                put_keys.add(keys.clone());
-                written.add(keys);
+                put_keys.add(&put.key, b"");
             }
             Op::RequestDeleteRange(delete) => {
                 delete.prev_kv &= put_keys.overlaps(&keys);
-                written.add(keys);
             }
             Op::RequestTxn(_) => unreachable!("nested txns were flattened"),
         }
+        add_write(&mut written, operation);
     }
 }
 
@@ -146,6 +145,14 @@ fn flatten<'a>(branch: &'a mut [pb::RequestOp], out: &mut Vec<&'a mut Op>) {
         } else {
             out.push(operation);
         }
+    }
+}
+
+fn add_write(written: &mut WriteSet, operation: &Op) {
+    match operation {
+        Op::RequestPut(put) => written.add(&put.key, b""),
+        Op::RequestDeleteRange(delete) => written.add(&delete.key, &delete.range_end),
+        Op::RequestRange(_) | Op::RequestTxn(_) => {}
     }
 }
 
@@ -178,7 +185,7 @@ impl ResponseBuilder<'_> {
         let after = Revision(header.map_or(0, |header| header.revision));
         let before = if has_written { after.prev() } else { after };
         let [before, after] = [before, after].map(|at| ResponseBuilder::pin(api, at));
-        ResponseBuilder { api, before, after, written: KeySet::default(), held }
+        ResponseBuilder { api, before, after, written: WriteSet::default(), held }
     }
 
     fn pin(api: &Api, at: Revision) -> Pin {
@@ -239,7 +246,7 @@ impl ResponseBuilder<'_> {
             true => Parts::of(head),
             false => self.with_previous(head, rows_key, &keys).await?,
         };
-        self.written.add(keys);
+        add_write(&mut self.written, original);
         Ok((variant, parts))
     }
 
@@ -268,7 +275,7 @@ impl ResponseBuilder<'_> {
         keys: &KeyRange,
     ) -> Result<Parts, Status> {
         let mut parts = Parts::of(head);
-        for KeyRange { start, end } in self.written.outside(keys) {
+        for KeyRange { start, end } in self.written.outside(keys).collect::<Vec<_>>() {
             let (key, range_end) = (start.into(), end.unwrap_or_else(|| vec![0]).into());
             let request = Arc::new(pb::RangeRequest { key, range_end, ..Default::default() });
             let rows = LargeRange { request, pin: Arc::clone(&self.before), count: None };

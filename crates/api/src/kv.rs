@@ -29,6 +29,10 @@ const APPEND_BYTES: usize = 16 << 10;
 /// The memory of a decoded operation of a transaction, without its key and value.
 const OPERATION_BYTES: usize = size_of::<pb::RequestOp>();
 
+/// A transaction with more operations is authorized before it is analyzed. A smaller one is validated
+/// first, so that its error is the same as etcd's.
+const ANALYZED_UNCHECKED_MAX: usize = 512;
+
 /// Protobuf field keys: field number and wire type in one byte.
 const HEADER: u8 = 1 << 3 | WireType::LengthDelimited as u8;
 const MORE: u8 = 3 << 3 | WireType::Varint as u8;
@@ -89,6 +93,9 @@ impl Api {
         let txn: pb::TxnRequest = decode(request.clone())?;
         if !self.has_space(cost::txn(&txn)) {
             return Err(Box::pin(self.out_of_space(who, Request::Txn(txn), len_bytes)).await);
+        }
+        if operations > ANALYZED_UNCHECKED_MAX {
+            Box::pin(self.permit_latest(who, |auth, by| auth.check_txn(by, &txn))).await?;
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;
         // An invalid token takes precedence over an oversized request.

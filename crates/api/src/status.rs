@@ -186,7 +186,7 @@ impl From<TxnError> for Status {
             TxnError::FutureRevision => Status::FUTURE_REVISION,
             TxnError::ResponseTooLarge => Status::RESPONSE_TOO_LARGE,
             TxnError::RecordTooLarge => Status::REQUEST_TOO_LARGE,
-            TxnError::TooManyRepeatedReads => Status::TOO_MANY_OPS,
+            TxnError::TooMuchWork => Status::TOO_MANY_OPS,
             TxnError::OverQuota => Status::NO_SPACE,
             // Only if the limit was removed before the API could look it up.
             TxnError::PrefixFull { .. } | TxnError::TooManyLeases => {

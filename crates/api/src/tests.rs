@@ -72,7 +72,7 @@ fn engine_errors_have_etcds_codes_and_messages() {
             "etcdserver: mvcc: required revision is a future revision",
         ),
         (
-            Error::Rejected(TxnError::TooManyRepeatedReads),
+            Error::Rejected(TxnError::TooMuchWork),
             Code::InvalidArgument,
             "etcdserver: too many operations in txn request",
         ),

@@ -110,7 +110,7 @@ impl States {
             limits: Limits::SMALL,
             ..GatheredState::default()
         };
-        for (_, revision) in txn::Footprint::of(txn).past {
+        for revision in txn::Footprint::of(txn).revisions {
             if revision <= before {
                 model.past.insert(revision, self.at(revision)?.clone());
             }

@@ -16,6 +16,7 @@
 //! lease           leases and their deadlines         auth     users, roles and permissions
 //! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
 //! tenants         limits per user and prefix         probe    marks rare branches for tests
+//! work            measures the work of a request
 //! ```
 //!
 //! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
@@ -36,3 +37,4 @@ pub mod tenants;
 pub mod txn;
 pub mod types;
 pub mod watch;
+pub mod work;

@@ -13,9 +13,9 @@ pub struct Limits {
     /// bounded: a follower applies the last part only once the leader allows it, which takes a
     /// quorum, and the quorum may in turn need this follower's checkpoint.
     pub applying_ms: u64,
-    /// Keys that the ranges of one transaction may read more than once. A transaction is evaluated
-    /// in one turn, and reading a million keys takes about half a second.
-    pub txn_repeated_keys: usize,
+    /// The [work](crate::work) of one transaction's reads, in keys. It is evaluated in one turn,
+    /// and reading a million keys takes about half a second.
+    pub txn_work_keys: usize,
     /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
     /// because a sorted range may gather rows that a later shard's rows push out of the result.
     pub txn_read_bytes: usize,
@@ -73,7 +73,7 @@ impl Limits {
         chunk_writes: 4096,
         parts_window_bytes: 2 << 20,
         applying_ms: 10_000,
-        txn_repeated_keys: 1_000_000,
+        txn_work_keys: 1_000_000,
         txn_read_bytes: 64 << 20,
         deleted_key_bytes: usize::MAX,
         history_events: 2048,
@@ -100,7 +100,7 @@ impl Limits {
         chunk_writes: 2,
         parts_window_bytes: 32,
         applying_ms: 200,
-        txn_repeated_keys: 10_000,
+        txn_work_keys: 10_000,
         txn_read_bytes: 1 << 20,
         history_events: 2,
         copied_key_bytes: 0,

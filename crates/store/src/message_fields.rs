@@ -29,7 +29,7 @@ variants! { TxnError {
     4 FutureRevision,
     35 ResponseTooLarge,
     36 RecordTooLarge,
-    37 TooManyRepeatedReads,
+    37 TooMuchWork,
     38 OverQuota,
     39 PrefixFull { crc, of_keys },
     40 TooManyLeases,

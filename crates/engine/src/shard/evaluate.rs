@@ -9,8 +9,9 @@ use cored_store::mvcc::VersionRef;
 use cored_store::redo;
 use cored_store::txn::Growth;
 use cored_store::txn::reads::Budget;
-use cored_store::txn::{self, Footprint, State, TxnError, cost};
+use cored_store::txn::{self, State, TxnError, cost};
 use cored_store::types::{KeyRange, LeaseId, Position, Revision};
+use cored_store::work::Meter;
 use pb::request_op::Request as Op;
 
 use super::{OutgoingEvents, Shard};
@@ -106,11 +107,6 @@ impl Shard {
         outgoing: &mut OutgoingEvents,
     ) -> Result<Outcome, Error> {
         let bad_reads = self.store.bad_reads();
-        let repeated_keys =
-            || Footprint::of(request).repeated_keys(&self.store, &[KeyRange::all()], &self.limits);
-        if txn::sole_key(request).is_none() && repeated_keys() > self.limits.txn_repeated_keys {
-            return Err(TxnError::TooManyRepeatedReads.into());
-        }
         let plan = txn::plan(&ShardState::new(self, context), request);
         if self.store.bad_reads() != bad_reads {
             return Err(Error::Corrupt);
@@ -206,9 +202,17 @@ impl State for ShardState<'_, '_> {
         &'a self,
         range: &'a KeyRange,
         at: Option<Revision>,
+        meter: &Meter,
         visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) {
-        self.shard.store.scan(range, at, visit);
+        self.shard.store.scan_metered(range, at, meter, visit);
+    }
+
+    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter) {
+        // Other counts take a search or two, which the size of the request pays for.
+        if at.is_some() {
+            self.shard.store.count_metered(range, at, meter);
+        }
     }
 
     fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64 {

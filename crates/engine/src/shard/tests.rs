@@ -12,6 +12,7 @@ use cored_store::redo::{ChangeRef, Reader, RecordRef};
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint, TxnError};
 use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::work::Meter;
 use pb::request_op::Request as Op;
 
 use super::{Context, OutgoingEvents, Shard};
@@ -71,9 +72,13 @@ fn repeated_reads_in_a_transaction_are_limited() {
         put(&mut shard, at, &format!("key {at}"), 1, 0);
     }
     let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-    let compare =
-        pb::Compare { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
-    let range = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+    let compare = pb::Compare {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        result: pb::compare::CompareResult::Greater as i32,
+        ..Default::default()
+    };
+    let range = pb::RangeRequest { key, range_end, min_mod_revision: 9999, ..Default::default() };
     let read = |revision| {
         let range = pb::RangeRequest { revision, ..range.clone() };
         pb::RequestOp { request: Some(Op::RequestRange(range)) }
@@ -93,14 +98,9 @@ fn repeated_reads_in_a_transaction_are_limited() {
         compacted: Revision::ZERO,
         current: Revision(1001),
     };
-    let most = Limits::SMALL.txn_repeated_keys / 1000 + 1;
-    let target_union = Some(pb::compare::TargetUnion::Value(vec![0; 1024].into()));
-    let long = pb::Compare { target_union, ..compare.clone() };
-    let long = |count| pb::TxnRequest { compare: vec![long.clone(); count], ..txn(Vec::new()) };
-    let long = (&long as &dyn Fn(usize) -> _, Limits::SMALL.txn_repeated_keys / 2000 + 1);
-    for (of, most) in made.map(|of| (of, most)).into_iter().chain([long]) {
-        for (count, expected) in [(most, Ok(None)), (most + 1, Err(TxnError::TooManyRepeatedReads))]
-        {
+    let most = Limits::SMALL.txn_work_keys / 1000;
+    for of in made {
+        for (count, expected) in [(most / 2, Ok(None)), (most, Err(TxnError::TooMuchWork))] {
             let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
             let take = &mut || Revision(1002).into();
             let outcome = shard.txn(&of(count), context, take, &mut batch, &mut outgoing);
@@ -110,6 +110,25 @@ fn repeated_reads_in_a_transaction_are_limited() {
             );
         }
     }
+}
+
+/// Each count used to be cut at the long key, with two copies of it.
+#[test]
+fn the_deletion_of_an_absent_key_adds_no_work_to_later_reads() {
+    let mut shard = Shard::new(Limits::SMALL);
+    put(&mut shard, 2, "a/k", 1, 0);
+    let key = format!("a/m{}", "x".repeat(200_000)).into();
+    let delete = Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
+    let (key, range_end) = ("a/".into(), "a0".into());
+    let count = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+    let operations = [vec![delete], vec![Op::RequestRange(count); 500]].concat();
+    let success = operations.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    let request = pb::TxnRequest { success, ..Default::default() };
+    let footprint = Footprint::of(&request);
+    assert_eq!(footprint.ranges, [KeyRange::from_request(b"a/", b"a0")]);
+    let mut reads = TxnReads::new(request, footprint.clone(), Limits::SMALL);
+    reads.visit_shard(shard.store(), &footprint.ranges);
+    assert_eq!(reads.rejection(), None);
 }
 
 /// Overlapping deletions, puts within them, and ranges before and after them.
@@ -155,7 +174,7 @@ fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step
                 shard.read_for_txn(&mut reads, &[], context);
             }
         }
-        let (_, plan, mut gathered) = reads.finish();
+        let (_, plan, mut gathered) = reads.finish(&Meter::unlimited());
         let mut chunked = txn::execute(&mut gathered, &request, &plan, &mut || at);
         txn::fill_headers(&mut chunked.response, at.prev());
 

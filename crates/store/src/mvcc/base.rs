@@ -536,12 +536,6 @@ impl Base {
         self.first_keys.upper_bound(key, &self.blocks).checked_sub(1)
     }
 
-    /// Estimates the bytes of the blocks that a scan of `range` prefetches.
-    pub(super) fn prefetched_bytes(&self, range: &KeyRange) -> usize {
-        let average = self.file_bytes as usize / self.blocks.len().max(1);
-        self.blocks_of(range).len().saturating_sub(1) * average
-    }
-
     /// The blocks that may hold a key in `range`.
     fn blocks_of(&self, range: &KeyRange) -> std::ops::Range<usize> {
         if range.is_empty() {

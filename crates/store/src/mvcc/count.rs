@@ -7,9 +7,9 @@
 
 use super::Store;
 use super::layer::Layer;
-use super::merge::LayerMerge;
 use super::version::Version;
 use crate::types::{KeyRange, Revision};
+use crate::work::Meter;
 
 /// Comparing this many keys with a range costs about one step.
 pub(super) const COMPARISONS_PER_STEP: usize = 4;
@@ -20,9 +20,6 @@ pub(super) fn spend(steps: &mut usize, cost: usize) -> Option<()> {
     *steps = left.unwrap_or(0);
     left.map(drop)
 }
-
-/// Prefetching or comparing this many bytes takes at most as long as visiting a key.
-pub const BYTES_PER_KEY: usize = 1024;
 
 impl Store {
     /// The number of keys in `range` that are live at `at` (`None` means latest).
@@ -55,16 +52,16 @@ impl Store {
         Some(usize::try_from(live).unwrap_or(0))
     }
 
-    /// Estimates how many keys [`Store::scan`] examines in `range`. At an old revision this
-    /// includes keys that were not live then. Large blocks count as well, although they have few keys.
-    ///
-    /// O(log n) for the latest revision, O(keys in the range) for older ones.
-    pub fn keys_read(&self, range: &KeyRange, at: Option<Revision>) -> usize {
-        let base = self.base.get();
-        let blocks = base.map_or(0, |base| base.prefetched_bytes(range) / BYTES_PER_KEY);
-        let Some(at) = at else { return blocks + self.count(range, None) };
-        let mut keys = LayerMerge::new(self, range, false);
-        std::iter::from_fn(|| keys.next(at)).count() + blocks
+    /// Like [`Store::count`], but charges its steps. The result is 0 if `meter` is exhausted.
+    pub fn count_metered(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter) -> usize {
+        if !meter.seek(range) {
+            return 0;
+        }
+        let steps_max = meter.keys_to_exhaust();
+        let mut left = steps_max;
+        let count = self.count_within(range, at.unwrap_or(Revision::MAX), &mut left);
+        meter.keys(steps_max - left);
+        count.unwrap_or(0)
     }
 
     pub fn keys(&self) -> usize {

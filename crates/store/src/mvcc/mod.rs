@@ -46,7 +46,6 @@ mod thin_bytes;
 mod version;
 
 pub use base::Checksum;
-pub use count::BYTES_PER_KEY;
 pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
 pub use key_chunk::KeyChunk;
@@ -58,6 +57,7 @@ use std::fmt;
 
 use crate::redo::{ChangeRef, Reader, RecordRef};
 use crate::types::{KeyRange, LeaseId, Revision};
+use crate::work::Meter;
 use compact::GcProgress;
 use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
@@ -269,13 +269,45 @@ impl Store {
         self.scan_some(range, at.unwrap_or(Revision::MAX), usize::MAX, each);
     }
 
+    /// Like [`Store::scan`], but charges every key that it examines, live or not, and stops when
+    /// `meter` is exhausted. In a range, values count too, because their blocks are prefetched.
+    pub fn scan_metered<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Option<Revision>,
+        meter: &Meter,
+        each: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    ) {
+        if !meter.seek(range) {
+            return;
+        }
+        let (keys_max, at) = (meter.keys_to_exhaust(), at.unwrap_or(Revision::MAX));
+        let (mut left, has_values) = (keys_max, range.as_single().is_none());
+        self.scan_within(range, at, &mut left, &mut |row| {
+            meter.bytes(row.key.len() + if has_values { row.value.len() } else { 0 }) && each(row)
+        });
+        meter.keys(keys_max - left);
+    }
+
     /// Like [`Store::scan`], but examines at most `keys_max` keys, live or not. Returns the key to
     /// resume from, or `None` at the end of the range.
     pub fn scan_some<'a>(
         &'a self,
         range: &'a KeyRange,
         at: Revision,
-        keys_max: usize,
+        mut keys_max: usize,
+        each: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    ) -> Option<Vec<u8>> {
+        self.scan_within(range, at, &mut keys_max, each)
+    }
+
+    /// Like [`Store::scan_some`], and deducts the examined keys from `keys_left`. A single key is
+    /// free.
+    pub fn scan_within<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        at: Revision,
+        keys_left: &mut usize,
         each: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) -> Option<Vec<u8>> {
         if let Some(key) = range.as_single() {
@@ -286,14 +318,14 @@ impl Store {
         }
         let successor = |key: &[u8]| Some([key, &[0]].concat());
         let relevant_only = at >= self.highest;
-        let (mut seen, mut next) = (0, None);
+        let mut next = None;
         if self.is_single() {
             self.active.visit(range, relevant_only, &mut |_, entry| {
-                if seen == keys_max {
+                if *keys_left == 0 {
                     next = Some(entry.key().to_vec());
                     return false;
                 }
-                seen += 1;
+                *keys_left -= 1;
                 let keep_going = entry.live_at(at).is_none_or(&mut *each);
                 if !keep_going {
                     next = successor(entry.key());
@@ -304,14 +336,15 @@ impl Store {
         }
         let mut keys = LayerMerge::new(self, range, relevant_only);
         loop {
-            if seen == keys_max {
+            if *keys_left == 0 {
                 return keys.next_key().map(<[u8]>::to_vec);
             }
-            seen += 1;
-            match keys.next(at) {
-                None => return None,
-                Some(Some(version)) if !each(version) => return successor(version.key),
-                Some(_) => {}
+            let version = keys.next(at)?;
+            *keys_left -= 1;
+            if let Some(version) = version
+                && !each(version)
+            {
+                return successor(version.key);
             }
         }
     }

@@ -9,6 +9,7 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 use super::Plan;
 use crate::mvcc::VersionRef;
+use crate::work::Meter;
 
 /// A compare's result over the rows seen so far.
 #[derive(Clone, Copy, Default, Debug)]
@@ -25,6 +26,17 @@ impl Verdict {
         let holds = !matches!(self, Verdict::Fails) && row_holds(compare, Some(row));
         *self = if holds { Verdict::Holds } else { Verdict::Fails };
         holds
+    }
+
+    /// Like [`Verdict::add`], and charges a value that it reads.
+    pub fn add_metered(
+        &mut self,
+        compare: &pb::Compare,
+        row: &VersionRef<'_>,
+        meter: &Meter,
+    ) -> bool {
+        let reads_value = compare.target == CompareTarget::Value as i32;
+        (!reads_value || meter.bytes(row.value.len())) && self.add(compare, row)
     }
 
     /// The final result. An empty range is treated as one missing key, whose integer fields are 0

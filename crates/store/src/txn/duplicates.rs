@@ -1,71 +1,61 @@
 //! Detects transactions that could write a key twice, which etcd rejects.
 
-use std::collections::BTreeSet;
-
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use crate::types::KeyRange;
-use crate::types::set::KeySet;
+use super::write_set::{Cells, WriteSet};
 
 /// Whether two operations on one branch could write the same key: two puts, or a put inside a
 /// deleted range. As in etcd, a range whose `range_end` is "\0" counts as empty here, and both
 /// branches of a nested transaction may write the same key.
 pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
+    let all = std::cell::LazyCell::new(|| WriteSet::for_txn(txn));
     [&txn.success, &txn.failure].into_iter().any(|ops| match &ops[..] {
+        [] => false,
         [only] if !matches!(only.request, Some(Request::RequestTxn(_))) => false,
-        ops => writes_of(ops).is_none(),
+        ops => writes_of(ops, &all).is_none(),
     })
 }
 
-/// The keys that a branch writes. They are kept in sets because a request with nested transactions
-/// can have hundreds of thousands of operations, too many to compare pairwise.
+/// The keys that a branch writes.
 #[derive(Default)]
-struct BranchWrites<'a> {
-    puts: BTreeSet<&'a [u8]>,
-    deletes: KeySet,
+struct BranchWrites {
+    puts: Cells,
+    deletes: Cells,
 }
 
-impl<'a> BranchWrites<'a> {
-    /// Adds puts of distinct keys. Returns false if any of them was already written.
-    fn put(&mut self, mut keys: BTreeSet<&'a [u8]>) -> bool {
-        if keys.iter().any(|key| self.deletes.contains(key)) {
-            return false;
-        }
-        if keys.len() > self.puts.len() {
-            std::mem::swap(&mut keys, &mut self.puts);
-        }
-        keys.into_iter().all(|key| self.puts.insert(key))
-    }
-}
-
-fn writes_of(ops: &[pb::RequestOp]) -> Option<BranchWrites<'_>> {
+/// `None` if `ops` have duplicates. Deletions, nested transactions and puts are added in etcd's
+/// order, which decides which duplicates it overlooks.
+fn writes_of(ops: &[pb::RequestOp], keys: &WriteSet) -> Option<BranchWrites> {
     let mut all = BranchWrites::default();
     for op in ops {
-        if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-            all.deletes.add(match &delete.range_end[..] {
-                [] => KeyRange::single(&delete.key),
-                end => KeyRange { start: delete.key.to_vec(), end: Some(end.to_vec()) },
-            });
+        if let Some(Request::RequestDeleteRange(delete)) = &op.request
+            && delete.range_end[..] != [0]
+        {
+            all.deletes.add(keys.cells_of(&delete.key, &delete.range_end));
         }
     }
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            let (mut then, mut other) = (writes_of(&nested.success)?, writes_of(&nested.failure)?);
+            let mut then = writes_of(&nested.success, keys)?;
+            let other = writes_of(&nested.failure, keys)?;
             // Both branches may write the same key, since only one runs.
-            then.puts.append(&mut other.puts);
-            if !all.put(then.puts) {
+            then.puts.join(other.puts);
+            if then.puts.intersects(&all.puts) || then.puts.intersects(&all.deletes) {
                 return None;
             }
+            all.puts.join(then.puts);
             all.deletes.join(then.deletes);
             all.deletes.join(other.deletes);
         }
     }
     for op in ops {
-        if let Some(Request::RequestPut(put)) = &op.request
-            && (all.deletes.contains(&put.key) || !all.puts.insert(&put.key))
-        {
-            return None;
+        if let Some(Request::RequestPut(put)) = &op.request {
+            let key = keys.cells_of(&put.key, b"");
+            if all.deletes.overlaps(key.clone()) || all.puts.overlaps(key.clone()) {
+                return None;
+            }
+            all.puts.add(key);
         }
     }
     Some(all)

@@ -1,29 +1,18 @@
 //! A transaction's footprint: all keys and leases that it may touch, whichever branches run.
 
-use std::cell::LazyCell;
-
-use crate::limits::Limits;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::reads::within;
-use crate::mvcc::{BYTES_PER_KEY, Store};
 use crate::types::{KeyRange, LeaseId, Revision};
 
 /// The key ranges and leases used by all compares and branches. To run the transaction, either one
-/// shard must own them all or they must be latched. Empty ranges are omitted, since any shard can
-/// read them.
+/// shard must own them all or they must be latched.
 #[derive(Default, Debug, Clone)]
 pub struct Footprint {
-    /// Ranges whose latest versions are read or written.
+    /// Sorted, disjoint and not empty, so that no key is latched or verified twice.
     pub ranges: Vec<KeyRange>,
-    /// Ranges that are only read at an old revision.
-    pub past: Vec<(KeyRange, Revision)>,
-    /// Indexes of the `ranges` that are range deletions. `repeated_keys` skips them, because a
-    /// deleted key is visited only once, however many deletions overlap.
-    deleted: Vec<usize>,
-    /// The longest value that a range of keys is compared with.
-    operand_bytes: usize,
+    /// The old revisions at which some of them are read.
+    pub revisions: Vec<Revision>,
     /// Leases referenced by puts.
     pub leases: Vec<LeaseId>,
 }
@@ -64,66 +53,32 @@ impl Footprint {
     pub fn of(txn: &pb::TxnRequest) -> Footprint {
         let mut footprint = Footprint { leases: leases_of(txn), ..Footprint::default() };
         footprint.add(txn);
+        footprint.ranges.retain(|range| !range.is_empty());
+        footprint.ranges.sort_by(|a, b| a.start.cmp(&b.start));
+        footprint.ranges.dedup_by(|next, last| {
+            let Some(end) = &last.end else { return true };
+            let touches = next.start <= *end;
+            if touches && next.end.as_ref().is_none_or(|next| next > end) {
+                last.end = next.end.take();
+            }
+            touches
+        });
         footprint
     }
 
-    /// A lower bound on how many keys the transaction reads more than once within `owned`: the sum
-    /// of the keys that each range reads there, minus the number of keys in `owned`. Single keys
-    /// and deletions are not counted. Keys count several times if ranges are compared with long
-    /// values. `owned` must be sorted and disjoint.
-    ///
-    /// O(log n) per range, but O(n) for a range at an old revision. Stops counting above
-    /// [`Limits::txn_repeated_keys`].
-    pub fn repeated_keys(&self, store: &Store, owned: &[KeyRange], limits: &Limits) -> usize {
-        let past = self.past.iter().map(|(range, at)| (range, Some(*at)));
-        let is_read = |(index, _): &(usize, _)| self.deleted.binary_search(index).is_err();
-        let ranges = self.ranges.iter().enumerate().filter(is_read);
-        let ranges = ranges.map(|(_, range)| (range, None)).chain(past);
-        let keys =
-            LazyCell::new(|| owned.iter().map(|range| store.keys_read(range, None)).sum::<usize>());
-        let (mut read, mut repeated) = (0_usize, 0);
-        for (range, at) in ranges.filter(|(range, _)| range.as_single().is_none()) {
-            read += within(range, owned).map(|part| store.keys_read(&part, at)).sum::<usize>();
-            repeated = read.saturating_sub(*keys) * (1 + self.operand_bytes / BYTES_PER_KEY);
-            if repeated > limits.txn_repeated_keys {
-                break;
-            }
-        }
-        repeated
-    }
-
-    fn read(&mut self, keys: KeyRange) {
-        if !keys.is_empty() {
-            self.ranges.push(keys);
-        }
-    }
-
     fn add(&mut self, txn: &pb::TxnRequest) {
-        for compare in &txn.compare {
-            self.read(KeyRange::from_request(&compare.key, &compare.range_end));
-            if let Some(pb::compare::TargetUnion::Value(value)) = &compare.target_union
-                && !compare.range_end.is_empty()
-            {
-                self.operand_bytes = self.operand_bytes.max(value.len());
-            }
-        }
+        let compared = txn.compare.iter().map(|it| KeyRange::from_request(&it.key, &it.range_end));
+        self.ranges.extend(compared);
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
                 Some(Request::RequestRange(range)) => {
-                    let keys = KeyRange::from_request(&range.key, &range.range_end);
-                    match range.revision {
-                        ..=0 => self.read(keys),
-                        _ if keys.is_empty() => {}
-                        at => self.past.push((keys, Revision(at))),
-                    }
+                    let (keys, at) = super::read_by(range);
+                    self.ranges.push(keys);
+                    self.revisions.extend(at);
                 }
-                Some(Request::RequestPut(put)) => self.read(KeyRange::single(&put.key)),
+                Some(Request::RequestPut(put)) => self.ranges.push(KeyRange::single(&put.key)),
                 Some(Request::RequestDeleteRange(delete)) => {
-                    let keys = KeyRange::from_request(&delete.key, &delete.range_end);
-                    if !delete.range_end.is_empty() && !keys.is_empty() {
-                        self.deleted.push(self.ranges.len());
-                    }
-                    self.read(keys);
+                    self.ranges.push(KeyRange::from_request(&delete.key, &delete.range_end));
                 }
                 Some(Request::RequestTxn(nested)) => self.add(nested),
                 None => {}

@@ -5,6 +5,7 @@
 //! rows are gathered: its keys are only *listed*, as encoded tombstones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 
@@ -12,8 +13,8 @@ use super::State;
 use crate::limits::Limits;
 use crate::mvcc::VersionRef;
 use crate::redo::{Change, Chunk, Chunks, Write};
-use crate::types::set::KeySet;
 use crate::types::{KeyRange, LeaseId, Revision};
+use crate::work::Meter;
 
 /// An owned copy of a key's version.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,8 +41,8 @@ pub struct GatheredState {
     /// For each delete operation, in execution order: the tombstones for its keys in
     /// `listed_ranges`, in key order. No earlier operation writes a key in a chunk's span.
     pub listed: VecDeque<Vec<Chunk>>,
-    /// Ranges that are deleted without reading their rows.
-    pub listed_ranges: KeySet,
+    /// Disjoint ranges that are deleted without reading their rows, from start to end.
+    pub listed_ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     pub leases: BTreeSet<LeaseId>,
     pub compacted: Revision,
     /// The latest revision that a client can have seen.
@@ -74,6 +75,11 @@ impl GatheredState {
         }
     }
 
+    fn is_listed(&self, key: &[u8]) -> bool {
+        let last = self.listed_ranges.range::<[u8], _>((Unbounded, Included(key))).next_back();
+        last.is_some_and(|(_, end)| end.as_deref().is_none_or(|end| key < end))
+    }
+
     fn rows(&self, at: Option<Revision>) -> Option<&BTreeMap<Bytes, OwnedRow>> {
         match at {
             None => Some(&self.latest),
@@ -86,7 +92,6 @@ impl GatheredState {
         range: &KeyRange,
         at: Option<Revision>,
     ) -> impl Iterator<Item = (&Bytes, &OwnedRow)> {
-        use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = Included(&range.start[..]);
         let end = range.end.as_deref().map_or(Unbounded, Excluded);
         // `BTreeMap::range` panics on an inverted range.
@@ -122,13 +127,18 @@ impl State for GatheredState {
         &'a self,
         range: &'a KeyRange,
         at: Option<Revision>,
+        meter: &Meter,
         visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) {
-        for found in self.within(range, at) {
-            if !visit(version(found)) {
+        for row in self.within(range, at).map(version) {
+            if !(meter.keys(1) && meter.bytes(row.key.len()) && visit(row)) {
                 return;
             }
         }
+    }
+
+    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter) {
+        meter.keys(self.within(range, at).count());
     }
 
     fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64 {
@@ -177,7 +187,7 @@ impl State for GatheredState {
             self.latest.remove(&key);
             // A listed key can also have a row, if another operation read it. Its chunk already
             // deletes it, so it needs no second tombstone.
-            if !self.listed_ranges.contains(&key) || self.put_keys.contains(&key) {
+            if !self.is_listed(&key) || self.put_keys.contains(&key) {
                 deleted += 1;
                 self.writes.push(&Write { key, change: Change::Delete }, &self.limits);
             }

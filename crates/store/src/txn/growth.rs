@@ -1,18 +1,18 @@
 //! What a write would add to the store. Only the keys' shards can know: a put may replace a larger
 //! value, or keep one that the request does not contain.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::TxnError;
 use super::reads::within;
+use super::{TxnError, WriteSet};
 use crate::limits::Limits;
 use crate::mvcc::Store;
 use crate::tenants::{Kind, PREFIX_KINDS, Tenant};
-use crate::types::set::KeySet;
 use crate::types::{KeyRange, Revision};
 
 /// The net effect of a write.
@@ -41,28 +41,28 @@ impl Growth {
         limits: &Limits,
     ) {
         let has_put = operations.iter().any(|it| matches!(it, Request::RequestPut(_)));
-        let (mut written, mut keys_left) = (KeySet::default(), limits.chunk_writes);
+        let mut written = LazyCell::new(|| WriteSet::for_operations(operations.iter().copied()));
+        let mut keys_left = limits.chunk_writes;
         for operation in operations {
             match operation {
                 Request::RequestPut(put) if put.ignore_value || store.has_limited_prefixes() => {
                     let key = KeyRange::single(&put.key);
                     if within(&key, owned).next().is_some() {
                         self.put(store, put, written.contains(&put.key));
-                        written.add(key);
+                        written.add(&put.key, b"");
                     }
                 }
                 Request::RequestDeleteRange(delete) if has_put && store.has_limited_prefixes() => {
                     let keys = KeyRange::from_request(&delete.key, &delete.range_end);
-                    for part in written.outside(&keys).iter().flat_map(|it| within(it, owned)) {
-                        let mut found = 0;
-                        store.scan_some(&part, Revision::MAX, keys_left, &mut |row| {
-                            self.change(store, row.key, [-size(row.key, row.value), -1]);
-                            found += 1;
-                            true
-                        });
-                        keys_left = keys_left.saturating_sub(found);
+                    for unwritten in written.outside(&keys) {
+                        for part in within(&unwritten, owned) {
+                            store.scan_within(&part, Revision::MAX, &mut keys_left, &mut |row| {
+                                self.change(store, row.key, [-size(row.key, row.value), -1]);
+                                true
+                            });
+                        }
                     }
-                    written.add(keys);
+                    written.add(&delete.key, &delete.range_end);
                 }
                 _ => {}
             }

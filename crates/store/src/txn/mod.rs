@@ -3,7 +3,7 @@
 //! [`plan`] does everything that can fail before anything is modified. It chooses the branches,
 //! evaluating all compares (nested ones too) against the state before the transaction, and
 //! validates their operations. [`execute`] cannot fail. Both run on a [`State`]: a single shard, or
-//! rows gathered from several.
+//! rows gathered from several. Planning [meters](crate::work) every read that execution repeats.
 
 mod compare;
 pub mod cost;
@@ -13,13 +13,16 @@ pub mod gathered_state;
 mod growth;
 pub mod reads;
 mod select;
+mod write_set;
 
 pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
 pub use footprint::{Footprint, leases_of, sole_key};
 pub use growth::Growth;
 pub use select::{RowOrder, Selection, row_bytes, version_of, visible_row};
+pub use write_set::WriteSet;
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -31,8 +34,8 @@ use pb::request_op::Request;
 use pb::response_op::Response;
 
 use crate::mvcc::VersionRef;
-use crate::types::set::KeySet;
 use crate::types::{KeyRange, LeaseId, Revision};
+use crate::work::Meter;
 
 /// Maximum key and value bytes in a transaction's response, which is built in memory in one step.
 /// The API reads larger responses from the history instead.
@@ -53,15 +56,18 @@ pub trait State {
     /// The key's latest version, if it is live.
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>>;
     /// Visits the keys in `range` that are live at `at` (`None` means latest), in order, until
-    /// `visit` returns false.
+    /// `visit` returns false or `meter` is exhausted.
     fn scan<'a>(
         &'a self,
         range: &'a KeyRange,
         at: Option<Revision>,
+        meter: &Meter,
         visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
     );
     /// The number of live keys in `range`. Called once per range operation, in execution order.
     fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64;
+    /// Charges the work that [`State::count`] would do now.
+    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter);
     fn has_lease(&self, lease: LeaseId) -> bool;
     fn compacted(&self) -> Revision;
     /// The latest revision that a client can have seen.
@@ -88,9 +94,9 @@ pub enum TxnError {
     /// The response would exceed [`RESPONSE_BYTES_MAX`].
     #[error("response is too large")]
     ResponseTooLarge,
-    /// The transaction reads the same keys too often; see [`Limits::txn_repeated_keys`].
+    /// Its reads would stall the core; see [`Limits::txn_work_keys`].
     #[error("too many operations in txn request")]
-    TooManyRepeatedReads,
+    TooMuchWork,
     /// The deleted keys, or the values preserved with `ignore_value`, are too large for a revision.
     #[error("request is too large")]
     RecordTooLarge,
@@ -132,8 +138,9 @@ impl Plan {
 /// Chooses the branches and validates their operations. As in etcd, the error is that of the first
 /// invalid operation.
 pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, TxnError> {
-    let plan = choose(txn, &|compare| holds(state, compare));
-    check(state, txn, &plan)?;
+    let meter = Meter::new(state.limits().txn_work_keys);
+    let plan = choose(txn, &|compare| holds(state, compare, &meter));
+    check(state, txn, &plan, &meter)?;
     Ok(plan)
 }
 
@@ -145,9 +152,19 @@ fn choose(txn: &pb::TxnRequest, holds: &dyn Fn(&pb::Compare) -> bool) -> Plan {
 }
 
 /// Validates the operations on the chosen branches.
-pub fn check(state: &impl State, txn: &pb::TxnRequest, plan: &Plan) -> Result<(), TxnError> {
+pub fn check(
+    state: &impl State,
+    txn: &pb::TxnRequest,
+    plan: &Plan,
+    meter: &Meter,
+) -> Result<(), TxnError> {
+    check_work(meter)?;
     check_operations(state, txn, &plan.path)?;
-    check_response(state, txn, &plan.path)
+    check_response(state, txn, &plan.path, meter)
+}
+
+fn check_work(meter: &Meter) -> Result<(), TxnError> {
+    if meter.is_exhausted() { Err(TxnError::TooMuchWork) } else { Ok(()) }
 }
 
 #[derive(Debug)]
@@ -207,13 +224,13 @@ fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-fn holds(state: &impl State, compare: &pb::Compare) -> bool {
+fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) -> bool {
     let mut verdict = Verdict::default();
     if !compare.range_end.is_empty() {
         let range = KeyRange::from_request(&compare.key, &compare.range_end);
-        state.scan(&range, None, &mut |row| verdict.add(compare, &row));
+        state.scan(&range, None, meter, &mut |row| verdict.add_metered(compare, &row, meter));
     } else if let Some(row) = state.get(&compare.key) {
-        verdict.add(compare, &row);
+        verdict.add_metered(compare, &row, meter);
     }
     verdict.holds(compare)
 }
@@ -255,7 +272,7 @@ fn check_operations(
     txn: &pb::TxnRequest,
     path: &[bool],
 ) -> Result<(), TxnError> {
-    let mut deleted = KeySet::default();
+    let mut deleted = LazyCell::new(|| WriteSet::for_txn(txn));
     let (mut kept_bytes, mut largest_bytes) = (0, 0);
     for_each_operation(txn, &mut path.iter(), &mut |request| match request {
         Request::RequestPut(put) => {
@@ -273,7 +290,7 @@ fn check_operations(
             if keeps && deleted.contains(&put.key) { Err(TxnError::KeyNotFound) } else { Ok(()) }
         }
         Request::RequestDeleteRange(delete) => {
-            deleted.add(KeyRange::from_request(&delete.key, &delete.range_end));
+            deleted.add(&delete.key, &delete.range_end);
             Ok(())
         }
         Request::RequestRange(range) => check_revision(state, range.revision),
@@ -295,8 +312,13 @@ pub fn check_revision(state: &impl State, revision: i64) -> Result<(), TxnError>
     }
 }
 
-/// Checks the response size before the response is built.
-fn check_response(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Result<(), TxnError> {
+/// Checks the size of the response, and the work of reading it, before it is built.
+fn check_response(
+    state: &impl State,
+    txn: &pb::TxnRequest,
+    path: &[bool],
+    meter: &Meter,
+) -> Result<(), TxnError> {
     let mut has_rows = false;
     for_each_operation(txn, &mut path.iter(), &mut |request| {
         has_rows |= !matches!(request, Request::RequestPut(put) if !put.prev_kv);
@@ -305,7 +327,7 @@ fn check_response(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Re
     if !has_rows {
         return Ok(());
     }
-    let (mut bytes, mut written) = (0, KeySet::default());
+    let (mut bytes, mut written) = (0, WriteSet::for_txn(txn));
     let mut puts = Puts::default();
     for_each_operation(txn, &mut path.iter(), &mut |request| {
         let mut add = |row: VersionRef<'_>| {
@@ -313,25 +335,25 @@ fn check_response(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Re
             bytes <= RESPONSE_BYTES_MAX
         };
         match request {
-            Request::RequestRange(range) if !range.count_only => {
+            Request::RequestRange(range) => {
                 let (keys, at) = read_by(range);
-                let mut selection = Selection::new(range, RESPONSE_BYTES_MAX);
-                state.scan(&keys, at, &mut |row| {
-                    at.is_none() && written.contains(row.key) || selection.add(row)
-                });
-                for row in selection.into_response().0 {
-                    add(row);
+                state.meter_count(&keys, at, meter);
+                if !range.count_only {
+                    let mut selection = Selection::new(range, RESPONSE_BYTES_MAX, meter);
+                    state.scan(&keys, at, meter, &mut |row| {
+                        at.is_none() && written.contains(row.key) || selection.add(row)
+                    });
+                    selection.into_response().0.into_iter().for_each(|row| _ = add(row));
                 }
-                if at.is_none() {
-                    bytes += puts.bytes_in(range, &keys, state.limits())?;
-                }
+                bytes += puts.bytes_in(range, &keys, meter);
             }
             Request::RequestDeleteRange(delete) => {
                 let keys = KeyRange::from_request(&delete.key, &delete.range_end);
                 if delete.prev_kv {
-                    state.scan(&keys, None, &mut |row| written.contains(row.key) || add(row));
+                    state
+                        .scan(&keys, None, meter, &mut |row| written.contains(row.key) || add(row));
                 }
-                written.add(keys);
+                written.add(&delete.key, &delete.range_end);
             }
             Request::RequestPut(put) => {
                 let reads = put.prev_kv || put.ignore_value;
@@ -341,50 +363,48 @@ fn check_response(state: &impl State, txn: &pb::TxnRequest, path: &[bool]) -> Re
                 if put.prev_kv && !written.contains(&put.key) {
                     before.map(add);
                 }
-                written.add(KeyRange::single(&put.key));
-                puts.rows.insert(put.key.clone(), value_bytes);
+                written.add(&put.key, b"");
+                puts.0.insert(put.key.clone(), value_bytes);
             }
-            _ => {}
+            Request::RequestTxn(_) => unreachable!("nested transactions are flattened"),
         }
-        if bytes > RESPONSE_BYTES_MAX { Err(TxnError::ResponseTooLarge) } else { Ok(()) }
+        if bytes > RESPONSE_BYTES_MAX { Err(TxnError::ResponseTooLarge) } else { check_work(meter) }
     })
 }
 
 /// The rows that a transaction writes and can read back. They must count toward the response size,
 /// or a small request could produce a huge response.
+/// Maps each key to the size of its value.
 #[derive(Default)]
-struct Puts {
-    /// Value size by key.
-    rows: BTreeMap<Bytes, usize>,
-    /// How many of these rows the ranges have read so far.
-    read: usize,
-}
+struct Puts(BTreeMap<Bytes, usize>);
 
 impl Puts {
-    /// Upper bound on the bytes that these rows add to a range response.
-    fn bytes_in(
-        &mut self,
-        request: &pb::RangeRequest,
-        keys: &KeyRange,
-        limits: &Limits,
-    ) -> Result<usize, TxnError> {
-        if keys.is_empty() {
-            return Ok(0);
+    /// Upper bound on the bytes that these rows add to a range response. Charges reading them.
+    fn bytes_in(&self, request: &pb::RangeRequest, keys: &KeyRange, meter: &Meter) -> usize {
+        if keys.is_empty() || self.0.is_empty() {
+            return 0;
         }
         let end = keys.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let found = self.rows.range::<[u8], _>((Bound::Included(&keys.start[..]), end));
+        let rows = self.0.range::<[u8], _>((Bound::Included(&keys.start[..]), end));
+        let count = rows.clone().count();
+        // A count at an old revision undoes all of them.
+        let is_undone = request.revision > 0 && keys.as_single().is_none();
+        meter.keys(if is_undone { self.0.len() } else { count });
+        if request.revision > 0 || request.count_only {
+            return 0;
+        }
+        if is_sorted(request) {
+            let bytes = rows.clone().map(|(key, value_bytes)| ROW_BYTES + key.len() + value_bytes);
+            meter.bytes(select::sort_work(bytes.sum(), count + 1));
+        }
         let bytes = |(key, value_bytes): (&Bytes, &usize)| {
             ROW_BYTES + key.len() + if request.keys_only { 0 } else { *value_bytes }
         };
-        let mut found: Vec<usize> = found.map(bytes).collect();
-        self.read += found.len();
-        if self.read > limits.txn_repeated_keys {
-            return Err(TxnError::TooManyRepeatedReads);
-        }
+        let mut found: Vec<usize> = rows.map(bytes).collect();
         found.sort_unstable_by(|a, b| b.cmp(a));
         let limit = usize::try_from(request.limit).unwrap_or(0);
         found.truncate(if limit > 0 { limit } else { usize::MAX });
-        Ok(found.into_iter().sum())
+        found.into_iter().sum()
     }
 }
 
@@ -453,7 +473,7 @@ impl<S: State> Run<'_, S> {
         let range = KeyRange::from_request(&delete.key, &delete.range_end);
         let mut prev_kvs = Vec::new();
         if delete.prev_kv {
-            self.state.scan(&range, None, &mut |row| {
+            self.state.scan(&range, None, &Meter::unlimited(), &mut |row| {
                 prev_kvs.push(row.to_kv());
                 true
             });
@@ -465,9 +485,10 @@ impl<S: State> Run<'_, S> {
 
     fn range(&mut self, request: &pb::RangeRequest) -> pb::RangeResponse {
         let (keys, at) = read_by(request);
-        let mut selection = Selection::new(request, usize::MAX);
+        let meter = Meter::unlimited();
+        let mut selection = Selection::new(request, usize::MAX, &meter);
         if !request.count_only {
-            self.state.scan(&keys, at, &mut |row| selection.add(row));
+            self.state.scan(&keys, at, &meter, &mut |row| selection.add(row));
         }
         let (rows, more) = selection.into_response();
         let kvs = rows.iter().map(|row| row.to_kv()).collect();
@@ -524,7 +545,8 @@ pub fn sort_and_limit(request: &pb::RangeRequest, response: &mut pb::RangeRespon
     let kvs = &mut response.kvs;
     kvs.truncate(read_max(request));
     if is_sorted(request) {
-        select::sort(request, kvs, version_of);
+        let order = RowOrder::of(request);
+        kvs.sort_by(|a, b| order.compare(&version_of(a), &version_of(b)));
     }
     let limit = request.limit.max(0) as usize;
     if limit > 0 && kvs.len() > limit {

@@ -20,11 +20,11 @@ use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
 use super::gathered_state::{GatheredState, OwnedRow, version};
-use super::{Footprint, Growth, Plan, Selection, TxnError, Verdicts};
+use super::{Footprint, Growth, Plan, Selection, State as _, TxnError, Verdicts, WriteSet};
 use crate::mvcc::{Store, VersionRef};
 use crate::redo::{CHUNK_BYTES, Chunk};
-use crate::types::set::KeySet;
 use crate::types::{KeyRange, Revision};
+use crate::work::Meter;
 
 /// A transaction's reads from the shards visited so far.
 #[derive(Clone, Default, Debug)]
@@ -37,8 +37,10 @@ pub struct TxnReads {
     reads: Vec<OperationRead>,
     bytes: usize,
     pub footprint: Footprint,
-    /// Keys read more than once in the shards visited so far.
-    repeated_keys: usize,
+    /// An empty set for the writes among `reads`.
+    writes: WriteSet,
+    /// The work in the shards visited so far, in keys.
+    work_keys: usize,
     /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
     unlisted: VecDeque<(usize, KeyRange)>,
     listed_bytes: usize,
@@ -87,9 +89,8 @@ impl Budget {
         if self.bytes >= CHUNK_BYTES {
             return Some(range.start.clone());
         }
-        store.scan_some(range, Revision::MAX, self.keys_left, &mut |row| {
+        store.scan_within(range, Revision::MAX, &mut self.keys_left, &mut |row| {
             each(row.key);
-            self.keys_left = self.keys_left.saturating_sub(1);
             self.bytes += row.key.len();
             self.bytes < CHUNK_BYTES
         })
@@ -117,6 +118,7 @@ impl TxnReads {
         }
         let plan = self.verdicts.choose(&self.txn);
         let operations = plan.operations(&self.txn);
+        self.writes = WriteSet::for_operations(operations.iter().copied());
         let mut reads: Vec<_> = operations.into_iter().map(OperationRead::of).collect();
         // If any operation sorts by value, gather all values. The operations share their rows, and
         // a row without its value would sort as if the value were empty.
@@ -124,8 +126,6 @@ impl TxnReads {
             reads.iter_mut().for_each(|read| read.request.keys_only = false);
         }
         (self.plan, self.reads) = (Some(plan), reads);
-        // The second pass counts the repeated keys again.
-        self.repeated_keys = 0;
         true
     }
 
@@ -136,53 +136,64 @@ impl TxnReads {
         if self.has_unlisted() {
             return self.list(store);
         }
-        self.repeated_keys += self.footprint.repeated_keys(store, owned, &self.state.limits);
-        if self.repeated_keys > self.state.limits.txn_repeated_keys {
-            return;
-        }
+        let meter = Meter::new(self.state.limits.txn_work_keys.saturating_sub(self.work_keys));
         if let Some(plan) = &self.plan {
             self.growth.add(store, &plan.operations(&self.txn), owned, &self.state.limits);
-            self.read(store, owned);
+            self.read(store, owned, &meter);
         } else {
-            self.compare(store, owned);
+            self.compare(store, owned, &meter);
         }
+        self.work_keys += meter.used();
     }
 
-    fn compare(&mut self, store: &Store, owned: &[KeyRange]) {
+    fn compare(&mut self, store: &Store, owned: &[KeyRange], meter: &Meter) {
         for_each_compare(&self.txn, &mut |compare| {
             let keys = KeyRange::from_request(&compare.key, &compare.range_end);
-            let verdict = self.verdicts.of(compare);
             for part in within(&keys, owned) {
-                store.scan(&part, None, &mut |row| verdict.add(compare, &row));
+                let verdict = self.verdicts.of(compare);
+                let mut add = |row| verdict.add_metered(compare, &row, meter);
+                store.scan_metered(&part, None, meter, &mut add);
             }
         });
     }
 
-    fn read(&mut self, store: &Store, owned: &[KeyRange]) {
-        let mut written = KeySet::default();
+    fn read(&mut self, store: &Store, owned: &[KeyRange], meter: &Meter) {
+        // A read skips only the writes that replace or delete a key here. Otherwise writes to absent
+        // keys would cut each later range into any number of parts.
+        let (mut written, mut replaced) = (self.writes.clone(), self.writes.clone());
+        let last_read = self.reads.iter().rposition(|read| !read.writes).unwrap_or(0);
+        let (nothing, limits) = (WriteSet::default(), self.state.limits);
         self.bytes = 0;
         for (index, read) in self.reads.iter_mut().enumerate() {
             let (keys, at) = super::read_by(&read.request);
+            let skipped = match at {
+                _ if read.writes => &written,
+                None => &replaced,
+                Some(_) => &nothing,
+            };
+            let mut parts = Vec::new();
             // Skip compacted revisions. The transaction will be rejected.
-            if at.is_none_or(|at| at >= self.state.compacted) {
-                let parts = unwritten(&keys, at, &written);
-                let parts: Vec<_> = parts.iter().flat_map(|part| within(part, owned)).collect();
-                if read.is_listed {
-                    parts.iter().for_each(|part| self.state.listed_ranges.add(part.clone()));
-                    self.unlisted.extend(parts.into_iter().map(|part| (index, part)));
-                } else {
-                    read.add(
-                        store,
-                        &parts,
-                        self.state.limits.txn_read_bytes.saturating_sub(self.bytes),
-                        &self.state.limits,
-                    );
+            for here in
+                within(&keys, owned).filter(|_| at.is_none_or(|at| at >= self.state.compacted))
+            {
+                parts.extend(skipped.outside(&here).take_while(|part| meter.seek(part)));
+            }
+            if read.writes && !parts.is_empty() {
+                let pb::RangeRequest { key, range_end, .. } = &read.request;
+                written.add(key, range_end);
+                if index < last_read && parts.iter().any(|part| store.count(part, None) > 0) {
+                    replaced.add(key, range_end);
                 }
             }
-            self.bytes += read.bytes;
-            if read.writes {
-                written.add(keys);
+            if read.is_listed {
+                let ranges = parts.iter().cloned().map(|part| (part.start, part.end));
+                self.state.listed_ranges.extend(ranges);
+                self.unlisted.extend(parts.into_iter().map(|part| (index, part)));
+            } else {
+                let bytes_max = limits.txn_read_bytes.saturating_sub(self.bytes);
+                read.add(store, &parts, bytes_max, &limits, meter);
             }
+            self.bytes += read.bytes;
         }
         self.list(store);
     }
@@ -210,8 +221,8 @@ impl TxnReads {
 
     /// The limit that the transaction exceeded, if any. The rows are then incomplete.
     pub fn rejection(&self) -> Option<TxnError> {
-        if self.repeated_keys > self.state.limits.txn_repeated_keys {
-            return Some(TxnError::TooManyRepeatedReads);
+        if self.work_keys > self.state.limits.txn_work_keys {
+            return Some(TxnError::TooMuchWork);
         }
         if self.listed_bytes > self.state.limits.deleted_key_bytes {
             return Some(TxnError::RecordTooLarge);
@@ -219,26 +230,28 @@ impl TxnReads {
         (self.bytes > self.state.limits.txn_read_bytes).then_some(TxnError::ResponseTooLarge)
     }
 
-    /// Returns the transaction, its chosen branches, and a state to run them on.
+    /// Returns the transaction, its chosen branches, and a state to run them on. The caller must
+    /// [check](super::check) them with the same `meter`.
     ///
     /// # Panics
     /// If the branches have not been chosen yet.
-    pub fn finish(self) -> (Arc<pb::TxnRequest>, Plan, GatheredState) {
-        let TxnReads { txn, plan, reads, mut state, .. } = self;
-        let (mut counts, mut written) = (Vec::new(), KeySet::default());
-        for OperationRead { request, writes, count, rows, listed, .. } in reads {
-            let (keys, at) = super::read_by(&request);
-            state.add(at, rows);
-            state.listed.extend(listed);
-            if writes {
-                written.add(keys);
-            } else {
-                counts.push((unwritten(&keys, at, &written), at, count));
-            }
+    pub fn finish(self, meter: &Meter) -> (Arc<pb::TxnRequest>, Plan, GatheredState) {
+        let TxnReads { txn, plan, mut reads, mut state, writes: mut written, .. } = self;
+        for read in &mut reads {
+            state.add(super::read_by(&read.request).1, std::mem::take(&mut read.rows));
+            state.listed.extend(read.listed.take());
         }
-        for (parts, at, count) in counts {
-            let rows: usize = parts.iter().map(|part| state.within(part, at).count()).sum();
-            state.omitted.push_back(count - rows as i64);
+        for OperationRead { request, writes, count, .. } in reads {
+            if writes {
+                written.add(&request.key, &request.range_end);
+                continue;
+            }
+            let ((keys, at), mut rows) = (super::read_by(&request), 0);
+            state.scan(&keys, at, meter, &mut |row| {
+                rows += i64::from(at.is_some() || !written.contains(row.key));
+                true
+            });
+            state.omitted.push_back(count - rows);
         }
         (txn, plan.expect("the branches were chosen"), state)
     }
@@ -267,13 +280,21 @@ impl OperationRead {
 
     /// Adds the next shard's rows. `parts` is its share of the range, minus the keys that earlier
     /// operations write.
-    fn add(&mut self, store: &Store, parts: &[KeyRange], bytes_max: usize, limits: &Limits) {
-        if parts.is_empty() {
+    fn add(
+        &mut self,
+        store: &Store,
+        parts: &[KeyRange],
+        bytes_max: usize,
+        limits: &Limits,
+        meter: &Meter,
+    ) {
+        if parts.is_empty() || meter.is_exhausted() {
             return;
         }
         let (_, at) = super::read_by(&self.request);
         if !self.writes {
-            self.count += parts.iter().map(|part| store.count(part, at) as i64).sum::<i64>();
+            self.count +=
+                parts.iter().map(|part| store.count_metered(part, at, meter) as i64).sum::<i64>();
         }
         if self.request.count_only {
             return;
@@ -286,13 +307,13 @@ impl OperationRead {
             (before, self.bytes) = (std::mem::take(&mut self.rows), 0);
         }
         let bytes_max = if is_counted { bytes_max } else { usize::MAX };
-        let mut selection = Selection::new(&self.request, bytes_max);
+        let mut selection = Selection::new(&self.request, bytes_max, meter);
         let mut wants_more = before.iter().all(|(key, row)| selection.add(version((key, row))));
         for part in parts {
             if !wants_more {
                 break;
             }
-            store.scan(part, at, &mut |row| {
+            store.scan_metered(part, at, meter, &mut |row| {
                 wants_more = selection.add(row);
                 wants_more
             });
@@ -304,16 +325,12 @@ impl OperationRead {
         if is_counted {
             self.bytes += rows.iter().map(super::row_bytes).sum::<usize>();
         }
-        if self.bytes <= limits.txn_read_bytes {
+        if self.bytes <= limits.txn_read_bytes
+            && meter.bytes(rows.iter().map(super::row_bytes).sum())
+        {
             self.rows.extend(rows.iter().map(owned_row));
         }
     }
-}
-
-/// The parts of `keys` that an operation must read from the shards, given the keys already
-/// `written`.
-fn unwritten(keys: &KeyRange, at: Option<Revision>, written: &KeySet) -> Vec<KeyRange> {
-    if at.is_some() { vec![keys.clone()] } else { written.outside(keys) }
 }
 
 /// Calls `each` on every compare, including those of nested transactions.

@@ -10,10 +10,15 @@ use pb::range_request::{SortOrder, SortTarget};
 use super::{ROW_BYTES, is_sorted, passes_filters};
 use crate::mvcc::VersionRef;
 use crate::types::{LeaseId, Revision};
+use crate::work::Meter;
+
+/// The work of comparing two rows, apart from their common bytes.
+const COMPARISON_BYTES: usize = 128;
 
 /// The rows, among those added so far, that a request may return.
 pub struct Selection<'r, 'a> {
     request: &'r pb::RangeRequest,
+    meter: &'r Meter,
     rows: Vec<VersionRef<'a>>,
     /// The request's limit plus one. The extra row determines the response's `more` flag.
     rows_max: usize,
@@ -25,13 +30,17 @@ pub struct Selection<'r, 'a> {
 
 impl<'r, 'a> Selection<'r, 'a> {
     /// Creates an empty selection. It may stop early once its rows exceed `bytes_max`.
-    pub fn new(request: &'r pb::RangeRequest, bytes_max: usize) -> Selection<'r, 'a> {
+    pub fn new(
+        request: &'r pb::RangeRequest,
+        bytes_max: usize,
+        meter: &'r Meter,
+    ) -> Selection<'r, 'a> {
         let limit = usize::try_from(request.limit).unwrap_or(0);
         let rows_max = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
         // Every row costs at least `ROW_BYTES`, so this many rows already exceed `bytes_max`.
         let rows_max = rows_max.min(bytes_max / ROW_BYTES + 2);
         let replaces = limit > 0 && is_sorted(request);
-        Selection { request, rows: Vec::new(), rows_max, replaces, bytes: 0, bytes_max }
+        Selection { request, meter, rows: Vec::new(), rows_max, replaces, bytes: 0, bytes_max }
     }
 
     /// Adds the next row in key order. Returns whether more rows may be needed.
@@ -45,14 +54,29 @@ impl<'r, 'a> Selection<'r, 'a> {
             if self.rows.len() / 2 >= self.rows_max {
                 self.sort_and_truncate();
             }
-            return true;
+            return !self.meter.is_exhausted();
         }
         self.bytes += row_bytes(&visible_row(self.request, row));
         self.rows.len() < self.rows_max && self.bytes <= self.bytes_max
     }
 
+    fn sort(&mut self) {
+        let (order, meter) = (RowOrder::of(self.request), self.meter);
+        let compared = |row: &VersionRef<'_>| {
+            COMPARISON_BYTES
+                + row.key.len()
+                + if order.needs_values() { row.value.len() } else { 0 }
+        };
+        if meter.admits(sort_work(self.rows.iter().map(compared).sum(), self.rows.len())) {
+            self.rows.sort_by(|a, b| {
+                meter.bytes(COMPARISON_BYTES);
+                order.compare_with(a, b, |a, b| meter.compare(a, b))
+            });
+        }
+    }
+
     fn sort_and_truncate(&mut self) {
-        sort(self.request, &mut self.rows, |row| *row);
+        self.sort();
         self.rows.truncate(self.rows_max);
     }
 
@@ -67,7 +91,7 @@ impl<'r, 'a> Selection<'r, 'a> {
     /// The response rows as the client sees them, and whether the limit cut any off.
     pub fn into_response(mut self) -> (Vec<VersionRef<'a>>, bool) {
         if is_sorted(self.request) {
-            sort(self.request, &mut self.rows, |row| *row);
+            self.sort();
         }
         let limit = usize::try_from(self.request.limit).unwrap_or(0);
         let more = limit > 0 && self.rows.len() > limit;
@@ -77,6 +101,11 @@ impl<'r, 'a> Selection<'r, 'a> {
         self.rows.iter_mut().for_each(|row| *row = visible_row(self.request, *row));
         (self.rows, more)
     }
+}
+
+/// The most bytes that sorting compares, for this many rows with `bytes` in total.
+pub(super) fn sort_work(bytes: usize, rows: usize) -> usize {
+    bytes.saturating_mul(rows.next_power_of_two().ilog2() as usize)
 }
 
 /// Memory needed for a response row.
@@ -122,23 +151,23 @@ impl RowOrder {
 
     /// A total order: only rows with the same key are equal.
     pub fn compare(self, a: &VersionRef<'_>, b: &VersionRef<'_>) -> Ordering {
+        self.compare_with(a, b, <[u8]>::cmp)
+    }
+
+    fn compare_with(
+        self,
+        a: &VersionRef<'_>,
+        b: &VersionRef<'_>,
+        compare_bytes: impl Fn(&[u8], &[u8]) -> Ordering,
+    ) -> Ordering {
         let ascending = match self.target {
-            SortTarget::Key => a.key.cmp(b.key),
+            SortTarget::Key => compare_bytes(a.key, b.key),
             SortTarget::Version => a.version.cmp(&b.version),
             SortTarget::Create => a.create.cmp(&b.create),
             SortTarget::Mod => a.modified.cmp(&b.modified),
-            SortTarget::Value => a.value.cmp(b.value),
+            SortTarget::Value => compare_bytes(a.value, b.value),
         };
         let by_target = if self.descends { ascending.reverse() } else { ascending };
-        by_target.then_with(|| a.key.cmp(b.key))
+        by_target.then_with(|| compare_bytes(a.key, b.key))
     }
-}
-
-pub(super) fn sort<T>(
-    request: &pb::RangeRequest,
-    rows: &mut [T],
-    version: impl Fn(&T) -> VersionRef<'_>,
-) {
-    let order = RowOrder::of(request);
-    rows.sort_by(|a, b| order.compare(&version(a), &version(b)));
 }

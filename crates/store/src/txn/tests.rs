@@ -60,6 +60,10 @@ fn version_is(key: &str, version: i64) -> pb::Compare {
     compare(key, CompareTarget::Version, CompareResult::Equal, version)
 }
 
+fn holds(state: &GatheredState, compare: &pb::Compare) -> bool {
+    super::holds(state, compare, &Meter::unlimited())
+}
+
 fn run(state: &mut GatheredState, txn: &pb::TxnRequest) -> Result<TxnOutcome, TxnError> {
     let plan = plan(state, txn)?;
     Ok(execute(state, txn, &plan, &mut || Revision(10)))
@@ -344,6 +348,7 @@ fn a_sort_target_without_an_order_sorts_ascending() {
 fn only_returned_rows_count_toward_the_response_size() {
     let large = "v".repeat(RESPONSE_BYTES_MAX / 2);
     let state = state(&[("a", &large), ("b", &large), ("c", &large)]);
+    let state = GatheredState { limits: Limits::SERVER, ..state };
     let all = |request: pb::RangeRequest| {
         let request = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..request };
         op(Request::RequestRange(request))
@@ -372,18 +377,36 @@ fn only_returned_rows_count_toward_the_response_size() {
 
 #[test]
 fn reading_back_own_writes_is_limited() {
-    let (state, count) = (state(&[]), Limits::SMALL.txn_repeated_keys / 10);
+    let (state, count) = (state(&[]), Limits::SMALL.txn_work_keys / 10);
     let keys: Vec<String> = (0..count).map(|n| format!("{n:06}")).collect();
     let puts: Vec<pb::RequestOp> = keys.iter().map(|key| put(key, "")).collect();
     let single: Vec<pb::RequestOp> = keys.iter().map(|key| range(key, "")).collect();
     for (reads, expected) in [
         (single, Ok(())),
-        (vec![range("0", "1"); 10], Ok(())),
-        (vec![range("0", "1"); 11], Err(TxnError::TooManyRepeatedReads)),
+        (vec![range("0", "1"); 9], Ok(())),
+        (vec![range("0", "1"); 11], Err(TxnError::TooMuchWork)),
     ] {
         let success = [puts.clone(), reads].concat();
         let txn = pb::TxnRequest { success, ..Default::default() };
         assert_eq!(plan(&state, &txn).map(drop), expected);
+    }
+}
+
+#[test]
+fn a_sort_is_charged_for_the_bytes_that_it_compares() {
+    let sorted = pb::RangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        limit: 1,
+        sort_target: SortTarget::Value as i32,
+        keys_only: true,
+        ..Default::default()
+    };
+    let success = vec![op(Request::RequestRange(sorted)); 100];
+    let (txn, tail) = (pb::TxnRequest { success, ..Default::default() }, "v".repeat(100_000));
+    for (heads, expected) in [(["1", "2"], Ok(())), (["1", "1"], Err(TxnError::TooMuchWork))] {
+        let [a, b] = heads.map(|head| format!("{head}{tail}{tail}"));
+        assert_eq!(plan(&state(&[("a", &a), ("b", &b)]), &txn).map(drop), expected);
     }
 }
 

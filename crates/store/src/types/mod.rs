@@ -193,13 +193,10 @@ impl KeyRange {
 
     /// Returns `None` if the intersection is empty.
     pub fn intersect(&self, other: &KeyRange) -> Option<KeyRange> {
-        let start = self.start.clone().max(other.start.clone());
-        let end = match (&self.end, &other.end) {
-            (None, end) | (end, None) => end.clone(),
-            (Some(a), Some(b)) => Some(a.min(b).clone()),
-        };
-        let range = KeyRange { start, end };
-        (!range.is_empty()).then_some(range)
+        let start = (&self.start).max(&other.start);
+        let end = self.end.iter().chain(&other.end).min();
+        end.is_none_or(|end| start < end)
+            .then(|| KeyRange { start: start.clone(), end: end.cloned() })
     }
 }
 

@@ -1,4 +1,4 @@
-//! A set of keys, built from ranges.
+//! A set of keys, built from ranges: a user's permissions.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -30,53 +30,22 @@ impl KeySet {
         self.0.insert(start, end);
     }
 
-    pub fn join(&mut self, mut other: KeySet) {
-        if other.0.len() > self.0.len() {
-            std::mem::swap(self, &mut other);
-        }
-        other.0.into_iter().for_each(|(start, end)| self.add(KeyRange { start, end }));
-    }
-
     /// The disjoint, non-adjacent ranges, in ascending order.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
         self.0.iter().map(|(start, end)| KeyRange { start: start.clone(), end: end.clone() })
     }
 
-    /// The parts of `range` that are not in the set, in ascending order. O(log ranges + parts).
-    pub fn outside(&self, range: &KeyRange) -> Vec<KeyRange> {
-        let before = self.0.range(..=range.start.clone()).next_back();
-        let first = before.map_or(&range.start, |(start, _)| start);
-        let (mut parts, mut rest) = (Vec::new(), range.clone());
-        for (start, end) in self.0.range(first.clone()..) {
-            if !reaches(rest.end.as_deref(), start) {
-                break;
-            }
-            parts.push(KeyRange { start: rest.start.clone(), end: Some(start.clone()) });
-            match end {
-                Some(end) => rest.start = rest.start.max(end.clone()),
-                None => rest.end = Some(rest.start.clone()),
-            }
-        }
-        parts.push(rest);
-        parts.retain(|part| !part.is_empty());
-        parts
-    }
-
     /// The complement of the set, in ascending order.
     pub fn gaps(&self) -> Vec<KeyRange> {
-        self.outside(&KeyRange::all())
+        let starts = std::iter::once(Some(Vec::new())).chain(self.0.values().cloned());
+        let ends = self.0.keys().cloned().map(Some).chain([None]);
+        let gaps =
+            starts.zip(ends).filter_map(|(start, end)| Some(KeyRange { start: start?, end }));
+        gaps.filter(|gap| !gap.is_empty()).collect()
     }
 
-    /// Whether any key of `range` is in the set. O(log ranges).
-    pub fn overlaps(&self, range: &KeyRange) -> bool {
-        let next = self.0.range(range.start.clone()..).next();
-        !range.is_empty()
-            && (self.contains(&range.start) || next.is_some_and(|(start, _)| range.contains(start)))
-    }
-
-    /// O(log ranges).
-    pub fn contains(&self, key: &[u8]) -> bool {
-        self.covers(key, &[])
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Whether the set contains all of a request's range (see [`KeyRange::from_request`]). For an
@@ -112,19 +81,17 @@ mod tests {
         let mut next = |below| random.below(below);
         for _ in 0..500 {
             let mut ranges = Vec::new();
-            let mut sets = [KeySet::default(), KeySet::default()];
+            let mut all = KeySet::default();
             for _ in 0..next(12) {
                 let start = next(40) as u8;
                 let end = (next(12) > 0).then(|| vec![(u64::from(start) + next(8)) as u8]);
                 let range = KeyRange { start: vec![start], end };
-                sets[next(2) as usize].add(range.clone());
+                all.add(range.clone());
                 ranges.push(range);
             }
-            let [mut all, other] = sets;
-            all.join(other);
             for key in 0..50 {
                 let held = ranges.iter().any(|range| range.contains(&[key]));
-                assert_eq!(all.contains(&[key]), held, "{key} in {ranges:?}");
+                assert_eq!(all.covers(&[key], &[]), held, "{key} in {ranges:?}");
             }
             let ends = all.0.values().map(|end| end.as_deref());
             assert!(ends.zip(all.0.keys().skip(1)).all(|(end, next)| !reaches(end, next)));

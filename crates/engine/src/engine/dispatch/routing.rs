@@ -145,9 +145,7 @@ impl Engine {
                 if let Some(key) = txn::sole_key(txn) {
                     return RequestRoute::Lane(map.lane_of(key));
                 }
-                let footprint = Footprint::of(txn);
-                let past = footprint.past.iter().map(|(range, _)| range);
-                self.route_to_owners(footprint.ranges.iter().chain(past))
+                self.route_to_owners(Footprint::of(txn).ranges.iter())
             }
             Request::Compact { .. }
             | Request::LeaseGrant { .. }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use cored_store::probe::probe;
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint};
-use cored_store::types::set::KeySet;
 use cored_store::types::{LaneId, Position};
+use cored_store::work::Meter;
 
 use super::claims::{ClaimStep, Claims};
 use crate::engine::message::operations::{ClaimResult, Message, Want};
@@ -183,7 +183,8 @@ impl CrossShardTransactions {
         let lane = claims.lowest_lane();
         let lane_index = core.lane_index(lane);
         let growth = std::mem::take(&mut Arc::make_mut(reads).growth);
-        let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish();
+        let meter = Meter::new(core.limits.txn_work_keys);
+        let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish(&meter);
         let seen = state.highest.max(state.current);
         let wrap = |body: ReplyBody| if is_delete { delete_reply(body) } else { body };
         if !core.lanes[lane_index].proposals.has_capacity() {
@@ -193,7 +194,7 @@ impl CrossShardTransactions {
         let rejected = core.control.alarms.rejection(request).or(admitted.err().map(Error::from));
         let checked = match rejected {
             Some(error) => Err(error),
-            None => txn::check(&state, &txn, &plan)
+            None => txn::check(&state, &txn, &plan, &meter)
                 .and_then(|()| growth.check(|| core.order.usage().free_bytes()))
                 .map_err(Error::from),
         };
@@ -222,12 +223,9 @@ impl CrossShardTransactions {
 /// Splits a footprint into non-overlapping claims in ascending key order, each with its lane.
 /// Consecutive ranges in one lane share a claim. The first claim also covers the leases.
 fn parts_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
-    let past = footprint.past.iter().map(|(range, _)| range);
-    let mut keys = KeySet::default();
-    footprint.ranges.iter().chain(past).for_each(|range| keys.add(range.clone()));
     let mut parts: Vec<(LaneId, Claim)> = Vec::new();
-    for range in keys.ranges() {
-        for (chunk, lane) in core.control.map.split(&range) {
+    for range in &footprint.ranges {
+        for (chunk, lane) in core.control.map.split(range) {
             match parts.last_mut() {
                 Some((last, claim)) if *last == lane => claim.ranges.push(chunk),
                 _ => parts.push((lane, Claim { ranges: vec![chunk], ..Claim::default() })),

@@ -185,9 +185,7 @@ pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
             if let Some(key) = txn::sole_key(txn) {
                 return vec![KeyRange::single(key)];
             }
-            let footprint = Footprint::of(txn);
-            let past = footprint.past.into_iter().map(|(range, _)| range);
-            footprint.ranges.into_iter().chain(past).collect()
+            Footprint::of(txn).ranges
         }
         _ => Vec::new(),
     }

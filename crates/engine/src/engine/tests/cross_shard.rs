@@ -113,16 +113,16 @@ fn ranges_without_keys_need_no_shard() {
 #[test]
 fn repeated_reads_of_the_same_keys_are_limited() {
     let txn = |count| {
-        let all = read(pb::RangeRequest { count_only: true, ..Default::default() });
+        let all = read(pb::RangeRequest { min_mod_revision: 9999, ..Default::default() });
         let compare = vec![values(CompareResult::Less, "z")];
         let success = [vec![put_op("a00", 0)], vec![all; count]].concat();
         Request::Txn(pb::TxnRequest { compare, success, ..Default::default() })
     };
-    // Each range covers 40 keys, and so does the compare.
-    let most = Limits::SMALL.txn_repeated_keys / 40;
+    // Each range covers 40 keys of 64 KiB, and the compare reads them twice.
+    let most = Limits::SMALL.txn_work_keys / (40 * 64);
     for mut node in filled() {
-        let written = node.call(1, txn(most)).expect("not too many").revision;
-        assert_eq!(node.call(1, txn(most + 1)).err(), Some(TxnError::TooManyRepeatedReads.into()));
+        let written = node.call(1, txn(most - 2)).expect("not too many").revision;
+        assert_eq!(node.call(1, txn(most + 1)).err(), Some(TxnError::TooMuchWork.into()));
         assert_eq!(node.put(0, "a", ""), written.0 + 1, "no revision was taken");
     }
 }

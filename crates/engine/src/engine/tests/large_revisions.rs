@@ -117,7 +117,7 @@ fn writes_to_other_keys_are_logged_behind_a_large_deletion() {
 
 #[test]
 fn a_transaction_can_have_a_large_deletion_in_both_branches() {
-    let [_, mut node] = filled(Limits::SMALL.txn_repeated_keys + 1, "");
+    let [_, mut node] = filled(Limits::SMALL.txn_work_keys + 1, "");
     let request = Some(pb::request_op::Request::RequestDeleteRange(delete_all()));
     let failure = vec![pb::RequestOp { request }];
     let success = [failure.clone(), vec![put_op("z", 0)]].concat();

@@ -1,0 +1,74 @@
+//! Measures work where it is done, so that a request stops when it has used its budget. The unit is
+//! the time to visit one key, about 100 ns.
+
+use std::cell::Cell;
+use std::cmp::Ordering;
+
+/// Comparing, copying or prefetching this many bytes takes about as long as visiting a key.
+pub const BYTES_PER_KEY: usize = 1024;
+
+/// The work of finding the ends of a range, in keys.
+const SEEK_KEYS: usize = 4;
+
+/// The work of one request. Once it is exhausted, whatever uses it returns early with an incomplete
+/// result, which the caller must discard.
+#[derive(Debug)]
+pub struct Meter {
+    used_bytes: Cell<usize>,
+    bytes_max: usize,
+}
+
+impl Meter {
+    pub fn new(keys_max: usize) -> Meter {
+        Meter { used_bytes: Cell::new(0), bytes_max: keys_max.saturating_mul(BYTES_PER_KEY) }
+    }
+
+    /// For work that repeats what was measured before.
+    pub fn unlimited() -> Meter {
+        Meter::new(usize::MAX)
+    }
+
+    pub fn is_exhausted(&self) -> bool {
+        self.used_bytes.get() > self.bytes_max
+    }
+
+    /// The work so far, in keys.
+    pub fn used(&self) -> usize {
+        self.used_bytes.get().div_ceil(BYTES_PER_KEY)
+    }
+
+    /// The fewest keys that would exhaust it.
+    pub fn keys_to_exhaust(&self) -> usize {
+        self.bytes_max.checked_sub(self.used_bytes.get()).map_or(0, |left| left / BYTES_PER_KEY + 1)
+    }
+
+    /// Charges `bytes` that are compared or copied. Returns whether the work may continue.
+    pub fn bytes(&self, bytes: usize) -> bool {
+        self.used_bytes.update(|used| used.saturating_add(bytes));
+        !self.is_exhausted()
+    }
+
+    pub fn keys(&self, keys: usize) -> bool {
+        self.bytes(keys.saturating_mul(BYTES_PER_KEY))
+    }
+
+    /// Charges the search for a range, or for a single key.
+    pub fn seek(&self, range: &crate::types::KeyRange) -> bool {
+        self.bytes(range.start.len() + range.end.as_ref().map_or(0, Vec::len));
+        self.keys(if range.as_single().is_some() { 1 } else { SEEK_KEYS })
+    }
+
+    /// Whether a step that cannot be interrupted may start, if it takes at most `bytes`. The worst
+    /// case is rare, so it may be twice the budget. Otherwise this exhausts the meter.
+    pub fn admits(&self, bytes: usize) -> bool {
+        self.bytes(if bytes / 2 > self.bytes_max { bytes } else { 0 })
+    }
+
+    /// Compares two byte strings, and charges their common prefix.
+    pub fn compare(&self, a: &[u8], b: &[u8]) -> Ordering {
+        let chunks = a.chunks_exact(BYTES_PER_KEY).zip(b.chunks_exact(BYTES_PER_KEY));
+        let same = BYTES_PER_KEY * chunks.take_while(|(a, b)| a == b).count();
+        self.bytes(same);
+        a[same..].cmp(&b[same..])
+    }
+}
