@@ -32,7 +32,7 @@ use super::lazy_response::{
     KVS, PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
 };
 use super::memory::Reservation;
-use super::status::Status;
+use super::status::{PIN_REVOKED, Status};
 use super::{Api, encode};
 
 /// Adds the deferred rows to a write's response.
@@ -60,7 +60,7 @@ impl Api {
         let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
         let (response, held) = self.call_delete(permit, Request::DeleteRange(delete), held).await?;
         let mut completion =
-            ResponseBuilder::new(self, response.header, response.deleted > 0, held);
+            ResponseBuilder::new(self, response.header, response.deleted > 0, held)?;
         let parts = completion.with_previous(encode(&response), PREV_KVS, &keys).await?;
         parts.respond(&self.queue, completion.held).await
     }
@@ -82,7 +82,7 @@ impl Api {
         }
         let (response, held) = self.call_txn(permit, Request::Txn(sent.clone()), held).await?;
         let mut completion =
-            ResponseBuilder::new(self, response.header, has_written(&response), held);
+            ResponseBuilder::new(self, response.header, has_written(&response), held)?;
         completion.written = WriteSet::for_txn(&txn);
         let parts = completion.txn(&txn, &sent, response).await?;
         parts.respond(&self.queue, completion.held).await
@@ -181,15 +181,16 @@ impl ResponseBuilder<'_> {
         header: Option<pb::ResponseHeader>,
         has_written: bool,
         held: Reservation,
-    ) -> ResponseBuilder<'_> {
+    ) -> Result<ResponseBuilder<'_>, Status> {
         let after = Revision(header.map_or(0, |header| header.revision));
         let before = if has_written { after.prev() } else { after };
-        let [before, after] = [before, after].map(|at| ResponseBuilder::pin(api, at));
-        ResponseBuilder { api, before, after, written: WriteSet::default(), held }
+        let (before, after) = (Self::pin(api, before)?, Self::pin(api, after)?);
+        Ok(ResponseBuilder { api, before, after, written: WriteSet::default(), held })
     }
 
-    fn pin(api: &Api, at: Revision) -> Pin {
-        api.settings.pins.pin(at).expect("this or an older revision is pinned")
+    fn pin(api: &Api, at: Revision) -> Result<Pin, Status> {
+        // This or an older revision was pinned.
+        api.settings.pins.pin(at).ok_or(PIN_REVOKED)
     }
 
     /// Builds the response to the client's `original` transaction. `sent` is that transaction as
@@ -259,7 +260,7 @@ impl ResponseBuilder<'_> {
         let pin = match request.revision {
             ..=0 if self.written.overlaps(&keys) => Arc::clone(&self.after),
             ..=0 => Arc::clone(&self.before),
-            at => ResponseBuilder::pin(self.api, Revision(at)),
+            at => ResponseBuilder::pin(self.api, Revision(at))?,
         };
         let rows =
             LargeRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };

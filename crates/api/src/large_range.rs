@@ -11,19 +11,19 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use cored_engine::request::{
-    LargeRange, RangeReply, ReadLimits, ReplyBody, Request, Slice, SliceOutput, SliceReply,
+    Error, LargeRange, RangeReply, ReadLimits, ReplyBody, Request, Slice, SliceOutput, SliceReply,
 };
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::sizes::MESSAGE_BYTES_MAX;
-use cored_store::txn;
+use cored_store::txn::{self, TxnError};
 use cored_store::types::KeyRange;
 use futures_lite::stream::{self, Stream, StreamExt};
 
 use super::memory::{Account, Reservation};
 use super::request_queue::RequestQueue;
 use super::sorted_range::{Sorter, WINDOW_BYTES_MIN};
-use super::status::Status;
+use super::status::{PIN_REVOKED, Status};
 
 /// Memory reserved for a range once the engine reports an unusually large row in it. The size
 /// limits a core to sending five such ranges at a time.
@@ -246,7 +246,10 @@ impl Reader {
         // The revision was confirmed when it was pinned, so it can be read under any leader.
         let slice = Request::Slice(Box::new(slice));
         let ticket = self.held.enter(|| slice.work()).await;
-        let reply = self.queue.call_any_leader(Permit::MEMBER, slice).await?;
+        let reply = match self.queue.call_any_leader(Permit::MEMBER, slice).await {
+            Err(Error::Rejected(TxnError::Compacted)) => return Err(PIN_REVOKED),
+            reply => reply?,
+        };
         drop(ticket);
         let ReplyBody::Slice(mut sliced) = reply.body else {
             unreachable!("expected Reply::Slice")

@@ -56,6 +56,12 @@ impl Code {
     }
 }
 
+/// A large response has lost its pinned revision. A write that it reports on has been applied.
+pub(crate) const PIN_REVOKED: Status = Status::fixed(
+    Code::Aborted,
+    "the response was aborted: its compacted revision had to be freed to stay within the quota",
+);
+
 /// Maximum message length. Some messages echo part of the request, which can be several MiB.
 const TEXT_BYTES_MAX: usize = 1024;
 

@@ -1,12 +1,12 @@
 //! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
 //! every version visible at a pinned revision. This module does not know which keys are read, or
-//! for how long.
+//! for how long. When the store reaches its quota, the readers' pins [give way](Pins::give_way).
 
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use cored_store::types::Revision;
 
-/// Keeps a revision readable until the last clone is dropped.
+/// Keeps a revision readable until the last clone is dropped, or it is revoked.
 pub type Pin = Arc<Revision>;
 
 /// A member's pinned revisions. Only multi-turn reads and garbage collection take the lock, so it
@@ -16,7 +16,11 @@ pub struct Pins(Mutex<PinState>);
 
 #[derive(Debug, Default)]
 struct PinState {
-    pinned: Vec<Weak<Revision>>,
+    readers: Vec<Weak<Revision>>,
+    checkpoint: Weak<Revision>,
+    /// The latest compaction, and the number of cores that still have garbage which pins have kept.
+    compacted: Revision,
+    cores_behind: usize,
     /// Versions visible only below this revision may have been removed on some core.
     collected: Revision,
 }
@@ -24,21 +28,58 @@ struct PinState {
 impl Pins {
     /// Keeps all versions visible at revision `at`. Returns `None` if some may already be removed.
     pub fn pin(&self, at: Revision) -> Option<Pin> {
+        self.add(at, |PinState { readers, .. }, pin| {
+            if readers.len() == readers.capacity() {
+                readers.retain(|pin| pin.strong_count() > 0);
+                readers.reserve(readers.len());
+            }
+            readers.push(pin);
+        })
+    }
+
+    /// Like [`Pins::pin`], but it is never revoked. There is one checkpoint at a time.
+    pub fn pin_for_checkpoint(&self, at: Revision) -> Option<Pin> {
+        self.add(at, |state, pin| state.checkpoint = pin)
+    }
+
+    fn add(&self, at: Revision, keep: impl FnOnce(&mut PinState, Weak<Revision>)) -> Option<Pin> {
         let mut state = self.lock();
-        if at < state.collected {
-            return None;
-        }
-        let pin = Arc::new(at);
-        state.pinned.retain(|pin| pin.strong_count() > 0);
-        state.pinned.push(Arc::downgrade(&pin));
+        let pin = (at >= state.collected).then(|| Arc::new(at))?;
+        keep(&mut state, Arc::downgrade(&pin));
         Some(pin)
+    }
+
+    /// Whether a pin at `at` was revoked. A shard must check this in the step that reads there.
+    pub fn is_revoked(&self, at: Revision) -> bool {
+        at < self.lock().collected
+    }
+
+    /// Called when a write exceeds the quota. Revokes the readers' pins that keep garbage. Returns
+    /// whether such garbage is still to be collected, in which case the write may proceed.
+    pub fn give_way(&self) -> bool {
+        let mut state = self.lock();
+        if state.cores_behind > 0 && state.collected < state.compacted {
+            let compacted = state.compacted;
+            state.collected = compacted;
+            state.readers.retain(|pin| pin.upgrade().is_some_and(|at| *at >= compacted));
+        }
+        state.cores_behind > 0
+    }
+
+    /// Records that a core now has garbage that pins have kept, or no longer has any.
+    pub fn set_behind(&self, is_behind: bool) {
+        let mut state = self.lock();
+        state.cores_behind =
+            if is_behind { state.cores_behind + 1 } else { state.cores_behind - 1 };
     }
 
     /// Returns the revision up to which the caller may collect garbage: the lower of `upto` and the
     /// lowest pin. From now on, [`Pins::pin`] rejects revisions below it.
     pub fn limit_collection(&self, upto: Revision) -> Revision {
         let mut state = self.lock();
-        let first = state.pinned.iter().filter_map(Weak::upgrade).map(|pin| *pin).min();
+        state.compacted = state.compacted.max(upto);
+        let pins = state.readers.iter().chain([&state.checkpoint]);
+        let first = pins.filter_map(Weak::upgrade).map(|pin| *pin).min();
         let upto = first.map_or(upto, |first| first.min(upto));
         state.collected = state.collected.max(upto);
         upto

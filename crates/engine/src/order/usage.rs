@@ -1,9 +1,12 @@
 //! The store's total bytes in use, which is checked against the quota. Each core reports its
 //! changes at the end of a turn.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use cored_store::tenants::MeterTable;
+
+use super::pins::Pins;
 
 /// A counter that all cores update and all connections read. Aligned to 128 bytes because x86
 /// fetches cache lines in pairs. No other data depends on it, so all accesses are relaxed.
@@ -15,11 +18,13 @@ pub struct Usage {
     quota_bytes: AtomicI64,
     /// The use of the limits per user and prefix.
     pub meters: MeterTable,
+    pub(super) pins: Arc<Pins>,
 }
 
 impl Default for Usage {
     fn default() -> Usage {
-        Usage { bytes: 0.into(), quota_bytes: (-1).into(), meters: MeterTable::default() }
+        let (meters, pins) = Default::default();
+        Usage { bytes: 0.into(), quota_bytes: (-1).into(), meters, pins }
     }
 }
 
@@ -33,12 +38,10 @@ impl Usage {
         self.quota_bytes.store(bytes, Relaxed);
     }
 
-    /// A write must be smaller than this to fit within the quota.
-    pub fn free_bytes(&self) -> i64 {
-        match self.quota_bytes.load(Relaxed) {
-            ..0 => i64::MAX,
-            quota_bytes => quota_bytes.saturating_sub(self.bytes_in_use()),
-        }
+    /// Whether `bytes` more fit within the quota, if necessary by [revoking pins](Pins::give_way).
+    pub fn make_space(&self, bytes: i64) -> bool {
+        let quota_bytes = self.quota_bytes.load(Relaxed);
+        quota_bytes < 0 || bytes < quota_bytes - self.bytes_in_use() || self.pins.give_way()
     }
 
     /// Updates one core's share from its last reported value `before` to `now`.

@@ -81,7 +81,6 @@ pub struct Order {
     usage: Arc<Usage>,
     activity: Activity,
     leader: Arc<Leader>,
-    pins: Arc<Pins>,
     roles: CachePadded<RoleChanges>,
 }
 
@@ -112,7 +111,6 @@ impl Order {
             usage: Arc::default(),
             activity: Activity::new(cores),
             leader: Arc::default(),
-            pins: Arc::default(),
             roles: CachePadded(RoleChanges::new(lanes)),
         }
     }
@@ -376,7 +374,7 @@ impl Order {
     }
 
     pub fn pins(&self) -> &Arc<Pins> {
-        &self.pins
+        &self.usage.pins
     }
 
     pub fn roles(&self) -> &RoleChanges {

@@ -57,7 +57,7 @@ impl Shard {
         let mut kept_bytes = 0;
         if put.ignore_value || self.store.has_limited_prefixes() {
             let growth = Growth::of_put(&self.store, put);
-            growth.check(|| context.usage.free_bytes())?;
+            growth.check(|bytes| context.usage.make_space(bytes))?;
             kept_bytes = growth.kept_bytes;
         }
         let mut reply = pb::PutResponse::default();
@@ -115,7 +115,7 @@ impl Shard {
         let mut growth = Growth::default();
         if self.store.has_limited_prefixes() || !cost::kept_puts(request).is_empty() {
             growth.add(&self.store, &plan.operations(request), &[KeyRange::all()], &self.limits);
-            growth.check(|| context.usage.free_bytes())?;
+            growth.check(|bytes| context.usage.make_space(bytes))?;
         }
         let (mut view, kept_bytes) = (ShardState::new(self, context), growth.kept_bytes);
         let mut taken = None;

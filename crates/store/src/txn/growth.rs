@@ -69,10 +69,10 @@ impl Growth {
         }
     }
 
-    /// Fails if the write would grow a prefix beyond a limit, or keep more than `free_bytes`. The
-    /// API checks the quota for the bytes that a request contains.
-    pub fn check(&self, free_bytes: impl FnOnce() -> i64) -> Result<(), TxnError> {
-        if self.kept_bytes > 0 && self.kept_bytes >= free_bytes() {
+    /// Fails if the write would grow a prefix beyond a limit, or keep values for which there is no
+    /// space. The API checks the quota for the bytes that a request contains.
+    pub fn check(&self, has_space: impl FnOnce(i64) -> bool) -> Result<(), TxnError> {
+        if self.kept_bytes > 0 && !has_space(self.kept_bytes) {
             return Err(TxnError::OverQuota);
         }
         for (prefix, (tenant, changes)) in &self.prefixes {

@@ -318,7 +318,9 @@ impl CheckpointDirector {
         let (at, pins) = (core.position(), core.order.pins());
         // Keep the history that pinned reads need. Later reads never need older history.
         let compacted = pins.limit_collection(core.control.compacted);
-        let Some(pin) = pins.pin(compacted.max(Revision::ZERO)) else { return core.want_turn() };
+        let Some(pin) = pins.pin_for_checkpoint(compacted.max(Revision::ZERO)) else {
+            return core.want_turn();
+        };
         let (mut control, release) = (Vec::new(), core.release());
         for record in core.control.controls() {
             redo::encode_control(&mut control, at, &record, release);

@@ -15,16 +15,21 @@ pub struct GarbageCollection {
     pub is_due: bool,
     /// Whether some garbage was kept because pinned reads still need it.
     is_read: bool,
+    /// Set from then on, until that garbage is gone and the bytes in use show it.
+    is_behind: bool,
     pub collected: u64,
 }
 
 impl GarbageCollection {
     pub fn new(is_due: bool) -> GarbageCollection {
-        GarbageCollection { is_due, is_read: false, collected: 0 }
+        GarbageCollection { is_due, is_read: false, is_behind: false, collected: 0 }
     }
 
     /// Schedules another pass if pinned reads held garbage back.
-    pub fn tick(&mut self) {
+    pub fn tick(&mut self, core: &Core) {
+        if !self.is_read && !self.is_due && std::mem::take(&mut self.is_behind) {
+            core.order.pins().set_behind(false);
+        }
         self.is_due |= std::mem::take(&mut self.is_read);
     }
 
@@ -38,6 +43,9 @@ impl GarbageCollection {
         let wanted = core.control.compacted;
         let upto = core.order.pins().limit_collection(wanted);
         self.is_read = upto < wanted;
+        if self.is_read && !std::mem::replace(&mut self.is_behind, true) {
+            core.order.pins().set_behind(true);
+        }
         self.is_due = false;
         for state in &mut core.lanes {
             if state.is_sending() {

@@ -67,7 +67,7 @@ impl Engine {
         if self.forwarding.tick(core, fx) || serves_alone {
             self.start_waiting(fx);
         }
-        self.garbage.tick();
+        self.garbage.tick(&self.core);
         if self.reports.tick(&mut self.core, fx) {
             self.growth.report(&mut self.core, false, fx);
         } else {

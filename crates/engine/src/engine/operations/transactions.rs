@@ -195,7 +195,7 @@ impl CrossShardTransactions {
         let checked = match rejected {
             Some(error) => Err(error),
             None => txn::check(&state, &txn, &plan, &meter)
-                .and_then(|()| growth.check(|| core.order.usage().free_bytes()))
+                .and_then(|()| growth.check(|bytes| core.order.usage().make_space(bytes)))
                 .map_err(Error::from),
         };
         if let Err(error) = checked {

@@ -184,6 +184,9 @@ impl ShardRequests {
     }
 
     fn slice(&mut self, core: &mut Core, index: usize, slice: &Slice) -> Result<Reply, Error> {
+        if core.order.pins().is_revoked(slice.at) {
+            return Err(TxnError::Compacted.into());
+        }
         let sliced = core.unless_corrupt(|core| core.lanes[index].shard.slice(slice));
         let sliced = sliced.ok_or(Error::Corrupt)?;
         self.spend(sliced.keys, sliced.cost_bytes);
@@ -217,9 +220,10 @@ impl ShardRequests {
         range: &KeyRange,
         read: ShardRead,
     ) -> ShardReadReply {
-        let compacted = core.control.compacted;
+        let (compacted, pins) = (core.control.compacted, core.order.pins());
         let is_gone = |from: Revision, pin: &Option<Pin>| {
-            from < compacted && pin.as_ref().is_none_or(|pin| from < **pin)
+            from < compacted
+                && pin.as_ref().is_none_or(|pin| from < **pin || pins.is_revoked(**pin))
         };
         let (shard, events_max) = (&mut core.lanes[index].shard, core.limits.history_events);
         match read {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::request::LargeRange;
+use crate::request::ReadLimits;
 
 /// Reads a whole range, slice by slice.
 fn read(node: &mut Node, large: &LargeRange) -> Vec<(Bytes, Bytes)> {
@@ -54,4 +55,25 @@ fn a_large_range_is_read_at_one_revision_despite_concurrent_changes() {
     drop(large);
     node.tick(1000);
     assert_eq!(versions(&node), KEYS / 2);
+}
+
+#[test]
+fn a_pinned_read_fails_instead_of_keeping_the_store_above_its_quota() {
+    let mut node = two();
+    let large = "v".repeat(ReadLimits::RANGE.bytes);
+    node.put(0, "a", &large);
+    let reply = node.call(0, Request::Range(everything())).expect("a reply");
+    let ReplyBody::LargeRange(range) = reply.body else { panic!("it is read in slices") };
+    let read = || Request::Slice(Box::new(range.slice(KeyRange::all())));
+    let revision = node.put(0, "a", "small");
+    let usage = Arc::clone(node.order.usage());
+    usage.set_quota(large.len() as i64);
+    assert!(!usage.make_space(1), "nothing is compacted");
+    node.call(0, Request::Compact { revision, physical: true }).expect("compacted");
+    assert!(node.call(0, read()).is_ok());
+
+    assert!(usage.make_space(1));
+    assert_eq!(node.call(0, read()).err(), Some(cored_store::txn::TxnError::Compacted.into()));
+    (0..2).for_each(|_| node.tick(100));
+    assert!(usage.bytes_in_use() < 1000 && !usage.make_space(large.len() as i64));
 }
