@@ -161,6 +161,24 @@ fn a_user_has_no_more_watchers_and_leases_than_its_limits() {
 }
 
 #[test]
+fn a_user_who_may_write_no_key_can_neither_fill_the_quota_nor_raise_the_alarm() {
+    let server = start(&["--quota-backend-bytes=400000"]);
+    let port = server.place.client;
+    coredctl(port, "root", &format!("user add reader:{PASSWORD}")).expect("added");
+    let (reader, a) = (token_of(port, "reader"), token_of(port, "a"));
+    let lease = pb::LeaseGrantRequest { ttl: 600, id: 0 };
+    let grant = || error_of(port, &reader, "Lease/LeaseGrant", &lease);
+    assert_eq!(put(port, &a, "a/1", 399_000), None);
+    assert_exceeds((0..10).find_map(|_| grant()), "space exceeded");
+    assert_eq!(coredctl(port, "root", "alarm list").as_deref(), Ok(""));
+    for line in ["del a/1", "compaction --physical 3"] {
+        coredctl(port, "root", line).expect("done");
+    }
+    assert_exceeds((0..1001).find_map(|_| grant()), "leases");
+    assert_eq!(put(port, &a, "a/1", 100_000), None);
+}
+
+#[test]
 fn limits_survive_a_crash_and_a_native_backup() {
     let mut server = start(&[]);
     let port = server.place.client;

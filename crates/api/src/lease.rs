@@ -160,7 +160,8 @@ impl Api {
         let who = self.identify(caller);
         let permit = self.permit(&who, Store::check_authenticated);
         if !self.has_space(cost::LEASE_BYTES) {
-            if permit.is_ok() {
+            let may_write = who.user().is_none_or(|user| self.queue.auth().may_write_any(user));
+            if permit.is_ok() && may_write {
                 self.raise_no_space().await;
             }
             return Err(Status::NO_SPACE);

@@ -195,8 +195,10 @@ impl From<TxnError> for Status {
             TxnError::TooMuchWork => Status::TOO_MANY_OPS,
             TxnError::OverQuota => Status::NO_SPACE,
             // Only if the limit was removed before the API could look it up.
-            TxnError::PrefixFull { .. } | TxnError::TooManyLeases => {
-                Status::fixed(Code::ResourceExhausted, "limit exceeded")
+            TxnError::PrefixFull { .. } => Status::fixed(Code::ResourceExhausted, "limit exceeded"),
+            // Also for a user who may write no key, and so has a limit without a name.
+            TxnError::TooManyLeases => {
+                Status::fixed(Code::ResourceExhausted, "this user may have no more leases")
             }
         }
     }

@@ -120,6 +120,13 @@ impl Store {
         }))
     }
 
+    /// Whether `user` may write at least one key.
+    pub fn may_write_any(&self, user: &Arc<str>) -> bool {
+        let now = Principal { user: Arc::clone(user), revision: self.revision };
+        let keys = self.keys_for(Some(&now), Access::Write);
+        keys.is_ok_and(|keys| keys.is_none_or(|keys| !keys.is_empty()))
+    }
+
     /// Whether an existing watch by `who` is still authorized.
     pub fn may_keep_watching(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
         let Some(Principal { user, revision }) = who else { return !self.enabled };

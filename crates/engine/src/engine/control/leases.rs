@@ -19,6 +19,10 @@ use crate::request::{Error, ReplyBody};
 /// Maximum number of leases in one remaining-TTL record.
 const REMAINING_MAX: usize = 1000;
 
+/// The limit for a user who has none and may write no key. Its leases can never have keys, and must
+/// not use up the others' quota.
+const READERS_LEASES_MAX: i64 = 1000;
+
 /// The leader's lease state.
 pub struct Leases {
     /// Leases whose grant is logged but not yet in effect.
@@ -66,7 +70,9 @@ impl Leases {
             return core.reply_after_writes(origin, Err(Error::LeaseExists));
         }
         let limit = user.and_then(|user| {
-            let max = core.tenants.get(user.as_bytes())?.max(Kind::Leases)?;
+            let max = core.tenants.get(user.as_bytes()).and_then(|it| it.max(Kind::Leases));
+            let is_reader = || !core.control.auth.may_write_any(&user);
+            let max = max.or_else(|| is_reader().then_some(READERS_LEASES_MAX))?;
             Some((Bytes::copy_from_slice(user.as_bytes()), max as usize))
         });
         if let Some((user, max)) = &limit
