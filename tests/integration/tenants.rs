@@ -123,6 +123,26 @@ fn a_kept_value_is_charged_once_however_many_branches_keep_it() {
 }
 
 #[test]
+fn every_kept_value_is_charged_although_its_size_changes_concurrently() {
+    let server = start(&[]);
+    let (port, a, root) =
+        (server.port(), token_of(server.port(), "a"), token_of(server.port(), "root"));
+    assert_eq!(put(port, &root, "a/k", 0), None);
+    limit(port, "set --user a --write-bytes 1GB/s");
+    let (key, ignore_value, prev_kv) = ("a/k".into(), true, true);
+    let keep = pb::PutRequest { key, ignore_value, prev_kv, ..Default::default() };
+    let kept_bytes: usize = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            (0..100).for_each(|n| assert_eq!(put(port, &root, "a/k", n % 2 * 9999), None))
+        });
+        let kept = |_| call_with_token::<pb::PutResponse>(port, &a, "KV/Put", &keep).expect("kept");
+        (0..100).map(kept).map(|it| "a/k".len() + it.prev_kv.expect("a key").value.len()).sum()
+    });
+    let listed: Value = serde_json::from_str(&limit(port, "list -w json")).expect("JSON");
+    assert_eq!(listed["limits"][0]["used"].to_string().trim_matches('"'), kept_bytes.to_string());
+}
+
+#[test]
 fn a_user_has_no_more_watchers_and_leases_than_its_limits() {
     let server = start(&[]);
     let port = server.place.client;

@@ -80,7 +80,7 @@ impl Api {
                 self.settings.pins.pin(at).map(|it| pins.push(it)).is_some()
             });
         }
-        let (response, held) = self.call_txn(permit, Request::Txn(sent.clone()), held).await?;
+        let (response, held) = self.call_txn(who, permit, Request::Txn(sent.clone()), held).await?;
         let mut completion =
             ResponseBuilder::new(self, response.header, has_written(&response), held)?;
         completion.written = WriteSet::for_txn(&txn);

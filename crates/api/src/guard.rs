@@ -175,9 +175,8 @@ impl Api {
         }
     }
 
-    /// Authorizes a put, delete or transaction, including the keys attached to its leases, and
-    /// charges it to the user's rate. If an alarm would also reject the request, the alarm takes
-    /// precedence.
+    /// Authorizes a put, delete or transaction, including the keys attached to its leases. If an
+    /// alarm would also reject the request, the alarm takes precedence.
     pub(super) async fn permit_write(
         &self,
         who: &Credential,
@@ -194,12 +193,11 @@ impl Api {
             other => unreachable!("{other:?} is not a write"),
         };
         let permitted = self.permit_latest(who, check).await;
-        let permit = match permitted {
-            Ok(permit) if matches!(who, Credential::Anonymous) => return Ok(permit),
-            Ok(permit) if request.attached_leases().is_empty() => permit,
-            permitted => Box::pin(self.permit_leases(who, request, permitted)).await?,
-        };
-        self.limit_write(who, request).await.map(|()| permit)
+        match permitted {
+            Ok(permit) if matches!(who, Credential::Anonymous) => Ok(permit),
+            Ok(permit) if request.attached_leases().is_empty() => Ok(permit),
+            permitted => Box::pin(self.permit_leases(who, request, permitted)).await,
+        }
     }
 
     /// The slow path of [`Api::permit_write`]. A user who attaches a key to a lease can also revoke

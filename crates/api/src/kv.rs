@@ -7,6 +7,7 @@ use cored_engine::request::validate;
 use cored_engine::request::{RangeReply, ReadLimits, Reply, ReplyBody, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
+use cored_store::tenants::Kind;
 use cored_store::txn::cost;
 use cored_store::types::Revision;
 use prost::Message;
@@ -57,7 +58,7 @@ impl Api {
         let held = memory.reserve(bytes).await;
         let put = Request::Put(put);
         let permit = self.permit_write(who, &put).await?;
-        let (reply, held) = self.call_write(permit, put, held).await?;
+        let (reply, held) = self.call_write(who, permit, put, held).await?;
         let Reply { revision, body: ReplyBody::Put(mut response) } = reply else {
             unreachable!("expected Reply::Put")
         };
@@ -257,16 +258,21 @@ impl Api {
     ) -> Result<(pb::TxnResponse, Reservation), Status> {
         let txn = Request::Txn(txn);
         let permit = self.permit_write(who, &txn).await?;
-        self.call_txn(permit, txn, held).await
+        self.call_txn(who, permit, txn, held).await
     }
 
     async fn call_write(
         &self,
+        who: &Credential,
         permit: Permit,
         write: Request,
         held: Reservation,
     ) -> Result<(Reply, Reservation), Status> {
-        match self.queue.call_with_reservation(permit, write, held).await {
+        let replied = match self.limit_of(who, Kind::WriteBytes).is_some() {
+            true => Box::pin(self.call_limited(who, permit, write, held)).await?,
+            false => self.queue.call_with_reservation(permit, write, held).await,
+        };
+        match replied {
             Ok(replied) => Ok(replied),
             Err(error) => Err(self.write_error(error).await),
         }
@@ -274,11 +280,12 @@ impl Api {
 
     pub(super) async fn call_txn(
         &self,
+        who: &Credential,
         permit: Permit,
         txn: Request,
         held: Reservation,
     ) -> Result<(pb::TxnResponse, Reservation), Status> {
-        let (reply, held) = self.call_write(permit, txn, held).await?;
+        let (reply, held) = self.call_write(who, permit, txn, held).await?;
         let Reply { revision, body: ReplyBody::Txn(mut response) } = reply else {
             unreachable!("expected Reply::Txn")
         };

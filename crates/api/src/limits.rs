@@ -3,16 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cored_engine::request::{Error, Request};
+use bytes::Bytes;
+use cored_engine::request::{Error, Reply, Request};
 use cored_proto::{coredpb, etcdserverpb as pb};
 use cored_store::auth::{AuthError, Permit};
 use cored_store::tenants::{self, Kind, PREFIX_KINDS, Tenant};
-use cored_store::txn::{TxnError, cost};
+use cored_store::txn::{KEPT_BYTES_MAX, TxnError, cost};
+use cored_store::types::Revision;
 use prost::Message as _;
 
 use crate::Api;
 use crate::gate::Call;
 use crate::guard::Credential;
+use crate::memory::Reservation;
+use crate::shares::Ticket;
 use crate::status::{Code, Status};
 
 /// A request waits at most this long for its user's rate, and is otherwise rejected.
@@ -29,6 +33,22 @@ const THROTTLED_WAIT_NS: u64 = 10_000_000;
 
 fn now_ns() -> u64 {
     cored_os::monotonic_ns(true) as u64
+}
+
+/// Bytes that are charged to a rate on drop. Until they are measured, they are the most that they
+/// can be, so that cancelling the call saves nothing.
+struct Debt {
+    limit: Option<(Tenant, i64)>,
+    bytes: u64,
+    _turn: Ticket,
+}
+
+impl Drop for Debt {
+    fn drop(&mut self) {
+        if let Some((tenant, max)) = self.limit.as_ref().filter(|_| self.bytes > 0) {
+            tenant.meters[Kind::WriteBytes].pace(self.bytes, *max, now_ns(), u64::MAX);
+        }
+    }
 }
 
 impl Api {
@@ -74,7 +94,7 @@ impl Api {
     }
 
     /// The caller's limit of this kind, if it has one.
-    fn limit_of(&self, who: &Credential, kind: Kind) -> Option<(Tenant, i64)> {
+    pub(crate) fn limit_of(&self, who: &Credential, kind: Kind) -> Option<(Tenant, i64)> {
         let tenants = self.queue.tenants();
         let tenant = tenants.get(who.user()?.as_bytes())?;
         Some((tenant.clone(), tenant.max(kind)?))
@@ -91,15 +111,23 @@ impl Api {
         {
             share.throttle();
         }
-        self.limit_rate(&call.who, Kind::Requests, 1).await
+        self.limit_rate(&call.who, Kind::Requests, 1, ()).await
     }
 
-    /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails.
-    async fn limit_rate(&self, who: &Credential, kind: Kind, amount: u64) -> Result<(), Status> {
+    /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails. `held` is
+    /// kept only by a call that succeeds.
+    async fn limit_rate<T>(
+        &self,
+        who: &Credential,
+        kind: Kind,
+        amount: u64,
+        held: T,
+    ) -> Result<T, Status> {
         let wait = self.pace(who, kind, amount, DELAY_MAX);
+        let held = wait.map(|_| held);
         // A rejection waits too, or a client that retries immediately would keep the core busy.
         self.delay(wait.unwrap_or(DELAY_MAX)).await;
-        wait.map(drop).ok_or_else(|| self.exceeded_by(who, kind))
+        held.ok_or_else(|| self.exceeded_by(who, kind))
     }
 
     /// Long waits end together, so that their responses share a system call.
@@ -139,34 +167,56 @@ impl Api {
         tenant.meters[kind].pace(amount, max, now_ns(), wait_ns_max).map(Duration::from_nanos)
     }
 
-    /// Charges a write to the caller's rate of bytes: the keys and values that it would store.
-    pub(crate) async fn limit_write(
+    /// Runs a write of a user with a rate of bytes. The keys and values in the request are charged
+    /// before it runs. The size of those that `ignore_value` keeps is known only afterwards, so an
+    /// owner's writes of that kind run one at a time on each core.
+    pub(crate) async fn call_limited(
         &self,
         who: &Credential,
-        write: &Request,
-    ) -> Result<(), Status> {
-        if self.limit_of(who, Kind::WriteBytes).is_none() {
-            return Ok(());
-        }
-        Box::pin(async {
-            let (mut bytes, kept) = match write {
-                Request::Put(put) => {
-                    (cost::put_bytes(put), Vec::from_iter(put.ignore_value.then_some(put)))
-                }
-                Request::Txn(txn) => (cost::txn_bytes(txn), cost::kept_puts(txn)),
-                _ => (0, Vec::new()),
-            };
-            // A key is written once, however many branches put it.
-            for key in BTreeSet::from_iter(kept.into_iter().map(|put| &put.key)) {
-                let range =
-                    pb::RangeRequest { key: key.clone(), serializable: true, ..<_>::default() };
-                let rows = self.call_range(Permit::MEMBER, range).await?.1.kvs;
-                let found = pb::RangeResponse::decode(rows).expect("a valid message");
-                bytes += found.kvs.first().map_or(0, |kv| kv.value.len() as u64);
+        permit: Permit,
+        write: Request,
+        held: Reservation,
+    ) -> Result<Result<(Reply, Reservation), Error>, Status> {
+        let (bytes, kept) = match &write {
+            Request::Put(put) => {
+                (cost::put_bytes(put), Vec::from_iter(put.ignore_value.then_some(put)))
             }
-            if bytes == 0 { Ok(()) } else { self.limit_rate(who, Kind::WriteBytes, bytes).await }
-        })
-        .await
+            Request::Txn(txn) => (cost::txn_bytes(txn), cost::kept_puts(txn)),
+            _ => (0, Vec::new()),
+        };
+        // A key is written once, however many branches put it.
+        let kept = BTreeSet::from_iter(kept.into_iter().map(|put| put.key.clone()));
+        let mut turn = None;
+        if let Some(share) = held.share().filter(|_| !kept.is_empty()) {
+            turn = share.keep_values().await;
+        }
+        if bytes > 0 {
+            turn = self.limit_rate(who, Kind::WriteBytes, bytes, turn).await?;
+        }
+        let largest = self.settings.max_request_bytes;
+        let bytes = kept.len().saturating_mul(largest).min(KEPT_BYTES_MAX + largest) as u64;
+        let mut debt = Debt { limit: self.limit_of(who, Kind::WriteBytes), bytes, _turn: turn };
+        let replied = self.queue.call_with_reservation(permit, write, held).await;
+        match &replied {
+            Ok((reply, _)) => debt.bytes = self.stored(kept, reply.revision).await.unwrap_or(bytes),
+            Err(Error::Timeout | Error::LeaderChanged) => {}
+            Err(_) => debt.bytes = 0,
+        }
+        Ok(replied)
+    }
+
+    /// The size of the values that the write at revision `at` has stored under `keys`.
+    async fn stored(&self, keys: BTreeSet<Bytes>, at: Revision) -> Result<u64, Status> {
+        let mut bytes = 0;
+        for key in keys {
+            let range =
+                pb::RangeRequest { key, revision: at.0, serializable: true, ..<_>::default() };
+            let rows = self.call_range(Permit::MEMBER, range).await?.1.kvs;
+            let found = pb::RangeResponse::decode(rows).expect("a valid message");
+            let written = found.kvs.first().filter(|kv| kv.mod_revision == at.0);
+            bytes += written.map_or(0, |kv| kv.value.len() as u64);
+        }
+        Ok(bytes)
     }
 
     /// Converts the engine's error for a write. It names and counts an exceeded limit, and raises

@@ -441,6 +441,10 @@ impl Reservation {
         }
     }
 
+    pub(crate) fn share(&self) -> Option<&Rc<Share>> {
+        self.account.share()
+    }
+
     /// Waits until the window of the connection's owner has room; see [`Share::enter`].
     pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
         self.account.share()?.enter(work).await

@@ -76,6 +76,7 @@ pub(crate) struct Owner {
     streams: Arc<AtomicUsize>,
     credit: Credit,
     window: Arc<Semaphore>,
+    keeps_values: Arc<Semaphore>,
 }
 
 /// One connection's part of the core.
@@ -136,7 +137,8 @@ impl Shares {
             let (id, (held, kept)) = (all.hasher().hash_one(&key), Default::default());
             insert(&mut all, key.clone(), Arc::downgrade(&streams), |it| it.strong_count() > 0);
             let (credit, window) = (Credit::new(), Arc::new(Semaphore::new(WINDOW as usize)));
-            let owner = Rc::new(Owner { id, held, kept, streams, credit, window });
+            let keeps_values = Arc::new(Semaphore::new(1));
+            let owner = Rc::new(Owner { id, held, kept, streams, credit, window, keeps_values });
             insert(&mut owners, key, Rc::downgrade(&owner), |it| it.strong_count() > 0);
             owner
         })
@@ -207,6 +209,11 @@ impl Share {
     /// An empty charge.
     pub fn charge(self: &Rc<Share>, pool: Pool) -> Charge {
         Charge { share: Rc::clone(self), pool, bytes: 0 }
+    }
+
+    /// Waits until no other write of the owner keeps values that are not charged yet.
+    pub(crate) async fn keep_values(&self) -> Ticket {
+        Arc::clone(&self.owner().keeps_values).acquire_owned().await.ok()
     }
 
     /// Waits until the owner's window has room for `work`, which is counted in small requests.

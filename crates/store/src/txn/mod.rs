@@ -44,7 +44,7 @@ pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Limit on the total size of the existing values that a transaction's `ignore_value` puts
 /// preserve. The request size does not bound them, yet they are copied into the redo record. The
 /// largest value is not counted, so that a single value of any size can be preserved.
-const KEPT_BYTES_MAX: usize = 16 << 20;
+pub const KEPT_BYTES_MAX: usize = 16 << 20;
 
 /// Memory overhead per response row, excluding key and value.
 pub const ROW_BYTES: usize = 128;
