@@ -61,15 +61,16 @@ fn assert_exceeds(error: Option<(i32, String)>, limit: &str) {
 fn only_root_may_see_or_change_limits() {
     let server = start(&[]);
     let port = server.place.client;
-    for line in ["limit set --user b --requests 1/s", "limit remove --prefix a/", "limit list"] {
+    for line in ["limit set --of-user b --requests 1/s", "limit remove --prefix a/", "limit list"] {
         let error = coredctl(port, "a", line).expect_err("denied");
         assert!(error.contains("permission denied"), "{error}");
     }
-    let error = coredctl(port, "root", "limit set --user typo --leases 1").expect_err("rejected");
+    let error =
+        coredctl(port, "root", "limit set --of-user typo --leases 1").expect_err("rejected");
     assert!(error.contains("user name not found"), "{error}");
     // A limit cannot lock out the administrator who could lift it.
-    limit(port, "set --user root --requests 0/s");
-    limit(port, "remove --user root");
+    limit(port, "set --of-user root --requests 0/s");
+    limit(port, "remove --of-user root");
     assert_eq!(listed(port, "requests"), [""; 0]);
 }
 
@@ -98,15 +99,30 @@ fn a_users_rates_apply_to_all_of_its_connections() {
     let port = server.place.client;
     let (a, b) = (token_of(port, "a"), token_of(port, "b"));
     for (flag, name) in [("--requests 1/s", "requests"), ("--write-bytes 1kB/s", "write-bytes")] {
-        limit(port, &format!("set --user a {flag}"));
+        limit(port, &format!("set --of-user a {flag}"));
         assert_exceeds((0..100).find_map(|_| put(port, &a, "a/k", 100_000)), name);
         assert_eq!((0..10).find_map(|_| put(port, &b, "b/k", 100_000)), None);
         let page = Http::connect(port).request("GET", "/metrics", b"").expect("a page").text();
         let mut rejected = page.lines().filter(|it| it.starts_with("cored_limit_rejected_total"));
         assert!(rejected.any(|it| it.contains(name) && it.ends_with(" 1")), "{page}");
-        limit(port, "remove --user a");
+        limit(port, "remove --of-user a");
         assert_eq!(put(port, &a, "a/k", 100_000), None);
     }
+}
+
+#[test]
+fn a_default_limit_applies_to_each_user_without_one() {
+    let server = start(&[]);
+    let port = server.place.client;
+    limit(port, "set --default-user --leases 1");
+    limit(port, "set --of-user b --leases 2");
+    coredctl(port, "root", &format!("user add later:{PASSWORD}")).expect("added");
+    let granted = ["a", "later", "b", "root"].map(|user| {
+        let (token, lease) = (token_of(port, user), pb::LeaseGrantRequest { ttl: 600, id: 0 });
+        (0..3).filter(|_| error_of(port, &token, "Lease/LeaseGrant", &lease).is_none()).count()
+    });
+    assert_eq!(granted, [1, 1, 2, 3]);
+    assert_eq!(listed(port, "leases"), ["user", "(default)", "leases", "1", "1", "4"]);
 }
 
 #[test]
@@ -114,7 +130,7 @@ fn a_kept_value_is_charged_once_however_many_branches_keep_it() {
     let server = start(&[]);
     let (port, a) = (server.port(), token_of(server.port(), "a"));
     assert_eq!(put(port, &a, "a/k", 1_000_000), None);
-    limit(port, "set --user a --write-bytes 1GB/s");
+    limit(port, "set --of-user a --write-bytes 1GB/s");
     let keep = pb::PutRequest { key: "a/k".into(), ignore_value: true, ..Default::default() };
     let keep = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(keep)) }];
     let txn = pb::TxnRequest { compare: Vec::new(), success: keep.clone(), failure: keep };
@@ -128,7 +144,7 @@ fn every_kept_value_is_charged_although_its_size_changes_concurrently() {
     let (port, a, root) =
         (server.port(), token_of(server.port(), "a"), token_of(server.port(), "root"));
     assert_eq!(put(port, &root, "a/k", 0), None);
-    limit(port, "set --user a --write-bytes 1GB/s");
+    limit(port, "set --of-user a --write-bytes 1GB/s");
     let (key, ignore_value, prev_kv) = ("a/k".into(), true, true);
     let keep = pb::PutRequest { key, ignore_value, prev_kv, ..Default::default() };
     let kept_bytes: usize = std::thread::scope(|scope| {
@@ -147,7 +163,7 @@ fn a_user_has_no_more_watchers_and_leases_than_its_limits() {
     let server = start(&[]);
     let port = server.place.client;
     let a = token_of(port, "a");
-    limit(port, "set --user a --watchers 2 --leases 1");
+    limit(port, "set --of-user a --watchers 2 --leases 1");
     let grant =
         |id| error_of(port, &a, "Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 600, id });
     assert_eq!(grant(1), None);
@@ -283,7 +299,7 @@ fn a_stalled_audit_log_blocks_no_call_and_counts_dropped_lines() {
     let txn = pb::TxnRequest { compare: (0..100).map(compare).collect(), ..Default::default() };
     let (port, a) = (server.place.client, token_of(server.place.client, "a"));
     (0..CALLS).for_each(|_| assert!(error_of(port, &a, "KV/Txn", &txn).is_some()));
-    limit(port, "set --user a --leases 1");
+    limit(port, "set --of-user a --leases 1");
 
     let (mut logged, mut dropped, mut has_limit) = (0, 0, false);
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(pipe));

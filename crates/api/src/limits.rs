@@ -85,6 +85,7 @@ impl Api {
             Err(invalid("a limited prefix must not exceed 1024 bytes"))
         } else if PREFIX_KINDS.contains(&kind)
             || limit.max < 0
+            || limit.subject == tenants::DEFAULT_USER
             || std::str::from_utf8(&limit.subject).is_ok_and(is_user)
         {
             Ok(coredpb::Limit { used: 0, rejected: 0, ..limit })

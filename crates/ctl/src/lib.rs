@@ -223,9 +223,7 @@ fn parse(name: Name) -> Result<Option<CommandLine>, Failure> {
     if std::env::args_os().any(|word| word.as_encoded_bytes().contains(&b'=')) {
         command = flags::with_values(command);
     }
-    let mut words: Vec<_> = std::env::args_os().collect();
-    limit::rename_user_flag(&mut words);
-    let parsed = command.try_get_matches_from(words);
+    let parsed = command.try_get_matches();
     match parsed.and_then(|matches| CommandLine::from_arg_matches(&matches)) {
         Ok(line) => Ok(Some(line)),
         Err(error) => match error.kind() {

@@ -16,9 +16,6 @@ const USER_KINDS: [Kind; 4] = [Kind::Requests, Kind::WriteBytes, Kind::Watchers,
 #[derive(Subcommand, Debug)]
 pub enum Limits {
     /// Sets limits of a user or prefix, and leaves its others alone. `none` removes a limit.
-    ///
-    /// Here, --user names the limited user. Authenticate with ETCDCTL_USER, a certificate, or
-    /// --user before the word `limit`.
     Set(Set),
     /// Lists all limits, with their use and rejections on the member that responds.
     List,
@@ -29,9 +26,12 @@ pub enum Limits {
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 pub struct Subject {
-    /// The limited user. Also spelled --user.
-    #[arg(long = "of-user", value_name = "NAME")]
+    /// The limited user.
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     of_user: Option<String>,
+    /// Each user who has no such limit of its own, except those with the root role.
+    #[arg(long)]
+    default_user: bool,
     /// The limited key prefix.
     #[arg(long)]
     prefix: Option<String>,
@@ -54,10 +54,10 @@ pub struct Set {
     #[arg(long, value_name = "N", value_parser = amount, conflicts_with = "prefix")]
     leases: Option<i64>,
     /// The current keys and values under a prefix, such as 1GB or 512MiB.
-    #[arg(long, value_name = "SIZE", value_parser = amount, conflicts_with = "of_user")]
+    #[arg(long, value_name = "SIZE", value_parser = amount, conflicts_with_all = ["of_user", "default_user"])]
     bytes: Option<i64>,
     /// The keys under a prefix.
-    #[arg(long, value_name = "N", value_parser = amount, conflicts_with = "of_user")]
+    #[arg(long, value_name = "N", value_parser = amount, conflicts_with_all = ["of_user", "default_user"])]
     keys: Option<i64>,
 }
 
@@ -98,40 +98,23 @@ impl Limits {
         let response = client
             .call(&LimitSetRequest { limits: changes.into_iter().map(limit).collect() })
             .await?;
+        let shown =
+            if subject.default_user { "the default user".into() } else { readable::key(&name) };
         match out.format() {
-            Format::Simple => out.line(format_args!("Limits of {} {done}", readable::key(&name))),
+            Format::Simple => out.line(format_args!("Limits of {shown} {done}")),
             _ => out.message(&response),
         }
     }
 }
 
-/// Renames `--user` after `limit set` or `limit remove`, where it names the limited user. Anywhere
-/// else, and with a password, it is the global flag for credentials.
-pub fn rename_user_flag(words: &mut [std::ffi::OsString]) {
-    let is_command = |pair: &[std::ffi::OsString]| {
-        pair[0] == "limit" && (pair[1] == "set" || pair[1] == "remove")
-    };
-    let Some(command) = words.windows(2).position(is_command) else { return };
-    for at in command + 2..words.len() {
-        let text = |at: usize| words.get(at).and_then(|word| word.to_str()).unwrap_or_default();
-        let renamed = match text(at).strip_prefix("--user") {
-            Some("") if !text(at + 1).contains(':') => "--of-user".to_owned(),
-            Some(value) if value.starts_with('=') && !value.contains(':') => {
-                format!("--of-user{value}")
-            }
-            _ => continue,
-        };
-        return words[at] = renamed.into();
-    }
-}
-
 fn row(limit: &Limit) -> Vec<String> {
     let kind = limit.kind();
+    let is_default = limit.subject == tenants::DEFAULT_USER && !PREFIX_KINDS.contains(&kind);
     let is_rate = matches!(kind, Kind::Requests | Kind::WriteBytes);
     let (max, used) = (show(kind, limit.max as f64), show(kind, limit.used as f64));
     vec![
         if PREFIX_KINDS.contains(&kind) { "prefix" } else { "user" }.to_owned(),
-        readable::key(&limit.subject),
+        if is_default { "(default)".to_owned() } else { readable::key(&limit.subject) },
         tenants::name(kind).to_owned(),
         if is_rate { max + "/s" } else { max },
         if is_rate { used + " in total" } else { used },

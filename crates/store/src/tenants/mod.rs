@@ -30,6 +30,10 @@ const KINDS: [Kind; 6] =
 /// The kinds whose subject is a prefix. All others apply to a user.
 pub const PREFIX_KINDS: [Kind; 2] = [Kind::Bytes, Kind::Keys];
 
+/// The subject whose limits apply to each user who has none of that kind, and lacks the root role. No
+/// user has this name.
+pub const DEFAULT_USER: &[u8] = b"";
+
 /// A subject's limits, indexed by [`Kind`].
 type Maxima = [Option<i64>; KINDS.len()];
 
@@ -61,6 +65,17 @@ impl Table {
         }
     }
 
+    /// The limits of the [`DEFAULT_USER`], if it has any.
+    fn defaults(&self) -> Option<Maxima> {
+        let mut maxima = *self.0.get(DEFAULT_USER)?;
+        PREFIX_KINDS.iter().for_each(|kind| maxima[*kind as usize] = None);
+        Some(maxima).filter(|it| *it != Maxima::default())
+    }
+
+    pub fn has_defaults(&self) -> bool {
+        self.defaults().is_some()
+    }
+
     /// The changes that turn an empty table into this one, sorted by subject and kind.
     pub fn limits(&self) -> Vec<Limit> {
         let of_subject = |(subject, maxima): (&Bytes, &Maxima)| {
@@ -82,12 +97,14 @@ pub struct Tenants(BTreeMap<Bytes, Tenant>);
 #[derive(Clone, Debug)]
 pub struct Tenant {
     maxima: Maxima,
+    /// Those of the [`DEFAULT_USER`], if they apply.
+    defaults: Maxima,
     pub meters: Arc<Meters>,
 }
 
 impl Tenant {
     pub fn max(&self, kind: Kind) -> Option<i64> {
-        self.maxima[kind as usize]
+        self.maxima[kind as usize].or(self.defaults[kind as usize])
     }
 
     fn is_prefix(&self) -> bool {
@@ -96,11 +113,35 @@ impl Tenant {
 }
 
 impl Tenants {
-    pub fn new(table: &Table, meters: &MeterTable) -> Tenants {
-        let tenant = |(subject, maxima): (&Bytes, &Maxima)| {
-            (subject.clone(), Tenant { maxima: *maxima, meters: meters.of(subject) })
+    /// `users` are the names of those to whom default limits apply.
+    pub fn new<'a>(
+        table: &Table,
+        meters: &MeterTable,
+        users: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Tenants {
+        let tenant = |subject: &Bytes, maxima| Tenant {
+            maxima,
+            defaults: Maxima::default(),
+            meters: meters.of(subject),
         };
-        Tenants(table.0.iter().map(tenant).collect())
+        let mut all: BTreeMap<_, _> =
+            table.0.iter().map(|(subject, own)| (subject.clone(), tenant(subject, *own))).collect();
+        if let Some(defaults) = table.defaults() {
+            for user in users {
+                let entry = all.entry(user.clone());
+                entry.or_insert_with(|| tenant(user, Maxima::default())).defaults = defaults;
+            }
+        }
+        Tenants(all)
+    }
+
+    /// The tenants that are subject to the limit of this kind that `subject` has.
+    pub fn bound_by(&self, subject: &[u8], kind: Kind) -> Vec<&Tenant> {
+        if subject != DEFAULT_USER || PREFIX_KINDS.contains(&kind) {
+            return self.get(subject).into_iter().collect();
+        }
+        let inherits = |it: &&Tenant| it.maxima[kind as usize].is_none() && it.max(kind).is_some();
+        self.0.values().filter(inherits).collect()
     }
 
     pub fn get(&self, subject: &[u8]) -> Option<&Tenant> {
@@ -120,12 +161,16 @@ impl Tenants {
         self.prefixes().find(|(prefix, _)| crc32c::crc32c(prefix) == crc)
     }
 
-    /// All limits with their use and rejections on this member, sorted by subject and kind.
+    /// All limits with their use and rejections on this member, sorted by subject and kind. A default
+    /// limit has the highest use among its users, and the sum of their rejections.
     pub fn report(&self) -> Vec<Limit> {
         let of_subject = |(subject, tenant): (&Bytes, &Tenant)| {
             KINDS.map(|kind| {
-                let (max, meter) = (tenant.max(kind)?, &tenant.meters[kind]);
-                let (used, rejected) = (meter.used(), meter.rejected());
+                let max = tenant.maxima[kind as usize]?;
+                let meters = self.bound_by(subject, kind).into_iter().map(|it| &it.meters[kind]);
+                let (used, rejected) = meters.fold((0, 0), |(used, rejected), meter| {
+                    (meter.used().max(used), rejected + meter.rejected())
+                });
                 Some(Limit { kind: kind.into(), subject: subject.clone(), max, used, rejected })
             })
         };

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cored_store::auth::ROOT;
 use cored_store::tenants::{Kind, Limit, Tenants};
 
 use crate::engine::core::{Core, LaneState};
@@ -10,12 +11,17 @@ use crate::engine::core::{Core, LaneState};
 const COUNTED_KEYS_MAX: usize = 1024;
 
 impl Core {
-    /// Must be called at startup, and after `changes` were applied to the control state.
+    /// Must be called at startup, and after `changes` were applied to the control state. With
+    /// default limits, also after a change to the users.
     pub fn update_tenants(&mut self, changes: &[Limit]) {
-        self.tenants = Arc::new(Tenants::new(&self.control.limits, &self.order.usage().meters));
+        let users =
+            self.control.auth.users().filter(|it| !it.roles.iter().any(|role| role == ROOT));
+        let (limits, meters) = (&self.control.limits, &self.order.usage().meters);
+        self.tenants = Arc::new(Tenants::new(limits, meters, users.map(|user| &user.name)));
         self.lanes.iter_mut().for_each(|state| state.shard.set_tenants(&self.tenants));
         for limit in changes {
-            self.tenants.get(&limit.subject).inspect(|it| it.meters[limit.kind()].reset_rate());
+            let tenants = self.tenants.bound_by(&limit.subject, limit.kind());
+            tenants.iter().for_each(|it| it.meters[limit.kind()].reset_rate());
         }
         self.meter_leases();
     }

@@ -50,6 +50,7 @@ impl Engine {
         core.control.change(control);
         match control {
             Control::Limits(changes) => core.update_tenants(changes),
+            Control::Auth(_) if core.control.limits.has_defaults() => core.update_tenants(&[]),
             Control::LeaseOwner { .. } | Control::Revoke(_) => core.meter_leases(),
             _ => {}
         }

@@ -181,7 +181,7 @@ fn a_prefix_is_recounted_after_each_checkpoint_during_a_range_move() {
     let (from, mut to) = (frozen_at_5(), empty_frozen_at(1));
     let mut table = Table::default();
     table.apply(&[Limit { kind: Kind::Keys.into(), max: 10, ..Limit::default() }]);
-    let tenants = Tenants::new(&table, &MeterTable::default());
+    let tenants = Tenants::new(&table, &MeterTable::default(), []);
     to.set_tenants(&tenants);
     to.own(vec![range("b", "c")]);
     drop(to.swap(Images::default().build::<Layer>(Revision(1), &[], Revision::ZERO)));
