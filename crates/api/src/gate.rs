@@ -38,6 +38,9 @@ const BYTES_PER_WORK: usize = 16 << 10;
 /// A stream that requires a leader fails after this many election timeouts without one.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
+const TOO_MANY_STRANGERS: Status =
+    Status::fixed(Code::ResourceExhausted, "too many open calls without valid credentials");
+
 /// A call that has entered the gate.
 pub(crate) struct Call {
     pub(crate) method: Method,
@@ -62,6 +65,21 @@ impl Deref for Call {
 impl Call {
     fn new(method: Method, caller: Caller) -> Call {
         Call { method, caller, who: Credential::Anonymous, permit: None, is_known_at_source: false }
+    }
+
+    /// Whether the caller has no identity, here or at a standby's source.
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.who.user().is_none() && !self.is_known_at_source
+    }
+
+    fn admit_stranger(&self) -> Result<(), Status> {
+        let is_stream = self.method.kind() != Kind::Unary;
+        match self.who {
+            _ if self.memory.share().is_none_or(|it| it.admit_stranger(is_stream)) => Ok(()),
+            // This makes a client with an expired token log in again.
+            Credential::Invalid if !is_stream => Err(Status::INVALID_AUTH_TOKEN),
+            _ => Err(TOO_MANY_STRANGERS),
+        }
     }
 
     /// The permit of a [`Access::User`] or [`Access::Root`] call.
@@ -125,7 +143,9 @@ impl Api {
             if let Err(rejected) = self.admit(&mut call).await {
                 // As in etcd, the first message is rejected, not the stream: a Go client that
                 // sends on a closed stream reports "EOF" instead of the status.
-                if method.kind() == Kind::BidiStream && rejected != Status::NO_LEADER {
+                if method.kind() == Kind::BidiStream
+                    && ![Status::NO_LEADER, TOO_MANY_STRANGERS].contains(&rejected)
+                {
                     let _ = receive(UNCHARGED_BYTES).await;
                 }
                 return Err(rejected);
@@ -163,11 +183,16 @@ impl Api {
     }
 
     async fn admit(&self, call: &mut Call) -> Result<(), Status> {
-        if !self.may_proxy(call.method) {
+        let may_proxy = self.may_proxy(call.method);
+        if may_proxy && matches!(call.who, Credential::Invalid) {
+            call.is_known_at_source = Box::pin(self.is_known_at_source(call)).await;
+        }
+        if call.is_stranger() && self.queue.auth().is_enabled() {
+            call.admit_stranger()?;
+        }
+        if !may_proxy {
             self.require_leader(call)?;
             call.permit = Some(self.authorize(call, &call.who).await?);
-        } else if matches!(call.who, Credential::Invalid) {
-            call.is_known_at_source = Box::pin(self.is_known_at_source(call)).await;
         }
         // An administrator can always lift a limit.
         if call.who.user().is_some() && properties(call.method).access != Access::Root {

@@ -1,5 +1,7 @@
 //! Divides a core between its clients. Each connection has a [`Share`], and belongs to an *owner*:
-//! the first user who makes a call on it, and until then its address.
+//! the first user who makes a call on it, and until then its address. While authentication is
+//! enabled, all connections that have only made calls without an identity have one owner, the
+//! *strangers*, with a smaller share.
 //!
 //! ```text
 //! memory, streams   a connection gets half of a pool, an owner three quarters; see `fair_share`
@@ -29,6 +31,14 @@ use pacing::{Contention, Credit, Rounds};
 /// owner's request thus waits a few milliseconds at most, for the core or for the disk.
 const WINDOW: u32 = 512;
 
+/// What the strangers hold counts this many times, which leaves them a ninth of each pool.
+const STRANGERS_WEIGHT: usize = 24;
+
+/// Above this many streams of strangers on the member, a connection may have only
+/// [`STRANGER_CALLS_MIN`] unary calls, which suffice for health checks and logins.
+const STRANGERS_STREAMS_MAX: usize = 1024;
+const STRANGER_CALLS_MIN: usize = 2;
+
 /// A kind of memory that a core's clients share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pool {
@@ -47,6 +57,7 @@ type Held = [Cell<usize>; 3];
 enum OwnerKey {
     Address(Source),
     User(Arc<str>),
+    Strangers,
 }
 
 /// What all cores of a member know about the owners.
@@ -70,6 +81,7 @@ pub struct Shares {
 pub(crate) struct Owner {
     /// The same on all cores.
     id: u64,
+    is_strangers: bool,
     held: Held,
     /// Response bytes set aside for its connections that have waited long.
     pub(crate) kept: Cell<usize>,
@@ -135,10 +147,20 @@ impl Shares {
             let mut all = self.member.streams.lock().unwrap_or_else(PoisonError::into_inner);
             let streams = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_default();
             let (id, (held, kept)) = (all.hasher().hash_one(&key), Default::default());
+            let is_strangers = key == OwnerKey::Strangers;
             insert(&mut all, key.clone(), Arc::downgrade(&streams), |it| it.strong_count() > 0);
             let (credit, window) = (Credit::new(), Arc::new(Semaphore::new(WINDOW as usize)));
             let keeps_values = Arc::new(Semaphore::new(1));
-            let owner = Rc::new(Owner { id, held, kept, streams, credit, window, keeps_values });
+            let owner = Rc::new(Owner {
+                id,
+                is_strangers,
+                held,
+                kept,
+                streams,
+                credit,
+                window,
+                keeps_values,
+            });
             insert(&mut owners, key, Rc::downgrade(&owner), |it| it.strong_count() > 0);
             owner
         })
@@ -171,10 +193,26 @@ impl Share {
     /// Gives the connection, with all it holds, to the first user who makes a call on it. It never
     /// changes its owner again, or a client could pass its memory from one user to another.
     pub(crate) fn identify(&self, user: &Arc<str>) {
-        if self.has_user.replace(true) {
-            return;
+        if !self.has_user.replace(true) {
+            self.give_to(OwnerKey::User(Arc::clone(user)));
         }
-        let new = self.shares.owner(OwnerKey::User(Arc::clone(user)));
+    }
+
+    /// Notes a call without an identity while authentication is enabled. Returns whether there is
+    /// room for it.
+    pub(crate) fn admit_stranger(&self, is_stream: bool) -> bool {
+        if self.has_user.get() {
+            return true;
+        }
+        if !self.owner.borrow().is_strangers {
+            self.give_to(OwnerKey::Strangers);
+        }
+        self.owner.borrow().streams.load(Relaxed) <= STRANGERS_STREAMS_MAX
+            || !is_stream && self.streams.get() <= STRANGER_CALLS_MIN
+    }
+
+    fn give_to(&self, owner: OwnerKey) {
+        let new = self.shares.owner(owner);
         let old = self.owner.replace(Rc::clone(&new));
         for ((own, old), new) in self.held.iter().zip(&old.held).zip(&new.held) {
             old.update(|held| held - own.get());
@@ -194,9 +232,11 @@ impl Share {
         owner.streams.load(Relaxed)
     }
 
-    /// The bytes that the connection holds, and those of its owner.
+    /// The bytes that the connection holds, and those that count against its owner.
     pub(crate) fn held(&self, pool: Pool) -> (usize, usize) {
-        (self.held[pool as usize].get(), self.owner.borrow().held[pool as usize].get())
+        let owner = self.owner.borrow();
+        let weight = if owner.is_strangers { STRANGERS_WEIGHT } else { 1 };
+        (self.held[pool as usize].get(), weight * owner.held[pool as usize].get())
     }
 
     /// Changes what the connection holds from `before` to `now` bytes, regardless of its share.

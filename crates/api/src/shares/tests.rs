@@ -39,6 +39,22 @@ fn a_user_leaves_a_quarter_however_many_connections_and_addresses_it_has() {
 }
 
 #[test]
+fn strangers_share_one_small_allowance_however_many_addresses_they_have() {
+    let shares = shares();
+    let strangers: Vec<_> = (1..50).map(|host| from(&shares, host)).collect();
+    assert!(strangers.iter().all(|it| it.admit_stranger(true)));
+    let _charges: Vec<_> = strangers.iter().map(fill).collect();
+    assert_eq!(shares.held(Pool::Requests), 1000_usize.div_ceil(9));
+
+    strangers[0].set_streams(STRANGERS_STREAMS_MAX);
+    strangers[1].set_streams(1);
+    assert!(!strangers[0].admit_stranger(false) && !strangers[1].admit_stranger(true));
+    assert!(strangers[1].admit_stranger(false), "a health check or a login");
+    strangers[1].identify(&"ann".into());
+    assert!(strangers[1].admit_stranger(true) && fill(&strangers[1]).bytes > 400);
+}
+
+#[test]
 fn a_connection_takes_what_it_holds_to_its_first_user_only() {
     let shares = shares();
     let share = from(&shares, 1);
