@@ -265,6 +265,9 @@ fn the_audit_log_has_administration_denials_and_chosen_prefixes_but_no_secrets()
     call_with_token::<pb::RangeResponse>(port, &root, "KV/Range", &all).expect("permitted");
     let stream = pb::RangeRequest { key: "a/k".into(), ..Default::default() };
     assert_eq!(error_of(port, &a, "KV/RangeStream", &stream), None);
+    let compare = ["b/k", "a/k"].map(|key| pb::Compare { key: key.into(), ..Default::default() });
+    let txn = pb::TxnRequest { compare: compare.into(), ..Default::default() };
+    assert_eq!(error_of(port, &root, "KV/Txn", &txn), None);
     server.stop();
 
     let denied = "etcdserver: permission denied";
@@ -277,7 +280,13 @@ fn the_audit_log_has_administration_denials_and_chosen_prefixes_but_no_secrets()
         |method, name| audited(&log, method).iter().map(|it| it[name].clone()).collect::<Value>();
     assert_eq!(column("Range", "user"), json!(["root"]));
     assert_eq!(column("RangeStream", "result"), json!(["Started"]));
-    assert_eq!(column("Authenticate", "user"), json!(["a", null]));
+    assert_eq!(column("Txn", "keys"), json!([[{ "key": "a/k" }]]));
+    assert_eq!(column("Txn", "more_keys"), json!([true]));
+    let logins = audited(&log, "Authenticate");
+    let logins: Vec<_> =
+        logins.iter().map(|it| json!([it["user"], it["result"] == "OK"])).collect();
+    let expected = json!([["a", true], ["b", true], ["a", false], [null, false], ["root", true]]);
+    assert_eq!(Value::from(logins), expected);
     assert_eq!(column("UserAdd", "targets"), json!([["root"], ["a"], ["b"]]));
     assert_eq!(column("AuthEnable", "result"), json!(["OK"]));
     let text = std::fs::read_to_string(&log).expect("a log");

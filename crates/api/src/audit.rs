@@ -1,4 +1,4 @@
-//! The audit log: one line of JSON for each administrative call, failed authentication and denied
+//! The audit log: one line of JSON for each administrative call, login and denied
 //! permission, and for each call that names keys under an audited prefix. Only the fields that are
 //! picked here are logged, so never a value, password or token.
 
@@ -32,13 +32,13 @@ pub struct AuditLog {
     pub write: Box<Writer>,
 }
 
-/// Queues a line without blocking.
-pub type Writer = dyn Fn(&str, Priority) + Send + Sync;
+/// Queues a line without blocking. The last argument is the user who has caused it, if it is known.
+pub type Writer = dyn Fn(&str, Priority, Option<&Arc<str>>) + Send + Sync;
 
 /// Why a line is logged, which decides whether a flood of others may displace it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Priority {
-    /// Anyone can cause such a line.
+    /// It needs no permission to cause such a line.
     Denial,
     Access,
     /// A successful call that needs the root role.
@@ -53,6 +53,8 @@ pub(crate) struct AuditEntry {
     user: Option<Arc<str>>,
     client: Option<std::net::SocketAddr>,
     fields: Map<String, Value>,
+    /// Whether the caller has no identity, although authentication is enabled.
+    is_stranger: bool,
     is_admin: bool,
     has_audited_keys: bool,
     /// The bytes of the keys in `fields`.
@@ -94,6 +96,7 @@ impl Api {
             user: user.cloned(),
             client: caller.client,
             fields: Map::new(),
+            is_stranger: user.is_none() && self.queue.auth().is_enabled(),
             is_admin,
             has_audited_keys: false,
             key_bytes: 0,
@@ -125,6 +128,7 @@ impl AuditEntry {
     /// encoding can hide a key. Fails only for a transaction that is too large to decode.
     pub(crate) fn describe(&mut self, call: &Call, request: &Bytes) -> Result<(), Status> {
         let bytes = |number| wire::last_bytes(request, number);
+        self.is_stranger &= call.is_stranger();
         match call.method {
             Method::Range | Method::RangeStream | Method::DeleteRange => {
                 self.add_keys(bytes(1), bytes(2))
@@ -213,18 +217,24 @@ impl AuditEntry {
         let is_audited = self.log.prefixes.iter().any(overlaps);
         if is_audited && !std::mem::replace(&mut self.has_audited_keys, true) {
             self.key_bytes = 0;
-            self.fields.remove("keys");
-            self.fields.remove("more_keys");
+            if self.fields.remove("keys").is_some() {
+                self.note_omission();
+            }
         }
-        if is_audited || !self.has_audited_keys {
-            self.add_range(key, range_end);
+        match is_audited || !self.has_audited_keys {
+            true => self.add_range(key, range_end),
+            false => self.note_omission(),
         }
+    }
+
+    fn note_omission(&mut self) {
+        self.fields.insert("more_keys".into(), true.into());
     }
 
     fn add_range(&mut self, key: &[u8], range_end: &[u8]) {
         let Value::Array(ranges) = self.fields.entry("keys").or_insert(json!([])) else { return };
         if ranges.len() >= RANGES_MAX || self.key_bytes >= KEY_BYTES_MAX {
-            return drop(self.fields.insert("more_keys".into(), true.into()));
+            return self.note_omission();
         }
         let range = match range_end {
             [] => json!({ "key": text(key) }),
@@ -274,7 +284,9 @@ impl Drop for AuditEntry {
     fn drop(&mut self) {
         let is_denied = self.failure.as_ref().is_some_and(is_denial);
         let is_logged = self.stream == StreamPhase::Started && self.failure.is_none();
-        if is_logged || !(self.is_admin || self.has_audited_keys || is_denied) {
+        let is_login = self.method == Method::Authenticate.name();
+        let has_logged_in = is_login && self.failure.is_none();
+        if is_logged || !(self.is_admin || has_logged_in || self.has_audited_keys || is_denied) {
             return;
         }
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -295,12 +307,15 @@ impl Drop for AuditEntry {
         }
         // Any user may read their own user and roles.
         let is_own = [Method::UserGet, Method::RoleGet].iter().any(|it| it.name() == self.method);
+        // A failed login names a user, but anyone can cause it.
+        let is_stranger = if is_login { !has_logged_in } else { self.is_stranger };
         let priority = match code {
-            _ if is_denied || is_own => Priority::Denial,
+            _ if is_denied || is_own || is_stranger => Priority::Denial,
             Code::Ok if self.is_admin => Priority::Admin,
             _ => Priority::Access,
         };
-        (self.log.write)(&format!("{}\n", Value::Object(line)), priority);
+        let owner = self.user.as_ref().filter(|_| !is_stranger);
+        (self.log.write)(&format!("{}\n", Value::Object(line)), priority, owner);
     }
 }
 

@@ -1,8 +1,9 @@
 //! The file of `--audit-log`. Like the other outputs, it has its own thread and a bounded queue.
 
+use std::collections::HashMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Instant, SystemTime};
 
 use cored_api::audit::{AuditLog, Priority};
@@ -22,9 +23,39 @@ const ROTATION: Rotation = Rotation {
     compress: false,
 };
 
-/// Anyone can cause denials. At this rate, they need five hours to rotate all files away.
+/// The rates of each user, and of all callers without an identity together. Denials need five hours
+/// to rotate all files away. The other rate allows about 5,000 audited calls a second.
 const DENIAL_BYTES_PER_S: i64 = 64 << 10;
-const DENIAL_BURST_NS: u64 = 60_000_000_000;
+const ACCESS_BYTES_PER_S: i64 = 1 << 20;
+const BURST_NS: u64 = 60_000_000_000;
+
+/// The use of those rates. There are at most two entries for each name that a user or a client
+/// certificate has, and idle ones are removed.
+#[derive(Default)]
+struct Rates(HashMap<(Option<Arc<str>>, Priority), Meter>);
+
+impl Rates {
+    /// Charges a line to its owner. Returns whether it may be logged.
+    fn admit(
+        &mut self,
+        bytes: usize,
+        priority: Priority,
+        owner: Option<&Arc<str>>,
+        now_ns: u64,
+    ) -> bool {
+        let per_second = match priority {
+            Priority::Denial => DENIAL_BYTES_PER_S,
+            Priority::Access => ACCESS_BYTES_PER_S,
+            Priority::Admin => return true,
+        };
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|_, meter| meter.wait_ns(now_ns) > 0);
+            self.0.reserve(self.0.len() + 64);
+        }
+        let meter = self.0.entry((owner.cloned(), priority)).or_default();
+        meter.pace(bytes as u64, per_second, now_ns, BURST_NS).is_some()
+    }
+}
 
 static OUTPUT: OnceLock<Output> = OnceLock::new();
 
@@ -49,14 +80,13 @@ pub fn open(config: &Config) -> io::Result<Option<Arc<AuditLog>>> {
     let output = Output::start(Box::new(write), Box::new(drop_notice))?;
     let output = OUTPUT.get_or_init(|| output).clone();
     let prefixes = config.audit_prefixes.iter().map(|prefix| prefix.clone().into_bytes()).collect();
-    let (denials, started) = (Meter::default(), Instant::now());
-    let write = move |line: &str, priority| {
-        let (bytes, now_ns) = (line.len() as u64, started.elapsed().as_nanos() as u64);
-        let is_within_rate =
-            || denials.pace(bytes, DENIAL_BYTES_PER_S, now_ns, DENIAL_BURST_NS).is_some();
-        match priority {
-            Priority::Denial if !is_within_rate() => output.count_dropped(),
-            _ => output.add(line, priority == Priority::Admin),
+    let (rates, started) = (Mutex::new(Rates::default()), Instant::now());
+    let write = move |line: &str, priority, owner: Option<&Arc<str>>| {
+        let now_ns = started.elapsed().as_nanos() as u64;
+        let mut rates = rates.lock().unwrap_or_else(PoisonError::into_inner);
+        match rates.admit(line.len(), priority, owner, now_ns) {
+            true => output.add(line, priority == Priority::Admin),
+            false => output.count_dropped(),
         }
     };
     Ok(Some(Arc::new(AuditLog { prefixes, write: Box::new(write) })))
@@ -86,4 +116,19 @@ fn drop_notice(count: u64) -> String {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let time = cored_os::timestamp(now.as_micros() as u64);
     format!("{}\n", serde_json::json!({ "time": time, "dropped": count }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_lines_displaces_only_those_of_its_owner() {
+        let (mut rates, [ann, bob]) = (Rates::default(), ["ann", "bob"].map(Arc::<str>::from));
+        let mut mib =
+            |priority, owner| (0..100).filter(|_| rates.admit(1 << 20, priority, owner, 0)).count();
+        assert_eq!([None, Some(&ann), None].map(|owner| mib(Priority::Denial, owner)), [4, 4, 0]);
+        assert_eq!([&ann, &bob, &ann].map(|owner| mib(Priority::Access, Some(owner))), [61, 61, 0]);
+        assert_eq!(mib(Priority::Admin, Some(&ann)), 100);
+    }
 }
