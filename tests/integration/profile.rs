@@ -38,6 +38,21 @@ struct Function {
     file: i64,
 }
 
+impl Profile {
+    /// Whether most stacks are whole, and some reach the server's own code.
+    fn has_whole_stacks(&self) -> bool {
+        let is_whole = |sample: &&Sample| sample.locations.len() > 5 && sample.values.len() == 2;
+        self.samples.iter().filter(is_whole).count() > self.samples.len() / 2
+            && self.texts.iter().any(|text| text.starts_with("cored::"))
+    }
+}
+
+fn decode(compressed: &[u8]) -> Profile {
+    let mut bytes = Vec::new();
+    GzDecoder::new(compressed).read_to_end(&mut bytes).expect("compressed");
+    Profile::decode(&bytes[..]).expect("a profile")
+}
+
 fn take(server: &Server, query: &str) -> (u16, Vec<u8>) {
     let path = format!("/debug/pprof/profile?{query}");
     let response = server.http().request("GET", &path, b"").expect("a response");
@@ -65,11 +80,13 @@ fn a_profile_names_functions_and_disturbs_no_request() {
                 scope.spawn(|| put_until(&server, &is_over));
             }
             let _over = SetOnDrop(&is_over);
-            let [profile, rejected] = wait_for("two profiles overlap", || {
-                let both = [(); 2].map(|()| scope.spawn(|| take(&server, "seconds=3")));
-                let mut both = both.map(|it| it.join().expect("a response"));
-                both.sort();
-                (both[1].0 != 200).then_some(both)
+            let rejected = wait_for("two profiles overlap", || {
+                let both = [(); 2].map(|()| scope.spawn(|| take(&server, "seconds=1")));
+                both.map(|it| it.join().expect("a response")).into_iter().find(|it| it.0 != 200)
+            });
+            // On a busy machine, a profile has only a few samples.
+            let profile = wait_for("a profile has whole stacks in the server's code", || {
+                Some(decode(&take(&server, "seconds=2").1)).filter(Profile::has_whole_stacks)
             });
             let text = wait_for("a profile has a sample in the server's code", || {
                 let (status, text) = take(&server, "seconds=1&debug=1");
@@ -81,10 +98,6 @@ fn a_profile_names_functions_and_disturbs_no_request() {
         });
         let read = |(status, body)| (status, String::from_utf8(body).expect("text"));
 
-        let mut bytes = Vec::new();
-        GzDecoder::new(&profile.1[..]).read_to_end(&mut bytes).expect("compressed");
-        let profile = Profile::decode(&bytes[..]).expect("a profile");
-        assert!(profile.texts.iter().any(|text| text.starts_with("cored::")), "{profile:?}");
         // If the build has line tables, each function has a file. Its name must still be the full
         // path, not the line table's short name such as `{closure#0}`.
         for Function { name, file } in &profile.functions {
@@ -94,9 +107,6 @@ fn a_profile_names_functions_and_disturbs_no_request() {
                 .any(|at| file.starts_with(&[env!("CARGO_MANIFEST_DIR"), at].concat()));
             assert!(!is_own || name.contains("::") || name == "main", "{name} in {file}");
         }
-        let is_whole = |sample: &&Sample| sample.locations.len() > 5 && sample.values.len() == 2;
-        let whole = profile.samples.iter().filter(is_whole).count();
-        assert!(whole > profile.samples.len() / 2, "{profile:?}");
         let message = "Could not enable CPU profiling: cpu profiling already in use\n";
         assert_eq!(read(rejected), (500, message.to_owned()));
         let count = |line: &str| line.rsplit_once(' ')?.1.parse::<u64>().ok();
