@@ -126,8 +126,8 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a voter without a leader never tells its peers of a new address",
         rule: "R14",
         file: "crates/engine/src/engine/members.rs",
-        replace: "if core.is_coordinator() && core.lanes[0].group.misses_leader() {",
-        with: "if !core.members.has_vote() && core.is_coordinator() && core.lanes[0].group.misses_leader() {",
+        replace: "group.misses_leader() ||",
+        with: "!core.members.has_vote() && group.misses_leader() ||",
     },
     Mutant {
         name: "a new address is acknowledged before a quorum has logged its commit",

@@ -334,13 +334,15 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
     core.send_to_all(|| Message::Switch { configuration: Arc::clone(&configuration) }, fx);
 }
 
-/// Sends this member's configuration to its peers if it has not heard from a leader for a while. A
-/// peer may need it to reach this member, or reply that this member was removed.
-pub fn share_if_leaderless(core: &Core, fx: &mut Effects) {
-    if core.is_coordinator() && core.lanes[0].group.misses_leader() {
-        let configuration = &core.members.configuration;
+/// Sends this member's configuration to the peers that have been silent for an election timeout: to
+/// all if it has no leader, and as the leader to each such follower. A peer may need it to reach
+/// this member at a new address, or reply that this member was removed.
+pub fn share_with_silent_peers(core: &Core, fx: &mut Effects) {
+    if core.is_coordinator() {
+        let (group, configuration) = (&core.lanes[0].group, &core.members.configuration);
+        let is_silent = |peer: &u64| group.misses_leader() || group.misses_follower(*peer);
         let known = |to| (to, PeerMessage::Members(Arc::clone(configuration)));
-        fx.peers.extend(core.members.others().map(known));
+        fx.peers.extend(core.members.others().filter(is_silent).map(known));
     }
 }
 

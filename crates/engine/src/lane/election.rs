@@ -130,6 +130,13 @@ impl Group {
         ticks > 0 && ticks.is_multiple_of(ELECTION_TICKS)
     }
 
+    /// Whether this member leads, and another election timeout is about to elapse without a
+    /// response from `member`.
+    pub fn misses_follower(&self, member: u64) -> bool {
+        let is_last_tick = self.node.raft.election_elapsed + 1 == ELECTION_TICKS;
+        self.is_leader() && is_last_tick && !self.has_heard_from(member)
+    }
+
     /// Whether this member has stepped down without a successor, and is not campaigning yet.
     pub fn has_resigned(&self) -> bool {
         let raft = &self.node.raft;

@@ -104,7 +104,7 @@ impl Engine {
         }
         timers.has_busy_lane = core.lanes.iter().any(LaneState::needs_ticks);
         self.log.raft_tick(core, timers.raft_tick_ms, fx);
-        members::share_if_leaderless(core, fx);
+        members::share_with_silent_peers(core, fx);
         if replicates {
             transfer::report_lagging(core, fx);
         }

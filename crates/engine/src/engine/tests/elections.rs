@@ -4,7 +4,7 @@ use raft::eraftpb::MessageType;
 
 use super::follower::{LEADER, following, starting, three};
 use super::*;
-use crate::lane::{Cut, RaftMessage};
+use crate::lane::{Cut, ELECTION_TICKS, RaftMessage};
 
 /// Advances one Raft tick and returns whether the member campaigned.
 fn campaigns_on_next_tick(node: &mut Node) -> bool {
@@ -100,4 +100,24 @@ fn a_lagging_member_lets_others_campaign_first() {
     assert!(!node.engines[0].core.lanes[0].group.campaigns_late());
     node.tick(1);
     assert!(node.engines[0].core.lanes[0].group.campaigns_late());
+}
+
+/// A follower that hears its leader, but knows only its former address, cannot ask for the new one.
+#[test]
+fn a_leader_sends_its_membership_to_a_silent_follower() {
+    let mut node = starting(None);
+    let from_2 = |msg_type| {
+        let message = RaftMessage { msg_type, from: 2, to: 1, term: 1, ..Default::default() };
+        PeerMessage::Raft(LaneId(0), message)
+    };
+    while !campaigns_on_next_tick(&mut node) {}
+    node.hear(2, from_2(MessageType::MsgRequestPreVoteResponse));
+    node.hear(2, from_2(MessageType::MsgRequestVoteResponse));
+    for _ in 0..ELECTION_TICKS {
+        node.hear(2, from_2(MessageType::MsgHeartbeatResponse));
+        node.tick(100);
+    }
+    let is_membership = |(_, it): &&(u64, PeerMessage)| matches!(it, PeerMessage::Members(_));
+    let told: Vec<_> = node.sent.iter().filter(is_membership).map(|(to, _)| *to).collect();
+    assert_eq!(told, [3]);
 }
