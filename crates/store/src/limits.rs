@@ -13,8 +13,10 @@ pub struct Limits {
     /// bounded: a follower applies the last part only once the leader allows it, which takes a
     /// quorum, and the quorum may in turn need this follower's checkpoint.
     pub applying_ms: u64,
-    /// The [work](crate::work) of one transaction's reads, in keys. It is evaluated in one turn,
-    /// and reading a million keys takes about half a second.
+    /// The [work](crate::work) of a transaction's reads in one turn, in keys. It takes about 5 ms.
+    /// A transaction with more latches its keys, and reads them over several turns.
+    pub turn_work_keys: usize,
+    /// The work of all its reads, during which writes to its keys wait. etcd takes seconds for it.
     pub txn_work_keys: usize,
     /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
     /// because a sorted range may gather rows that a later shard's rows push out of the result.
@@ -73,7 +75,8 @@ impl Limits {
         chunk_writes: 4096,
         parts_window_bytes: 2 << 20,
         applying_ms: 10_000,
-        txn_work_keys: 1_000_000,
+        turn_work_keys: 32 << 10,
+        txn_work_keys: 2_000_000,
         txn_read_bytes: 64 << 20,
         deleted_key_bytes: usize::MAX,
         history_events: 2048,
@@ -100,6 +103,7 @@ impl Limits {
         chunk_writes: 2,
         parts_window_bytes: 32,
         applying_ms: 200,
+        turn_work_keys: 10_000,
         txn_work_keys: 10_000,
         txn_read_bytes: 1 << 20,
         history_events: 2,

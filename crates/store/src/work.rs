@@ -1,5 +1,5 @@
-//! Measures work where it is done, so that a request stops when it has used its budget. The unit is
-//! the time to visit one key, about 100 ns.
+//! Measures work where it is done, so that a request pauses at the end of a turn's budget, and
+//! stops at the end of its own. The unit is the time to visit one key, about 100 ns.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -16,11 +16,20 @@ const SEEK_KEYS: usize = 4;
 pub struct Meter {
     used_bytes: Cell<usize>,
     bytes_max: usize,
+    /// Where a scan pauses. At most `bytes_max`.
+    turn_bytes: usize,
 }
 
 impl Meter {
     pub fn new(keys_max: usize) -> Meter {
-        Meter { used_bytes: Cell::new(0), bytes_max: keys_max.saturating_mul(BYTES_PER_KEY) }
+        Meter::for_turn(keys_max, keys_max)
+    }
+
+    /// For work that pauses after `turn_keys`, and continues in a later turn.
+    pub fn for_turn(turn_keys: usize, keys_max: usize) -> Meter {
+        let [turn_bytes, bytes_max] =
+            [turn_keys.min(keys_max), keys_max].map(|keys| keys.saturating_mul(BYTES_PER_KEY));
+        Meter { used_bytes: Cell::new(0), bytes_max, turn_bytes }
     }
 
     /// For work that repeats what was measured before.
@@ -37,9 +46,13 @@ impl Meter {
         self.used_bytes.get().div_ceil(BYTES_PER_KEY)
     }
 
-    /// The fewest keys that would exhaust it.
-    pub fn keys_to_exhaust(&self) -> usize {
-        self.bytes_max.checked_sub(self.used_bytes.get()).map_or(0, |left| left / BYTES_PER_KEY + 1)
+    pub fn is_turn_over(&self) -> bool {
+        self.used_bytes.get() > self.turn_bytes
+    }
+
+    /// The fewest keys that would end the turn. At least one, so that every step makes progress.
+    pub fn keys_to_end_turn(&self) -> usize {
+        self.turn_bytes.saturating_sub(self.used_bytes.get()) / BYTES_PER_KEY + 1
     }
 
     /// Charges `bytes` that are compared or copied. Returns whether the work may continue.

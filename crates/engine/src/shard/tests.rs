@@ -131,6 +131,24 @@ fn the_deletion_of_an_absent_key_adds_no_work_to_later_reads() {
     assert_eq!(reads.rejection(), None);
 }
 
+#[test]
+fn a_visit_pauses_after_the_work_of_a_turn() {
+    let mut shard = Shard::new(Limits::SMALL);
+    (2..1002).for_each(|at| put(&mut shard, at, &format!("key {at}"), 1, 0));
+    let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+    let result = pb::compare::CompareResult::Greater as i32;
+    let compare = vec![pb::Compare { key, range_end, result, ..Default::default() }];
+    let request = pb::TxnRequest { compare, ..Default::default() };
+    let limits = Limits { turn_work_keys: 100, ..Limits::SMALL };
+    let mut reads = TxnReads::new(request.clone(), Footprint::of(&request), limits);
+    let is_last = |_: &usize| {
+        reads.visit_shard(shard.store(), &[KeyRange::all()]);
+        !reads.is_paused()
+    };
+    assert_eq!((1..100).find(is_last), Some(11));
+    assert!(reads.choose_branches() && reads.finish(&Meter::unlimited()).1.succeeded());
+}
+
 /// Overlapping deletions, puts within them, and ranges before and after them.
 fn random_operation(random: &mut Random) -> Op {
     let mut key = || Bytes::from(vec![b'a' + random.below(16) as u8]);
@@ -144,14 +162,15 @@ fn random_operation(random: &mut Random) -> Op {
         }
         _ => {
             let (limit, count_only) = (random.below(3) as i64, random.one_in(3));
-            let range = pb::RangeRequest { key, range_end, ..Default::default() };
-            Op::RequestRange(pb::RangeRequest { limit, count_only, ..range })
+            let (sort_order, revision) = (random.below(3) as i32, 9 * random.below(2) as i64);
+            let range = pb::RangeRequest { key, range_end, revision, ..Default::default() };
+            Op::RequestRange(pb::RangeRequest { limit, count_only, sort_order, ..range })
         }
     }
 }
 
 #[test]
-fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step() {
+fn a_transaction_in_several_turns_has_the_same_writes_and_response_as_in_one() {
     let (leases, at) = (Table::default(), Revision(100));
     let context = Context {
         leases: &leases,
@@ -167,10 +186,11 @@ fn a_deletion_in_chunks_has_the_same_writes_and_response_as_one_in_a_single_step
         let success = (0..5).map(|_| pb::RequestOp { request: Some(random_operation(random)) });
         let request = pb::TxnRequest { success: success.collect(), ..Default::default() };
 
-        let mut reads = TxnReads::new(request.clone(), Footprint::of(&request), Limits::SMALL);
+        let limits = Limits { turn_work_keys: 1 << random.below(8), ..Limits::SMALL };
+        let mut reads = TxnReads::new(request.clone(), Footprint::of(&request), limits);
         for (start, end) in [(&b"\0"[..], &b"h"[..]), (b"h", b"\0")] {
             shard.read_for_txn(&mut reads, &[KeyRange::from_request(start, end)], context);
-            while reads.has_unlisted() {
+            while reads.is_paused() {
                 shard.read_for_txn(&mut reads, &[], context);
             }
         }

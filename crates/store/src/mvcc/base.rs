@@ -339,6 +339,13 @@ impl Base {
         self.blocks_of(range).try_for_each(|number| self.touch_block(number))
     }
 
+    /// The steps that [`Base::touch`] takes to verify blocks.
+    pub(super) fn touch_steps(&self, range: &KeyRange) -> usize {
+        let is_untouched = |state: &&AtomicU8| state.load(Ordering::Relaxed) == UNTOUCHED;
+        let states = self.blocks_of(range).map(|number| &self.states[number]);
+        VERIFY_STEPS * states.filter(is_untouched).count()
+    }
+
     /// Verifies the latest version of `key` and, unless it is already verified, its block.
     pub fn touch_key(&self, key: &[u8], with_value: bool) -> Result<(), CorruptBlock> {
         let Some(number) = self.block_of(key) else { return Ok(()) };

@@ -52,16 +52,30 @@ impl Store {
         Some(usize::try_from(live).unwrap_or(0))
     }
 
-    /// Like [`Store::count`], but charges its steps. The result is 0 if `meter` is exhausted.
-    pub fn count_metered(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter) -> usize {
-        if !meter.seek(range) {
-            return 0;
+    /// Like [`Store::count`], but charges its steps. If they do not fit in the turn of `meter`, it
+    /// counts only the first keys, and also returns the rest of the range.
+    pub fn count_metered(
+        &self,
+        range: &KeyRange,
+        at: Option<Revision>,
+        meter: &Meter,
+    ) -> (usize, Option<KeyRange>) {
+        if range.is_empty() || !meter.seek(range) {
+            return (0, None);
         }
-        let steps_max = meter.keys_to_exhaust();
-        let mut left = steps_max;
-        let count = self.count_within(range, at.unwrap_or(Revision::MAX), &mut left);
-        meter.keys(steps_max - left);
-        count.unwrap_or(0)
+        let (steps, at) = (meter.keys_to_end_turn(), at.unwrap_or(Revision::MAX));
+        let mut left = steps;
+        if let Some(count) = self.count_within(range, at, &mut left) {
+            meter.keys(steps - left);
+            return (count, None);
+        }
+        meter.keys(steps);
+        let mut count = 0;
+        let next = self.scan_some(range, at, steps, &mut |_| {
+            count += 1;
+            true
+        });
+        (count, next.map(|start| KeyRange { start, end: range.end.clone() }))
     }
 
     pub fn keys(&self) -> usize {

@@ -110,6 +110,11 @@ impl Store {
         }
     }
 
+    /// The [work](crate::work) of [`Store::touch`], in keys.
+    pub fn touch_work(&self, range: &KeyRange) -> usize {
+        self.base.get().map_or(0, |base| base.touch_steps(range))
+    }
+
     /// The first corrupt block that any of the member's stores has read. Its keys are missing from
     /// all later results.
     pub fn fault(&self) -> Option<CorruptBlock> {

@@ -269,24 +269,28 @@ impl Store {
         self.scan_some(range, at.unwrap_or(Revision::MAX), usize::MAX, each);
     }
 
-    /// Like [`Store::scan`], but charges every key that it examines, live or not, and stops when
-    /// `meter` is exhausted. In a range, values count too, because their blocks are prefetched.
+    /// Like [`Store::scan`], but charges every key that it examines, live or not. In a range,
+    /// values count too, because their blocks are prefetched. If it pauses because the turn of
+    /// `meter` is over, it returns the rest of the range.
     pub fn scan_metered<'a>(
         &'a self,
         range: &'a KeyRange,
         at: Option<Revision>,
         meter: &Meter,
         each: &mut dyn FnMut(VersionRef<'a>) -> bool,
-    ) {
-        if !meter.seek(range) {
-            return;
+    ) -> Option<KeyRange> {
+        if range.is_empty() || !meter.seek(range) {
+            return None;
         }
-        let (keys_max, at) = (meter.keys_to_exhaust(), at.unwrap_or(Revision::MAX));
-        let (mut left, has_values) = (keys_max, range.as_single().is_none());
-        self.scan_within(range, at, &mut left, &mut |row| {
-            meter.bytes(row.key.len() + if has_values { row.value.len() } else { 0 }) && each(row)
+        let (keys_max, at) = (meter.keys_to_end_turn(), at.unwrap_or(Revision::MAX));
+        let (mut left, has_values, mut wants_more) = (keys_max, range.as_single().is_none(), true);
+        let next = self.scan_within(range, at, &mut left, &mut |row| {
+            meter.bytes(row.key.len() + if has_values { row.value.len() } else { 0 });
+            wants_more = each(row);
+            wants_more && !meter.is_turn_over()
         });
         meter.keys(keys_max - left);
+        next.filter(|_| wants_more).map(|start| KeyRange { start, end: range.end.clone() })
     }
 
     /// Like [`Store::scan`], but examines at most `keys_max` keys, live or not. Returns the key to

@@ -36,7 +36,8 @@ impl Verdict {
         meter: &Meter,
     ) -> bool {
         let reads_value = compare.target == CompareTarget::Value as i32;
-        (!reads_value || meter.bytes(row.value.len())) && self.add(compare, row)
+        meter.bytes(if reads_value { row.value.len() } else { 0 });
+        self.add(compare, row)
     }
 
     /// The final result. An empty range is treated as one missing key, whose integer fields are 0

@@ -94,7 +94,7 @@ pub enum TxnError {
     /// The response would exceed [`RESPONSE_BYTES_MAX`].
     #[error("response is too large")]
     ResponseTooLarge,
-    /// Its reads would stall the core; see [`Limits::txn_work_keys`].
+    /// It reads too much; see [`Limits::txn_work_keys`].
     #[error("too many operations in txn request")]
     TooMuchWork,
     /// The deleted keys, or the values preserved with `ignore_value`, are too large for a revision.
@@ -136,9 +136,9 @@ impl Plan {
 }
 
 /// Chooses the branches and validates their operations. As in etcd, the error is that of the first
-/// invalid operation.
+/// invalid operation. [`TxnError::TooMuchWork`] means that it needs [several turns](reads).
 pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, TxnError> {
-    let meter = Meter::new(state.limits().txn_work_keys);
+    let meter = Meter::new(state.limits().turn_work_keys);
     let plan = choose(txn, &|compare| holds(state, compare, &meter));
     check(state, txn, &plan, &meter)?;
     Ok(plan)
@@ -229,7 +229,7 @@ fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) -> bool {
     if !compare.range_end.is_empty() {
         let range = KeyRange::from_request(&compare.key, &compare.range_end);
         state.scan(&range, None, meter, &mut |row| verdict.add_metered(compare, &row, meter));
-    } else if let Some(row) = state.get(&compare.key) {
+    } else if let Some(row) = state.get(&compare.key).filter(|_| !meter.is_exhausted()) {
         verdict.add_metered(compare, &row, meter);
     }
     verdict.holds(compare)

@@ -1,5 +1,5 @@
-//! The read phase of a multi-shard transaction. It visits the shards in ascending key order, in two
-//! passes:
+//! The read phase of a transaction that has latched its keys, because they are in several shards or
+//! too many for one turn. It visits the shards in ascending key order, in two passes:
 //!
 //! ```text
 //! pass 1  each shard evaluates the compares on its keys (skipped if there are none)
@@ -8,7 +8,8 @@
 //!
 //! Each shard receives the rows collected so far, so it knows how many more a limit allows and
 //! copies only rows that can end up in the response. For a range deleted without `prev_kv`, a shard
-//! only *lists* the keys, one chunk per visit, and is visited again until it is done (R12).
+//! only *lists* the keys, one chunk per turn (R12). A visit pauses when it has done a turn's
+//! [work](crate::work), and continues in the next turn.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use pb::request_op::Request;
 use super::gathered_state::{GatheredState, OwnedRow, version};
 use super::{Footprint, Growth, Plan, Selection, State as _, TxnError, Verdicts, WriteSet};
 use crate::mvcc::{Store, VersionRef};
+use crate::probe::probe_if;
 use crate::redo::{CHUNK_BYTES, Chunk};
 use crate::types::{KeyRange, Revision};
 use crate::work::Meter;
@@ -30,23 +32,46 @@ use crate::work::Meter;
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
     txn: Arc<pb::TxnRequest>,
+    /// Its compares, including nested ones.
+    compares: Vec<pb::Compare>,
     verdicts: Verdicts,
     /// The chosen branches; `None` until all shards have evaluated the compares.
     plan: Option<Plan>,
     /// One per operation on those branches, in execution order.
     reads: Vec<OperationRead>,
+    /// The size and the number of the rows in `reads` that may be part of the response.
     bytes: usize,
+    rows: usize,
     pub footprint: Footprint,
     /// An empty set for the writes among `reads`.
     writes: WriteSet,
-    /// The work in the shards visited so far, in keys.
+    /// The work so far, and since the last pause, in keys.
     work_keys: usize,
+    turn_keys: usize,
+    paused: Option<Visit>,
     /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
     unlisted: VecDeque<(usize, KeyRange)>,
     listed_bytes: usize,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
     pub growth: Growth,
+}
+
+/// The progress of one pass in one shard.
+#[derive(Clone, Debug, Default)]
+struct Visit {
+    owned: Vec<KeyRange>,
+    /// The number of compares or operations that have begun.
+    begun: usize,
+    /// The keys that the last of them has yet to count, and to read.
+    uncounted: VecDeque<KeyRange>,
+    unread: VecDeque<KeyRange>,
+    written: WriteSet,
+    /// The writes that replace or delete a key here. A read skips only those. Otherwise writes to
+    /// absent keys would cut each later range into any number of parts.
+    replaced: WriteSet,
+    /// The index of the last operation that only reads.
+    last_read: usize,
 }
 
 /// The rows that one operation needs.
@@ -102,9 +127,8 @@ impl TxnReads {
         let state =
             GatheredState { compacted: Revision::NEVER, limits, ..GatheredState::default() };
         let mut reads = TxnReads { txn: Arc::new(txn), footprint, state, ..TxnReads::default() };
-        let mut compares = 0;
-        for_each_compare(&reads.txn, &mut |_| compares += 1);
-        if compares == 0 {
+        add_compares(&reads.txn, &mut reads.compares);
+        if reads.compares.is_empty() {
             reads.choose_branches();
         }
         reads
@@ -130,72 +154,126 @@ impl TxnReads {
     }
 
     /// Reads from the next shard, whose latched key ranges are `owned`, sorted and disjoint. While
-    /// [`TxnReads::has_unlisted`] is true, the caller must pass the same shard again, and `owned`
-    /// is ignored.
+    /// [`TxnReads::is_paused`] is true, the caller must pass the same shard again in a later turn,
+    /// and `owned` is ignored.
     pub fn visit_shard(&mut self, store: &Store, owned: &[KeyRange]) {
-        if self.has_unlisted() {
-            return self.list(store);
-        }
-        let meter = Meter::new(self.state.limits.txn_work_keys.saturating_sub(self.work_keys));
-        if let Some(plan) = &self.plan {
-            self.growth.add(store, &plan.operations(&self.txn), owned, &self.state.limits);
-            self.read(store, owned, &meter);
-        } else {
-            self.compare(store, owned, &meter);
+        let mut visit = match self.paused.take() {
+            None if !self.unlisted.is_empty() => return self.list(store),
+            None => self.begin_visit(store, owned),
+            Some(visit) => {
+                self.turn_keys = 0;
+                visit
+            }
+        };
+        let Limits { turn_work_keys, txn_work_keys, .. } = self.state.limits;
+        // A sort begins each turn with the rows that it has kept, so it must add at least as many.
+        let turn_keys = turn_work_keys.max(self.rows).saturating_sub(self.turn_keys);
+        let meter = Meter::for_turn(turn_keys, txn_work_keys.saturating_sub(self.work_keys));
+        let mut is_done = false;
+        while !is_done && !meter.is_turn_over() && self.rejection().is_none() {
+            is_done = match self.plan {
+                None => self.compare(store, &mut visit, &meter),
+                Some(_) => self.read(store, &mut visit, &meter),
+            };
         }
         self.work_keys += meter.used();
+        self.turn_keys += meter.used();
+        probe_if("a transaction's reads continue in a later turn", !is_done);
+        if is_done { self.list(store) } else { self.paused = Some(visit) }
     }
 
-    fn compare(&mut self, store: &Store, owned: &[KeyRange], meter: &Meter) {
-        for_each_compare(&self.txn, &mut |compare| {
-            let keys = KeyRange::from_request(&compare.key, &compare.range_end);
-            for part in within(&keys, owned) {
-                let verdict = self.verdicts.of(compare);
-                let mut add = |row| verdict.add_metered(compare, &row, meter);
-                store.scan_metered(&part, None, meter, &mut add);
-            }
-        });
-    }
-
-    fn read(&mut self, store: &Store, owned: &[KeyRange], meter: &Meter) {
-        // A read skips only the writes that replace or delete a key here. Otherwise writes to absent
-        // keys would cut each later range into any number of parts.
-        let (mut written, mut replaced) = (self.writes.clone(), self.writes.clone());
-        let last_read = self.reads.iter().rposition(|read| !read.writes).unwrap_or(0);
-        let (nothing, limits) = (WriteSet::default(), self.state.limits);
-        self.bytes = 0;
-        for (index, read) in self.reads.iter_mut().enumerate() {
-            let (keys, at) = super::read_by(&read.request);
-            let skipped = match at {
-                _ if read.writes => &written,
-                None => &replaced,
-                Some(_) => &nothing,
-            };
-            let mut parts = Vec::new();
-            // Skip compacted revisions. The transaction will be rejected.
-            for here in
-                within(&keys, owned).filter(|_| at.is_none_or(|at| at >= self.state.compacted))
-            {
-                parts.extend(skipped.outside(&here).take_while(|part| meter.seek(part)));
-            }
-            if read.writes && !parts.is_empty() {
-                let pb::RangeRequest { key, range_end, .. } = &read.request;
-                written.add(key, range_end);
-                if index < last_read && parts.iter().any(|part| store.count(part, None) > 0) {
-                    replaced.add(key, range_end);
-                }
-            }
-            if read.is_listed {
-                let ranges = parts.iter().cloned().map(|part| (part.start, part.end));
-                self.state.listed_ranges.extend(ranges);
-                self.unlisted.extend(parts.into_iter().map(|part| (index, part)));
-            } else {
-                let bytes_max = limits.txn_read_bytes.saturating_sub(self.bytes);
-                read.add(store, &parts, bytes_max, &limits, meter);
-            }
-            self.bytes += read.bytes;
+    fn begin_visit(&mut self, store: &Store, owned: &[KeyRange]) -> Visit {
+        if let Some(plan) = &self.plan {
+            self.growth.add(store, &plan.operations(&self.txn), owned, &self.state.limits);
         }
-        self.list(store);
+        Visit {
+            owned: owned.to_vec(),
+            written: self.writes.clone(),
+            replaced: self.writes.clone(),
+            last_read: self.reads.iter().rposition(|read| !read.writes).unwrap_or(0),
+            ..Visit::default()
+        }
+    }
+
+    /// Takes one step of the first pass. Returns whether the visit is done.
+    fn compare(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) -> bool {
+        let Some(part) = visit.unread.pop_front() else {
+            let Some(compare) = self.compares.get(visit.begun) else { return true };
+            let keys = KeyRange::from_request(&compare.key, &compare.range_end);
+            visit.unread.extend(within(&keys, &visit.owned));
+            visit.begun += 1;
+            meter.keys(1);
+            return false;
+        };
+        let compare = &self.compares[visit.begun - 1];
+        let verdict = self.verdicts.of(compare);
+        let mut add = |row| verdict.add_metered(compare, &row, meter);
+        visit.unread.extend(store.scan_metered(&part, None, meter, &mut add));
+        false
+    }
+
+    /// Takes one step of the second pass. Returns whether the visit is done.
+    fn read(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) -> bool {
+        if visit.uncounted.is_empty() && visit.unread.is_empty() {
+            let is_done = visit.begun == self.reads.len();
+            if !is_done {
+                self.begin_read(store, visit, meter);
+            }
+            return is_done;
+        }
+        let read = &mut self.reads[visit.begun - 1];
+        let at = read.revision();
+        if at.is_some_and(|at| at < self.state.compacted) {
+            // The transaction will be rejected.
+            visit.uncounted.clear();
+            visit.unread.clear();
+        } else if let Some(part) = visit.uncounted.pop_front() {
+            let (count, rest) = store.count_metered(&part, at, meter);
+            read.count += count as i64;
+            visit.uncounted.extend(rest);
+        } else {
+            let (other_bytes, other_rows) = (self.bytes - read.bytes, self.rows - read.counted());
+            let bytes_max = self.state.limits.txn_read_bytes.saturating_sub(other_bytes);
+            read.add(store, &mut visit.unread, bytes_max, meter);
+            (self.bytes, self.rows) = (other_bytes + read.bytes, other_rows + read.counted());
+        }
+        false
+    }
+
+    /// Finds the keys that the next operation needs in this shard.
+    fn begin_read(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) {
+        let (index, nothing) = (visit.begun, WriteSet::default());
+        let read = &self.reads[index];
+        visit.begun += 1;
+        meter.keys(1);
+        let (keys, at) = super::read_by(&read.request);
+        let skipped = match at {
+            _ if read.writes => &visit.written,
+            None => &visit.replaced,
+            Some(_) => &nothing,
+        };
+        let mut parts = VecDeque::new();
+        for here in within(&keys, &visit.owned) {
+            parts.extend(skipped.outside(&here).take_while(|part| meter.seek(part)));
+        }
+        if read.writes && !parts.is_empty() {
+            let pb::RangeRequest { key, range_end, .. } = &read.request;
+            visit.written.add(key, range_end);
+            if index < visit.last_read && parts.iter().any(|part| store.count(part, None) > 0) {
+                visit.replaced.add(key, range_end);
+            }
+        }
+        if read.is_listed {
+            let ranges = parts.iter().cloned().map(|part| (part.start, part.end));
+            self.state.listed_ranges.extend(ranges);
+            return self.unlisted.extend(parts.into_iter().map(|part| (index, part)));
+        }
+        if !read.writes {
+            visit.uncounted.clone_from(&parts);
+        }
+        if !read.request.count_only {
+            visit.unread = parts;
+        }
     }
 
     /// Lists the next chunk of keys in deleted ranges.
@@ -215,8 +293,8 @@ impl TxnReads {
     }
 
     /// Whether the current shard must be visited again in a later turn.
-    pub fn has_unlisted(&self) -> bool {
-        !self.unlisted.is_empty()
+    pub fn is_paused(&self) -> bool {
+        self.paused.is_some() || !self.unlisted.is_empty()
     }
 
     /// The limit that the transaction exceeded, if any. The rows are then incomplete.
@@ -227,7 +305,10 @@ impl TxnReads {
         if self.listed_bytes > self.state.limits.deleted_key_bytes {
             return Some(TxnError::RecordTooLarge);
         }
-        (self.bytes > self.state.limits.txn_read_bytes).then_some(TxnError::ResponseTooLarge)
+        // Each operation reads at most one row beyond its limit.
+        let rows_max = super::RESPONSE_BYTES_MAX / super::ROW_BYTES + self.reads.len();
+        let is_too_large = self.bytes > self.state.limits.txn_read_bytes || self.rows > rows_max;
+        is_too_large.then_some(TxnError::ResponseTooLarge)
     }
 
     /// Returns the transaction, its chosen branches, and a state to run them on. The caller must
@@ -278,67 +359,63 @@ impl OperationRead {
         OperationRead { request, writes, is_listed, listed, count: 0, rows: Vec::new(), bytes: 0 }
     }
 
-    /// Adds the next shard's rows. `parts` is its share of the range, minus the keys that earlier
-    /// operations write.
+    fn revision(&self) -> Option<Revision> {
+        (self.request.revision > 0).then_some(Revision(self.request.revision))
+    }
+
+    /// A write that needs no value reads a single key, which is exempt from the limits.
+    fn is_counted(&self) -> bool {
+        !self.writes || !self.request.keys_only
+    }
+
+    fn counted(&self) -> usize {
+        if self.is_counted() { self.rows.len() } else { 0 }
+    }
+
+    /// Adds rows from `parts` until the turn is over, and leaves the keys that remain there. If all
+    /// its rows exceed `bytes_max`, it only adds their size.
     fn add(
         &mut self,
         store: &Store,
-        parts: &[KeyRange],
+        parts: &mut VecDeque<KeyRange>,
         bytes_max: usize,
-        limits: &Limits,
         meter: &Meter,
     ) {
-        if parts.is_empty() || meter.is_exhausted() {
-            return;
-        }
-        let (_, at) = super::read_by(&self.request);
-        if !self.writes {
-            self.count +=
-                parts.iter().map(|part| store.count_metered(part, at, meter) as i64).sum::<i64>();
-        }
-        if self.request.count_only {
-            return;
-        }
-        // A write that needs no value reads a single key, which is exempt from the byte limit.
-        let is_counted = !self.writes || !self.request.keys_only;
-        // With a limit, this shard's rows can displace earlier ones.
+        // With a limit, the new rows can displace earlier ones.
         let mut before = Vec::new();
         if self.request.limit > 0 {
             (before, self.bytes) = (std::mem::take(&mut self.rows), 0);
         }
-        let bytes_max = if is_counted { bytes_max } else { usize::MAX };
-        let mut selection = Selection::new(&self.request, bytes_max, meter);
+        let bytes_max = if self.is_counted() { bytes_max } else { usize::MAX };
+        let mut selection = Selection::new(&self.request, bytes_max - self.bytes, meter);
         let mut wants_more = before.iter().all(|(key, row)| selection.add(version((key, row))));
-        for part in parts {
-            if !wants_more {
-                break;
-            }
-            store.scan_metered(part, at, meter, &mut |row| {
+        let (mut rest, mut scanned) = (None, 0);
+        while wants_more && scanned < parts.len() && (scanned == 0 || !meter.is_turn_over()) {
+            rest = store.scan_metered(&parts[scanned], self.revision(), meter, &mut |row| {
                 wants_more = selection.add(row);
                 wants_more
             });
+            scanned += 1;
         }
         let mut rows = selection.into_rows();
         if self.request.keys_only {
             rows.iter_mut().for_each(|row| row.value = b"");
         }
-        if is_counted {
-            self.bytes += rows.iter().map(super::row_bytes).sum::<usize>();
-        }
-        if self.bytes <= limits.txn_read_bytes
-            && meter.bytes(rows.iter().map(super::row_bytes).sum())
-        {
+        let bytes = rows.iter().map(super::row_bytes).sum();
+        self.bytes += if self.is_counted() { bytes } else { 0 };
+        if self.bytes <= bytes_max && meter.bytes(bytes) {
             self.rows.extend(rows.iter().map(owned_row));
         }
+        parts.drain(..if wants_more { scanned } else { parts.len() });
+        rest.into_iter().for_each(|rest| parts.push_front(rest));
     }
 }
 
-/// Calls `each` on every compare, including those of nested transactions.
-fn for_each_compare(txn: &pb::TxnRequest, each: &mut dyn FnMut(&pb::Compare)) {
-    txn.compare.iter().for_each(&mut *each);
+fn add_compares(txn: &pb::TxnRequest, all: &mut Vec<pb::Compare>) {
+    all.extend_from_slice(&txn.compare);
     for op in txn.success.iter().chain(&txn.failure) {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            for_each_compare(nested, each);
+            add_compares(nested, all);
         }
     }
 }

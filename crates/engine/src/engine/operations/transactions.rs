@@ -1,4 +1,4 @@
-//! Runs cross-shard transactions (R9), and transactions that delete too many keys for one turn
+//! Runs cross-shard transactions (R9), and transactions that read or delete too many keys for one turn
 //! (R12). Each shard in turn gets a *claim*, which latches the keys and returns what the
 //! transaction reads there (`txn::reads`). This core then evaluates the transaction and logs it
 //! (`claims`).
@@ -23,8 +23,8 @@ use crate::route::{Claim, ClaimId};
 #[derive(Default)]
 pub struct CrossShardTransactions {
     running: BTreeMap<ClaimId, CrossShardTransaction>,
-    /// Transactions for which a shard has more keys to list. One of them advances per turn.
-    listing: VecDeque<ClaimId>,
+    /// Transactions for which a shard has more keys to read or list. One of them advances per turn.
+    paused: VecDeque<ClaimId>,
     /// Transactions whose records are logged but not yet applied.
     logged: BTreeSet<ClaimId>,
 }
@@ -105,8 +105,8 @@ impl CrossShardTransactions {
                     return self.reject(core, op, rejection.into(), fx);
                 }
                 running.reads = reads;
-                if running.reads.has_unlisted() {
-                    self.listing.push_back(op);
+                if running.reads.is_paused() {
+                    self.paused.push_back(op);
                     return core.want_turn();
                 }
             }
@@ -123,13 +123,13 @@ impl CrossShardTransactions {
         self.query_next(core, op, fx);
     }
 
-    /// Advances large deletions by one step.
+    /// Advances large reads and deletions by one step.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
-        if let Some(op) = self.listing.pop_front() {
+        if let Some(op) = self.paused.pop_front() {
             let running = self.running.get_mut(&op).expect("a running operation");
             // The keys are already latched.
             running.send_claim(core, running.queried_lane, Claim::default(), fx);
-            core.want_turn_if(!self.listing.is_empty());
+            core.want_turn_if(!self.paused.is_empty());
         }
         let is_applied = |op: &ClaimId| {
             self.running.get_mut(op).expect("a running operation").claims.proceed(core, fx)

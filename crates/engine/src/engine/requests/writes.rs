@@ -3,7 +3,7 @@
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::probe::probe;
-use cored_store::txn::{self, Footprint, cost};
+use cored_store::txn::{self, Footprint, TxnError, cost};
 use cored_store::types::{KeyRange, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
@@ -75,8 +75,8 @@ impl Core {
         None
     }
 
-    /// Evaluates a write whose keys the shard owns and no latch blocks. A large deletion becomes a
-    /// latched operation that takes many turns (R12).
+    /// Evaluates a write whose keys the shard owns and no latch blocks. One that reads or deletes
+    /// too much for a turn becomes a latched operation that takes many (R12).
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
@@ -85,7 +85,7 @@ impl Core {
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
         let (position, bad_reads) = (self.position(), self.bad_reads());
-        let state = &mut self.lanes[index];
+        let (turn_keys, state) = (self.limits.turn_work_keys, &mut self.lanes[index]);
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
         let context = Core::context(&self.control, &self.order, position, shard.highest());
         let current = context.current;
@@ -98,9 +98,7 @@ impl Core {
                 return Err(error);
             }
             auth.admit(origin.id.permit)?;
-            if !is_readable(shard, &request) {
-                return Err(Error::Corrupt);
-            }
+            check_blocks(shard, &request, turn_keys)?;
             match &request {
                 Request::Put(put) => Ok(shard.put(put, context, &mut take, batch, outgoing)?),
                 Request::Txn(txn) => shard.txn(txn, context, &mut take, batch, outgoing),
@@ -111,6 +109,9 @@ impl Core {
             }
         };
         let outcome = evaluate();
+        if matches!(outcome, Err(Error::Rejected(TxnError::TooMuchWork))) {
+            return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
+        }
         let is_suspect = self.bad_reads() != bad_reads;
         self.respond_to_write(index, origin, outcome, current, is_suspect);
     }
@@ -143,17 +144,29 @@ impl Core {
     }
 }
 
-/// Whether all checkpoint blocks that a write needs are readable. Must be checked before the write
-/// takes a revision.
-fn is_readable(shard: &Shard, request: &Request) -> bool {
+/// Checks that all checkpoint blocks that a write needs are readable, before it takes a revision.
+/// Fails with [`TxnError::TooMuchWork`] if verifying them takes more than `turn_keys`.
+fn check_blocks(shard: &Shard, request: &Request, turn_keys: usize) -> Result<(), Error> {
     let store = shard.store();
     let has_value = |put: &&pb::PutRequest| store.touch_key(&put.key, true).is_ok();
-    match request {
+    let is_readable = match request {
         Request::Put(put) => store.touch_key(&put.key, put.prev_kv || put.ignore_value).is_ok(),
         _ if store.base().is_none() => true,
-        Request::Txn(txn) if !cost::kept_puts(txn).iter().all(has_value) => false,
-        other => ranges_of(other).iter().all(|range| store.touch(range).is_ok()),
-    }
+        other => {
+            let ranges = ranges_of(other);
+            let is_one_key = matches!(&ranges[..], [only] if only.as_single().is_some());
+            let work = || ranges.iter().map(|range| store.touch_work(range)).sum::<usize>();
+            if !is_one_key && work() > turn_keys {
+                return Err(TxnError::TooMuchWork.into());
+            }
+            ranges.iter().all(|range| store.touch(range).is_ok())
+        }
+    };
+    let has_values = || match request {
+        Request::Txn(txn) if store.base().is_some() => cost::kept_puts(txn).iter().all(has_value),
+        _ => true,
+    };
+    if is_readable && has_values() { Ok(()) } else { Err(Error::Corrupt) }
 }
 
 /// Whether a write's reply has rows that were not verified before the write.
