@@ -2,7 +2,6 @@
 //! from the `.proto` files, so a new method is covered without a change here.
 
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,11 +11,12 @@ use flate2::{Compression, write::GzEncoder};
 use prost::encoding::encode_varint;
 use tokio::task::JoinSet;
 
+use crate::common::attack::{MIB, with_busy_cpu};
 use crate::common::auth::{PASSWORD, call_with_token, enable_for_tenants, error_of, token_of};
 use crate::common::cgroup::Cgroup;
 use crate::common::cluster::{Cluster, Member};
-use crate::common::wait::{Period, Stopwatch, pace, wait_until};
-use crate::common::{Http, SetOnDrop, TIMEOUT, attack::MIB, grpc};
+use crate::common::wait::{Period, Stopwatch, wait_until};
+use crate::common::{Http, TIMEOUT, grpc};
 
 /// Just below the default `--max-request-bytes`.
 const LARGE_BYTES: usize = 1_400_000;
@@ -192,35 +192,6 @@ async fn run(member: &Member, token: &str, attack: Attack, check: impl FnOnce())
     peak.max(member.process.anonymous_bytes())
 }
 
-/// Runs `attack` while another client polls the member. Also returns the most CPU time that the
-/// member's core used between two of those responses, which other load on the machine does not add to.
-fn with_busy_cpu<T>(member: &Member, attack: impl FnOnce() -> T) -> (T, Duration) {
-    let process = procfs::process::Process::new(member.process.child.id() as i32).expect("it runs");
-    let mut threads = process.tasks().expect("its threads").flatten();
-    let core = threads.find(|it| it.stat().is_ok_and(|it| it.comm == "core-0")).expect("a core");
-    let cpu = || {
-        let stat = core.stat().expect("it runs");
-        Duration::from_secs(stat.utime + stat.stime) / procfs::ticks_per_second() as u32
-    };
-    let is_over = AtomicBool::new(false);
-    let poll = || {
-        let (mut before, mut most) = (cpu(), Duration::ZERO);
-        while !is_over.load(SeqCst) {
-            pace(Duration::from_millis(50));
-            Http::connect(member.place.client).request("GET", "/version", b"").expect("a response");
-            let now = cpu();
-            (most, before) = (most.max(now - before), now);
-        }
-        most
-    };
-    std::thread::scope(|scope| {
-        let (poller, over) = (scope.spawn(poll), SetOnDrop(&is_over));
-        let outcome = attack();
-        drop(over);
-        (outcome, poller.join().expect("the other client is served"))
-    })
-}
-
 fn metric(port: u16, name: &str) -> f64 {
     let page = Http::connect(port).request("GET", "/metrics", b"").expect("a page").text();
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
@@ -249,7 +220,8 @@ fn withstands_all_attacks(cluster: &Cluster, leader: usize, cgroup: Option<&Cgro
             let run = async {
                 tokio::time::timeout(TIMEOUT, run(member, token, attack, serves_bystander)).await
             };
-            let (peak, busy) = with_busy_cpu(member, || grpc::runtime().block_on(run));
+            let (peak, busy) =
+                with_busy_cpu(&member.process, port, || grpc::runtime().block_on(run));
             let grown = peak.expect("ends").saturating_sub(bytes_before);
             let outcome = format!("{who}, {attack:?}: +{} MiB, busy for {busy:?}", grown / MIB);
             println!("{outcome}, in {:?}", began.read());

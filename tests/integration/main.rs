@@ -17,6 +17,7 @@ mod errors;
 mod every_method;
 mod exact_mirror;
 mod exit_codes;
+mod expensive_inputs;
 mod failing_disks;
 mod follow;
 mod full_disk;

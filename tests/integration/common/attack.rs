@@ -1,17 +1,18 @@
 //! A server under attack, with a well-behaved client that must be unaffected.
 
-use std::io::Write;
+use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use cored_net::testing::connect_from;
 use cored_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
 use super::grpc::frame;
-use super::wait::{Deadline, Period, Stopwatch};
-use super::{Http, Server, SetOnDrop, is_other_server};
+use super::wait::{Deadline, Period, Stopwatch, pace};
+use super::{Http, Process, Server, SetOnDrop, is_other_server};
 
 pub const MIB: u64 = 1 << 20;
 
@@ -197,4 +198,36 @@ fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("short").to_be_bytes();
     let head = [&len[1..], &[kind, flags], &stream.to_be_bytes()].concat();
     [&head, payload].concat()
+}
+
+/// Runs `attack` while another client polls the member. Also returns the most CPU time that the
+/// member's core used between two of those responses, which other load on the machine does not add to.
+/// It is `Duration::MAX` if the member stops responding.
+pub fn with_busy_cpu<T>(process: &Process, port: u16, attack: impl FnOnce() -> T) -> (T, Duration) {
+    let process = procfs::process::Process::new(process.child.id() as i32).expect("it runs");
+    let mut threads = process.tasks().expect("its threads").flatten();
+    let core = threads.find(|it| it.stat().is_ok_and(|it| it.comm == "core-0")).expect("a core");
+    let cpu = || {
+        let stat = core.stat().ok()?;
+        Some(Duration::from_secs(stat.utime + stat.stime) / procfs::ticks_per_second() as u32)
+    };
+    // From another address, because the attacker's own connections have to wait for it.
+    let socket = connect_from("127.0.0.2", ([127, 0, 0, 1], port).into());
+    let (is_over, mut http) = (AtomicBool::new(false), Http { stream: BufReader::new(socket) });
+    let poll = || {
+        let mut most = Duration::ZERO;
+        while !is_over.load(Ordering::SeqCst) {
+            let before = cpu()?;
+            pace(Duration::from_millis(5));
+            http.request("GET", "/version", b"").ok()?;
+            most = most.max(cpu()? - before);
+        }
+        Some(most)
+    };
+    std::thread::scope(|scope| {
+        let (poller, over) = (scope.spawn(poll), SetOnDrop(&is_over));
+        let outcome = attack();
+        drop(over);
+        (outcome, poller.join().expect("no panic").unwrap_or(Duration::MAX))
+    })
 }
