@@ -7,6 +7,9 @@ use std::cmp::Ordering;
 /// Comparing, copying or prefetching this many bytes takes about as long as visiting a key.
 pub const BYTES_PER_KEY: usize = 1024;
 
+/// The work of comparing two rows or keys, apart from their common bytes.
+pub const COMPARISON_BYTES: usize = 128;
+
 /// The work of finding the ends of a range, in keys.
 const SEEK_KEYS: usize = 4;
 

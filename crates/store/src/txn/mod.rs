@@ -340,8 +340,9 @@ fn check_response(
                 state.meter_count(&keys, at, meter);
                 if !range.count_only {
                     let mut selection = Selection::new(range, RESPONSE_BYTES_MAX, meter);
+                    let is_written = written.filter(&keys, at, meter);
                     state.scan(&keys, at, meter, &mut |row| {
-                        at.is_none() && written.contains(row.key) || selection.add(row)
+                        is_written(row.key) || selection.add(row)
                     });
                     selection.into_response().0.into_iter().for_each(|row| _ = add(row));
                 }
@@ -349,9 +350,8 @@ fn check_response(
             }
             Request::RequestDeleteRange(delete) => {
                 let keys = KeyRange::from_request(&delete.key, &delete.range_end);
-                if delete.prev_kv {
-                    state
-                        .scan(&keys, None, meter, &mut |row| written.contains(row.key) || add(row));
+                for part in written.outside(&keys).take_while(|_| delete.prev_kv) {
+                    state.scan(&part, None, meter, &mut add);
                 }
                 written.add(&delete.key, &delete.range_end);
             }

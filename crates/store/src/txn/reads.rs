@@ -328,8 +328,9 @@ impl TxnReads {
                 continue;
             }
             let ((keys, at), mut rows) = (super::read_by(&request), 0);
+            let is_written = written.filter(&keys, at, meter);
             state.scan(&keys, at, meter, &mut |row| {
-                rows += i64::from(at.is_some() || !written.contains(row.key));
+                rows += i64::from(!is_written(row.key));
                 true
             });
             state.omitted.push_back(count - rows);

@@ -10,10 +10,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use super::{ROW_BYTES, is_sorted, passes_filters};
 use crate::mvcc::VersionRef;
 use crate::types::{LeaseId, Revision};
-use crate::work::Meter;
-
-/// The work of comparing two rows, apart from their common bytes.
-const COMPARISON_BYTES: usize = 128;
+use crate::work::{COMPARISON_BYTES, Meter};
 
 /// The rows, among those added so far, that a request may return.
 pub struct Selection<'r, 'a> {

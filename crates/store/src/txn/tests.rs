@@ -393,6 +393,15 @@ fn reading_back_own_writes_is_limited() {
 }
 
 #[test]
+fn a_repeated_deletion_reads_the_previous_values_once() {
+    let keys: Vec<String> = (0..1000).map(|n| format!("{n:06}")).collect();
+    let state = state(&keys.iter().map(|key| (&key[..], "")).collect::<Vec<_>>());
+    let all = pb::DeleteRangeRequest { key: "0".into(), range_end: "1".into(), prev_kv: true };
+    let success = vec![op(Request::RequestDeleteRange(all)); 1000];
+    assert!(plan(&state, &pb::TxnRequest { success, ..Default::default() }).is_ok());
+}
+
+#[test]
 fn a_sort_is_charged_for_the_bytes_that_it_compares() {
     let sorted = pb::RangeRequest {
         key: "a".into(),

@@ -18,7 +18,8 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use crate::types::KeyRange;
+use crate::types::{KeyRange, Revision};
+use crate::work::{COMPARISON_BYTES, Meter};
 
 /// A key, and whether a zero byte follows it.
 type Endpoint<K> = (K, bool);
@@ -55,6 +56,24 @@ impl WriteSet {
 
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         self.cells.overlaps(self.cells_touched_by(range))
+    }
+
+    /// Returns whether a key of `range` is in the set, and charges the search. A read at an old
+    /// revision sees none of the writes.
+    pub(super) fn filter<'a>(
+        &'a self,
+        range: &KeyRange,
+        at: Option<Revision>,
+        meter: &'a Meter,
+    ) -> impl Fn(&[u8]) -> bool + use<'a> {
+        let may_contain = at.is_none() && self.overlaps(range);
+        let comparisons = self.endpoints.len().max(1).ilog2() as usize;
+        move |key| {
+            may_contain && {
+                meter.bytes(comparisons * (COMPARISON_BYTES + key.len()));
+                self.contains(key)
+            }
+        }
     }
 
     /// The parts of `range` that are not in the set, in ascending order.
