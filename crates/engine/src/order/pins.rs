@@ -2,6 +2,7 @@
 //! every version visible at a pinned revision. This module does not know which keys are read, or
 //! for how long. When the store reaches its quota, the readers' pins [give way](Pins::give_way).
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use cored_store::types::Revision;
@@ -16,7 +17,10 @@ pub struct Pins(Mutex<PinState>);
 
 #[derive(Debug, Default)]
 struct PinState {
-    readers: Vec<Weak<Revision>>,
+    /// All readers of a revision share one pin. A transaction can have thousands of them.
+    readers: BTreeMap<Revision, Weak<Revision>>,
+    /// The number of entries at which those of dropped pins are removed.
+    prune_at: usize,
     checkpoint: Weak<Revision>,
     /// The latest compaction, and the number of cores that still have garbage which pins have kept.
     compacted: Revision,
@@ -28,24 +32,22 @@ struct PinState {
 impl Pins {
     /// Keeps all versions visible at revision `at`. Returns `None` if some may already be removed.
     pub fn pin(&self, at: Revision) -> Option<Pin> {
-        self.add(at, |PinState { readers, .. }, pin| {
-            if readers.len() == readers.capacity() {
-                readers.retain(|pin| pin.strong_count() > 0);
-                readers.reserve(readers.len());
-            }
-            readers.push(pin);
-        })
+        let mut state = Some(self.lock()).filter(|state| at >= state.collected)?;
+        if state.readers.len() >= state.prune_at {
+            state.readers.retain(|_, pin| pin.strong_count() > 0);
+            state.prune_at = 2 * state.readers.len();
+        }
+        let shared = state.readers.entry(at).or_default();
+        let pin = shared.upgrade().unwrap_or_else(|| Arc::new(at));
+        *shared = Arc::downgrade(&pin);
+        Some(pin)
     }
 
     /// Like [`Pins::pin`], but it is never revoked. There is one checkpoint at a time.
     pub fn pin_for_checkpoint(&self, at: Revision) -> Option<Pin> {
-        self.add(at, |state, pin| state.checkpoint = pin)
-    }
-
-    fn add(&self, at: Revision, keep: impl FnOnce(&mut PinState, Weak<Revision>)) -> Option<Pin> {
-        let mut state = self.lock();
-        let pin = (at >= state.collected).then(|| Arc::new(at))?;
-        keep(&mut state, Arc::downgrade(&pin));
+        let mut state = Some(self.lock()).filter(|state| at >= state.collected)?;
+        let pin = Arc::new(at);
+        state.checkpoint = Arc::downgrade(&pin);
         Some(pin)
     }
 
@@ -61,7 +63,7 @@ impl Pins {
         if state.cores_behind > 0 && state.collected < state.compacted {
             let compacted = state.compacted;
             state.collected = compacted;
-            state.readers.retain(|pin| pin.upgrade().is_some_and(|at| *at >= compacted));
+            state.readers = state.readers.split_off(&compacted);
         }
         state.cores_behind > 0
     }
@@ -78,8 +80,13 @@ impl Pins {
     pub fn limit_collection(&self, upto: Revision) -> Revision {
         let mut state = self.lock();
         state.compacted = state.compacted.max(upto);
-        let pins = state.readers.iter().chain([&state.checkpoint]);
-        let first = pins.filter_map(Weak::upgrade).map(|pin| *pin).min();
+        while let Some(first) = state.readers.first_entry()
+            && first.get().strong_count() == 0
+        {
+            first.remove();
+        }
+        let readers = state.readers.keys().next().copied();
+        let first = readers.into_iter().chain(state.checkpoint.upgrade().map(|pin| *pin)).min();
         let upto = first.map_or(upto, |first| first.min(upto));
         state.collected = state.collected.max(upto);
         upto
