@@ -82,8 +82,8 @@ impl Meter {
 
     /// Compares two byte strings, and charges their common prefix.
     pub fn compare(&self, a: &[u8], b: &[u8]) -> Ordering {
-        let chunks = a.chunks_exact(BYTES_PER_KEY).zip(b.chunks_exact(BYTES_PER_KEY));
-        let same = BYTES_PER_KEY * chunks.take_while(|(a, b)| a == b).count();
+        let chunks = a.chunks_exact(COMPARISON_BYTES).zip(b.chunks_exact(COMPARISON_BYTES));
+        let same = COMPARISON_BYTES * chunks.take_while(|(a, b)| a == b).count();
         self.bytes(same);
         a[same..].cmp(&b[same..])
     }

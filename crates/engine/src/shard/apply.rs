@@ -8,6 +8,9 @@ use cored_store::watch::{Event, MatchedEvent, WatcherId};
 
 use super::Shard;
 
+/// Matching this many bytes of a key with a watcher's range takes as long as a delivery.
+const DELIVERY_KEY_BYTES: usize = 256;
+
 /// Events for the cores whose clients watch the keys, in the order of the changes.
 #[derive(Debug, Default)]
 pub struct OutgoingEvents {
@@ -129,7 +132,8 @@ impl Shard {
             matching.iter().for_each(|(watcher, _)| self.registry.remove(*watcher));
             return outgoing.push(&Event::overflow(at.0));
         }
-        outgoing.deliveries += matching.len();
+        // Each watcher's range was compared with the key.
+        outgoing.deliveries += matching.len() * (1 + key.len() / DELIVERY_KEY_BYTES);
         let wants_previous = matching.iter().any(|(_, previous)| *previous);
         let bad_reads = self.store.bad_reads();
         // Do not use the key's latest version: a transaction can write a key and then delete it.

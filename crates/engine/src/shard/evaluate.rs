@@ -208,10 +208,12 @@ impl State for ShardState<'_, '_> {
         self.shard.store.scan_metered(range, at, meter, visit);
     }
 
-    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter) {
+    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, writes: usize, meter: &Meter) {
         // Other counts take a search or two, which the size of the request pays for.
         if at.is_some() {
             self.shard.store.count_metered(range, at, meter);
+            // It undoes the transaction's own writes too.
+            meter.keys(if range.is_empty() || range.as_single().is_some() { 0 } else { writes });
         }
     }
 

@@ -112,6 +112,38 @@ fn repeated_reads_in_a_transaction_are_limited() {
     }
 }
 
+#[test]
+fn a_count_at_an_old_revision_is_charged_for_undoing_earlier_deletions() {
+    let mut shard = Shard::new(Limits::SMALL);
+    put(&mut shard, 2, "a", 1, 0);
+    let delete = |n: usize| {
+        Op::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: n.to_string().into(),
+            ..<_>::default()
+        })
+    };
+    let (key, range_end) = ("0".into(), "b".into());
+    let count =
+        pb::RangeRequest { key, range_end, revision: 2, count_only: true, ..<_>::default() };
+    let operations = (0..200).map(delete).chain(vec![Op::RequestRange(count); 200]);
+    let success = operations.map(|op| pb::RequestOp { request: Some(op) }).collect();
+    let (leases, usage, at) = (&Table::default(), &Default::default(), Revision(2));
+    let context = Context { leases, usage, compacted: Revision::ZERO, current: at };
+    let (request, take) =
+        (pb::TxnRequest { success, ..Default::default() }, &mut || at.next().into());
+    let outcome = shard.txn(&request, context, take, &mut Vec::new(), &mut Default::default());
+    assert_eq!(outcome.err(), Some(TxnError::TooMuchWork.into()));
+}
+
+#[test]
+fn a_scan_is_charged_for_the_length_of_keys_that_are_not_live() {
+    let mut shard = Shard::new(Limits::SMALL);
+    put(&mut shard, 3, &"k".repeat(100 << 10), 1, 0);
+    let meter = Meter::unlimited();
+    shard.store().scan_metered(&KeyRange::all(), Some(Revision(2)), &meter, &mut |_| true);
+    assert!(meter.used() > 100);
+}
+
 /// Each count used to be cut at the long key, with two copies of it.
 #[test]
 fn the_deletion_of_an_absent_key_adds_no_work_to_later_reads() {

@@ -9,7 +9,7 @@ use super::Store;
 use super::layer::Layer;
 use super::version::Version;
 use crate::types::{KeyRange, Revision};
-use crate::work::Meter;
+use crate::work::{BYTES_PER_KEY, Meter};
 
 /// Comparing this many keys with a range costs about one step.
 pub(super) const COMPARISONS_PER_STEP: usize = 4;
@@ -139,11 +139,12 @@ impl Layer {
 
     /// The net change in live keys in `range` caused by the versions above `at`.
     fn change_since(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
-        let mut change = 0;
+        let bound_bytes = range.start.len() + range.end.as_ref().map_or(0, Vec::len);
+        let (mut change, weight) = (0, 1 + COMPARISONS_PER_STEP * bound_bytes / BYTES_PER_KEY);
         for chunk in self.revisions.live_deltas_above(at) {
             let mut comparisons = 0;
             for (slot, delta) in chunk {
-                comparisons += 1;
+                comparisons += weight;
                 if range.contains(self.slots.key(slot)) {
                     change += i64::from(delta);
                 }

@@ -14,6 +14,8 @@ pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
     frozen: FrozenCursor<'a>,
     base: OwnedKeys<'a>,
+    /// The length of the last key, if it had to be compared between layers.
+    pub(super) compared_bytes: usize,
 }
 
 impl<'a> LayerMerge<'a> {
@@ -28,6 +30,7 @@ impl<'a> LayerMerge<'a> {
             active: store.active.cursor(&range.start, range.end.as_deref(), relevant_only),
             frozen: FrozenCursor::new(store.frozen_parts(range), range, relevant_only),
             base: store.base.keys(range),
+            compared_bytes: 0,
         }
     }
 
@@ -42,6 +45,7 @@ impl<'a> LayerMerge<'a> {
     /// Consumes the next key and returns its version visible at `at`. Returns `Some(None)` if the
     /// key is not live there, and `None` at the end.
     pub(super) fn next(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
+        self.compared_bytes = 0;
         let active = self.active.peek();
         let frozen = self.frozen.peek();
         let (first, active, frozen) = match (active, frozen) {
@@ -54,6 +58,7 @@ impl<'a> LayerMerge<'a> {
                 Ordering::Greater => (frozen, None, Some(frozen)),
             },
         };
+        self.compared_bytes = first.key().len();
         // The lowest in-memory layer that has the key records whether it is live in the base. If it
         // is, the base cursor can usually compare without reading a key.
         let is_ahead =

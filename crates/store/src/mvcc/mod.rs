@@ -57,7 +57,7 @@ use std::fmt;
 
 use crate::redo::{ChangeRef, Reader, RecordRef};
 use crate::types::{KeyRange, LeaseId, Revision};
-use crate::work::Meter;
+use crate::work::{BYTES_PER_KEY, Meter};
 use compact::GcProgress;
 use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
@@ -305,8 +305,8 @@ impl Store {
         self.scan_within(range, at, &mut keys_max, each)
     }
 
-    /// Like [`Store::scan_some`], and deducts the examined keys from `keys_left`. A single key is
-    /// free.
+    /// Like [`Store::scan_some`], and deducts the examined keys from `keys_left`. A long key counts
+    /// as several, and a range of a single key is free.
     pub fn scan_within<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -329,7 +329,7 @@ impl Store {
                     next = Some(entry.key().to_vec());
                     return false;
                 }
-                *keys_left -= 1;
+                *keys_left = keys_left.saturating_sub(1 + entry.key().len() / BYTES_PER_KEY);
                 let keep_going = entry.live_at(at).is_none_or(&mut *each);
                 if !keep_going {
                     next = successor(entry.key());
@@ -344,7 +344,7 @@ impl Store {
                 return keys.next_key().map(<[u8]>::to_vec);
             }
             let version = keys.next(at)?;
-            *keys_left -= 1;
+            *keys_left = keys_left.saturating_sub(1 + keys.compared_bytes / BYTES_PER_KEY);
             if let Some(version) = version
                 && !each(version)
             {

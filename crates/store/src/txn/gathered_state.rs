@@ -137,7 +137,7 @@ impl State for GatheredState {
         }
     }
 
-    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter) {
+    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, _: usize, meter: &Meter) {
         meter.keys(self.within(range, at).count());
     }
 

@@ -66,8 +66,8 @@ pub trait State {
     );
     /// The number of live keys in `range`. Called once per range operation, in execution order.
     fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64;
-    /// Charges the work that [`State::count`] would do now.
-    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, meter: &Meter);
+    /// Charges the work that [`State::count`] will do, once the transaction has made `writes`.
+    fn meter_count(&self, range: &KeyRange, at: Option<Revision>, writes: usize, meter: &Meter);
     fn has_lease(&self, lease: LeaseId) -> bool;
     fn compacted(&self) -> Revision;
     /// The latest revision that a client can have seen.
@@ -328,7 +328,7 @@ fn check_response(
         return Ok(());
     }
     let (mut bytes, mut written) = (0, WriteSet::for_txn(txn));
-    let mut puts = Puts::default();
+    let (mut puts, mut writes, mut listed) = (Puts::default(), 0, 0);
     for_each_operation(txn, &mut path.iter(), &mut |request| {
         let mut add = |row: VersionRef<'_>| {
             bytes += row_bytes(&row);
@@ -337,7 +337,7 @@ fn check_response(
         match request {
             Request::RequestRange(range) => {
                 let (keys, at) = read_by(range);
-                state.meter_count(&keys, at, meter);
+                state.meter_count(&keys, at, writes + listed, meter);
                 if !range.count_only {
                     let mut selection = Selection::new(range, RESPONSE_BYTES_MAX, meter);
                     let is_written = written.filter(&keys, at, meter);
@@ -354,8 +354,14 @@ fn check_response(
                     state.scan(&part, None, meter, &mut add);
                 }
                 written.add(&delete.key, &delete.range_end);
+                // In one step, all ranges together have at most a chunk of keys.
+                match delete.range_end.is_empty() {
+                    true => writes += 1,
+                    false => listed = state.limits().chunk_writes,
+                }
             }
             Request::RequestPut(put) => {
+                writes += 1;
                 let reads = put.prev_kv || put.ignore_value;
                 let before = if reads { state.get(&put.key) } else { None };
                 let kept = before.filter(|_| put.ignore_value);
@@ -387,9 +393,7 @@ impl Puts {
         let end = keys.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self.0.range::<[u8], _>((Bound::Included(&keys.start[..]), end));
         let count = rows.clone().count();
-        // A count at an old revision undoes all of them.
-        let is_undone = request.revision > 0 && keys.as_single().is_none();
-        meter.keys(if is_undone { self.0.len() } else { count });
+        meter.keys(count);
         if request.revision > 0 || request.count_only {
             return 0;
         }

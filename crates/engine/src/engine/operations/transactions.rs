@@ -183,7 +183,9 @@ impl CrossShardTransactions {
         let lane = claims.lowest_lane();
         let lane_index = core.lane_index(lane);
         let growth = std::mem::take(&mut Arc::make_mut(reads).growth);
-        let meter = Meter::new(core.limits.txn_work_keys);
+        // This step cannot pause. It only visits gathered rows, which is several times as fast as a
+        // scan, and the largest sorted response needs most of this budget.
+        let meter = Meter::new(core.limits.txn_work_keys / 2);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish(&meter);
         let seen = state.highest.max(state.current);
         let wrap = |body: ReplyBody| if is_delete { delete_reply(body) } else { body };
