@@ -18,10 +18,9 @@ impl Api {
     /// Whether `cost_bytes` fit within the quota. A zero cost always fits. What readers keep from
     /// being collected does not count against writers.
     pub(super) fn has_space(&self, cost_bytes: u64) -> bool {
-        let quota_bytes = self.settings.quota_bytes;
         let cost_bytes = i64::try_from(cost_bytes).unwrap_or(i64::MAX);
         let wanted = self.settings.usage.bytes_in_use().saturating_add(cost_bytes);
-        quota_bytes < 0 || cost_bytes == 0 || wanted < quota_bytes || self.settings.pins.give_way()
+        cost_bytes == 0 || self.settings.pins.make_space(wanted, self.settings.quota_bytes)
     }
 
     /// Handles a write of `len_bytes` that exceeds the quota: raises the alarm if the write is

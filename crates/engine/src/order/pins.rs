@@ -1,6 +1,6 @@
 //! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
 //! every version visible at a pinned revision. This module does not know which keys are read, or
-//! for how long. When the store reaches its quota, the readers' pins [give way](Pins::give_way).
+//! for how long. When the store reaches its quota, the readers' pins [give way](Pins::make_space).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -22,7 +22,7 @@ struct PinState {
     /// The number of entries at which those of dropped pins are removed.
     prune_at: usize,
     checkpoint: Weak<Revision>,
-    /// The latest compaction, and the number of cores that still have garbage which pins have kept.
+    /// The latest compaction, and how many cores or checkpoints still have garbage that pins kept.
     compacted: Revision,
     cores_behind: usize,
     /// Versions visible only below this revision may have been removed on some core.
@@ -56,9 +56,16 @@ impl Pins {
         at < self.lock().collected
     }
 
-    /// Called when a write exceeds the quota. Revokes the readers' pins that keep garbage. Returns
-    /// whether such garbage is still to be collected, in which case the write may proceed.
-    pub fn give_way(&self) -> bool {
+    /// Whether the store may grow to `bytes`. Beyond its quota, which is negative for none, this
+    /// revokes the readers' pins that keep garbage. Until that is gone, a quarter more is allowed.
+    pub fn make_space(&self, bytes: i64, quota_bytes: i64) -> bool {
+        quota_bytes < 0
+            || bytes < quota_bytes
+            || self.give_way() && bytes - quota_bytes < quota_bytes / 4
+    }
+
+    /// Returns whether there is garbage that pins have kept.
+    fn give_way(&self) -> bool {
         let mut state = self.lock();
         if state.cores_behind > 0 && state.collected < state.compacted {
             let compacted = state.compacted;
@@ -68,7 +75,7 @@ impl Pins {
         state.cores_behind > 0
     }
 
-    /// Records that a core now has garbage that pins have kept, or no longer has any.
+    /// Records that a core, or the checkpoint, now has garbage that pins have kept, or no longer has any.
     pub fn set_behind(&self, is_behind: bool) {
         let mut state = self.lock();
         state.cores_behind =

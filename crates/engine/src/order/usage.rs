@@ -38,10 +38,14 @@ impl Usage {
         self.quota_bytes.store(bytes, Relaxed);
     }
 
-    /// Whether `bytes` more fit within the quota, if necessary by [revoking pins](Pins::give_way).
+    /// Whether `bytes` more fit within the quota, if necessary by [revoking pins](Pins::make_space).
     pub fn make_space(&self, bytes: i64) -> bool {
-        let quota_bytes = self.quota_bytes.load(Relaxed);
-        quota_bytes < 0 || bytes < quota_bytes - self.bytes_in_use() || self.pins.give_way()
+        let wanted = self.bytes_in_use().saturating_add(bytes);
+        self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
+    }
+
+    pub fn is_half_full(&self) -> bool {
+        (0..2 * self.bytes_in_use()).contains(&self.quota_bytes.load(Relaxed))
     }
 
     /// Updates one core's share from its last reported value `before` to `now`.

@@ -77,6 +77,10 @@ pub struct CheckpointDirector {
     bad_reads: u64,
     /// The latest checkpoint has no history below this revision.
     compacted: Revision,
+    /// Whether the latest or in-progress checkpoint keeps compacted versions for pinned reads.
+    keeps_pinned: bool,
+    /// Set from then on, until a checkpoint without them has replaced it.
+    is_behind: bool,
     /// Log and memory usage reported by the cores since the last freeze.
     grown: Growth,
     /// Usage from before the last freeze. Reset when the checkpoint has been built.
@@ -234,6 +238,12 @@ impl CheckpointDirector {
     /// Starts a checkpoint if one is due, retries a failed build, and speeds up a build that is
     /// falling behind.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
+        let is_behind = self.keeps_pinned || self.is_behind && !matches!(self.stage, Stage::Idle);
+        if std::mem::replace(&mut self.is_behind, is_behind) != is_behind {
+            core.order.pins().set_behind(is_behind);
+        }
+        // Revokes pins also on a member whose own clients do not write.
+        core.order.usage().make_space(0);
         let compacted = core.order.pins().limit_collection(core.control.compacted);
         let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
         let is_memory_due = self.grown.memory_bytes >= self.due.memory_bytes;
@@ -247,7 +257,14 @@ impl CheckpointDirector {
                 let kept = self.base.as_ref().map_or(0, |base| base.logical_bytes());
                 let more = compacted > self.compacted;
                 let garbage = kept >= GARBAGE_MIN_BYTES && more && in_use < kept / 2;
+                // The garbage in a checkpoint is only estimated, so those versions may count
+                // toward the quota until it is replaced.
+                let is_unpinned = self.keeps_pinned && compacted == core.control.compacted;
                 let reasons = [
+                    (
+                        is_unpinned && core.order.usage().is_half_full(),
+                        "a read has released versions",
+                    ),
                     (is_memory_due, "new versions use a lot of memory"),
                     (due, "the logs are large"),
                     (garbage, "half of the last one is garbage"),
@@ -321,6 +338,7 @@ impl CheckpointDirector {
         let Some(pin) = pins.pin_for_checkpoint(compacted.max(Revision::ZERO)) else {
             return core.want_turn();
         };
+        self.keeps_pinned = compacted < core.control.compacted;
         let (mut control, release) = (Vec::new(), core.release());
         for record in core.control.controls() {
             redo::encode_control(&mut control, at, &record, release);

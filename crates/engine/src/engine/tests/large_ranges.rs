@@ -1,8 +1,7 @@
 //! Ranges that are too large for one turn.
 
 use super::*;
-use crate::request::LargeRange;
-use crate::request::ReadLimits;
+use crate::request::{LargeRange, ReadLimits};
 
 /// Reads a whole range, slice by slice.
 fn read(node: &mut Node, large: &LargeRange) -> Vec<(Bytes, Bytes)> {
@@ -76,4 +75,29 @@ fn a_pinned_read_fails_instead_of_keeping_the_store_above_its_quota() {
     assert_eq!(node.call(0, read()).err(), Some(cored_store::txn::TxnError::Compacted.into()));
     (0..2).for_each(|_| node.tick(100));
     assert!(usage.bytes_in_use() < 1000 && !usage.make_space(large.len() as i64));
+}
+
+#[test]
+fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_after_it() {
+    let mut node = two();
+    let large = "v".repeat(ReadLimits::RANGE.bytes);
+    (0..10).for_each(|n| _ = node.put(0, &n.to_string(), ""));
+    node.put(0, "a", &large);
+    let pinned = node.call(0, Request::Range(everything())).expect("a reply");
+    let revision = node.put(0, "a", "small");
+    node.call(0, Request::Compact { revision, physical: true }).expect("compacted");
+    node.order.usage().set_quota(large.len() as i64 * 3 / 2);
+    let complete_build = |node: &mut Node| {
+        let base = build_checkpoint(&node.build.take().expect("a requested build"), |_, _| {});
+        node.turn(0, vec![Input::Built(Some(base))]);
+        (0..3).for_each(|_| node.tick(100));
+    };
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    complete_build(&mut node);
+    assert!(node.build.is_none());
+    drop(pinned);
+    (0..3).for_each(|_| node.tick(100));
+    complete_build(&mut node);
+    assert!(node.order.usage().bytes_in_use() < 1000 && node.build.is_none());
 }
