@@ -40,6 +40,8 @@ pub type Writer = dyn Fn(&str, Priority, Option<&Arc<str>>) + Send + Sync;
 pub enum Priority {
     /// It needs no permission to cause such a line.
     Denial,
+    /// It takes a password hash, so it is not displaced by cheaper denials.
+    FailedLogin,
     Access,
     /// A successful call that needs the root role.
     Admin,
@@ -310,9 +312,14 @@ impl Drop for AuditEntry {
         // A failed login names a user, but anyone can cause it.
         let is_stranger = if is_login { !has_logged_in } else { self.is_stranger };
         let priority = match code {
+            _ if self.failure == Some(Status::AUTH_FAILED) => Priority::FailedLogin,
             _ if is_denied || is_own || is_stranger => Priority::Denial,
             Code::Ok if self.is_admin => Priority::Admin,
-            _ => Priority::Access,
+            // Only these calls may have had an effect.
+            Code::Ok | Code::Canceled | Code::DeadlineExceeded | Code::Unavailable => {
+                Priority::Access
+            }
+            _ => Priority::Denial,
         };
         let owner = self.user.as_ref().filter(|_| !is_stranger);
         (self.log.write)(&format!("{}\n", Value::Object(line)), priority, owner);

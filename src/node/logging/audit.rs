@@ -29,7 +29,7 @@ const DENIAL_BYTES_PER_S: i64 = 64 << 10;
 const ACCESS_BYTES_PER_S: i64 = 1 << 20;
 const BURST_NS: u64 = 60_000_000_000;
 
-/// The use of those rates. There are at most two entries for each name that a user or a client
+/// The use of those rates. There are at most three entries for each name that a user or a client
 /// certificate has, and idle ones are removed.
 #[derive(Default)]
 struct Rates(HashMap<(Option<Arc<str>>, Priority), Meter>);
@@ -44,7 +44,7 @@ impl Rates {
         now_ns: u64,
     ) -> bool {
         let per_second = match priority {
-            Priority::Denial => DENIAL_BYTES_PER_S,
+            Priority::Denial | Priority::FailedLogin => DENIAL_BYTES_PER_S,
             Priority::Access => ACCESS_BYTES_PER_S,
             Priority::Admin => return true,
         };
