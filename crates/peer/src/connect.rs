@@ -1,12 +1,12 @@
 //! Dials the other members. One thread per peer opens the connections of each local core, and
-//! reconnects when one closes.
+//! reconnects when one closes. A dial takes several round trips, so each has its own thread.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 
 use super::error::Error;
-use super::events::{Event, EventQueues};
+use super::events::{Cause, Event, EventQueues};
 use super::member_list::MemberList;
 use super::socket::Connection;
 
@@ -27,21 +27,26 @@ const WAIT_MIN: Duration = Duration::from_millis(50);
 /// Well below the election timeout, so that a leader keeps a quorum that needs a returning member.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
+/// Concurrent dials to one peer. Those of four peers fit in the acceptor's limit on handshakes.
+const DIALS_MAX: usize = 16;
+
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: u64,
-    pub(super) noticed: Sender<ConnectorEvent>,
+    pub(super) noticed: Arc<Sender<ConnectorEvent>>,
     addresses: Arc<Addresses>,
     /// Until when, by the monotonic clock, some core's data connection counts as stalled.
     pub(super) stalled_until_ms: Arc<AtomicU64>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) enum ConnectorEvent {
     /// The connection with this value of `Hello::core` has closed.
     Ended(u16),
     /// The peer has connected to us, so it is reachable.
     Reachable,
+    /// The dial for this value of `Hello::core` is over.
+    Dialed(u16, Result<(), Error>),
 }
 
 /// A peer's name and URLs, shared with its connector thread.
@@ -62,6 +67,7 @@ impl Peer {
         events: &Arc<EventQueues>,
     ) -> (Peer, Connector) {
         let (sender, noticed) = mpsc::channel();
+        let sender = Arc::new(sender);
         let (id, is_removed) = (member.id, AtomicBool::new(false));
         let addresses = Arc::new(Addresses { member: Mutex::new(member.clone()), is_removed });
         let connector = Connector {
@@ -71,6 +77,7 @@ impl Peer {
             list: Arc::clone(list),
             events: Arc::clone(events),
             noticed,
+            results: Arc::downgrade(&sender),
             last_error: None,
         };
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
@@ -117,6 +124,8 @@ pub(super) struct Connector {
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
     noticed: Receiver<ConnectorEvent>,
+    /// The sender of `noticed`. It is weak, so that the channel closes when the cores have stopped.
+    results: Weak<Sender<ConnectorEvent>>,
     /// The last error logged for this peer, to suppress duplicates.
     last_error: Option<String>,
 }
@@ -131,50 +140,76 @@ impl Connector {
         let cores = 0..self.events.cores();
         let mut missing: BTreeSet<u16> = cores.flat_map(|core| [core, CORES_MAX + core]).collect();
         let (mut next, mut wait) = (Instant::now(), WAIT_MIN);
+        let (mut dials, mut repeated) = (0, BTreeSet::new());
         loop {
-            let left = next.saturating_duration_since(Instant::now());
-            let noticed = match missing.is_empty() {
-                true => self.noticed.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                false => self.noticed.recv_timeout(left),
+            // After a failure, one dial must succeed before the others begin.
+            let dials_max = if self.last_error.is_some() { 1 } else { DIALS_MAX };
+            // Core 0 has lane 0, which keeps the leader in place.
+            let first = missing.iter().copied().min_by_key(|core| core % CORES_MAX);
+            let noticed = match first.filter(|_| dials < dials_max) {
+                None => self.noticed.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                Some(_) if Instant::now() < next => {
+                    self.noticed.recv_timeout(next.duration_since(Instant::now()))
+                }
+                Some(core) => {
+                    let Some(results) = self.results.upgrade() else { return };
+                    missing.remove(&core);
+                    dials += 1;
+                    match self.dial(core, Sender::clone(&results)) {
+                        Ok(()) => continue,
+                        Err(error) => Ok(ConnectorEvent::Dialed(core, Err(error.into()))),
+                    }
+                }
             };
             match noticed {
                 Ok(ConnectorEvent::Ended(core)) => missing.extend([core]),
                 // The peer has just started, so skip the backoff.
-                Ok(ConnectorEvent::Reachable) if !missing.is_empty() => next = Instant::now(),
-                Ok(ConnectorEvent::Reachable) => continue,
+                Ok(ConnectorEvent::Reachable) => next = Instant::now(),
+                Ok(ConnectorEvent::Dialed(core, Ok(()))) => {
+                    (dials, wait, self.last_error) = (dials - 1, WAIT_MIN, None);
+                    repeated.remove(&core);
+                    if missing.is_empty() && dials == 0 {
+                        next = Instant::now() + wait;
+                    }
+                }
+                Ok(ConnectorEvent::Dialed(core, Err(error))) => {
+                    dials -= 1;
+                    missing.insert(core);
+                    // A proxy that drops its connections also interrupts their handshakes, so only
+                    // the second one counts. Concurrent failures count once.
+                    if matches!(error, Error::Closed) && repeated.insert(core)
+                        || Instant::now() < next
+                    {
+                        continue;
+                    }
+                    if !self.report(&error) {
+                        return;
+                    }
+                    wait = WAIT_MAX.min(2 * wait);
+                    next = Instant::now() + wait;
+                }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            if Instant::now() < next {
-                continue;
-            }
-            missing.extend(self.noticed.try_iter().filter_map(|noticed| match noticed {
-                ConnectorEvent::Ended(core) => Some(core),
-                ConnectorEvent::Reachable => None,
-            }));
-            match self.connect_all(&mut missing) {
-                Ok(()) => {
-                    wait = WAIT_MIN;
-                    self.last_error = None;
-                }
-                Err(error) => {
-                    self.events.disconnected(self.to, error.cause());
-                    if self.addresses.is_removed.load(SeqCst) {
-                        let removed = |core| self.events.push(core, Event::Removed(self.to));
-                        return (0..self.events.cores()).for_each(removed);
-                    }
-                    self.log_error(&error);
-                    if let Error::Rejected(rejection) | Error::Rejects(rejection) = error {
-                        self.list.note_rejection(rejection);
-                    }
-                    if let Error::Rejected(Rejection::Replaced) = error {
-                        self.events.push(0, Event::Replaced(self.to));
-                    }
-                    wait = WAIT_MAX.min(2 * wait);
-                }
-            }
-            next = Instant::now() + wait;
         }
+    }
+
+    /// Tells the cores of a failed dial. Returns whether the peer is still a member.
+    fn report(&mut self, error: &Error) -> bool {
+        self.events.disconnected(self.to, error.cause());
+        if self.addresses.is_removed.load(SeqCst) {
+            (0..self.events.cores())
+                .for_each(|core| self.events.push(core, Event::Removed(self.to)));
+            return false;
+        }
+        self.log_error(error);
+        if let Error::Rejected(rejection) | Error::Rejects(rejection) = error {
+            self.list.note_rejection(*rejection);
+        }
+        if let Error::Rejected(Rejection::Replaced) = error {
+            self.events.push(0, Event::Replaced(self.to));
+        }
+        true
     }
 
     fn log_error(&mut self, error: &Error) {
@@ -186,23 +221,25 @@ impl Connector {
         }
     }
 
-    fn connect_all(&self, missing: &mut BTreeSet<u16>) -> Result<(), Error> {
-        let urls = self.addresses.urls();
-        while let Some(core) = missing.first().copied() {
-            let own = self.list.greeter().hello(self.to, core);
-            let resolved = |found: &[_]| self.list.add_addresses(self.to, found);
-            let (mut connection, theirs) =
-                connect(&urls, &own, &self.tls, self.list.timeouts, &resolved)?;
-            let greeting = self.list.greeter().conclude(own, theirs)?;
-            let exchanged = self.list.follow_up(&mut connection, &greeting, &self.events);
+    /// Starts a thread that opens one connection, and sends the outcome to `results`.
+    fn dial(&self, core: u16, results: Sender<ConnectorEvent>) -> io::Result<()> {
+        let (to, urls, tls) = (self.to, self.addresses.urls(), Arc::clone(&self.tls));
+        let (list, events) = (Arc::clone(&self.list), Arc::clone(&self.events));
+        let dial = move || {
+            let own = list.greeter().hello(to, core);
+            let resolved = |found: &[_]| list.add_addresses(to, found);
+            let (mut connection, theirs) = connect(&urls, &own, &tls, list.timeouts, &resolved)?;
+            let greeting = list.greeter().conclude(own, theirs)?;
+            let exchanged = list.follow_up(&mut connection, &greeting, &events);
             theirs.verdict()?;
             greeting.checked.map_err(Error::Rejects)?;
             exchanged?;
             connection.prepare_for_core()?;
-            self.events.push(core % CORES_MAX, Event::Connected(self.to, core, connection));
-            missing.remove(&core);
-        }
-        Ok(())
+            events.push(core % CORES_MAX, Event::Connected(to, core, connection));
+            Ok(())
+        };
+        let run = move || drop(results.send(ConnectorEvent::Dialed(core, dial())));
+        thread::Builder::new().name("dial".into()).spawn(run).map(drop)
     }
 }
 
@@ -219,20 +256,25 @@ pub(super) fn connect(
     resolved: &dyn Fn(&[SocketAddr]),
 ) -> Result<(Connection, Hello), Error> {
     let mut last = Error::Io(io::ErrorKind::AddrNotAvailable.into());
+    // An address that is never reachable from here must not hide that another one has rejected us.
+    let mut fail = |error: Error| {
+        if matches!(error.cause(), Cause::Exit) || !matches!(last.cause(), Cause::Exit) {
+            last = error;
+        }
+    };
     for url in urls {
         let (authority, tls) = match url.split_once("://") {
             Some(("http", authority)) => (authority, None),
             Some(("https", authority)) => (authority, Some(tls)),
             _ => {
-                last =
-                    Error::Io(io::Error::other(format!("{url} is not an http:// or https:// URL")));
+                fail(io::Error::other(format!("{url} is not an http:// or https:// URL")).into());
                 continue;
             }
         };
         let addresses = match authority.to_socket_addrs() {
             Ok(addresses) => addresses,
             Err(error) => {
-                last = error.into();
+                fail(error.into());
                 continue;
             }
         };
@@ -244,8 +286,8 @@ pub(super) fn connect(
             let opened = socket.and_then(|socket| Connection::new(socket, None, timeouts));
             match opened.map_err(Error::from).and_then(|it| handshake(it, host, tls, own)) {
                 Ok(connection) => return Ok(connection),
-                Err(Error::Io(error)) if is_disconnect(&error) => last = Error::Closed,
-                Err(error) => last = error,
+                Err(Error::Io(error)) if is_disconnect(&error) => fail(Error::Closed),
+                Err(error) => fail(error),
             }
         }
     }
@@ -272,4 +314,45 @@ fn handshake(
 fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::net::TcpListener;
+
+    use cored_handshake::HELLO_BYTES;
+    use cored_store::cluster::Members;
+    use cored_store::redo::Configuration;
+
+    use super::*;
+
+    #[test]
+    fn all_connections_are_dialed_while_the_first_gets_no_response() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let peer_ur_ls = vec![format!("http://{}", listener.local_addr().expect("bound"))];
+        let listed =
+            [1, 2].map(|id| pb::Member { id, peer_ur_ls: peer_ur_ls.clone(), ..<_>::default() });
+        let configuration = Configuration { members: listed.into(), ..Configuration::default() };
+        let members = Members { cluster_id: 1, own_id: 1, directory_id: 1, configuration };
+        let (tls, serve) = (Arc::default(), Box::new(|_, _| Ok(())));
+        let _links = crate::start(&members, (2, 2), 1, Vec::new(), &tls, <_>::default(), serve);
+        let accepted: Vec<_> = listener.incoming().take(4).flatten().collect();
+        let core_of = |mut socket: &TcpStream| {
+            let mut hello = [0; HELLO_BYTES];
+            socket.read_exact(&mut hello).expect("a hello");
+            Hello::decode(&hello).expect("a hello").core
+        };
+        assert_eq!(accepted.iter().map(core_of).collect::<BTreeSet<_>>().len(), 4);
+    }
+
+    #[test]
+    fn a_closed_port_is_reported_although_a_later_url_is_unusable() {
+        let members =
+            Members { cluster_id: 1, own_id: 1, directory_id: 1, configuration: <_>::default() };
+        let own = cored_handshake::Greeter::new(&members, 1, 1).hello(2, 0);
+        let urls = ["http://127.0.0.1:1", "http://no-port"].map(String::from);
+        let failed = connect(&urls, &own, &Tls::default(), Timeouts::default(), &|_| {}).err();
+        assert!(matches!(failed.map(|error| error.cause()), Some(Cause::Exit)));
+    }
 }

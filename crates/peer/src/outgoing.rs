@@ -76,7 +76,7 @@ pub(super) struct Outgoing {
     pub(super) number: u16,
     pub(super) version: Release,
     counts: Arc<cored_metrics::Peer>,
-    noticed: Sender<ConnectorEvent>,
+    noticed: Arc<Sender<ConnectorEvent>>,
     socket: Option<Socket>,
     /// Requests and responses queued until there is a connection.
     waiting: Vec<QueuedMessage>,

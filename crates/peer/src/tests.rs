@@ -520,10 +520,13 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let urls = [&url_1, &url_2];
         let mut one = TestMember::start(&members(1, &urls), 1, 11, listener_1);
-        let (mut socket, _) = listener_2.accept().expect("it connects");
-        let mut bytes = [0; HELLO_BYTES];
-        socket.read_exact(&mut bytes).expect("a hello");
-        let theirs = Hello::decode(&bytes).expect("valid");
+        let mut dialed = listener_2.incoming().flatten().map(|mut socket| {
+            let mut bytes = [0; HELLO_BYTES];
+            socket.read_exact(&mut bytes).expect("a hello");
+            (socket, Hello::decode(&bytes).expect("valid"))
+        });
+        let (mut socket, theirs) =
+            dialed.find(|(_, it)| it.core == 0).expect("the data connection");
         assert_eq!((theirs.from, theirs.to, theirs.session), (1, 2, 11));
         socket.write_all(&Hello::of(&members(2, &urls), LANES, 12).encode()).expect("sent");
         until([&mut one], |[one]| one.is_connected()).await;
