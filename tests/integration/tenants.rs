@@ -295,6 +295,35 @@ fn the_audit_log_has_administration_denials_and_chosen_prefixes_but_no_secrets()
     }
 }
 
+#[test]
+fn the_audit_log_of_a_standby_has_the_users_and_keys_of_proxied_calls() {
+    let (source, directory) = (start(&[]), common::directory());
+    let log = directory.path().join("audit.log");
+    let mut standby = Server::start_with(|command| {
+        command.arg(format!("--follow=http://127.0.0.1:{}", source.port()));
+        command.arg(format!("--follow-user=root:{PASSWORD}")).arg("--cores=1");
+        command.arg(format!("--audit-log={}", log.display())).arg("--audit-prefixes=a/");
+    });
+    let a = token_of(standby.port(), "a");
+    assert_eq!(put(standby.port(), &a, "a/k", 1), None);
+    let create = pb::WatchCreateRequest { key: "a/w".into(), ..Default::default() };
+    let watch = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    grpc::runtime().block_on(async {
+        let head = http::Request::post("http://localhost/etcdserverpb.Watch/Watch");
+        let head = head.header("content-type", "application/grpc").header("token", &a);
+        let mut connection = grpc::connect(standby.port()).await.expect("connected");
+        let call = connection.send_request(head.body(()).expect("valid"), false);
+        let (response, mut requests) = call.expect("sent");
+        requests.send_data(grpc::frame(0, &watch.encode_to_vec()), false).expect("sent");
+        let mut responses = response.await.expect("a response").into_body();
+        responses.data().await.expect("a message").expect("it is created");
+    });
+    standby.stop();
+    let started = json!({ "user": "a", "keys": [{ "key": "a/w" }], "result": "Started" });
+    assert_eq!(audited(&log, "Watch"), [started]);
+    assert_eq!(audited(&log, "Put")[0]["user"], "a");
+}
+
 /// The log is a pipe that is not read until the calls have completed.
 #[test]
 fn a_stalled_audit_log_blocks_no_call_and_counts_dropped_lines() {

@@ -92,13 +92,14 @@ impl Api {
         is_admin: bool,
     ) -> Option<Box<AuditEntry>> {
         let log = Arc::clone(self.settings.audit.as_ref()?);
+        let user = user.cloned().or_else(|| self.tokens.source_user(caller.token.as_ref()?));
         Some(Box::new(AuditEntry {
             log,
             method,
-            user: user.cloned(),
+            is_stranger: user.is_none() && self.queue.auth().is_enabled(),
+            user,
             client: caller.client,
             fields: Map::new(),
-            is_stranger: user.is_none() && self.queue.auth().is_enabled(),
             is_admin,
             has_audited_keys: false,
             key_bytes: 0,
@@ -121,6 +122,34 @@ impl Api {
         if let Some(mut entry) = self.audit_action(method, caller, who.user(), false) {
             entry.add_keys(key, range_end);
             entry.finish_stream(result);
+        }
+    }
+
+    /// Audits a message that a standby passes to its source, if it creates a watcher. Only the
+    /// source knows whether that is permitted.
+    pub(crate) fn audit_proxied_watch(&self, call: &Call, request: &Bytes) {
+        if call.method == Method::Watch
+            && self.settings.audit.is_some()
+            && let Ok(pb::WatchRequest { request_union }) =
+                pb::WatchRequest::decode(request.clone())
+            && let Some(pb::watch_request::RequestUnion::CreateRequest(create)) = request_union
+            && let Some(mut entry) = self.audit(call)
+        {
+            entry.is_stranger &= call.is_stranger();
+            entry.add_keys(
+                if create.key.is_empty() { b"\0" } else { &create.key },
+                &create.range_end,
+            );
+            (entry.stream, entry.failure) = (StreamPhase::Starting, None);
+        }
+    }
+
+    /// Remembers to whom a standby's source has issued a token, for the lines of later calls.
+    pub(crate) fn note_proxied_login(&self, request: &[u8], response: &[u8]) {
+        let [user, token] = [(request, 1), (response, 2)]
+            .map(|(message, number)| std::str::from_utf8(wire::last_bytes(message, number)));
+        if let (Some(_), Ok(user), Ok(token)) = (&self.settings.audit, user, token) {
+            self.tokens.set_source_user(token, user);
         }
     }
 }

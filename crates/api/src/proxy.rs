@@ -154,6 +154,9 @@ impl Api {
                             Err(status) => return Some(Err(status)),
                         }
                     }
+                    if let (Method::Authenticate, Ok(response)) = (method, &response) {
+                        self.note_proxied_login(request, response);
+                    }
                     return Some(response.map(|message| Response::whole(message, held)));
                 }
             }
@@ -218,6 +221,7 @@ impl Api {
                 // message stays charged while it waits there, and while it is being sent.
                 let request = request?;
                 let held = caller.memory.hold_request(request.len())?;
+                self.audit_proxied_watch(caller, &request);
                 if input.send(request).await.is_err() || input.reserve().await.is_err() {
                     break;
                 }

@@ -118,6 +118,8 @@ struct CacheState {
     second: u64,
     /// Hashes of tokens that a standby's source has accepted, and when that must be checked again.
     at_source: HashMap<u64, u64>,
+    /// Hashes of tokens that the source has issued through this core, and their users.
+    source_users: HashMap<u64, Arc<str>>,
 }
 
 impl TokenCache {
@@ -185,6 +187,19 @@ impl TokenCache {
             at_source.clear();
         }
         at_source.insert(self.salts.hash_one(token), now_ms + AT_SOURCE_MS);
+    }
+
+    /// The user who got this token from the source. It may have expired, so it authorizes nothing.
+    pub(super) fn source_user(&self, token: &str) -> Option<Arc<str>> {
+        self.known.borrow().source_users.get(&self.salts.hash_one(token)).cloned()
+    }
+
+    pub(super) fn set_source_user(&self, token: &str, user: &str) {
+        let users = &mut self.known.borrow_mut().source_users;
+        if users.len() > CACHED_MAX {
+            users.clear();
+        }
+        users.insert(self.salts.hash_one(token), user.into());
     }
 }
 
