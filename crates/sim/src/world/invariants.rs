@@ -310,9 +310,9 @@ impl World {
     }
 
     /// Lets time pass without requests. Each lease must expire within its TTL, counted from the
-    /// start of the last epoch.
+    /// start of the last epoch. A revocation in batches sets the TTL to 0, which counts from then.
     pub(super) fn check_leases_expire(&mut self) -> Result<(), EarlyStop> {
-        let (mut epoch, mut since_ms) = (0, 0);
+        let (mut epoch, mut since_ms, mut revoking) = (0, 0, BTreeMap::new());
         loop {
             let leader = &self.members[self.leader().expect("there is a leader after all work")];
             if leader.order.epoch() != epoch {
@@ -324,8 +324,12 @@ impl World {
             if control.alarms.suspends_lease_expiry() {
                 return Ok(());
             }
+            let due_ms = match lease.ttl_s {
+                0 => since_ms.max(*revoking.entry(id).or_insert(self.now_ms)),
+                ttl_s => since_ms + 1200 * ttl_s as u64,
+            };
             // The margin covers a slow clock and a few ticks.
-            if self.now_ms > since_ms + 1200 * lease.ttl_s as u64 + 1500 {
+            if self.now_ms > due_ms + 1500 {
                 return Err(self.stuck(&format!("{id:?} does not expire")).into());
             }
             self.tick_all(500);
