@@ -436,35 +436,52 @@ fn percent_decoded(text: &[u8]) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Splits received bytes into messages. A message that arrives in one chunk is not copied.
+/// Splits received bytes into messages. A message that arrives in one chunk is not copied. Any other
+/// gets an allocation of exactly its size, which is what a caller that accepts it has reserved.
 #[derive(Debug)]
 pub struct Messages {
+    /// What is left of the last chunk.
     pending: Bytes,
-    /// Accumulates chunks until they form a complete message.
-    more: BytesMut,
+    /// The beginning of a message that spans chunks, with its prefix.
+    partial: Vec<u8>,
     bytes_max: usize,
 }
 
 impl Messages {
     pub fn new(bytes_max: usize) -> Messages {
-        Messages { pending: Bytes::new(), more: BytesMut::new(), bytes_max }
+        Messages { pending: Bytes::new(), partial: Vec::new(), bytes_max }
     }
 
+    /// Adds a chunk.
+    ///
+    /// # Panics
+    ///
+    /// Unless [`Messages::take`] has returned `None` since the last one.
     pub fn push(&mut self, chunk: Bytes) {
-        if self.pending.is_empty() && self.more.is_empty() {
-            self.pending = chunk;
-            return;
-        }
-        if self.more.is_empty() {
-            self.more = BytesMut::from(&*std::mem::take(&mut self.pending));
-        }
-        self.more.extend_from_slice(&chunk);
+        assert!(self.pending.is_empty(), "the last chunk was consumed");
+        self.pending = chunk;
     }
 
     /// Returns the next complete message, if any. Fails if it is compressed or too large.
     pub fn take(&mut self) -> Result<Option<Bytes>, Error> {
-        let have: &[u8] = if self.more.is_empty() { &self.pending } else { &self.more };
-        let Some((&[flag, a, b, c, d], rest)) = have.split_first_chunk() else { return Ok(None) };
+        if self.partial.is_empty()
+            && let Some(len) = self.framed_len(&self.pending)?
+            && len <= self.pending.len()
+        {
+            return Ok(Some(self.pending.split_to(len).split_off(PREFIX_BYTES)));
+        }
+        self.fill(PREFIX_BYTES);
+        let Some(len) = self.framed_len(&self.partial)? else { return Ok(None) };
+        self.partial.reserve_exact(len - self.partial.len());
+        self.fill(len);
+        let is_complete = self.partial.len() == len;
+        Ok(is_complete
+            .then(|| Bytes::from(std::mem::take(&mut self.partial)).slice(PREFIX_BYTES..)))
+    }
+
+    /// The size of the message at the start of `bytes` with its prefix, if that is complete.
+    fn framed_len(&self, bytes: &[u8]) -> Result<Option<usize>, Error> {
+        let Some(&[flag, a, b, c, d]) = bytes.first_chunk() else { return Ok(None) };
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
         if flag != 0 {
             return Err(Error::NotGrpc("unexpected compressed message".to_owned()));
@@ -472,20 +489,50 @@ impl Messages {
         if len > self.bytes_max {
             return Err(Error::TooLarge { len, max: self.bytes_max });
         }
-        if rest.len() < len {
-            return Ok(None);
-        }
-        if !self.more.is_empty() {
-            self.pending = std::mem::take(&mut self.more).freeze();
-        }
-        let mut message = self.pending.split_to(PREFIX_BYTES + len);
-        Ok(Some(message.split_off(PREFIX_BYTES)))
+        Ok(Some(PREFIX_BYTES + len))
+    }
+
+    /// Moves pending bytes to the partial message until it has `len`.
+    fn fill(&mut self, len: usize) {
+        let missing = len.saturating_sub(self.partial.len()).min(self.pending.len());
+        self.partial.extend_from_slice(&self.pending.split_to(missing));
     }
 
     fn finish(&self) -> Result<(), Error> {
-        match self.pending.is_empty() && self.more.is_empty() {
+        match self.pending.is_empty() && self.partial.is_empty() {
             true => Ok(()),
             false => Err(Error::NotGrpc("truncated message".to_owned())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A stream that nobody reads must not keep more than the message that it was allowed.
+    #[test]
+    fn a_message_owns_exactly_its_bytes_however_it_is_split() {
+        let mut sent = BytesMut::new();
+        let lens = [70_000, 0, 3, 40_000];
+        for len in lens {
+            put_prefix(&mut sent, len);
+            sent.put_bytes(len as u8, len);
+        }
+        for chunk_len in [1, 4, 5, 7, 16_384] {
+            let (mut messages, mut received) = (Messages::new(70_000), Vec::new());
+            for chunk in sent.chunks(chunk_len) {
+                messages.push(Bytes::copy_from_slice(chunk));
+                while let Some(message) = messages.take().expect("valid") {
+                    received.push(message.to_vec());
+                    if message.len() > chunk_len {
+                        let owned = message.try_into_mut().expect("the only reference");
+                        assert_eq!(owned.capacity(), owned.len());
+                    }
+                }
+            }
+            assert_eq!(received, lens.map(|len| vec![len as u8; len]));
+            assert!(messages.finish().is_ok());
         }
     }
 }
