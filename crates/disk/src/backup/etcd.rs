@@ -17,6 +17,8 @@
 //! members          id in hex                        JSON; replaced on restore
 //! members_removed  id in hex                        "removed"
 //! cluster          clusterVersion, downgrade        text (since 3.5)
+//! cored            records                          redo records: limits, and the owners and remaining
+//!                                                   times of leases. etcd keeps it without reading it
 //!
 //! revision key     offset  size  field
 //!                       0     8  main   big-endian revision
@@ -44,7 +46,7 @@ use cored_engine::control_state::{Alarms, ControlState};
 use cored_proto::etcdserverpb::{AlarmMember, Member};
 use cored_store::lease::{self, LoggedLease};
 use cored_store::mvcc::{TOMBSTONE, VersionId, VersionRef};
-use cored_store::redo::{Auth, Changes, Control};
+use cored_store::redo::{Auth, Changes, Control, Reader, Record, RecordRef};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message;
 
@@ -55,6 +57,7 @@ use super::key_value;
 /// The storage version of written backups. etcd 3.6 and 3.7 accept it; older releases do not read
 /// it.
 const STORAGE_VERSION: &str = "3.6.0";
+const EXTRA_BUCKET: &str = "cored";
 /// etcd's maximum lease TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
 
@@ -112,6 +115,7 @@ impl<'a> Snapshot<'a> {
         let mut control = ControlState::default();
         (control.compacted, control.leases, control.alarms) = (compacted, leases, alarms);
         control.change(&Control::Auth(auth));
+        apply_extra_records(&database, &mut control)?;
         let backup = Backup { revision, control };
         let mut snapshot = Snapshot { database, keys, backup, version };
         snapshot.backup.revision = revision.max(snapshot.latest()?);
@@ -336,6 +340,30 @@ fn leases(database: &Database<'_>) -> Result<lease::Table, Error> {
         Ok(())
     })?;
     Ok(leases)
+}
+
+fn apply_extra_records(database: &Database<'_>, state: &mut ControlState) -> Result<(), Error> {
+    // etcd lists its members in every file that it may have changed. It may then have renewed the
+    // leases since their remaining times were written.
+    let is_as_written = map_entries(database, b"members", |_| Ok(()))?.is_empty();
+    let apply = |entry: &Entry<'_>| {
+        let mut records = Reader::new(entry.value);
+        let corrupt = |_| invalid(EXTRA_BUCKET, entry, "not a record");
+        while let Some(record) = records.record().map_err(corrupt)? {
+            let RecordRef::Other(Record::Control { control, .. }) = record else { continue };
+            let applies = match &control {
+                Control::Limits(_) => true,
+                Control::LeaseOwner { lease, .. } => state.leases.contains(*lease),
+                Control::Remaining(_) => is_as_written,
+                _ => false,
+            };
+            if applies {
+                state.change(&control);
+            }
+        }
+        Ok(())
+    };
+    map_entries(database, EXTRA_BUCKET.as_bytes(), apply).map(drop)
 }
 
 fn alarms(database: &Database<'_>) -> Result<Alarms, Error> {

@@ -2,12 +2,14 @@
 
 use std::io;
 
+use cored_store::format_version::Release;
 use cored_store::lease::LoggedLease;
 use cored_store::mvcc::{VersionRef, revision_key};
+use cored_store::redo::{self, Control};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message as _;
 
-use super::{LeaseRecord, STORAGE_VERSION};
+use super::{EXTRA_BUCKET, LeaseRecord, STORAGE_VERSION};
 use crate::backup::Backup;
 use crate::backup::bbolt::Writer;
 
@@ -24,8 +26,9 @@ pub fn write<'v>(
     let mut sorted: Vec<_> = control.leases.iter().collect();
     sorted.sort_by_key(|(lease, _)| lease.0 as u64);
     let mut leases = file.bucket("lease");
-    for (LeaseId(id), LoggedLease { ttl_s, left_s }) in sorted {
-        let record = LeaseRecord { id, ttl: ttl_s, remaining: left_s };
+    for (LeaseId(id), LoggedLease { ttl_s, .. }) in sorted {
+        // Without lease checkpoints, etcd would renew the lease only to this time, forever.
+        let record = LeaseRecord { id, ttl: ttl_s, remaining: 0 };
         leases.put(&id.to_be_bytes(), &record.encode_to_vec())?;
     }
     leases.finish()?;
@@ -40,9 +43,28 @@ pub fn write<'v>(
     for (name, records) in [("authUsers", users), ("authRoles", roles)] {
         bucket(file, name, records.iter().map(|(name, record)| (&name[..], &record[..])))?;
     }
+    let extra = extra_records(backup);
+    if !extra.is_empty() {
+        bucket(file, EXTRA_BUCKET, [(&b"records"[..], &extra[..])])?;
+    }
     // Left empty: a restore creates a new membership, and the new cluster negotiates its own
     // version.
     ["members", "members_removed", "cluster"].iter().try_for_each(|name| bucket(file, name, []))
+}
+
+/// Encodes the state for which etcd's buckets have no place.
+fn extra_records(backup: &Backup) -> Vec<u8> {
+    let mut out = Vec::new();
+    for control in backup.control.controls() {
+        let is_extra = match &control {
+            Control::Remaining(leases) => !leases.is_empty(),
+            control => matches!(control, Control::Limits(_) | Control::LeaseOwner { .. }),
+        };
+        if is_extra {
+            redo::encode_control(&mut out, backup.revision.into(), &control, Release::OLDEST);
+        }
+    }
+    out
 }
 
 fn keys<'v>(
