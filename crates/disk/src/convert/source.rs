@@ -23,7 +23,7 @@ use super::{ORIGINAL, failed, names, rejected, wal};
 use crate::Error;
 use crate::backup::etcd::{self, Snapshot};
 use crate::checkpoints;
-use crate::data_dir::{DB, IDENTITY};
+use crate::data_dir::{DB, IDENTITY, SNAP};
 
 /// A locked etcd data directory. etcd cannot start on it while this value lives.
 pub(super) struct Source {
@@ -93,7 +93,14 @@ impl Source {
         let mut members = match log.restored_members() {
             Some(members) => members.to_vec(),
             None => {
-                let members = snapshot.members().map_err(corrupt)?;
+                let mut members = snapshot.members().map_err(corrupt)?;
+                // A restore by etcd 3.4 leaves the members of the backup in the database.
+                if members.len() > 1
+                    && let Some(possible) =
+                        wal::possible_members(&self.segments, &config.member_dir().join(SNAP))
+                {
+                    members.retain(|member| possible.contains(&member.id));
+                }
                 if !matches!(&members[..], [only] if only.id == own_id) {
                     let why = "its database lists other members, which may have later data";
                     return Err(rejected(&with_voters(config, &members), why.to_owned()));

@@ -41,6 +41,8 @@ pub(super) struct Log {
     snapshot_index: u64,
     /// The members added by the leading entries of term 1.
     initial_members: Vec<pb::Member>,
+    /// The IDs that any membership change names.
+    changed_members: Vec<u64>,
 }
 
 /// Lists the etcd WAL segments in a directory, oldest first.
@@ -101,6 +103,22 @@ pub(super) fn read(segments: &[Segment], applied: u64) -> io::Result<Log> {
         return Err(invalid("it names no member".to_owned()));
     }
     Ok(log)
+}
+
+/// Returns IDs that include those of all members of the Raft group: the members in the latest Raft
+/// snapshot in `snap`, and those named since. `None` if the files do not tell.
+pub(super) fn possible_members(segments: &[Segment], snap: &Path) -> Option<Vec<u64>> {
+    let names = super::names(snap).ok()?;
+    let metadata = match names.iter().rfind(|name| name.ends_with(".snap")) {
+        Some(name) => {
+            let file = SnapshotFile::decode(&fs::read(snap.join(name)).ok()?[..]).ok()?;
+            (crc32c::crc32c(&file.data) == file.crc).then_some(())?;
+            RaftSnapshot::decode(file.data).ok()?.metadata?
+        }
+        None => SnapshotMetadata::default(),
+    };
+    let ConfState { voters, learners } = metadata.members.unwrap_or_default();
+    Some([voters, learners, read(segments, metadata.index).ok()?.changed_members].concat())
 }
 
 fn is_zeros(bytes: &[u8]) -> bool {
@@ -167,6 +185,7 @@ impl Log {
             entry.data.is_empty() || V2Request::decode(entry.data).is_ok_and(is_internal)
         } else {
             let change = ConfChange::decode(entry.data).ok()?;
+            self.changed_members.push(change.node);
             let is_next = entry.index == self.initial_members.len() as u64 + 1;
             if change.kind == ADD_NODE && entry.term == 1 && is_next {
                 self.initial_members.push(parse_member(&change.context)?);
@@ -218,6 +237,40 @@ struct Metadata {
 struct Snapshot {
     #[prost(uint64, tag = "1")]
     index: u64,
+}
+
+/// `snappb.Snapshot`, the contents of a `.snap` file.
+#[derive(Message)]
+struct SnapshotFile {
+    #[prost(uint32, tag = "1")]
+    crc: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    data: Bytes,
+}
+
+/// `raftpb.Snapshot`
+#[derive(Message)]
+struct RaftSnapshot {
+    #[prost(message, optional, tag = "2")]
+    metadata: Option<SnapshotMetadata>,
+}
+
+/// `raftpb.SnapshotMetadata`
+#[derive(Message)]
+struct SnapshotMetadata {
+    #[prost(message, optional, tag = "1")]
+    members: Option<ConfState>,
+    #[prost(uint64, tag = "2")]
+    index: u64,
+}
+
+/// `raftpb.ConfState`
+#[derive(Message)]
+struct ConfState {
+    #[prost(uint64, repeated, tag = "1")]
+    voters: Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    learners: Vec<u64>,
 }
 
 /// `raftpb.Entry` of etcd, whose tags differ from those of raft-rs.
