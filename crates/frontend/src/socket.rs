@@ -107,6 +107,8 @@ impl<O: Owner> Socket<O> {
         if let Some(session) = &mut session {
             // Data may have arrived along with the end of the handshake.
             session.open(&[], &mut unread)?;
+            // Its requests are timed from the last read, which must not be another client's.
+            owner.received(0);
         }
         let state = State {
             stream: Stream::new(stream)?,
