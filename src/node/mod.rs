@@ -427,7 +427,10 @@ fn begin_shutdown(shared: &Shared, event: &Event) {
     match event {
         Event::Signal(signal) => tracing::info!(signal, "received signal; shutting down"),
         Event::Replaced(_) => tracing::info!("the checkpoint was replaced; restarting"),
-        _ => tracing::warn!("this member was removed from its cluster; shutting down"),
+        // etcd's message, for which Bitnami's start script waits.
+        _ => tracing::warn!(
+            "the member has been permanently removed from the cluster; shutting down"
+        ),
     }
     if !matches!(event, Event::Replaced(_)) {
         systemd::notify("STOPPING=1");

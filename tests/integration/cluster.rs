@@ -525,10 +525,10 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
     let (status, response) = cluster.call(leader, "/v3/cluster/member/remove", &remove);
     assert_eq!(status, 200, "{response}");
     let (status, log) = cluster.members[leader].process.end();
-    assert!(status.success() && log.contains("removed from its cluster"), "{log}");
+    assert!(status.success() && log.contains("permanently removed from the cluster"), "{log}");
     cluster.restart(leader);
     let (status, log) = cluster.members[leader].process.end();
-    assert!(log.contains("removed from its cluster"), "{status}: {log}");
+    assert!(log.contains("permanently removed from the cluster"), "{status}: {log}");
 }
 
 #[test]

@@ -120,7 +120,13 @@ fn the_log_shows_who_leads_and_why() {
     for at in [leader, next, last] {
         expect_line(&cluster, at, 0, "a member became leader", &[&names[leader]]);
         for other in [leader, next, last].into_iter().filter(|other| *other != at) {
-            expect_line(&cluster, at, 0, "connected to a member", &[&names[other]]);
+            expect_line(
+                &cluster,
+                at,
+                0,
+                "established TCP streaming connection with remote peer",
+                &[&names[other]],
+            );
         }
     }
     let from = [0, 1, 2].map(|at| end(&cluster, at));
@@ -155,7 +161,13 @@ fn the_log_shows_who_leads_and_why() {
     cluster.leader(&[leader, last]);
     cluster.restart(next);
     cluster.wait_ready(next);
-    expect_line(&cluster, last, from[last], "connected to a member", &[&names[next]]);
+    expect_line(
+        &cluster,
+        last,
+        from[last],
+        "established TCP streaming connection with remote peer",
+        &[&names[next]],
+    );
 
     let from = end(&cluster, last);
     let number = cluster.grow(leader, true);

@@ -21,7 +21,7 @@ pub enum Error {
     )]
     Memory { limit: u64, needed: u64 },
     #[error(
-        "this member was removed from its cluster. To rejoin, it must be added as a new member: \
+        "the member has been permanently removed from the cluster. To rejoin, it must be added as a new member: \
          move {path} aside, and see `etcdctl member add`"
     )]
     Removed { path: PathBuf },

@@ -285,7 +285,11 @@ impl LinksSetup {
     /// data connection is logged.
     fn log_connected(&self, member: u64, number: u16) {
         if number == 0 {
-            tracing::info!(member = self.named(member), "connected to a member");
+            // etcd's message, for which Bitnami's start script waits.
+            tracing::info!(
+                member = self.named(member),
+                "established TCP streaming connection with remote peer"
+            );
         }
     }
 
