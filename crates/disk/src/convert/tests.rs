@@ -137,6 +137,14 @@ fn rollback_works_after_a_second_conversion() {
 }
 
 #[test]
+fn members_from_before_a_restore_are_ignored() {
+    let fixture = Fixture::new("moved", "3.4");
+    let db = fs::read(fixture.db()).expect("readable");
+    assert_eq!(Snapshot::open(&db).and_then(|it| it.members()).expect("valid").len(), 2);
+    convert(&fixture.config).expect("it has a single member");
+}
+
+#[test]
 fn a_database_that_may_lack_data_is_left_alone() {
     for version in VERSIONS {
         Fixture::new("behind", version).assert_rejected(15, "may lack entry");

@@ -89,6 +89,20 @@ fn writes_what_it_read() {
 }
 
 #[test]
+fn limits_and_remaining_times_are_kept_where_etcd_does_not_read_them() {
+    let mut snapshot = Snapshot::open(of_etcd()).expect("valid");
+    let control = &mut snapshot.backup.control;
+    let (lease, _) = control.leases.iter().next().expect("a lease");
+    control.change(&Control::Remaining(vec![(lease, 4)]));
+    control.change(&Control::LeaseOwner { lease, user: "ann".into() });
+    control.change(&Control::Limits(vec![cored_store::tenants::Limit::default()]));
+    let bytes = copied(&snapshot);
+    let copy = Snapshot::open(&bytes).expect("valid");
+    assert_eq!(copy.backup, snapshot.backup);
+    assert!(leases(copy.database()).expect("valid").iter().all(|(_, it)| it.left_s == 0));
+}
+
+#[test]
 fn sorts_by_key() {
     let snapshot = Snapshot::open(of_etcd()).expect("valid");
     let mut sorted = versions(&snapshot);
