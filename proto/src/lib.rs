@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod call;
+pub mod history;
 pub mod shape;
 
 #[allow(missing_docs, clippy::all)]

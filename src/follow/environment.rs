@@ -8,9 +8,10 @@ use std::thread;
 use std::time::Duration;
 
 use cored_engine::request::Request;
-use cored_follow::{EngineReply, Environment, Feed, PendingUsers, SourceState};
+use cored_follow::survey::Prober;
+use cored_follow::{EngineReply, Environment, Feed, PendingUsers, Remote, SourceState};
 use cored_net::client::revisions::{self, KnownRevision, Revisions, Step};
-use cored_net::client::{Call, Client, Error, Settings};
+use cored_net::client::{Call, Client, Down, Error, Settings, knock};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::Revision;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -31,11 +32,42 @@ pub(super) struct Network {
     pub(super) directory: PathBuf,
 }
 
+impl Remote for Network {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
+        Ok(self.source.call(request).await?)
+    }
+
+    async fn hash(
+        &self,
+        Revision(revision): Revision,
+    ) -> Result<pb::HashKvResponse, cored_follow::Error> {
+        Ok(self.source.call_without_deadline(&pb::HashKvRequest { revision }).await?)
+    }
+}
+
+impl Prober for Network {
+    async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down> {
+        let idle = self.idle.borrow_mut().remove(url);
+        let client = idle.unwrap_or_else(|| self.source.only(url));
+        let response = client.probe(&revisions::read_at(0)).await;
+        self.idle.borrow_mut().insert(url.to_owned(), client);
+        Ok(response?.header.unwrap_or_default())
+    }
+
+    async fn knock(&self, url: &str, greeting: &[u8]) -> bool {
+        knock(url, greeting, self.source.settings().dial_timeout).await
+    }
+}
+
 impl Environment for Network {
     type Feed = Watch;
 
     fn now(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        cored_os::unix_ms()
     }
 
     async fn sleep_until(&self, time: Duration) {
@@ -52,31 +84,17 @@ impl Environment for Network {
         replied.await.ok()
     }
 
-    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
-        self.source.call(request).await
-    }
-
-    async fn call_at<C: Call>(&self, endpoint: &str, request: &C) -> Result<C::Response, Error> {
-        let idle = self.idle.borrow_mut().remove(endpoint);
-        let client = idle.unwrap_or_else(|| self.source.only(endpoint));
-        let response = client.call(request).await;
-        // TCP could take minutes to resume a connection that has timed out.
-        if !matches!(response, Err(Error::Deadline { .. })) {
-            self.idle.borrow_mut().insert(endpoint.to_owned(), client);
-        }
-        response
-    }
-
-    async fn hash(&self, Revision(revision): Revision) -> Result<pb::HashKvResponse, Error> {
-        self.source.call_without_deadline(&pb::HashKvRequest { revision }).await
+    async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, Error> {
+        Ok(self.source.only(endpoint).call(&pb::MemberListRequest::default()).await?.members)
     }
 
     async fn compacted(&self) -> Result<i64, Error> {
         revisions::compacted(&self.source).await
     }
 
-    fn feed(&self, last: Revision) -> Watch {
-        Watch(Revisions::after(Rc::clone(&self.source), KnownRevision::number(last.0)))
+    fn feed(&self, cluster_id: u64, last: Revision) -> Watch {
+        let last = KnownRevision::number(last.0);
+        Watch(Revisions::after(Rc::clone(&self.source), last).of_cluster(cluster_id))
     }
 
     /// Runs on a separate thread, because the file I/O blocks.

@@ -2,6 +2,8 @@
 //! over from it.
 //!
 //! ```text
+//! startup       the steps of a member's startup that only a standby has
+//! reseed        discards the data of a standby that has diverged
 //! seed          on first startup, seed the data directory from a snapshot of the source
 //! environment   runs `cored_follow`, which replicates and takes over
 //! proxy         every member proxies client calls to the source
@@ -18,7 +20,9 @@ mod connections;
 mod environment;
 mod error;
 mod proxy;
+pub(crate) mod reseed;
 mod seed;
+pub(crate) mod startup;
 
 use std::io;
 use std::path::PathBuf;
@@ -39,7 +43,7 @@ use tokio::time::Instant;
 
 pub use connections::FILES_MAX;
 pub use error::Error;
-pub use seed::copy;
+pub(crate) use seed::runtime as client_runtime;
 
 use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
@@ -62,6 +66,7 @@ pub struct Source {
     /// Its times count from `began`.
     state: watch::Receiver<SourceState>,
     began: Instant,
+    reseed: Arc<reseed::Trigger>,
 }
 
 impl Source {
@@ -110,6 +115,13 @@ impl Upstream for Source {
         Box::pin(async move { _ = state.wait_for(|state| state.is_lost).await })
     }
 
+    fn reseed(&self, members: String) -> BoxFuture<'static, Result<(), String>> {
+        let ((sender, result), trigger) = (oneshot::channel(), Arc::clone(&self.reseed));
+        // A core must not wait for the disk. If the thread cannot start, the sender is dropped.
+        let _ = thread::Builder::new().spawn(move || sender.send(trigger.pull(&members)));
+        Box::pin(async { result.await.unwrap_or_else(|_| Err("cannot start a thread".into())) })
+    }
+
     fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>> {
         Box::pin(async move {
             let (sender, response) = futures_channel::oneshot::channel();
@@ -131,10 +143,11 @@ type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 pub struct EngineRequests(mpsc::Receiver<EngineRequest>);
 
 /// Spawns the standby thread. Unnamed temporary files are created in `directory`.
-pub fn start(
+fn start(
     settings: Settings,
     options: Options,
     directory: PathBuf,
+    reseed: reseed::Trigger,
 ) -> io::Result<(Arc<Source>, EngineRequests)> {
     let (calls, passed) = mpsc::unbounded_channel();
     let (commands, command_receiver) = futures_channel::mpsc::channel(COMMANDS_MAX);
@@ -166,7 +179,7 @@ pub fn start(
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
     Ok((
-        Arc::new(Source { calls, commands: commands.into(), state, began }),
+        Arc::new(Source { calls, commands: commands.into(), state, began, reseed: reseed.into() }),
         EngineRequests(receiver),
     ))
 }
@@ -178,8 +191,9 @@ pub async fn serve(queue: Rc<RequestQueue>, EngineRequests(mut requests): Engine
         executor::spawn(async move {
             let response = queue.call(Permit::MEMBER, request).await;
             let (follows, epoch, users) = (queue.follows(), queue.term(), queue.users());
+            let source = queue.source_record();
             // The thread may have stopped waiting.
-            let _ = reply.send(EngineReply { reply: response, follows, epoch, users });
+            let _ = reply.send(EngineReply { reply: response, follows, epoch, users, source });
         });
     }
 }

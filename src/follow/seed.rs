@@ -26,7 +26,7 @@ use tokio::runtime::{self, LocalOptions, LocalRuntime};
 use super::Error;
 
 /// Seeds `config.data_dir`, which must not contain member data. Blocks the thread.
-pub fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
+pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
     let runtime = runtime()?;
     let client = Client::new(settings);
     loop {
@@ -70,7 +70,7 @@ pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Err
     Ok(backup.control.auth)
 }
 
-fn runtime() -> io::Result<LocalRuntime> {
+pub(crate) fn runtime() -> io::Result<LocalRuntime> {
     runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
 }
 

@@ -281,6 +281,7 @@ impl<D: Disk> DriveLoop<D> {
         queue.set_auth(engine.auth());
         queue.set_tenants(engine.tenants());
         queue.set_version(engine.version());
+        queue.set_takeover_state(&engine.control().source, engine.control().alarms.is_fenced());
         queue.set_follows(engine.follows());
         // Send to cores before peers. When a peer's response reaches another local core, that core
         // must already know this turn's changes, for example that this member is now the leader.

@@ -128,7 +128,7 @@ fn in_service(config: &Config, service: &Service) -> Result<Config, Error> {
     Ok(found)
 }
 
-pub(super) fn settings(service: &Service) -> Result<Settings, tls::Error> {
+pub(crate) fn settings(service: &Service) -> Result<Settings, tls::Error> {
     let needs_tls = service.is_secure
         || service.endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
     let tls = needs_tls.then(|| tls::Files {

@@ -11,12 +11,16 @@ use cored_proto::etcdserverpb::AlarmType;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::{ClusterVersion, Downgrade};
 use cored_store::redo::{FOLLOWS, FULL_DISK};
+use cored_store::standby::is_fence;
 
 pub(super) fn log(event: LogEvent) {
     match event {
         LogEvent::Alarm { alarm, on } => {
             let from = format!("{:x}", alarm.member_id);
             let alarm = match AlarmType::try_from(alarm.alarm) {
+                Ok(_) if is_fence(&alarm) => {
+                    "FENCED, because another cluster takes over".to_owned()
+                }
                 Ok(known) => known.as_str_name().to_owned(),
                 Err(_) if alarm.alarm == FULL_DISK => "NOSPACE (full disk)".to_owned(),
                 Err(_) if alarm.alarm == FOLLOWS => "follows another cluster".to_owned(),

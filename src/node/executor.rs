@@ -81,6 +81,8 @@ pub(super) enum Event {
     Compared(Result<(), Failure>),
     /// The checkpoint was replaced with a peer's, so this member must restart.
     Replaced(Purpose),
+    /// An operator has asked to seed this standby again, so this member must restart.
+    Reseeding,
     Signal(&'static str),
     /// A core has exited.
     Ended(CoreId, Result<(), Failure>),
@@ -362,6 +364,11 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             extensive: shared.config.metrics_extensive,
             io: shared.io.names(),
             standby: shared.source.as_ref().filter(|_| queue.follows()).map(|it| it.contact()),
+            standby_state: (shared.source.is_some() || queue.follows()).then(|| {
+                let record = queue.source_record();
+                (record.state(queue.follows(), cored_os::unix_ms()), record.caught_up_ms)
+            }),
+            certificates: super::certificates::expiries(),
             process: Process::read(),
         };
         cored_metrics::page(&shared.metrics, &facts)

@@ -101,7 +101,7 @@ fn user(holder: &Option<String>) -> String {
 }
 
 impl Failure {
-    pub(super) fn follow(error: crate::follow::Error) -> Failure {
+    pub(crate) fn follow(error: crate::follow::Error) -> Failure {
         Failure::Follow(Box::new(error))
     }
 

@@ -14,7 +14,7 @@
 //! corruption_check  corruption checks across members  alarms     this member's alarms
 //! dev               a local development cluster       banner     the startup banner on a terminal
 //! load              counts requests by key            profile    CPU profiles
-//! disk_watch        logs disk stalls                  standby    starts a standby
+//! disk_watch        logs disk stalls                  certificates  when they expire
 //! logging           log formats and outputs           event_log  logs the engine's events
 //! metrics_sampler   the drive loop's sampled metrics  auth       shared authentication state
 //! systemd           readiness notifications           port       finds a port's process
@@ -27,10 +27,11 @@ mod auth;
 mod banner;
 mod barrier;
 pub(crate) mod bootstrap;
+mod certificates;
 mod core;
 mod corruption_check;
 pub mod dev;
-mod discovery;
+pub(crate) mod discovery;
 mod disk_watch;
 mod event_log;
 mod executor;
@@ -48,7 +49,6 @@ mod port;
 mod profile;
 mod shutdown;
 mod signals;
-mod standby;
 mod stored_state;
 mod systemd;
 
@@ -84,6 +84,8 @@ use io_methods::IoMethods;
 use mesh::{CoreWaker, Mesh};
 use shutdown::Shutdown;
 use stored_state::StoredState;
+
+use crate::follow::{reseed, startup as standby};
 
 pub use failure::{Failure, exit_on_panic};
 
@@ -122,9 +124,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let listeners = listen::listeners(&config)?;
     let issuer = Arc::new(auth::issuer(&config)?);
     let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
-    listen::check_certificates(&config)?;
-    convert(&config)?;
-    standby::copy(&config)?;
+    let config = prepare_directory(config)?;
     let data_dir =
         DataDirectory::open(&config, || bootstrap::begin(&config).map_err(Failure::from))?;
     let tls = listen::tls(&config)?;
@@ -136,6 +136,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
 
     let StoredState { data_dir, checkpoints, logs, members, took } =
         StoredState::read(data_dir, &config, io, &peer_tls, &reserve)?;
+    reseed::finish(&config)?;
     banner(&config, data_dir.identity(), &machine);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
@@ -149,7 +150,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.source(Arc::clone(&order));
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
-    let (source, requests) = standby::start(&config, data_dir.identity().cluster)?;
+    let (source, requests) =
+        standby::start(&config, data_dir.identity().cluster, reseeder(&events))?;
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: config.features.has(INITIAL_CORRUPT_CHECK)
             && members.others().next().is_some(),
@@ -183,6 +185,17 @@ pub fn run(config: Config) -> Result<(), Failure> {
     supervise(&shared, acceptor, &received)
 }
 
+/// Converts, empties or seeds the data directory, if it needs that. Returns the settings for it.
+fn prepare_directory(config: Config) -> Result<Config, Failure> {
+    // So that a wrong certificate changes nothing.
+    listen::check_certificates(&config)?;
+    certificates::watch(&config);
+    convert(&config)?;
+    let config = reseed::prepare(config)?;
+    standby::copy(&config)?;
+    Ok(config)
+}
+
 /// Starts the signal thread. Until the returned flag is set, a signal exits the process
 /// immediately: startup can take arbitrarily long, and there is nothing to shut down yet.
 fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
@@ -204,6 +217,12 @@ fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
 
 fn system(what: &str) -> impl FnOnce(io::Error) -> Failure {
     move |source| Failure::System { what: what.to_owned(), source }
+}
+
+fn reseeder(events: &Sender<Event>) -> impl Fn() + Send + Sync + 'static {
+    let events = events.clone();
+    // The receiver is only dropped when the process exits.
+    move || _ = events.send(Event::Reseeding)
 }
 
 fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
@@ -380,15 +399,15 @@ fn supervise(
                     systemd::notify("READY=1");
                 }
             }
-            Ok(event @ (Event::Signal(_) | Event::Removed | Event::Replaced(_)))
-                if !shared.shutdown.is_requested() =>
-            {
-                restarts = matches!(event, Event::Replaced(_));
+            Ok(
+                event @ (Event::Signal(_) | Event::Removed | Event::Replaced(_) | Event::Reseeding),
+            ) if !shared.shutdown.is_requested() => {
+                restarts = matches!(event, Event::Replaced(_) | Event::Reseeding);
                 deadline = StopDeadline::Until(Instant::now() + GRACE + DRAIN_TIMEOUT);
                 acceptor.stop();
                 begin_shutdown(shared, &event);
             }
-            Ok(Event::Removed | Event::Replaced(_)) => {}
+            Ok(Event::Removed | Event::Replaced(_) | Event::Reseeding) => {}
             Ok(Event::Signal(signal)) => {
                 restarts = false;
                 tracing::warn!(signal, "received another signal; stopping immediately");
@@ -427,12 +446,13 @@ fn begin_shutdown(shared: &Shared, event: &Event) {
     match event {
         Event::Signal(signal) => tracing::info!(signal, "received signal; shutting down"),
         Event::Replaced(_) => tracing::info!("the checkpoint was replaced; restarting"),
+        Event::Reseeding => tracing::warn!("restarting to seed this standby again"),
         // etcd's message, for which Bitnami's start script waits.
         _ => tracing::warn!(
             "the member has been permanently removed from the cluster; shutting down"
         ),
     }
-    if !matches!(event, Event::Replaced(_)) {
+    if !matches!(event, Event::Replaced(_) | Event::Reseeding) {
         systemd::notify("STOPPING=1");
     }
     // Transfer leadership before stopping.

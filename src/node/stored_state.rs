@@ -19,7 +19,8 @@ use cored_wal::disk::direct::DirectDisk;
 
 use super::failure::Failure;
 use super::io_methods::IoMethods;
-use super::{join, standby};
+use super::join;
+use crate::follow::startup as standby;
 use crate::storage::force_new_cluster;
 
 /// A member's state as recovered from disk.
@@ -109,7 +110,8 @@ fn open_logs(
         return Ok(logs);
     }
     let members = data_dir.members(config, &logs.recovery.start)?;
-    if !force_new_cluster::check(config, &members)? {
+    let configuration = logs.recovery.start.control.known_members(&members.configuration);
+    if !force_new_cluster::check(config, &Members { configuration, ..members.clone() })? {
         return Ok(logs);
     }
     let mut startup = data_dir.startup(config, directory, checkpoint, base);

@@ -9,11 +9,17 @@
 //! clients would see two clusters. The new cluster has its own incarnation ID, so its members and
 //! the old ones reject each other.
 
+use std::time::Duration;
+
 use cored_config::Config;
+use cored_net::client::{Client, Down, Reason, Settings, knock};
+use cored_net::tls;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 
 use crate::node::Failure;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether there are other members to remove. Fails if one of them is running.
 pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure> {
@@ -30,9 +36,12 @@ pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure>
             &config.peer_tls,
             crate::timeouts(config),
         );
-        found.is_ok_and(|found| {
-            found.cluster_id == members.cluster_id && is_same(found.configuration.incarnation)
-        })
+        match found {
+            Ok(found) => {
+                found.cluster_id == members.cluster_id && is_same(found.configuration.incarnation)
+            }
+            Err(_) => responds_otherwise(config, members.cluster_id, member),
+        }
     };
     if let Some(member) = members.others().find(responds) {
         return Err(Failure::OthersRun { member: member.id });
@@ -44,4 +53,43 @@ pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure>
         "forcing restart member"
     );
     Ok(true)
+}
+
+/// Whether a member that did not complete the handshake runs nevertheless: it rejects this member's
+/// certificate, or its peer port is blocked while it responds to clients.
+fn responds_otherwise(config: &Config, cluster_id: u64, member: &pb::Member) -> bool {
+    let pair = config.client_tls.client_pair.clone().or(config.client_tls.pair.clone());
+    let client = Client::new(Settings {
+        endpoints: Vec::new(),
+        // Nothing secret is sent, and the response can only stop this member.
+        tls: Some(tls::Files { trusted_ca_file: None, skips_verification: true, pair }),
+        server_name: None,
+        tls_by_default: false,
+        credentials: None,
+        token: None,
+        dial_timeout: PROBE_TIMEOUT,
+        command_timeout: PROBE_TIMEOUT,
+        keepalive: (PROBE_TIMEOUT, PROBE_TIMEOUT),
+        send_bytes_max: 1 << 20,
+        receive_bytes_max: 1 << 20,
+    });
+    // A shared URL, such as the default one, says nothing about that member.
+    let is_own =
+        |url: &String| config.advertise_client_urls.iter().any(|own| own.to_string() == *url);
+    let responds = async {
+        for url in member.peer_ur_ls.iter().filter(|url| url.starts_with("https://")) {
+            if knock(url, &[], PROBE_TIMEOUT).await {
+                return true;
+            }
+        }
+        for url in member.client_ur_ls.iter().filter(|url| !is_own(url)) {
+            match client.only(url).probe(&pb::MemberListRequest::default()).await {
+                Ok(listed) if listed.header.unwrap_or_default().cluster_id != cluster_id => {}
+                Err(Down::Silent { .. } | Down::Rejected(Reason::NotEtcd, _)) => {}
+                _ => return true,
+            }
+        }
+        false
+    };
+    crate::follow::client_runtime().is_ok_and(|runtime| runtime.block_on(responds))
 }

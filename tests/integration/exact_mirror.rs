@@ -13,7 +13,7 @@ use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use prost::Message;
 
-fn run(command: &mut Command) -> String {
+pub fn run(command: &mut Command) -> String {
     let output = command.output().expect("it runs");
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text).into_owned();
@@ -109,7 +109,7 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     assert_eq!(hash(&copy), hash(&source));
     assert_eq!(leases(&copy), leases(&source));
     let rejected = source.http().put("a", "1").expect("a response").expect_err("rejected");
-    assert_eq!(rejected["message"], "etcdserver: corrupt cluster");
+    assert!(rejected["message"].to_string().contains("is fenced"), "{rejected}");
     let (revision, _) = hash(&copy);
     assert_eq!(copy.put("a", "1"), revision + 1);
 
@@ -119,7 +119,7 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     assert!(error.contains("it is not a copy"), "{error}");
 }
 
-fn flags(command: &mut Command, backup: &Path, place: &ServerSetup) {
+pub fn flags(command: &mut Command, backup: &Path, place: &ServerSetup) {
     let peer = format!("http://127.0.0.1:{}", place.peer);
     command
         .args(["snapshot", "restore"])

@@ -26,12 +26,12 @@ use crate::common::wait::{Stopwatch, hold_fault, pace, wait_until};
 use crate::common::writers::Writers;
 use crate::common::{Http, Server, ServerSetup};
 
-fn etcd() -> Server {
+pub fn etcd() -> Server {
     Server::start_in(ServerSetup { binary: common::etcd(), ..ServerSetup::new() }, |_| ())
 }
 
 /// Starts a standby cluster that replicates from `source`, with extra flags.
-fn start_standby(source: &Server, count: usize, flags: &[&str]) -> Cluster {
+pub fn start_standby(source: &Server, count: usize, flags: &[&str]) -> Cluster {
     let follow = format!("--follow=http://127.0.0.1:{}", source.place.client);
     let flags = [&[&*follow, "--cores=2", LONG_ELECTION_TIMEOUT], flags].concat();
     Cluster::start_many(count, |_| flags.iter().map(ToString::to_string).collect())

@@ -145,7 +145,7 @@ fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     let (state, ports) = (common::directory(), cluster.ports());
     let replace = |name| {
         ctl::output(
-            ctl::command(&ports[..2], &["member", "replace", name])
+            ctl::command(&ports[..2], &["member", "replace", name, "--yes"])
                 .env("XDG_STATE_HOME", state.path()),
         )
     };
@@ -156,6 +156,8 @@ fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     cluster.leader(&[0, 1]);
     let bad_url = ctl::run(&ports[..2], &["member", "replace", "m2", "--peer-urls=10.0.0.9:2380"]);
     assert!(!bad_url.expect_err("no scheme").contains("Removed"));
+    let unconfirmed = ctl::run(&ports[..2], &["member", "replace", "m2"]).expect_err("it asks");
+    assert!(unconfirmed.contains("not heard by m") && unconfirmed.contains("nothing was changed"));
     let text = replace("m2").expect("replaced");
     assert!(text.starts_with("Removed m2") && text.contains("ETCD_NAME=\"m2\""), "{text}");
     let members = cluster.member_ids(0);
@@ -182,7 +184,7 @@ fn a_learner_stays_a_learner_when_replaced_and_is_no_part_of_a_majority() {
     cluster.grow(0, true);
     cluster.members[3].process.kill();
     let state = common::directory();
-    let mut replace = ctl::command(&ports, &["member", "replace", "m3"]);
+    let mut replace = ctl::command(&ports, &["member", "replace", "m3", "--yes"]);
     ctl::output(replace.env("XDG_STATE_HOME", state.path())).expect("replaced");
     let (_, list) = cluster.call(0, "/v3/cluster/member/list", &json!({ "linearizable": true }));
     let members = list["members"].as_array().expect("members");

@@ -16,7 +16,7 @@ use crate::common::wait::wait_until;
 use crate::common::workload::{RANGE, get};
 use crate::common::{Http, Server, ctl, grpc};
 
-fn standby(ports: &[u16], flags: &[&str]) -> Server {
+pub fn standby(ports: &[u16], flags: &[&str]) -> Server {
     let urls: Vec<_> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     Server::start_with(|command| {
         _ = command.args(["--cores=1", "--follow", &urls.join(",")]).args(flags)
@@ -27,7 +27,7 @@ fn state(standby: &Server) -> Value {
     standby.http().request("GET", "/debug/follow", b"").expect("a response").json()
 }
 
-fn metric(standby: &Server, name: &str) -> f64 {
+pub fn metric(standby: &Server, name: &str) -> f64 {
     let page = standby.http().request("GET", "/metrics", b"").expect("a response").text();
     page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("a metric")
 }
@@ -42,7 +42,7 @@ fn write(port: u16) -> i64 {
     revision.expect("just written")
 }
 
-fn take_over(standby: &Server, flags: &[&str]) -> Result<String, String> {
+pub fn take_over(standby: &Server, flags: &[&str]) -> Result<String, String> {
     ctl::run(&[standby.port()], &[&["follow", "take-over"], flags].concat())
 }
 
@@ -63,7 +63,7 @@ fn a_standby_leaves_an_endpoint_that_is_cut_off_or_silent() {
     });
     write(standby.port());
     let text = take_over(&standby, &["--without-source"]).expect_err("the source can write");
-    assert!(text.contains("the source still serves at"), "{text}");
+    assert!(text.contains("the source may still accept writes"), "{text}");
 
     network.heal();
     source.wait_equal();
@@ -85,13 +85,17 @@ fn a_takeover_without_the_source_asks_every_member_and_works_without_a_majority(
     wait_until("the last contact ages", || {
         metric(&standby, "cored_standby_last_contact_seconds") > 1.0
     });
-    let text = ctl::run(&[standby.port()], &["follow", "status"]).expect("a status");
-    assert!(text.contains("lag unknown"), "{text}");
+    wait_until("it is stalled", || {
+        let status = ctl::run(&[standby.port()], &["follow", "status"]);
+        status.is_err_and(|it| it.contains("state     stalled") && it.contains("lag unknown"))
+    });
     let text = take_over(&standby, &["--without-source"]).expect_err("two members can write");
-    assert!(text.contains("the source still serves at"), "{text}");
+    assert!(text.contains("the source may still accept writes"), "{text}");
 
     (1..3).for_each(|at| source.members[at].process.kill());
-    let text = take_over(&standby, &["--without-source"]).expect("the majority is lost");
+    let text = take_over(&standby, &["--without-source"]).expect_err("one member still runs");
+    assert!(text.contains("has no quorum") && text.contains("nothing was changed"), "{text}");
+    let text = take_over(&standby, &["--without-source", "--yes"]).expect("the majority is lost");
     assert!(text.starts_with(&format!("Serving since revision {revision}")), "{text}");
     assert_eq!(standby.put("key", "y"), revision + 1);
 }
@@ -106,7 +110,7 @@ fn a_rehearsal_lists_everything_that_would_go_wrong() {
     let parts = [
         "the source has the alarm NOSPACE",
         "--quota-backend-bytes is 50000",
-        "127.0.0.1:1 is unreachable",
+        "127.0.0.1:1 is not responding",
         "hashes    equal",
     ];
     wait_until("all are listed", || {

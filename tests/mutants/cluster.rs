@@ -422,4 +422,11 @@ pub const FOLLOWING: &[Mutant] = &[
             && matches!",
         with: "if self.0.is_empty()\n            && matches!",
     },
+    Mutant {
+        name: "a standby keeps the TTL of a lease that was granted again",
+        rule: "follow",
+        file: "crates/engine/src/engine/coordinator/import.rs",
+        replace: "it.ttl_s != ttl_s",
+        with: "it.ttl_s < 0",
+    },
 ];

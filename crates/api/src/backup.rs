@@ -42,6 +42,11 @@ pub trait Backup {
 }
 
 impl Api {
+    /// Notes that a backup or an archive has all data up to now.
+    pub(super) fn note_backup(&self) {
+        self.metrics.backup_s.set(cored_os::unix_ms() / 1000);
+    }
+
     /// Takes a checkpoint and streams it at the client's pace.
     pub(super) async fn snapshot(
         &self,
@@ -75,6 +80,10 @@ impl Api {
         }
         send(responses, 0, Bytes::copy_from_slice(&sha.finalize())).await;
         responses.drained().await;
+        // A standby is seeded in the native format too, so `coredctl` reports such a backup itself.
+        if !request.cored_native {
+            self.note_backup();
+        }
         Ok(())
     }
 }

@@ -4,6 +4,8 @@
 //! - `/debug/slow`: the slowest requests, as JSON.
 //! - `/debug/pprof/profile`: a CPU profile.
 //! - `/debug/follow` and `/debug/take-over`: see [`Command`].
+//! - `/debug/reseed?cluster=ID&members=LIST`: restarts a member of this standby without its data.
+//! - `/debug/archived`: tells the metrics that an archive or a native backup is up to date.
 //!
 //! Keys and addresses are sensitive, so these require the root role if auth is enabled.
 
@@ -36,12 +38,25 @@ impl Api {
     ) -> Option<Page> {
         let profile = self.settings.profile.filter(|_| name == "pprof/profile");
         let command = self.settings.source.as_ref().and_then(|_| follow_command(name, query));
-        if profile.is_none() && command.is_none() && !matches!(name, "hot" | "slow") {
+        if profile.is_none()
+            && command.is_none()
+            && !matches!(name, "hot" | "slow" | "reseed" | "archived")
+        {
             return None;
         }
         let (status, body) = match self.check_operator(name, caller).await {
             Ok(()) if name == "hot" => (200, self.hot_page(query)),
             Ok(()) if name == "slow" => (200, self.slow_page(query)),
+            Ok(()) if name == "archived" => {
+                self.note_backup();
+                (200, json!({}))
+            }
+            Ok(()) if name == "reseed" => match self.reseed(query).await {
+                Ok(()) => (200, json!({})),
+                Err(message) => {
+                    rejection(&Status { code: Code::FailedPrecondition, message: message.into() })
+                }
+            },
             Ok(()) => match (command, &self.settings.source) {
                 (Some(command), Some(source)) => match source.command(command).await {
                     Some(report) => (200, report),
@@ -54,16 +69,28 @@ impl Api {
         Some(Page { status, content_type: JSON, body: body.to_string().into() })
     }
 
+    async fn reseed(&self, query: &str) -> Result<(), String> {
+        let source = self.followed().ok_or("this cluster is not a standby")?;
+        // The other members may have been reseeded by an earlier run of the command.
+        if values(query, "cluster").next() != Some(self.queue.identity().cluster_id.to_string()) {
+            return Err("this member belongs to another cluster now".into());
+        }
+        source.reseed(values(query, "members").next().unwrap_or_default()).await
+    }
+
     /// Checks that the caller has the root role. Unlike the JSON gateway, this accepts client
     /// certificates, because root may have no password.
     ///
-    /// A takeover is always audited. The other endpoints only read, and the web page polls them.
+    /// A takeover and a reseeding are always audited. The other endpoints are polled.
     async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
         let who = self.identify_first(&mut Caller { json: false, ..caller.clone() }, false).await;
         let checked =
             self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await;
-        let is_admin = name == "take-over";
-        let method = if is_admin { "/debug/take-over" } else { "/debug" };
+        let (method, is_admin) = match name {
+            "take-over" => ("/debug/take-over", true),
+            "reseed" => ("/debug/reseed", true),
+            _ => ("/debug", false),
+        };
         if let Some(mut entry) = self.audit_action(method, caller, who.user(), is_admin) {
             entry.finish_stream(&checked);
         }

@@ -10,8 +10,10 @@ use cored_config::{ETCD_VERSION, VERSION};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::format_version::Release;
+use cored_store::standby::is_fence;
 
 use super::maintenance::{FULL_DISK, alarm_name, is_raised};
+use super::proxy::FENCED;
 use super::status::{Code, Status};
 use super::{Api, Caller, ETCD_CLUSTER_VERSION};
 
@@ -30,6 +32,8 @@ pub struct Page {
 enum Check {
     /// Specific to cored, so it is listed only when it fails.
     DiskWrite,
+    /// Likewise.
+    Standby,
     DataCorruption,
     SerializableRead,
     LinearizableRead,
@@ -40,6 +44,7 @@ impl Check {
     fn name(self) -> &'static str {
         match self {
             Check::DiskWrite => "disk_write",
+            Check::Standby => "standby",
             Check::DataCorruption => "data_corruption",
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
@@ -51,6 +56,7 @@ impl Check {
 const LIVE: &[Check] = &[Check::SerializableRead];
 const READY: &[Check] = &[
     Check::DiskWrite,
+    Check::Standby,
     Check::DataCorruption,
     Check::SerializableRead,
     Check::LinearizableRead,
@@ -96,7 +102,9 @@ impl Api {
         let status = self.engine_status().await.map(|(_, status)| status).unwrap_or_default();
         let is_included = |name: &str| !excluded.iter().any(|excluded| excluded == name);
         let alarm = status.alarms.iter().find(|alarm| is_included(&alarm_name(alarm.alarm)));
-        let reason = if let Some(alarm) = alarm {
+        let reason = if alarm.is_some_and(is_fence) {
+            Some("ALARM FENCED".to_owned())
+        } else if let Some(alarm) = alarm {
             let known = pb::AlarmType::try_from(alarm.alarm);
             Some(format!("ALARM {}", known.map_or("UNKNOWN", |known| known.as_str_name())))
         } else if !serializable && status.leader == 0 {
@@ -133,7 +141,7 @@ impl Api {
             // serializable reads. `/livez` must still pass, because a restart would not help.
             let is_skipped = root == "livez" && self.has_no_leader().await;
             let result = if is_skipped { Ok(()) } else { self.run_check(check).await };
-            if check == Check::DiskWrite && result.is_ok() {
+            if matches!(check, Check::DiskWrite | Check::Standby) && result.is_ok() {
                 continue;
             }
             self.count(root, check, result.is_ok());
@@ -145,9 +153,9 @@ impl Api {
                 }
             };
             line.expect("a String grows");
-            if check == Check::DiskWrite {
-                // The disk is stalled, so skip the other checks. They could block until the client
-                // times out, and it would never see this failure.
+            if matches!(check, Check::DiskWrite | Check::Standby) {
+                // The other checks could wait for the disk or the source until the client times out,
+                // and it would never see this failure.
                 break;
             }
         }
@@ -176,6 +184,8 @@ impl Api {
                 Some(stall) => Err(Status { code: Code::Unavailable, message: stall.into() }),
                 None => Ok(()),
             },
+            Check::Standby => self.check_standby(),
+            Check::DataCorruption if self.queue.is_fenced() => Err(FENCED),
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.read(false).await,
             Check::DataCorruption => {

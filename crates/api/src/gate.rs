@@ -117,7 +117,7 @@ impl Api {
                 let request = request.map_err(|status| or_unidentified(status, unidentified))?;
                 self.serve_unary(&mut call, request, &mut audit).await
             };
-            let response = response.await;
+            let response = response.await.map_err(|status| self.or_fenced(status));
             if let Some(mut audit) = audit {
                 audit.finish(response.as_ref());
             }
@@ -161,7 +161,7 @@ impl Api {
             // The queue wakes nobody, so its reader must be polled after its writer.
             future::or(pump, self.serve_stream(&call, requests, &responses)).await
         };
-        let end = end.await;
+        let end = end.await.map_err(|status| self.or_fenced(status));
         if let Some(mut audit) = audit.into_inner() {
             audit.finish_stream(&end);
         }
@@ -219,8 +219,9 @@ impl Api {
     }
 
     async fn authorize_root(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
-        let permit = self.permit_latest(who, Store::check_admin).await?;
-        self.check_root_at_source(call, Ok(permit)).await.map(|()| permit)
+        let permitted = self.permit_latest(who, Store::check_admin).await;
+        let permit = permitted.clone().unwrap_or(self.queue.auth().permit());
+        self.check_root_at_source(call, permitted).await.map(|()| permit)
     }
 
     /// The largest message in bytes. If only the lack of an identity limits it, also returns the

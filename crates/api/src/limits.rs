@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::{Error, Reply, Request};
-use cored_proto::{coredpb, etcdserverpb as pb};
+use cored_proto::{Method, coredpb, etcdserverpb as pb};
 use cored_store::auth::{AuthError, Permit};
 use cored_store::tenants::{self, Kind, PREFIX_KINDS, Tenant};
 use cored_store::txn::{KEPT_BYTES_MAX, TxnError, cost};
@@ -58,6 +58,13 @@ impl Api {
         request: coredpb::LimitSetRequest,
     ) -> Result<coredpb::LimitSetResponse, Status> {
         self.read_index().await?;
+        if let Some(source) = self.followed() {
+            // A standby copies the limits of a cored, which would undo a change made only here.
+            match source.call(Method::LimitSet, call, request.encode_to_vec().into(), false).await {
+                Err(status) if status.code == Code::Unimplemented => {}
+                response => drop(response?),
+            }
+        }
         let limits = request.limits.into_iter().map(|limit| self.validated(limit));
         let limits = Request::Limits(limits.collect::<Result<_, _>>()?);
         let header = Some(self.call_for_header(call.permit(), limits).await?);

@@ -250,6 +250,9 @@ pub(super) fn is_raised(alarms: &[pb::AlarmMember], kind: pb::AlarmType) -> bool
 
 /// Formats an alarm as Go does, omitting a member ID or type of 0.
 fn format_alarm(alarm: &pb::AlarmMember) -> String {
+    if cored_store::standby::is_fence(alarm) {
+        return super::proxy::FENCED.message.into_owned();
+    }
     let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
     let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));
     member.into_iter().chain(kind).collect::<Vec<_>>().join(" ")

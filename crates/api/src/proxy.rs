@@ -19,6 +19,7 @@ use bytes::Bytes;
 use cored_engine::request::{Error, ReadLimits, Request};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
+use cored_store::standby::SourceRecord;
 use cored_store::txn::cost;
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
@@ -47,6 +48,16 @@ const STALLED_STREAM_BYTES: usize = STREAM_WINDOW_BYTES as usize + 3 * STREAM_ME
 
 const UNREAD: Status = Status::fixed(Code::Unavailable, "the client is not reading its streams");
 
+/// What a fenced cored says where etcd says [`Status::CORRUPT`].
+pub(super) const FENCED: Status = Status::fixed(
+    Code::FailedPrecondition,
+    "this cluster is fenced: another one is taking over from it, or has done so",
+);
+
+fn is_fenced(status: &Status) -> bool {
+    status.message == FENCED.message || status.message == Status::CORRUPT.message
+}
+
 const SOURCE_LOST: Status = Status::fixed(Code::Unavailable, "the source has no quorum");
 
 /// Makes a call whose purpose is to identify an operator, who must not wait for a lost source.
@@ -67,6 +78,22 @@ impl Api {
     /// The source, if this cluster is still a standby.
     pub(super) fn followed(&self) -> Option<&dyn Upstream> {
         self.settings.source.as_deref().filter(|_| self.queue.follows())
+    }
+
+    /// Replaces the error of a call that a fence has rejected.
+    pub(super) fn or_fenced(&self, status: Status) -> Status {
+        if status == Status::CORRUPT && self.queue.is_fenced() { FENCED } else { status }
+    }
+
+    /// Fails if this is a standby without the latest data of its source.
+    pub(super) fn check_standby(&self) -> Result<(), Status> {
+        let record = self.queue.source_record();
+        let state = record.state(self.queue.follows(), cored_os::unix_ms());
+        // A leader of release 0.3 writes no record, and a rolling upgrade waits for each member.
+        if state.is_healthy() || *record == SourceRecord::default() {
+            return Ok(());
+        }
+        Err(Status { code: Code::Unavailable, message: state.name().into() })
     }
 
     /// Returns the source if this call must be proxied. `request` is empty for a streaming call.
@@ -131,7 +158,7 @@ impl Api {
             };
             let response = or(pin!(response), pin!(taken_over)).await?;
             match response {
-                Err(status) if status.message == Status::CORRUPT.message => {
+                Err(status) if is_fenced(&status) => {
                     or(self.queue.taken_over(), (self.settings.sleep)(RETRY_DELAY)).await;
                     if !self.queue.follows() {
                         return None;
@@ -244,6 +271,10 @@ impl Api {
                         // This fails only if the call has been canceled.
                         let _ = reserved.send(());
                         continue;
+                    }
+                    // The client reopens its stream here, and by then this cluster usually serves.
+                    StreamEvent::Failed(status) if status.message == FENCED.message => {
+                        return Err(Status::STOPPED);
                     }
                     StreamEvent::Failed(status) => return Err(status),
                 };

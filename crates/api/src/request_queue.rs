@@ -18,6 +18,7 @@ use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Store};
 use cored_store::format_version::ClusterVersion;
+use cored_store::standby::SourceRecord;
 use cored_store::tenants::Tenants;
 use cored_store::types::Revision;
 use cored_store::watch::{MessageRun, StreamId, WatchInput};
@@ -142,6 +143,8 @@ pub struct RequestQueue {
     auth: RefCell<Arc<Store>>,
     tenants: RefCell<Arc<Tenants>>,
     version: Cell<ClusterVersion>,
+    source_record: RefCell<Arc<SourceRecord>>,
+    is_fenced: Cell<bool>,
     /// Whether this cluster is a standby, and the wakers of calls waiting for the takeover.
     follows: Cell<bool>,
     takeover_wakers: RefCell<HashMap<u64, Waker>>,
@@ -178,6 +181,8 @@ impl RequestQueue {
             tenants: RefCell::default(),
             version: Cell::default(),
             follows: Cell::new(false),
+            source_record: RefCell::default(),
+            is_fenced: Cell::new(false),
             takeover_wakers: RefCell::default(),
             next: Cell::new(1),
             inbox: RefCell::default(),
@@ -439,6 +444,23 @@ impl RequestQueue {
     /// Whether this cluster is a standby, which proxies calls to its source.
     pub fn follows(&self) -> bool {
         self.follows.get()
+    }
+
+    pub fn source_record(&self) -> Arc<SourceRecord> {
+        Arc::clone(&self.source_record.borrow())
+    }
+
+    /// Whether another cluster has stopped this one's writes, in order to take over.
+    pub fn is_fenced(&self) -> bool {
+        self.is_fenced.get()
+    }
+
+    /// For the drive loop.
+    pub fn set_takeover_state(&self, record: &Arc<SourceRecord>, is_fenced: bool) {
+        if !Arc::ptr_eq(&self.source_record.borrow(), record) {
+            self.source_record.replace(Arc::clone(record));
+        }
+        self.is_fenced.set(is_fenced);
     }
 
     /// For the drive loop: sets [`RequestQueue::follows`]. Call before delivering replies.

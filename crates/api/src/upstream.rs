@@ -54,6 +54,10 @@ pub trait Upstream: Debug + Send + Sync {
     /// Completes once no endpoint of the source has had a quorum for a while.
     fn lost(&self) -> BoxFuture<'static, ()>;
 
+    /// Restarts this member as part of a new standby with these `members`, given as for
+    /// `--initial-cluster`. Its data is deleted.
+    fn reseed(&self, members: String) -> BoxFuture<'static, Result<(), String>>;
+
     /// Runs an operator's command. Returns `None` if too many are queued.
     fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>>;
 }

@@ -55,6 +55,7 @@ const FILE_BYTES: u64 = 64 << 20;
 /// snapshot and this limit. A restore, which sorts the changes, therefore never handles many more
 /// changes than there are keys.
 const CHANGES_BYTES: u64 = 1 << 30;
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum lease TTL lookups per tick. On restore, a lease whose TTL was not recorded gets the
@@ -102,6 +103,8 @@ impl Archive {
             out: context.out,
             saving: None,
             save_after: Instant::now(),
+            report_after: Instant::now(),
+            reported: 0,
             is_connected: false,
             leases: HashSet::new(),
             new_leases: Vec::new(),
@@ -124,6 +127,9 @@ struct Archiver {
     saving: Option<JoinHandle<Result<SavedSnapshot, Failure>>>,
     /// No snapshot starts before this time.
     save_after: Instant,
+    /// When the source is next told that the archive is alive, and the last revision then archived.
+    report_after: Instant,
+    reported: i64,
     /// Whether the last attempt to reach the source succeeded.
     is_connected: bool,
     /// Leases whose TTL has been looked up or is queued in `new_leases`.
@@ -280,6 +286,10 @@ impl Archiver {
                 chain.written = Instant::now();
             }
         }
+        if self.is_connected && chain.snapshot.is_some() && Instant::now() >= self.report_after {
+            self.report_after = Instant::now() + REPORT_INTERVAL;
+            self.report(chain.writer.extent.last);
+        }
         let has_changes = chain.writer.extent.last >= chain.writer.first;
         let is_full =
             chain.writer.bytes >= FILE_BYTES || chain.file_created.elapsed() >= FILE_AGE_MAX;
@@ -292,6 +302,18 @@ impl Archiver {
             chain.file_created = Instant::now();
         }
         self.save_snapshot(chain).await
+    }
+
+    /// Tells the source's metrics that the archive is alive, provided that it has advanced to `last`
+    /// since the previous time or has everything.
+    fn report(&mut self, last: i64) {
+        let (client, has_advanced) =
+            (Rc::clone(&self.client), std::mem::replace(&mut self.reported, last) < last);
+        tokio::task::spawn_local(async move {
+            if has_advanced || latest_revision(&client).await.is_ok_and(|it| it.revision == last) {
+                save::report_backup(&client).await;
+            }
+        });
     }
 
     async fn record_lease_ttls(&mut self, chain: &mut Chain) -> Outcome {

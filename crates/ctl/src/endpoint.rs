@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use clap::Subcommand;
+use cored_proto::etcdserverpb::AlarmMember;
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, HashKvResponse, MemberListRequest,
@@ -216,12 +217,13 @@ async fn check(client: &Client) -> Result<(), String> {
     if alarms.is_empty() {
         return Ok(());
     }
-    let name = |alarm| match alarm {
+    let name = |alarm: &AlarmMember| match alarm.alarm() {
+        _ if cored_store::standby::is_fence(alarm) => "FENCED ",
         AlarmType::Nospace => "NOSPACE ",
         AlarmType::Corrupt => "CORRUPT ",
         AlarmType::None => "UNKNOWN ",
     };
-    let names: String = alarms.iter().map(|member| name(member.alarm())).collect();
+    let names: String = alarms.iter().map(name).collect();
     Err(format!("Active Alarm(s): {names}"))
 }
 

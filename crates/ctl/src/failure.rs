@@ -59,6 +59,15 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<cored_follow::Error> for Failure {
+    fn from(error: cored_follow::Error) -> Failure {
+        match error {
+            cored_follow::Error::Source(error) => error.into(),
+            error => Failure::Rejected(error.to_string()),
+        }
+    }
+}
+
 impl Failure {
     pub fn new(code: Code, text: impl Into<String>) -> Failure {
         Failure::Command { code: code as u8, text: text.into(), advice: None }

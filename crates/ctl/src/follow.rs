@@ -3,13 +3,22 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use cored_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use cored_follow::fence;
+use cored_follow::survey::{Prober as _, Seen, Sighting, survey};
+use cored_net::client::Down;
+use cored_proto::etcdserverpb::{Member, MemberListRequest};
+use cored_store::standby::State;
 use serde_json::Value;
 
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
+use crate::mirror::Remote;
 use crate::print::{Format, Outcome};
+use crate::probe::{Prober, label};
+use crate::terminal;
+
+const STATUS_PATH: &str = "/debug/follow";
 
 /// The default timeout. Comparing large stores takes minutes.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -17,7 +26,9 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Manages a standby cluster (`cored --follow`).
 #[derive(Subcommand, Debug)]
 pub enum Follow {
-    /// Shows the replication lag and anything that would prevent a takeover.
+    /// Shows the state, the replication lag and anything that would prevent a takeover.
+    ///
+    /// Fails while the standby is seeding, is stalled or has diverged.
     Status,
     /// Takes over from the source cluster, which then rejects writes.
     ///
@@ -31,25 +42,31 @@ pub enum Follow {
         /// Take over with the data replicated so far. Rejected while any member of the source serves.
         #[arg(long, conflicts_with = "dry_run")]
         without_source: bool,
+        /// Do not ask before taking over without the source.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Deletes the data of all members, and copies the source again.
+    Reseed {
+        /// Do not ask before deleting the data.
+        #[arg(long)]
+        yes: bool,
     },
 }
 
 impl Follow {
-    /// Sends the command to the leader.
     pub async fn run(self, context: Context) -> Outcome {
         let (verb, path) = match self {
-            Follow::Status => ("GET", "/debug/follow"),
+            Follow::Status => ("GET", STATUS_PATH),
+            Follow::Reseed { yes } => return reseed(&context, yes).await,
             Follow::TakeOver { dry_run: true, .. } => ("GET", "/debug/follow?check"),
-            Follow::TakeOver { without_source: true, .. } => {
+            Follow::TakeOver { without_source: true, yes, .. } => {
+                confirm_loss(&context, yes).await?;
                 ("POST", "/debug/take-over?without-source")
             }
             Follow::TakeOver { .. } => ("POST", "/debug/take-over"),
         };
-        let mut settings = context.settings()?;
-        if !context.has_command_timeout() {
-            settings.command_timeout = TAKEOVER_TIMEOUT;
-        }
-        let report = leader_report(settings, verb, path).await?;
+        let report = request(&context, verb, path).await?;
         if context.out.format() == Format::Json {
             context.out.json(&report)?;
         } else {
@@ -62,6 +79,12 @@ impl Follow {
         if rejections > 0 && !matches!(self, Follow::Status) {
             return Err(Failure::new(Code::Error, "the cluster is not ready to take over"));
         }
+        if let Some(state) = state(&report).filter(|it| !it.is_healthy() && path == STATUS_PATH) {
+            return Err(Failure::new(
+                Code::Error,
+                format!("the standby's state is {}", state.name()),
+            ));
+        }
         Ok(())
     }
 }
@@ -70,40 +93,182 @@ fn texts(list: &Value) -> Vec<&str> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
+fn strings(list: &Value) -> Vec<String> {
+    texts(list).into_iter().map(str::to_owned).collect()
+}
+
+/// `None` for a member of release 0.3.
+fn state(report: &Value) -> Option<State> {
+    State::ALL.into_iter().find(|state| report["state"] == state.name())
+}
+
+/// Looks at the source from this machine, which may reach more of it than the standby does, and asks
+/// the operator. The standby then does the same.
+async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
+    let (client, report) = (context.client()?, request(context, "GET", STATUS_PATH).await?);
+    if report["follows"] == false {
+        return Ok(());
+    }
+    let member = |it: &Value| Member {
+        client_ur_ls: strings(&it["client"]),
+        peer_ur_ls: strings(&it["peer"]),
+        ..<_>::default()
+    };
+    let members: Vec<_> =
+        report["source_members"].as_array().into_iter().flatten().map(member).collect();
+    let id = report["source_id"].as_str().and_then(|id| id.parse().ok()).unwrap_or(0);
+    let seen = survey(&Prober::Keys(&client), &strings(&report["source"]), &members, id).await;
+    seen.iter().for_each(|it| eprintln!("From here, {it}"));
+    texts(&report["warnings"]).iter().for_each(|it| eprintln!("From the standby, {it}"));
+    if let Some(alive) = seen.iter().find(|it| it.may_serve()) {
+        return Err(Failure::new(
+            Code::Error,
+            format!("the source may still accept writes: {alive}"),
+        ));
+    }
+    eprintln!("The standby has revision {}. {}", report["revision"], caught_up(&report));
+    let has_diverged = state(&report) == Some(State::Diverged);
+    if has_diverged {
+        eprintln!(
+            "It has diverged, and lacks all of the source's later writes: {}",
+            report["reason"].as_str().unwrap_or_default()
+        );
+    }
+    // A script that cannot be asked goes on only if every host says that its member has exited.
+    let has_exited =
+        |it: &Sighting| matches!(it.seen, Seen::Down(Down::Silent { is_closed: true, .. }));
+    let is_clear = !has_diverged && seen.iter().all(has_exited);
+    let question =
+        "If any client can still write to the source, both clusters will accept writes. Take over?";
+    match has_yes || terminal::ask(question)?.unwrap_or(is_clear) {
+        true => Ok(()),
+        false => Err(terminal::unconfirmed()),
+    }
+}
+
+/// Tells every member to restart without its data. Members that have already done so are left alone,
+/// so it can be run again for one that was down.
+async fn reseed(context: &Context, has_yes: bool) -> Outcome {
+    let (client, report) = (context.client()?, request(context, "GET", STATUS_PATH).await?);
+    if report["follows"] == false {
+        return Err(Failure::new(Code::Error, "the cluster is not a standby"));
+    }
+    let listed = client.call(&MemberListRequest::default()).await?;
+    if let Some(other) = listed.members.iter().find(|it| it.is_learner || it.name.is_empty()) {
+        return Err(Failure::Rejected(format!(
+            "{} is a learner or has not started; remove it first",
+            label(other)
+        )));
+    }
+    show(context, &report, true)?;
+    context.out.flush()?;
+    if report["source_serves"] != true {
+        let text = "the standby cannot read its source, so it may have the only copy of the data";
+        return Err(Failure::new(Code::Error, text));
+    }
+    let question = "This deletes the standby's data, which may have writes that the source has lost. Continue?";
+    terminal::confirm(has_yes, question)?;
+    let urls = |it: &Member| {
+        it.peer_ur_ls.iter().map(|url| format!("{}={url}", it.name)).collect::<Vec<_>>()
+    };
+    let members = listed.members.iter().flat_map(urls).collect::<Vec<_>>().join(",");
+    let members: String = members.bytes().map(|byte| format!("%{byte:02x}")).collect();
+    let header = listed.header.unwrap_or_default();
+    let path = format!("/debug/reseed?cluster={}&members={members}", header.cluster_id);
+    let restart = async |member: &Member| {
+        // The endpoints reach a member also if its advertised URL does not.
+        let mut url = member.client_ur_ls.first();
+        for endpoint in &client.settings().endpoints {
+            let own = client.only(endpoint).probe(&MemberListRequest::default()).await;
+            url = own
+                .ok()
+                .and_then(|it| it.header)
+                .filter(|it| it.member_id == member.id)
+                .map(|_| endpoint)
+                .or(url);
+        }
+        url.map(|url| client.only(url))
+    };
+    let clients = cored_follow::all(listed.members.iter().map(&restart)).await;
+    let post = async |client: &Option<Client>| match client {
+        Some(client) => client.json_by("POST", &path).await.map_err(|error| error.to_string()),
+        None => Err("it has no client URL".to_owned()),
+    };
+    let mut outcome = Ok(());
+    for (member, result) in
+        listed.members.iter().zip(cored_follow::all(clients.iter().map(&post)).await)
+    {
+        match result {
+            Ok(_) => {
+                context.out.line(format_args!("{} restarts without its data.", member.name))?
+            }
+            Err(error) if error.ends_with("belongs to another cluster now") => {
+                context.out.line(format_args!("{} has been reseeded already.", member.name))?;
+            }
+            Err(error) => {
+                eprintln!("{} was not reseeded: {error}", member.name);
+                let text = "run this command again at each member that still has the old data";
+                outcome = Err(Failure::new(Code::Error, text));
+            }
+        }
+    }
+    outcome
+}
+
 /// Clears the alarm of a failed takeover, which the standby could not clear itself.
 async fn lift_fence(context: &Context, report: &Value, fence: &str) -> Outcome {
-    let endpoints = texts(&report["source"]).into_iter().map(str::to_owned).collect();
-    let source = Client::new(Settings { endpoints, ..context.settings()? });
-    let (action, alarm) = (AlarmAction::Deactivate.into(), AlarmType::Corrupt.into());
-    let request = AlarmRequest { action, alarm, member_id: fence.parse().unwrap_or_default() };
-    match source.call(&request).await {
+    let source =
+        Client::new(Settings { endpoints: strings(&report["source"]), ..context.settings()? });
+    match fence::lift(&Remote::Once(&source), fence.parse().unwrap_or_default()).await {
         Ok(_) => eprintln!("Lifted the fence from this machine. The source accepts writes again."),
         Err(error) => eprintln!("This machine cannot lift the fence either: {error}"),
     }
     Ok(())
 }
 
-/// Returns the leader's report, or any member's if the cluster is not a standby.
-async fn leader_report(settings: Settings, verb: &str, path: &str) -> Result<Value, Failure> {
-    let mut failure = Failure::new(Code::Error, "none of the --endpoints is the leader");
-    for endpoint in &settings.endpoints {
-        let client =
-            Client::new(Settings { endpoints: vec![endpoint.clone()], ..settings.clone() });
+/// Returns a status from any member, and any other report from the leader.
+async fn request(context: &Context, verb: &str, path: &str) -> Result<Value, Failure> {
+    let client = context.client()?;
+    let mut patient = client.settings().clone();
+    if !context.has_command_timeout() {
+        patient.command_timeout = TAKEOVER_TIMEOUT;
+    }
+    let (mut urls, patient) = (patient.endpoints.clone(), Client::new(patient));
+    let (mut failures, mut next) = (Vec::new(), 0);
+    while let Some(url) = urls.get(next).cloned() {
+        next += 1;
         // A silent member must not use up the time for the takeover.
-        let probe = tokio::time::timeout(settings.dial_timeout, client.json_by("GET", "/version"));
-        if settings.endpoints.len() > 1 && probe.await.is_err() {
-            failure = Failure::new(Code::BadConnection, format!("{endpoint} does not respond"));
-            continue;
-        }
-        match client.json_by(verb, path).await {
-            Ok(report) if report["follows"] == false || report["leads"] == true => {
+        let member = client.only(&url);
+        let report = match member.json("/version").await {
+            Ok(_) => patient.only(&url).json_by(verb, path).await,
+            Err(error) => Err(error),
+        };
+        match report {
+            Ok(report)
+                if report["follows"] == false
+                    || report["leads"] == true
+                    || state(&report).is_some() =>
+            {
                 return Ok(report);
             }
-            Ok(_) => {}
-            Err(error) => failure = Failure::from(error).within(&format!("{endpoint}: "), ""),
+            Ok(_) => {
+                let listed = member.call(&MemberListRequest::default()).await.unwrap_or_default();
+                let others = listed.members.into_iter().flat_map(|it| it.client_ur_ls);
+                urls.extend(others.filter(|other| !urls.contains(other)).collect::<Vec<_>>());
+                failures.push(format!("{url} is not the leader"));
+            }
+            Err(error) => failures.push(match Prober::Members(&client).probe(&url).await {
+                Err(down)
+                    if !matches!(error, crate::client::Error::Status { .. })
+                        || matches!(down, Down::Rejected(..)) =>
+                {
+                    format!("{url} {down}")
+                }
+                _ => format!("{url}: {error}"),
+            }),
         }
     }
-    Err(failure)
+    Err(Failure::new(Code::Error, failures.join("; ")))
 }
 
 fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
@@ -135,6 +300,9 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
             "To go back instead, stop this cluster, then: etcdctl --endpoints {source} alarm disarm"
         ));
     }
+    if let Some(state) = state(report) {
+        out.line(format_args!("state     {}. {}", state.name(), caught_up(report)))?;
+    }
     out.line(format_args!("source    {source}"))?;
     match report["source_revision"].as_i64() {
         Some(latest) => {
@@ -159,10 +327,21 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
     for rejection in &rejections {
         out.line(format_args!("blocked   {rejection}"))?;
     }
-    if rejections.is_empty() && !is_change {
+    if state(report) == Some(State::Diverged) {
+        out.line(format_args!("next      coredctl follow reseed"))?;
+    } else if let Some(reason) = report["reason"].as_str().filter(|it| !rejections.contains(it)) {
+        out.line(format_args!("blocked   {reason}"))?;
+    } else if rejections.is_empty() && !is_change && state(report).is_none_or(State::is_healthy) {
         out.line(format_args!("ready     coredctl follow take-over"))?;
     }
     Ok(())
+}
+
+fn caught_up(report: &Value) -> String {
+    report["caught_up_ms"].as_u64().map_or_else(
+        || "It has not caught up yet.".to_owned(),
+        |ms| format!("It was last caught up {:.1} s ago.", ms as f64 / 1e3),
+    )
 }
 
 fn last_contact(report: &Value) -> String {

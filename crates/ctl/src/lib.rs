@@ -12,6 +12,7 @@
 //! member, endpoint, cluster, users, limit, mirror, check
 //! load, top, report  diagnostics; links shows who reaches whom
 //! replace, recover   after the loss of a member, or of a majority
+//! probe              what those know about a member that seems down
 //! space              storage use by key prefix
 //! follow             standby status and takeover
 //! archive            continuous backup
@@ -29,6 +30,7 @@ mod args;
 mod flags;
 mod paging;
 mod print;
+mod probe;
 mod process;
 mod readable;
 mod terminal;

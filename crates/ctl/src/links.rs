@@ -6,10 +6,7 @@ use cored_proto::etcdserverpb::Member;
 
 use crate::load::time;
 use crate::print::{size, table};
-use crate::top::Sample;
-
-/// Members ping each other twice a second. One that is silent for this long is not heard.
-const SILENT_S: f64 = 1.5;
+use crate::top::{SILENT_S, Sample};
 
 /// A link is reported if it was stalled, or saturated, for this part of the time.
 const STALLED_PART: f64 = 0.1;

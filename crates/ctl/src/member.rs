@@ -37,13 +37,16 @@ pub enum Members {
     },
     /// Replaces a lost member with an empty one, and prints the settings to start that with.
     ///
-    /// It can be run again after an interruption.
+    /// A majority must agree that it is lost. It can be run again after an interruption.
     Replace {
         /// Name of the lost member.
         name: String,
         /// The new member's peer URLs [default: those of the lost member].
         #[arg(long, value_name = "URL,…")]
         peer_urls: Option<String>,
+        /// Do not ask before removing the member.
+        #[arg(long)]
+        yes: bool,
     },
     /// Updates a member's peer URLs.
     Update {
@@ -83,8 +86,8 @@ impl Members {
                 let text = format!("Member {id:16x} removed from cluster {cluster:16x}");
                 changed(out, &text, &response)
             }
-            Members::Replace { name, peer_urls } => {
-                crate::replace::run(&context, &name, peer_urls.as_deref()).await
+            Members::Replace { name, peer_urls, yes } => {
+                crate::replace::run(&context, &name, peer_urls.as_deref(), yes).await
             }
             Members::Update { words, peer_urls } => {
                 let id = id(&words)?;

@@ -25,6 +25,7 @@ use crate::print::Outcome;
 use crate::watch::{Feed, is_delete};
 use crate::{go, kv};
 use exact::ExactMirror;
+pub use exact::Remote;
 
 /// Copies keys and all later changes to another cluster.
 ///

@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cored_disk::survivor::Survivor;
-use cored_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest};
+use cored_follow::survey::{Seen, Sighting, survey};
+use cored_net::client::Down;
+use cored_proto::etcdserverpb::{Member, StatusRequest};
 
-use crate::client::Endpoint;
+use crate::client::{Client, Endpoint};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::Outcome;
+use crate::probe::{self, Prober, describe, label};
 use crate::terminal;
 
 /// Recovers a cluster that has permanently lost its majority.
@@ -71,27 +74,23 @@ impl Recover {
         let (path, best) = survivors.into_iter().max_by_key(rank).expect("there is a directory");
         let (id, name) = (best.identity().member, best.identity().name.clone());
         let others: Vec<_> =
-            best.members.members.iter().filter(|it| it.id != id).cloned().collect();
+            best.known_members().members.into_iter().filter(|it| it.id != id).collect();
         if others.is_empty() && latest > Some(best.history_end().1.revision) {
             return Err(Failure::Rejected(format!(
                 "{name} is a cluster of its own already, but another directory has a higher revision. Pass only the one to keep"
             )));
         }
         if !others.is_empty() {
-            ensure_stopped(context, &others).await?;
+            ensure_stopped(context, &others, best.identity().cluster).await?;
             let names = others.iter().map(label).collect::<Vec<_>>().join(", ");
             out.line(format_args!(
                 "The best survivor is {name}. {}",
                 possible_loss(best.history_end().1.revision.0)
             ))?;
             out.flush()?;
-            if !self.yes
-                && !terminal::confirm(&format!(
-                    "Remove {names} from the cluster, and let {name} continue alone?"
-                ))?
-            {
-                return Err(Failure::new(Code::Interrupted, "nothing was changed"));
-            }
+            let question =
+                format!("Remove {names} from the cluster, and let {name} continue alone?");
+            terminal::confirm(self.yes, &question)?;
             best.continue_alone()?;
         }
         out.line(format_args!(
@@ -102,10 +101,6 @@ impl Recover {
     }
 }
 
-fn label(member: &Member) -> String {
-    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
-}
-
 fn possible_loss(revision: i64) -> String {
     format!(
         "Acknowledged writes after revision {revision}, which only the lost members had, will be lost, and \
@@ -113,9 +108,11 @@ fn possible_loss(revision: i64) -> String {
     )
 }
 
-/// Fails if anything accepts connections at a member's peer URL.
-async fn ensure_stopped(context: &Context, members: &[Member]) -> Outcome {
-    let timeout = context.settings()?.dial_timeout;
+/// Fails if anything accepts connections at a member's peer URL, or a member responds to clients.
+/// Otherwise prints what it has seen.
+async fn ensure_stopped(context: &Context, members: &[Member], cluster_id: u64) -> Outcome {
+    let client = context.client()?;
+    let timeout = client.settings().dial_timeout;
     for (member, url) in
         members.iter().flat_map(|it| it.peer_ur_ls.iter().map(move |url| (it, url)))
     {
@@ -127,47 +124,68 @@ async fn ensure_stopped(context: &Context, members: &[Member]) -> Outcome {
             )));
         }
     }
-    Ok(())
+    let endpoints = &client.settings().endpoints;
+    let mut seen = survey(&Prober::Members(&client), endpoints, members, cluster_id).await;
+    // The default endpoint may belong to another cluster on this machine.
+    seen.retain(|it| !matches!(it.seen, Seen::Serving(header) if header.cluster_id != cluster_id));
+    if let Some(alive) = seen.iter().find(|it| it.may_serve() || has_no_quorum(it)) {
+        return Err(Failure::Rejected(format!("a member may still be running: {alive}")));
+    }
+    seen.iter().try_for_each(|it| context.out.line(format_args!("{it}")))
+}
+
+fn has_no_quorum(sighting: &Sighting) -> bool {
+    matches!(sighting.seen, Seen::Down(Down::NoQuorum))
+}
+
+/// Fails if a survivor hears one of the `members` that is not `running`.
+async fn ensure_unheard(client: &Client, members: &[Member], running: &BTreeSet<u64>) -> Outcome {
+    let missing: Vec<_> = members.iter().filter(|it| !running.contains(&it.id)).collect();
+    let witnesses = probe::witnesses(client, members, &missing).await;
+    match witnesses.iter().find_map(|it| Some((label(it.hears?), label(it.member)))) {
+        Some((name, other)) => Err(Failure::Rejected(format!(
+            "{name} does not respond here, but is running, because {other} hears it. Add its client URL to --endpoints"
+        ))),
+        None => Ok(()),
+    }
 }
 
 async fn compare_running(context: &Context) -> Outcome {
     let (client, out) = (context.client()?, &context.out);
-    let (mut survivors, mut voters, mut running) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-    for endpoint in &client.settings().endpoints {
-        let client = client.only(endpoint);
-        let status = match client.call(&StatusRequest {}).await {
-            Ok(status) => status,
-            Err(error) => {
-                out.line(format_args!("{endpoint} does not respond: {error}"))?;
-                continue;
-            }
+    let (members, seen) = probe::look(&client).await;
+    if let Some(serving) = seen.iter().find(|it| matches!(it.seen, Seen::Serving(_))) {
+        return out
+            .line(format_args!("{} has a leader, so there is nothing to recover.", serving.url));
+    }
+    if seen.iter().any(Sighting::may_serve) || !seen.iter().any(has_no_quorum) {
+        let text = format!("cannot tell whether the cluster has a majority: {}", describe(&seen));
+        return Err(Failure::new(Code::BadConnection, text));
+    }
+    let (mut survivors, mut running) = (Vec::new(), BTreeSet::new());
+    for sighting in &seen {
+        let status = async { client.only(&sighting.url).call(&StatusRequest {}).await.ok() };
+        let Some(status) = (if has_no_quorum(sighting) { status.await } else { None }) else {
+            out.line(format_args!("{sighting}"))?;
+            continue;
         };
-        // A learner can name a leader that is long gone.
-        if status.leader != 0
-            && client.call(&MemberListRequest { linearizable: true }).await.is_ok()
-        {
-            return out.line(format_args!(
-                "{endpoint} has a leader, so there is nothing to recover. To replace a lost member: coredctl member replace NAME"
-            ));
-        }
         let header = status.header.unwrap_or_default();
-        let members = client.call(&MemberListRequest::default()).await.unwrap_or_default().members;
-        voters.extend(members.iter().filter(|it| !it.is_learner).map(|it| it.id));
-        running.insert(header.member_id);
-        let name = members
-            .iter()
-            .find(|it| it.id == header.member_id)
-            .map_or_else(|| endpoint.clone(), label);
-        out.line(format_args!(
-            "{name} has no leader, revision {}, and {} log entries",
-            header.revision, status.raft_index
-        ))?;
-        survivors.push(((status.raft_index, header.revision), name));
+        if running.insert(header.member_id) {
+            let member = members.iter().find(|it| it.id == header.member_id);
+            let name = member.map_or_else(|| sighting.url.clone(), label);
+            out.line(format_args!(
+                "{name} has no leader, revision {}, and {} log entries",
+                header.revision, status.raft_index
+            ))?;
+            survivors.push(((status.raft_index, header.revision), name));
+        }
     }
     let Some(((_, revision), best)) = survivors.iter().max() else {
-        let text = "no survivor responds, or a login is needed, which takes a majority. Stop the survivors, and pass their data directories: coredctl recover DIR…";
+        let text = "the survivors cannot be compared, because a login takes a majority. If the others are lost, stop the survivors, and pass their data directories: coredctl recover DIR…";
         return Err(Failure::new(Code::BadConnection, text));
     };
+    ensure_unheard(&client, &members, &running).await?;
+    let voters: BTreeSet<u64> =
+        members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
     if 2 * running.intersection(&voters).count() > voters.len() {
         return out.line(format_args!(
             "A majority is running, but has no leader. Do not recover: run `coredctl report` to see who reaches whom."

@@ -3,41 +3,43 @@
 //! Between the two steps, the cluster has forgotten those URLs, and whether it was a learner. They are therefore saved in a file
 //! first, so that an interrupted run can be repeated.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cored_config::Url;
-use cored_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, StatusRequest,
-};
+use cored_follow::survey::{Seen, Sighting, survey};
+use cored_net::client::Down;
+use cored_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
 use crate::client::{Call, Client, Error};
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::member::print_variables;
 use crate::print::Outcome;
+use crate::probe::{self, Prober, describe, label};
+use crate::terminal;
 
 /// A cluster rejects membership changes for a few seconds after an election or a disconnect.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const ATTEMPTS_MAX: usize = 40;
 
-pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>) -> Outcome {
+pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>, has_yes: bool) -> Outcome {
     let (client, out) = (context.client()?, &context.out);
-    let listed = client.call(&MemberListRequest { linearizable: true }).await;
-    let listed = listed.map_err(|error| {
-        Failure::from(error).within("", ". Without a majority, run `coredctl recover`")
-    })?;
-    let saved = saved_urls_path(listed.header.unwrap_or_default().cluster_id, name);
-    let mut members = listed.members;
+    let listed = match client.call(&MemberListRequest { linearizable: true }).await {
+        Ok(listed) => listed,
+        Err(error) => return Err(explain(&client, error).await),
+    };
+    let cluster_id = listed.header.unwrap_or_default().cluster_id;
+    let (saved, mut members) = (saved_urls_path(cluster_id, name), listed.members);
     let old = members.iter().find(|member| member.name == name).cloned();
-    if let Some(old) = &old
-        && is_running(&client, old).await
-    {
+    let seen = match &old {
+        Some(old) => sightings(&client, old, cluster_id).await,
+        None => Vec::new(),
+    };
+    if seen.iter().any(|it| matches!(it.seen, Seen::Serving(_) | Seen::Down(Down::NoQuorum))) {
         return match saved.is_some_and(|path| std::fs::remove_file(path).is_ok()) {
             true => out.line(format_args!("{name} has been replaced, and is running.")),
-            false => {
-                Err(Failure::Rejected(format!("{name} is running. Stop it before you replace it")))
-            }
+            false => Err(Failure::Rejected(format!("{name} is running: {}", describe(&seen)))),
         };
     }
     let earlier =
@@ -74,11 +76,13 @@ pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>) -> Outc
             other.id
         )));
     }
-    let save = |path: &PathBuf| {
-        std::fs::create_dir_all(path.parent()?).ok()?;
-        std::fs::write(path, serde_json::json!([peer_ur_ls, is_learner]).to_string()).ok()
-    };
-    if saved.as_ref().and_then(save).is_none() {
+    if let Some(old) = old.as_ref().filter(|old| old.name == name) {
+        let evidence = ensure_lost(&client, &members, old, &seen).await?;
+        eprintln!("{evidence}");
+        terminal::confirm(has_yes, &format!("Remove {name}, and add it again without data?"))?;
+    }
+    let text = serde_json::json!([peer_ur_ls, is_learner]).to_string();
+    if saved.and_then(|path| save(&path, &text)).is_none() {
         out.line(format_args!("If this is interrupted, run it again with --peer-urls={urls}"))?;
         out.flush()?;
     }
@@ -98,16 +102,61 @@ pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>) -> Outc
     print_variables(out, &members, (id, name), &urls)
 }
 
-async fn is_running(client: &Client, member: &Member) -> bool {
-    for endpoint in member.client_ur_ls.iter().chain(&client.settings().endpoints) {
-        let timeout = client.settings().dial_timeout;
-        let status =
-            tokio::time::timeout(timeout, client.only(endpoint).call(&StatusRequest {})).await;
-        if status.ok().and_then(|it| it.ok()?.header).is_some_and(|it| it.member_id == member.id) {
-            return true;
-        }
+fn save(path: &Path, text: &str) -> Option<()> {
+    std::fs::create_dir_all(path.parent()?).ok()?;
+    std::fs::write(path, text).ok()
+}
+
+/// Adds to `error` why the members cannot be listed.
+async fn explain(client: &Client, error: Error) -> Failure {
+    let (_, seen) = probe::look(client).await;
+    let has_no_quorum = seen.iter().any(|it| matches!(it.seen, Seen::Down(Down::NoQuorum)));
+    let advice = match has_no_quorum && !seen.iter().any(Sighting::may_serve) {
+        true => ". Without a majority, run `coredctl recover`",
+        false => "",
+    };
+    Failure::from(error).within("", &format!(": {}{advice}", describe(&seen)))
+}
+
+/// What is seen of `member`, at its own URLs or at an endpoint.
+async fn sightings(client: &Client, member: &Member, cluster_id: u64) -> Vec<Sighting> {
+    let (prober, endpoints) = (Prober::Members(client), &client.settings().endpoints);
+    let mut seen = survey(&prober, endpoints, std::slice::from_ref(member), cluster_id).await;
+    seen.retain(|it| match &it.seen {
+        Seen::Serving(header) => header.member_id == member.id,
+        _ => member.client_ur_ls.contains(&it.url) || member.peer_ur_ls.contains(&it.url),
+    });
+    seen
+}
+
+/// Fails unless this machine and a majority of the voters agree that `old` is lost. Returns the evidence.
+async fn ensure_lost(
+    client: &Client,
+    members: &[Member],
+    old: &Member,
+    seen: &[Sighting],
+) -> Result<String, Failure> {
+    let (name, here) = (&old.name, describe(seen));
+    if seen.iter().any(Sighting::may_serve) {
+        return Err(Failure::Rejected(format!("{name} may be running: {here}")));
     }
-    false
+    let witnesses = probe::witnesses(client, members, &[old]).await;
+    if let Some(witness) = witnesses.iter().find(|it| it.hears.is_some()) {
+        let other = label(witness.member);
+        return Err(Failure::Rejected(format!(
+            "{name} is running, because {other} hears it. From here, {here}"
+        )));
+    }
+    let voters = members.iter().filter(|it| !it.is_learner).count();
+    let names: Vec<_> =
+        witnesses.iter().filter(|it| !it.member.is_learner).map(|it| label(it.member)).collect();
+    if 2 * names.len() <= voters {
+        return Err(Failure::Rejected(format!(
+            "{here}, but only {} of {voters} members could be asked whether they hear {name}. Pass --endpoints that serve their /metrics",
+            names.len()
+        )));
+    }
+    Ok(format!("{here}. It is not heard by {} either.", names.join(", ")))
 }
 
 /// Changes the membership. Retries only while the cluster certainly has not.

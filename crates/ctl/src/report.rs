@@ -16,10 +16,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use cored_config::without_secrets;
+use cored_follow::survey::{Prober as _, greeting};
+use cored_net::client::Down;
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, Member, MemberListRequest, StatusRequest,
 };
+use cored_store::standby::is_fence;
 use futures_lite::future::zip;
 use serde_json::Value;
 use tokio::task::spawn_local;
@@ -30,6 +33,7 @@ use crate::flags::Context;
 use crate::links::Links;
 use crate::load::slow_table;
 use crate::print::Outcome;
+use crate::probe::{Prober, label, page};
 use crate::top::{self, Sample};
 use archive::Archive;
 use verdict::{Facts, verdict};
@@ -106,24 +110,50 @@ async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
     }
     let target = |member: &Member| {
         let reached = given.iter().find(|(id, _)| *id == member.id).map(|(_, endpoint)| *endpoint);
-        let name =
-            if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
         // A member that was added but has not started has no URL.
-        (name, reached.or(member.client_ur_ls.first()).cloned().unwrap_or_default())
+        let endpoint = reached.or(member.client_ur_ls.first()).cloned().unwrap_or_default();
+        (label(member), endpoint, member.clone())
     };
     let mut targets: Vec<_> = members.iter().map(target).collect();
     if targets.is_empty() {
-        targets.extend(endpoints.iter().map(|endpoint| (endpoint.clone(), endpoint.clone())));
+        targets.extend(
+            endpoints
+                .iter()
+                .map(|endpoint| (endpoint.clone(), endpoint.clone(), Member::default())),
+        );
     }
-    targets.sort();
-    let start = |(name, endpoint): (String, String)| {
-        spawn_local(MemberReport::collect(client.only(&endpoint), name, endpoint))
+    targets.sort_by(|a, b| (&a.0, &a.1).cmp(&(&b.0, &b.1)));
+    let start = |(name, endpoint, member): (String, String, Member)| {
+        let (client, id) = (client.only(&endpoint), format!("{:x}", member.id));
+        spawn_local(async move {
+            let facts = Facts { name, endpoint, id, ..Facts::default() };
+            let (mut found, down) =
+                zip(MemberReport::collect(&client, facts), probe(&client, &member)).await;
+            (found.facts.down, found.facts.responds_to_peers) = down;
+            found
+        })
     };
     let mut found = Vec::new();
     for pending in targets.into_iter().map(start).collect::<Vec<_>>() {
         found.push(pending.await.expect("the query task does not panic"));
     }
     (members, found)
+}
+
+/// Why the member cannot be asked, if so, and whether it then responds at a peer URL.
+async fn probe(client: &Client, member: &Member) -> (Option<Down>, bool) {
+    let (prober, url) = (Prober::Members(client), &client.settings().endpoints[0]);
+    let down = match url.as_str() {
+        "" => Down::Silent { why: "it has not started yet".to_owned(), is_closed: false },
+        url => match prober.probe(url).await {
+            Ok(_) | Err(Down::NoQuorum) => return (None, false),
+            Err(down) => down,
+        },
+    };
+    let greeting = greeting();
+    let responses =
+        cored_follow::all(member.peer_ur_ls.iter().map(|url| prober.knock(url, &greeting))).await;
+    (Some(down), responses.contains(&true))
 }
 
 struct MemberReport {
@@ -135,40 +165,34 @@ struct MemberReport {
 }
 
 impl MemberReport {
-    async fn collect(client: Client, name: String, endpoint: String) -> MemberReport {
-        let facts = Facts { name, endpoint, ..Facts::default() };
+    async fn collect(client: &Client, facts: Facts) -> MemberReport {
         let mut found =
             MemberReport { facts, command_line: Vec::new(), slow: Vec::new(), pages: Vec::new() };
         if found.facts.endpoint.is_empty() {
-            found.facts.error = Some("it has not started yet".to_owned());
-            return found;
-        }
-        match client.call(&StatusRequest {}).await {
-            Ok(status) => {
-                found.facts.release = match &*status.cored_version {
-                    "" => format!("etcd {}", status.version),
-                    version => format!("cored {version}"),
-                };
-                found.pages.push(("status.txt", format!("{status:#?}\n")));
-            }
-            Err(error) => found.facts.error = Some(error.to_string()),
-        }
-        let before =
-            page(&client, "/metrics").await.map(|page| Sample::parse(&page, Instant::now()));
-        if before.is_none() && found.facts.error.is_some() {
             return found;
         }
         // Authentication needs a leader, but the metrics do not.
-        found.facts.error = None;
+        if let Ok(status) = client.call(&StatusRequest {}).await {
+            found.facts.release = match &*status.cored_version {
+                "" => format!("etcd {}", status.version),
+                version => format!("cored {version}"),
+            };
+            found.pages.push(("status.txt", format!("{status:#?}\n")));
+        }
+        let before =
+            page(client, "/metrics").await.map(|page| Sample::parse(&page, Instant::now()));
+        if before.is_none() && found.facts.release.is_empty() {
+            return found;
+        }
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        if let (Some(before), Some(page)) = (before, page(&client, "/metrics").await) {
+        if let (Some(before), Some(page)) = (before, page(client, "/metrics").await) {
             found.facts.samples = Some((before, Sample::parse(&page, Instant::now())));
             found.pages.push(("metrics.txt", page));
         }
         for (name, path) in
             [("health.json", "/health?serializable=true"), ("version.json", "/version")]
         {
-            found.pages.extend(page(&client, path).await.map(|page| (name, page)));
+            found.pages.extend(page(client, path).await.map(|page| (name, page)));
         }
         if let Ok(variables) = client.json("/debug/vars").await {
             let words = variables["cmdline"].as_array().into_iter().flatten();
@@ -191,13 +215,6 @@ impl MemberReport {
     }
 }
 
-/// Fetches the body of `path`, or `None` on any failure.
-async fn page(client: &Client, path: &str) -> Option<String> {
-    let page = client.page(path).await.ok()?;
-    let (head, body) = page.split_once("\r\n\r\n")?;
-    (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
-}
-
 /// Returns the summary for the terminal, and the first page of the archive.
 fn first_page(
     time: &str,
@@ -209,8 +226,11 @@ fn first_page(
         let member = members.iter().find(|member| member.id == id);
         member.map_or_else(|| format!("{id:x}"), |member| member.name.clone())
     };
-    let alarms: Vec<(String, &str)> =
-        alarms.alarms.iter().map(|it| (name(it.member_id), it.alarm().as_str_name())).collect();
+    let alarms: Vec<(String, &str)> = (alarms.alarms.iter())
+        .map(|it| {
+            (name(it.member_id), if is_fence(it) { "FENCED" } else { it.alarm().as_str_name() })
+        })
+        .collect();
     let facts: Vec<Facts> = found.iter().map(|found| found.facts.clone()).collect();
     let mut slow: Vec<Value> = found.iter().flat_map(|found| found.slow.clone()).collect();
     let took = |request: &Value| request["took_ms"].as_f64().unwrap_or_default();
@@ -230,11 +250,13 @@ fn first_page(
         };
         facts.iter().map(one).collect()
     };
+    let notes = verdict::notes(&facts, machine::seconds());
+    text.extend(notes.iter().map(|line| format!("\n- {line}")));
     let summary = format!("{text}\n\n{}", links.table());
     text += &format!("\n\n{time} UTC, coredctl {}\n\nMembers\n", env!("CARGO_PKG_VERSION"));
     text += &top::show(&endpoints, members, &samples(false), &samples(true));
     for facts in &facts {
-        let why = facts.error.as_ref().map(|error| format!(", {error}")).unwrap_or_default();
+        let why = facts.down.as_ref().map(|down| format!(", {down}")).unwrap_or_default();
         text += &format!("{}: {} {}{why}\n", facts.name, facts.endpoint, facts.release);
     }
     if !slow.is_empty() {

@@ -22,5 +22,16 @@ pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String
         Error::Corrupt(why) => Failure::Corrupt { path: path.to_owned(), why },
     })?;
     part.finish()?;
+    if matches!(format, Format::Native) {
+        report_backup(client).await;
+    }
     Ok(version)
+}
+
+/// Tells the endpoints' metrics that a backup or an archive is up to date. etcd has no such page, and
+/// the backup is good without it, so errors are ignored.
+pub async fn report_backup(client: &Client) {
+    for endpoint in &client.settings().endpoints {
+        let _ = client.only(endpoint).json_by("POST", "/debug/archived").await;
+    }
 }

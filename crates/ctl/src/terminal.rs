@@ -1,10 +1,10 @@
 //! Password prompts and confirmations.
 
-use std::io::{self, BufRead as _, Write as _};
+use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 
 /// Prompts for a secret with echo disabled. Without a terminal, reads the next line of stdin.
 pub fn prompt_secret(prompt: &str) -> Result<String, Failure> {
@@ -23,12 +23,28 @@ pub fn prompt_secret(prompt: &str) -> Result<String, Failure> {
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())
 }
 
-/// Asks a question. Only `y` or `yes` on the next line of stdin confirms it.
-pub fn confirm(question: &str) -> Result<bool, Failure> {
+/// Asks a question. Only `y` or `yes` on the next line of stdin confirms it. `None` if stdin is not a
+/// terminal and has no more input.
+pub fn ask(question: &str) -> Result<Option<bool>, Failure> {
     eprint!("{question} [y/N] ");
     let mut line = String::new();
-    io::stdin().lock().read_line(&mut line)?;
-    Ok(matches!(&*line.trim().to_lowercase(), "y" | "yes"))
+    if io::stdin().lock().read_line(&mut line)? == 0 && !io::stdin().is_terminal() {
+        eprintln!();
+        return Ok(None);
+    }
+    Ok(Some(matches!(&*line.trim().to_lowercase(), "y" | "yes")))
+}
+
+/// Fails unless `--yes` was given, or the user confirms.
+pub fn confirm(has_yes: bool, question: &str) -> Result<(), Failure> {
+    match has_yes || ask(question)? == Some(true) {
+        true => Ok(()),
+        false => Err(unconfirmed()),
+    }
+}
+
+pub fn unconfirmed() -> Failure {
+    Failure::new(Code::Interrupted, "nothing was changed. Confirm with y, or pass --yes")
 }
 
 /// Returns the previous settings, or `None` if stdin is not a terminal.

@@ -17,7 +17,7 @@ use crate::links::Links;
 use crate::load::time;
 use crate::print::{Outcome, size, table};
 use sample::{Buckets, Calls, add};
-pub use sample::{Sample, quantile, since};
+pub use sample::{SILENT_S, Sample, quantile, since};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 

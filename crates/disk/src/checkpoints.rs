@@ -42,7 +42,7 @@ pub use block_file::ThrottleOverride;
 use block_file::{BlockFile, Throttle};
 use latest::LatestCheckpoint;
 
-pub(crate) const DIRECTORY: &str = "checkpoint";
+pub const DIRECTORY: &str = "checkpoint";
 
 const MANIFEST: &str = "manifest";
 const BLOCKS: &str = "blocks";

@@ -61,7 +61,7 @@ const FORMAT_MIN: u32 = 5;
 /// the core count. It lets 32 cores write, and lanes without keys cost next to nothing.
 const LANES_DEFAULT: u16 = 32;
 
-pub(super) const IDENTITY: &str = "identity";
+pub const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
 const LOCK: &str = "lock";
 

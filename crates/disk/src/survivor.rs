@@ -48,6 +48,11 @@ impl Survivor {
         self.data_dir.identity()
     }
 
+    /// The members, with the client URLs that its checkpoint has for them.
+    pub fn known_members(&self) -> Configuration {
+        self.logs.recovery.start.control.known_members(&self.members)
+    }
+
     /// The epoch and the position at which its gap-free history ends. Of two survivors, the one with
     /// the higher value has every acknowledged write that the other has.
     pub fn history_end(&self) -> (u64, Position) {

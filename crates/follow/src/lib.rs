@@ -3,9 +3,12 @@
 //! ```text
 //! monitor      every member probes each endpoint of the source with linearizable reads
 //! replicator   the leader watches all source keys and imports each revision under the same number
-//! leases       it polls leases and compactions, which a watch does not report
+//! verify       after each reconnection, it checks that the source still has the same history
+//! leases       it polls leases, limits and compactions, which a watch does not report
 //! users        it copies users and roles again when they change
 //! takeover     stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
+//! fence        the alarm that stops those writes
+//! survey       whether any member of a cluster that seems lost still runs
 //! ```
 //!
 //! **Invariant.** The source and the standby never both accept writes, unless an operator takes
@@ -16,36 +19,55 @@
 
 #![forbid(unsafe_code)]
 
+pub mod fence;
 mod leases;
 mod monitor;
 mod replicator;
+pub mod survey;
 mod takeover;
 mod users;
+pub mod verify;
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use cored_engine::request::{self, Reply, Request};
-use cored_net::client::revisions::{self, Step};
-use cored_net::client::{self, Call};
+use cored_proto::call::{self, Call};
 use cored_proto::etcdserverpb as pb;
+use cored_proto::history::{self, Step};
 use cored_store::auth::Store;
 use cored_store::limits::Limits;
+use cored_store::standby::SourceRecord;
 use cored_store::types::Revision;
 use futures_channel::{mpsc, oneshot};
 use futures_lite::future::or;
 use serde_json::Value;
 
+pub use leases::RECHECKED_AT_TAKEOVER;
 pub use monitor::SourceState;
 
-/// The source, this member's engine, and time. Calls to the source fail after a few seconds, and go
-/// to an endpoint that the last [published](Environment::publish) state does not avoid.
+/// A cluster at the other end of a connection.
 #[expect(async_fn_in_trait, reason = "everything runs in one task")]
-pub trait Environment {
+pub trait Remote {
+    /// Fails after a few seconds.
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error>;
+
+    /// Calls `HashKV`, which may take minutes.
+    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, Error>;
+}
+
+/// The source, this member's engine, and time. Calls to the source go to an endpoint that the last
+/// [published](Environment::publish) state does not avoid.
+#[expect(async_fn_in_trait, reason = "everything runs in one task")]
+pub trait Environment: Remote + survey::Prober {
     type Feed: Feed;
 
     /// The time since startup.
     fn now(&self) -> Duration;
+
+    fn unix_ms(&self) -> u64;
 
     async fn sleep_until(&self, time: Duration);
 
@@ -54,23 +76,14 @@ pub trait Environment {
     /// Sends a request to this member's engine.
     async fn request(&self, request: Request) -> Option<EngineReply>;
 
-    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, client::Error>;
-
-    /// Like [`Environment::call`], at exactly this endpoint or client URL.
-    async fn call_at<C: Call>(
-        &self,
-        endpoint: &str,
-        request: &C,
-    ) -> Result<C::Response, client::Error>;
-
-    /// Calls `HashKV`, which may take minutes.
-    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, client::Error>;
+    /// The members that this endpoint knows, which needs no quorum.
+    async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, call::Error>;
 
     /// The source's compaction revision, or 0 if that is unknown.
-    async fn compacted(&self) -> Result<i64, client::Error>;
+    async fn compacted(&self) -> Result<i64, call::Error>;
 
-    /// Streams the source's revisions after `last`.
-    fn feed(&self, last: Revision) -> Self::Feed;
+    /// Streams the revisions after `last` of the cluster with this ID.
+    fn feed(&self, cluster_id: u64, last: Revision) -> Self::Feed;
 
     /// Starts copying the source's users and roles.
     fn copy_users(&self) -> PendingUsers;
@@ -78,11 +91,11 @@ pub trait Environment {
     fn publish(&self, state: &SourceState);
 }
 
-/// The source's revisions, in order and without gaps.
+/// The source's revisions, in order and without gaps. Each connection starts with [`Step::Opened`].
 #[expect(async_fn_in_trait, reason = "everything runs in one task")]
 pub trait Feed {
     /// Must be cancel safe.
-    async fn next(&mut self) -> Result<Step, revisions::Error>;
+    async fn next(&mut self) -> Result<Step, history::Error>;
 }
 
 /// The result of a copy of the source's users and roles, or why it failed.
@@ -97,6 +110,7 @@ pub struct EngineReply {
     /// The epoch, if this member leads.
     pub epoch: u64,
     pub users: Arc<Store>,
+    pub source: Arc<SourceRecord>,
 }
 
 /// An operator command.
@@ -129,34 +143,40 @@ pub struct Options {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("the source: {0}")]
-    Source(#[from] client::Error),
-    #[error("no endpoint of the source is reachable and has a quorum")]
-    SourceLost,
+    Source(#[from] call::Error),
+    /// With what each endpoint showed.
+    #[error("no endpoint of the source is usable: {0}")]
+    SourceLost(String),
     #[error("this cluster: {0}")]
     Own(#[from] request::Error),
-    #[error(
-        "the source has compacted revisions that are missing here. Stop all members of this \
-         cluster, remove their data directories, and start them again"
-    )]
-    Compacted,
+    /// The source does not continue the history that was copied from it, and never will.
+    #[error("{0}")]
+    Diverged(String),
+    /// The source has compacted this revision before it could be compared. Its watch may still have
+    /// all later ones.
+    #[error("the source compacted revision {0} while it was being compared")]
+    Overtaken(Revision),
     /// The source sent unexpected revisions.
     #[error("{0}")]
-    Revisions(revisions::Error),
+    Revisions(history::Error),
     #[error("{0}")]
     Rejected(String),
 }
 
-impl From<revisions::Error> for Error {
-    fn from(error: revisions::Error) -> Error {
+impl From<history::Error> for Error {
+    fn from(error: history::Error) -> Error {
+        use history::Error::{Call, Compacted, Differs, WentBack};
         match error {
-            revisions::Error::Call(error) => Error::Source(error),
-            revisions::Error::Compacted { .. } => Error::Compacted,
+            Call(error) => Error::Source(error),
+            Compacted { .. } | WentBack { .. } | Differs { .. } => {
+                Error::Diverged(error.to_string())
+            }
             error => Error::Revisions(error),
         }
     }
 }
 
-/// Runs one member's part until this cluster has taken over, and then only responds to `commands`.
+/// Runs one member's part. After the takeover, it only guards the leases and responds to `commands`.
 pub async fn run(
     environment: impl Environment,
     options: Options,
@@ -166,7 +186,12 @@ pub async fn run(
     let mut replicator = replicator::Replicator::new(&source, &options);
     // The replicator learns from the monitor without a waker, so it must be polled second.
     or(source.monitor(), replicator.run(&mut commands)).await;
-    replicator.report_until_exit(&mut commands).await;
+    let reports = replicator::report_until_exit(replicator.revision, &mut commands);
+    let guard = async {
+        or(source.monitor(), replicator.guard_leases()).await;
+        std::future::pending().await
+    };
+    or(reports, guard).await;
 }
 
 /// Runs `work` until `deadline`.
@@ -180,4 +205,20 @@ async fn until<T>(
         None
     };
     or(async { Some(work.await) }, late).await
+}
+
+/// Runs all of `work` concurrently, and returns the results in order.
+pub async fn all<F: Future>(work: impl IntoIterator<Item = F>) -> Vec<F::Output> {
+    let start = |work| (Box::pin(work), None);
+    let mut all: Vec<_> = work.into_iter().map(start).collect();
+    poll_fn(|cx| {
+        for (work, result) in all.iter_mut().filter(|(_, result)| result.is_none()) {
+            if let Poll::Ready(ready) = work.as_mut().poll(cx) {
+                *result = Some(ready);
+            }
+        }
+        if all.iter().all(|(_, result)| result.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    all.into_iter().filter_map(|(_, result)| result).collect()
 }

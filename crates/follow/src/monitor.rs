@@ -5,17 +5,18 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use cored_net::client::{self, Call, revisions};
-use cored_proto::etcdserverpb as pb;
+use cored_proto::call::{Call, Down, Reason};
+use cored_proto::{etcdserverpb as pb, history};
+use cored_store::types::Revision;
 use futures_lite::future::or;
 
-use super::{Environment, Error, until};
+use super::{Environment, Error, Remote, all, until};
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An endpoint fails if a probe takes this long. The probe goes on, and may still succeed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +34,8 @@ const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(2);
 /// What a member knows about the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceState {
-    /// For each endpoint, whether its connections must be closed in favor of another's.
+    /// For each endpoint, whether its connections must be closed, because another is better or it
+    /// belongs to another cluster.
     pub avoided: Vec<bool>,
     pub is_lost: bool,
     /// The time at which a quorum of the source last confirmed its revision, and that revision.
@@ -51,11 +53,15 @@ impl SourceState {
     }
 }
 
-/// Whether an endpoint works, and since when.
-#[derive(Clone, Copy)]
+/// What the probes of one endpoint have found.
+#[derive(Clone, Default)]
 struct Health {
     works: bool,
     since: Duration,
+    /// Why the last completed probe failed.
+    problem: Option<String>,
+    /// The ID of the other cluster that responds there.
+    foreign: Option<u64>,
 }
 
 /// The source, as the replicator uses it: waiting for it fails as soon as it is lost.
@@ -64,20 +70,30 @@ pub(super) struct Source<'a, E> {
     endpoints: &'a [String],
     health: RefCell<Vec<Health>>,
     state: RefCell<SourceState>,
-    /// The source's cluster ID, once it has responded.
-    pub(super) cluster_id: Cell<Option<u64>>,
+    /// The cluster ID in the source record, or 0.
+    pub(super) cluster_id: Cell<u64>,
+}
+
+impl<E: Environment> Remote for Source<'_, E> {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
+        self.unless_lost(self.environment.call(request)).await
+    }
+
+    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, Error> {
+        self.unless_lost(self.environment.hash(at)).await
+    }
 }
 
 impl<'a, E: Environment> Source<'a, E> {
     pub(super) fn new(environment: &'a E, endpoints: &'a [String]) -> Source<'a, E> {
-        let health =
-            vec![Health { works: false, since: environment.now() }; endpoints.len()].into();
+        let health = Health { since: environment.now(), ..Health::default() };
+        let health = vec![health; endpoints.len()].into();
         Source {
             environment,
             endpoints,
             health,
             state: RefCell::default(),
-            cluster_id: Cell::new(None),
+            cluster_id: Cell::new(0),
         }
     }
 
@@ -85,18 +101,23 @@ impl<'a, E: Environment> Source<'a, E> {
         self.state.borrow().clone()
     }
 
-    pub(super) fn failing_endpoints(&self) -> Vec<&'a String> {
-        let health = self.health.borrow();
-        self.endpoints
+    /// Whether a cluster serves this member at some endpoint, even if it is another one.
+    pub(super) fn serves(&self) -> bool {
+        self.health
+            .borrow()
             .iter()
-            .zip(&*health)
-            .filter(|(_, it)| !it.works)
-            .map(|(url, _)| url)
-            .collect()
+            .any(|it| it.foreign.is_some() || it.works && it.problem.is_none())
     }
 
-    pub(super) async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
-        self.unless_lost(self.environment.call(request)).await
+    /// One line for each endpoint that fails.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let line = |(url, health): (&String, &Health)| match &health.problem {
+            None if health.works => None,
+            problem => {
+                Some(format!("{url} {}", problem.as_deref().unwrap_or("is slow to respond")))
+            }
+        };
+        self.endpoints.iter().zip(&*self.health.borrow()).filter_map(line).collect()
     }
 
     pub(super) async fn unless_lost<T>(
@@ -104,49 +125,97 @@ impl<'a, E: Environment> Source<'a, E> {
         work: impl Future<Output = Result<T, impl Into<Error>>>,
     ) -> Result<T, Error> {
         let lost = poll_fn(|_| match self.state.borrow().is_lost {
-            true => Poll::Ready(Err(Error::SourceLost)),
+            true => Poll::Ready(Err(self.loss())),
             false => Poll::Pending,
         });
         or(lost, async { work.await.map_err(Into::into) }).await
     }
 
-    /// Reads the source's latest revision, linearizably.
-    pub(super) async fn revision(&self) -> Result<i64, Error> {
+    fn loss(&self) -> Error {
+        let health = self.health.borrow();
+        // While any endpoint is silent, the source may come back there.
+        match health[0].foreign.filter(|_| health.iter().all(|it| it.foreign.is_some())) {
+            Some(found) => Error::Diverged(format!(
+                "{}; was it restored or replaced?",
+                self.other_cluster(found)
+            )),
+            None => Error::SourceLost(self.problems().join("; ")),
+        }
+    }
+
+    fn other_cluster(&self, found: u64) -> history::Error {
+        history::Error::OtherCluster { expected: self.cluster_id.get(), found }
+    }
+
+    fn is_foreign(&self, header: &pb::ResponseHeader) -> bool {
+        ![0, header.cluster_id].contains(&self.cluster_id.get())
+    }
+
+    /// Reads the source's cluster ID and latest revision, linearizably.
+    pub(super) async fn latest(&self) -> Result<pb::ResponseHeader, Error> {
         let began = self.environment.now();
-        let header = self.call(&revisions::read_at(0)).await?.header.unwrap_or_default();
+        let header = self.call(&history::read_at(0)).await?.header.unwrap_or_default();
+        if self.is_foreign(&header) {
+            return Err(self.other_cluster(header.cluster_id).into());
+        }
         self.confirm(began, &header);
-        Ok(header.revision)
+        Ok(header)
     }
 
     /// Probes all endpoints. Never completes.
     pub(super) async fn monitor(&self) {
-        first((0..self.endpoints.len()).map(|index| self.monitor_endpoint(index))).await;
+        all((0..self.endpoints.len()).map(|index| self.monitor_endpoint(index))).await;
     }
 
     async fn monitor_endpoint(&self, index: usize) {
         let environment = self.environment;
         loop {
-            let (began, request) = (environment.now(), revisions::read_at(0));
-            let mut call = pin!(environment.call_at(&self.endpoints[index], &request));
+            let began = environment.now();
+            let mut probe = pin!(environment.probe(&self.endpoints[index]));
             let mut deadline = began + PROBE_TIMEOUT;
-            let response = loop {
-                match until(environment, deadline, call.as_mut()).await {
-                    Some(response) => break response,
+            let outcome = loop {
+                match until(environment, deadline, probe.as_mut()).await {
+                    Some(outcome) => break outcome,
                     None => self.note(index, false),
                 }
                 deadline = environment.now() + PROBE_INTERVAL;
             };
-            if let Ok(pb::RangeResponse { header: Some(header), .. }) = &response {
-                self.confirm(began, header);
+            let (works, foreign, problem) = match outcome {
+                Ok(header) if self.is_foreign(&header) => {
+                    let cluster_id = header.cluster_id;
+                    (
+                        false,
+                        Some(cluster_id),
+                        Some(format!("belongs to another cluster, {cluster_id:x}")),
+                    )
+                }
+                Ok(header) => {
+                    self.confirm(began, &header);
+                    (true, None, None)
+                }
+                // An endpoint that rejects this member's credentials can still serve proxied calls.
+                Err(down) => {
+                    let works = matches!(down, Down::Rejected(Reason::Credentials, _));
+                    (works, None, Some(down.to_string()))
+                }
+            };
+            {
+                let health = &mut self.health.borrow_mut()[index];
+                if let Some(problem) = problem.as_ref().filter(|_| problem != health.problem) {
+                    tracing::warn!(
+                        endpoint = self.endpoints[index],
+                        problem,
+                        "an endpoint of the source fails"
+                    );
+                }
+                (health.foreign, health.problem) = (foreign, problem);
             }
-            // An endpoint that rejects this member's credentials can still serve proxied calls.
-            self.note(index, response.as_ref().map_or_else(is_denial, |_| true));
+            self.note(index, works);
             environment.sleep_until(began + PROBE_INTERVAL).await;
         }
     }
 
     fn confirm(&self, began: Duration, header: &pb::ResponseHeader) {
-        self.cluster_id.set(Some(header.cluster_id));
         let mut state = self.state.borrow_mut();
         state.confirmed = Some((began, header.revision)).max(state.confirmed);
         state.term = header.raft_term.max(state.term);
@@ -154,61 +223,14 @@ impl<'a, E: Environment> Source<'a, E> {
 
     fn note(&self, index: usize, works: bool) {
         let (now, mut health) = (self.environment.now(), self.health.borrow_mut());
-        if health[index].works != works {
-            health[index] = Health { works, since: now };
-            if !works {
-                tracing::warn!(
-                    endpoint = self.endpoints[index],
-                    "an endpoint of the source is unreachable or has no quorum"
-                );
-            }
+        if std::mem::replace(&mut health[index].works, works) != works {
+            health[index].since = now;
         }
         let has_better = health.iter().any(|it| it.works && now >= it.since + RECOVERY_TIME);
         let mut state = self.state.borrow_mut();
-        state.avoided = health.iter().map(|it| !it.works && has_better).collect();
+        state.avoided =
+            health.iter().map(|it| it.foreign.is_some() || !it.works && has_better).collect();
         state.is_lost = health.iter().all(|it| !it.works && now >= it.since + LOST_AFTER);
         self.environment.publish(&state);
     }
-
-    /// Probes `urls` until `deadline`. Returns the first at which the source may still accept writes.
-    pub(super) async fn find_serving<'u>(
-        &self,
-        urls: &'u [String],
-        deadline: Duration,
-    ) -> Option<&'u String> {
-        let environment = self.environment;
-        let is_source = |id: u64| self.cluster_id.get().is_none_or(|source| source == id);
-        let serves = async |url: &'u String| loop {
-            let began = environment.now();
-            match environment.call_at(url, &revisions::read_at(0)).await {
-                Ok(response) if is_source(response.header.unwrap_or_default().cluster_id) => {
-                    return url;
-                }
-                Err(error) if is_denial(&error) => return url,
-                _ => environment.sleep_until(began + PROBE_INTERVAL).await,
-            }
-        };
-        until(environment, deadline, first(urls.iter().map(&serves))).await
-    }
-}
-
-/// Whether a running server has rejected the call, which says nothing about its quorum.
-fn is_denial(error: &client::Error) -> bool {
-    use client::Error::{Authentication, Status};
-    /// The gRPC codes for an invalid argument, a denied permission and a missing authentication.
-    const DENIALS: [u32; 3] = [3, 7, 16];
-    match error {
-        Authentication(error) => is_denial(error),
-        Status { code, .. } => DENIALS.contains(code),
-        _ => false,
-    }
-}
-
-/// Runs all of `work` concurrently, until one completes.
-async fn first<F: Future>(work: impl Iterator<Item = F>) -> F::Output {
-    let mut all: Vec<Pin<Box<F>>> = work.map(Box::pin).collect();
-    poll_fn(|cx| {
-        all.iter_mut().map(|it| it.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
-    })
-    .await
 }

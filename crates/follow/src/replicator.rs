@@ -1,28 +1,34 @@
 //! The replicator: watches the source cluster and imports its revisions into this standby. It runs
 //! on every member, but only the leader makes progress, because the engine rejects imports
-//! elsewhere. A *fence* is the alarm that stops the source's writes during a takeover (`takeover`).
+//! elsewhere. Whatever must outlive an attempt is in the replicated [`SourceRecord`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cored_engine::request::{self, Import, Request};
-use cored_net::client::revisions::{Changes, Step};
+use bytes::Bytes;
+use cored_engine::request::{self, Import, ReplyBody, Request, Slice, SliceOutput};
 use cored_proto::etcdserverpb as pb;
+use cored_proto::history::{self, Changes, Step};
 use cored_proto::mvccpb::event::EventType;
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::auth::Store;
 use cored_store::redo::{Change, Chunks, Write};
+use cored_store::standby::{Progress, SourceRecord, State};
 use cored_store::txn::TxnError;
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::{KeyRange, LeaseId, Revision};
 use futures_channel::mpsc::Receiver;
 use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
+use prost::Message as _;
 use serde_json::json;
 
+use super::leases::RECHECKED_PER_POLL;
 use super::monitor::Source;
+use super::verify::{Replica, verify};
 use super::{
-    Command, EngineReply, Environment, Error, Feed, OperatorRequest, Options, PendingUsers, until,
+    Command, EngineReply, Environment, Error, Feed, OperatorRequest, Options, PendingUsers,
+    Remote as _, until,
 };
 
 /// Limits on one import batch. The byte limit is soft.
@@ -46,8 +52,15 @@ pub(super) struct Replicator<'a, E> {
     pub(super) epoch: u64,
     /// The last imported revision.
     pub(super) revision: Revision,
-    /// The source's members, as last seen.
+    /// As of the engine's last reply.
+    pub(super) record: Arc<SourceRecord>,
+    /// The source's cluster ID and members, as last seen.
+    source_id: u64,
     pub(super) source_members: Vec<pb::Member>,
+    /// A revision that the source had at a Unix time, and that is not imported yet.
+    awaited: Option<(Revision, u64)>,
+    /// The attempts that have failed since the last complete poll.
+    failures: u32,
     /// Whether this cluster is still a standby, and its users and roles.
     follows: bool,
     pub(super) users: Arc<Store>,
@@ -57,8 +70,10 @@ pub(super) struct Replicator<'a, E> {
     pub(super) fence: Option<u64>,
     pub(super) sent_final_import: bool,
     pub(super) leases: BTreeSet<LeaseId>,
+    /// The lease whose TTL was last checked in turn.
+    pub(super) rechecked: LeaseId,
     pub(super) compacted: i64,
-    /// The last hash comparison: its revision, whether the hashes matched, and its duration.
+    /// The last verification: its revision, whether the data matched, and its duration.
     pub(super) last_comparison: Option<(Revision, bool, Duration)>,
 }
 
@@ -77,13 +92,18 @@ impl<'a, E: Environment> Replicator<'a, E> {
             reported_epoch: 0,
             epoch: 0,
             revision: Revision::ZERO,
+            record: Arc::default(),
+            source_id: 0,
             source_members: Vec::new(),
+            awaited: None,
+            failures: 0,
             follows: true,
             users: Arc::default(),
             copying: None,
             fence: None,
             sent_final_import: false,
             leases: BTreeSet::new(),
+            rechecked: LeaseId::NONE,
             compacted: 0,
             last_comparison: None,
         }
@@ -105,15 +125,76 @@ impl<'a, E: Environment> Replicator<'a, E> {
                 tracing::warn!(error = text, "cannot follow the source now; retrying");
             }
             last = text;
+            self.record_failure(&error).await;
             self.wait(commands, &error, self.environment.now() + delay).await;
         }
         tracing::info!("this cluster is no longer a standby; --follow has no effect");
     }
 
-    pub(super) async fn report_until_exit(&self, commands: &mut Receiver<OperatorRequest>) {
-        while let Some((_, response)) = commands.next().await {
-            let _ = response.send(json!({ "follows": false, "revision": self.revision.0 }));
+    pub(super) fn state(&self) -> State {
+        self.record.state(self.follows, self.environment.unix_ms())
+    }
+
+    /// Tells all members that replication has diverged, or has failed more than once.
+    async fn record_failure(&mut self, error: &Error) {
+        self.failures += 1;
+        let progress = match error {
+            Error::Diverged(reason) => Progress::Diverged(reason.clone()),
+            Error::Own(_) => return self.failures = 0,
+            _ if self.failures == 1 => return,
+            error => Progress::Failing(error.to_string()),
+        };
+        if !self.record.has_diverged() && self.record.progress != progress {
+            // It is rejected if this attempt's revision is outdated. The next attempt then finds the
+            // failure again, if it is real.
+            let _ = self.write_record(SourceRecord { progress, ..(*self.record).clone() }).await;
         }
+    }
+
+    pub(super) async fn write_record(&mut self, record: SourceRecord) -> Result<(), Error> {
+        self.send(Import { source: Some(record.into()), ..self.next_import() }).await
+    }
+
+    /// Replicates what a watch does not report, and records when this cluster was last caught up.
+    async fn poll(&mut self) -> Result<(), Error> {
+        let now_ms = self.environment.unix_ms();
+        let latest = self.source_revision().await?;
+        self.poll_source(RECHECKED_PER_POLL).await?;
+        self.copy_users(false).await?;
+        self.list_source_members().await?;
+        // A fence requested by a former leader may have reached the source only now.
+        self.unfence().await?;
+        let mut caught_up_ms = self.record.caught_up_ms;
+        for (revision, at_ms) in self.awaited.take().into_iter().chain([(latest, now_ms)]) {
+            match self.revision >= revision {
+                true => caught_up_ms = at_ms,
+                false => _ = self.awaited.get_or_insert((revision, at_ms)),
+            }
+        }
+        let (cluster_id, members) = (self.source_id, self.source_members.clone());
+        let progress = Progress::Replicating;
+        self.failures = 0;
+        self.write_record(SourceRecord { cluster_id, caught_up_ms, progress, members }).await
+    }
+
+    /// Reads the source's latest revision, which cannot be below an imported one.
+    pub(super) async fn source_revision(&self) -> Result<Revision, Error> {
+        let (last, latest) = (self.revision.0, self.source.latest().await?.revision);
+        if latest < last {
+            return Err(history::Error::WentBack { last, latest }.into());
+        }
+        Ok(Revision(latest))
+    }
+
+    /// Fails with [`Error::Diverged`] unless the source has the same data at [`Replicator::revision`].
+    pub(super) async fn verify(&mut self) -> Result<(), Error> {
+        let (source, revision, began) = (self.source, self.revision, self.environment.now());
+        let verified = verify(source, self, revision).await;
+        if let Ok(()) | Err(Error::Diverged(_)) = verified {
+            let took = self.environment.now() - began;
+            self.last_comparison = Some((revision, verified.is_ok(), took));
+        }
+        verified
     }
 
     /// Waits for the retry deadline or one operator command, after replication has failed with
@@ -129,6 +210,14 @@ impl<'a, E: Environment> Replicator<'a, E> {
             return;
         };
         let report = match (command, error) {
+            (Command::Status, Error::Own(request::Error::NoLeader)) => {
+                let mut reasons = Vec::new();
+                let checked = self.check_status(&mut reasons).await;
+                reasons.extend(checked.err().as_ref().map(Error::to_string));
+                let mut report = self.report(reasons);
+                report["leads"] = false.into();
+                report
+            }
             (_, Error::Own(request::Error::NoLeader)) => json!({ "follows": true, "leads": false }),
             (Command::WithoutSource, _) => {
                 let served = self.serve_without(|| response.is_canceled()).await;
@@ -148,8 +237,11 @@ impl<'a, E: Environment> Replicator<'a, E> {
     async fn follow(&mut self, commands: &mut Receiver<OperatorRequest>) -> Result<(), Error> {
         self.begin().await?;
         let (environment, source) = (self.environment, self.source);
-        let mut feed = environment.feed(self.revision);
-        self.poll_source().await?;
+        self.source_id = source.latest().await?.cluster_id;
+        let mut feed = environment.feed(self.source_id, self.revision);
+        let opened = source.unless_lost(feed.next()).await?;
+        self.import(&mut feed, opened).await?;
+        self.poll().await?;
         let mut next_poll = environment.now() + POLL_INTERVAL;
         tracing::info!(revision = self.revision.0, "following the source");
         while self.follows {
@@ -160,13 +252,15 @@ impl<'a, E: Environment> Replicator<'a, E> {
                 LoopEvent::Poll
             };
             match or(or(later, command), revision).await {
-                LoopEvent::Revision(next) => self.import(&mut feed, next?).await?,
+                LoopEvent::Revision(next) => {
+                    self.import(&mut feed, next?).await?;
+                    let has_caught_up = self.awaited.is_some_and(|(at, _)| self.revision >= at);
+                    if has_caught_up && !self.state().is_healthy() {
+                        next_poll = environment.now();
+                    }
+                }
                 LoopEvent::Poll => {
-                    self.poll_source().await?;
-                    self.copy_users(false).await?;
-                    self.list_source_members().await?;
-                    // A fence requested by a former leader may have reached the source only now.
-                    self.unfence().await?;
+                    self.poll().await?;
                     next_poll = environment.now() + POLL_INTERVAL;
                 }
                 LoopEvent::Command((command, response)) => {
@@ -187,7 +281,13 @@ impl<'a, E: Environment> Replicator<'a, E> {
     }
 
     pub(super) async fn list_source_members(&mut self) -> Result<(), Error> {
-        self.source_members = self.source.call(&pb::MemberListRequest::default()).await?.members;
+        let urls = |pb::Member { peer_ur_ls, client_ur_ls, .. }| pb::Member {
+            peer_ur_ls,
+            client_ur_ls,
+            ..<_>::default()
+        };
+        let members = self.source.call(&pb::MemberListRequest::default()).await?.members;
+        self.source_members = members.into_iter().map(urls).collect();
         Ok(())
     }
 
@@ -196,16 +296,15 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.read_position().await?;
         // Send an empty import as a probe: it is rejected unless this member is the leader and no
         // earlier import is in flight.
-        self.write(Vec::new(), false).await?;
-        let request::ReplyBody::Leases(leases) =
-            self.request_engine(Request::LeaseLeases).await?.body
-        else {
-            unreachable!("a list of leases")
-        };
-        self.leases = leases.into_iter().collect();
-        self.sent_final_import = false;
+        self.send(self.next_import()).await?;
+        self.leases = self.own_leases().await?.into_iter().collect();
+        (self.sent_final_import, self.awaited) = (false, None);
         // An interrupted takeover may have left the source fenced.
-        self.unfence().await
+        let unfenced = self.unfence().await;
+        match &self.record.progress {
+            Progress::Diverged(reason) => Err(Error::Diverged(reason.clone())),
+            _ => unfenced,
+        }
     }
 
     pub(super) async fn read_position(&mut self) -> Result<(), Error> {
@@ -219,22 +318,17 @@ impl<'a, E: Environment> Replicator<'a, E> {
         request: Request,
     ) -> Result<request::Reply, Error> {
         let replied = self.environment.request(request).await;
-        let EngineReply { reply, follows, epoch, users } =
+        let EngineReply { reply, follows, epoch, users, source } =
             replied.ok_or(request::Error::Stopped)?;
         (self.follows, self.reported_epoch, self.users) = (follows, epoch, users);
+        self.source.cluster_id.set(source.cluster_id);
+        self.record = source;
         Ok(reply?)
     }
 
-    /// Imports the next revisions. If `is_last`, this cluster then leaves standby mode.
-    pub(super) async fn write(
-        &mut self,
-        revisions: Vec<Chunks>,
-        is_last: bool,
-    ) -> Result<(), Error> {
-        let (first, count) = (self.revision.next(), revisions.len() as i64);
-        self.send(Import { epoch: self.epoch, first, revisions, users: None, is_last }).await?;
-        self.revision = Revision(self.revision.0 + count);
-        Ok(())
+    /// An empty import that is valid now.
+    pub(super) fn next_import(&self) -> Import {
+        Import { epoch: self.epoch, first: self.revision.next(), ..Import::default() }
     }
 
     pub(super) async fn send(&mut self, import: Import) -> Result<(), Error> {
@@ -250,20 +344,34 @@ impl<'a, E: Environment> Replicator<'a, E> {
     /// Imports `first` in one batch with any revisions that have already arrived after it.
     async fn import(&mut self, feed: &mut E::Feed, first: Step) -> Result<(), Error> {
         let (mut revisions, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut has_reconnected = false;
         while let Some(step) = next.take() {
-            if let Step::Changes(Changes { events, .. }) = step {
-                let writes =
-                    Chunks::of(events.into_iter().filter_map(change), &self.options.limits);
-                bytes += writes.len_bytes();
-                revisions.push(writes);
-            }
+            let Step::Changes(Changes { events, .. }) = step else {
+                has_reconnected = true;
+                break;
+            };
+            let writes = Chunks::of(events.into_iter().filter_map(change), &self.options.limits);
+            bytes += writes.len_bytes();
+            revisions.push(writes);
             if bytes < IMPORT_BYTES && revisions.len() < IMPORT_REVISIONS {
                 next = poll_once(feed.next()).await.transpose()?;
             }
         }
         if !revisions.is_empty() {
-            self.grant_new(&revisions).await?;
-            self.write(revisions, false).await?;
+            let (leases, count) = (self.leases_of(&revisions).await?, revisions.len() as i64);
+            self.leases.extend(leases.iter().map(|(lease, _)| lease));
+            self.send(Import { revisions, leases, ..self.next_import() }).await?;
+            self.revision = Revision(self.revision.0 + count);
+        }
+        if has_reconnected {
+            // Only now that the watch is open: a source that is restored later breaks it again.
+            self.verify().await.map_err(|error| match error {
+                // Nothing unverified may be imported, so there is no later revision to compare.
+                Error::Overtaken(at) => {
+                    Error::Diverged(format!("the source has compacted past revision {at}"))
+                }
+                error => error,
+            })?;
         }
         Ok(())
     }
@@ -279,6 +387,56 @@ impl<'a, E: Environment> Replicator<'a, E> {
             self.import(feed, next).await?;
         }
         Ok(())
+    }
+}
+
+impl<E: Environment> Replica for Replicator<'_, E> {
+    async fn compact(&mut self, revision: i64) -> Result<(), Error> {
+        if revision > self.compacted {
+            // After a restart `self.compacted` is unknown, so the revision may already be compacted.
+            match self.request_engine(Request::Compact { revision, physical: false }).await {
+                Ok(_) | Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => {}
+                Err(error) => return Err(error),
+            }
+            self.compacted = revision;
+        }
+        Ok(())
+    }
+
+    async fn hash(&mut self) -> Result<(u32, i64), Error> {
+        let reply = self.request_engine(Request::HashKv { revision: 0 }).await?;
+        let ReplyBody::Hash { hash, compact_revision, hash_revision } = reply.body else {
+            unreachable!("a hash")
+        };
+        // Another leader may have imported more in the meantime.
+        let is_current = hash_revision == self.revision.0;
+        is_current.then_some((hash, compact_revision)).ok_or(request::Error::NoLeader.into())
+    }
+
+    async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
+        let slice = Slice {
+            request: Arc::default(),
+            at: self.revision,
+            keys: KeyRange { start: first.into(), end: None },
+            rows_max: usize::MAX,
+            output: SliceOutput::Encoded,
+            allows_large_rows: true,
+        };
+        let reply = self.request_engine(Request::Slice(slice.into())).await?;
+        let ReplyBody::Slice(slice) = reply.body else { unreachable!("a slice") };
+        let rows = pb::RangeResponse::decode(slice.kvs).expect("the engine has encoded them");
+        Ok((rows.kvs, slice.next.map(Bytes::from)))
+    }
+}
+
+/// Responds to commands after the takeover, which happened at `revision`.
+pub(super) async fn report_until_exit(
+    revision: Revision,
+    commands: &mut Receiver<OperatorRequest>,
+) {
+    while let Some((_, response)) = commands.next().await {
+        let state = State::Serving.name();
+        let _ = response.send(json!({ "follows": false, "state": state, "revision": revision.0 }));
     }
 }
 

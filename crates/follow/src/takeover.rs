@@ -3,33 +3,32 @@
 //! ```text
 //! check    the source is reachable, has no alarms, has the same users (else they are copied again),
 //!          and has the same hash at the same revision
-//! fence    raise CORRUPT at the source: it rejects writes but serves reads, watches and keepalives
+//! fence    make the source reject writes. It still serves reads and watches
 //! reach    import the source's last revision
 //! serve    send the final import, after which this cluster accepts writes
 //! ```
-//!
-//! The alarm (the *fence*) goes through the source's log, so it is ordered with the source's
-//! writes, and leases do not expire while it is active. It is raised for a nonexistent member ID.
-//! The upper half of that ID comes from this cluster's ID, so any leader of this cluster can
-//! recognize the alarm and clear it if the cluster is still a standby. The lower half is random per
-//! attempt, so a delayed request to clear one attempt's alarm cannot clear the next one's.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cored_engine::request::{ReplyBody, Request};
+use cored_engine::request::{Import, ReplyBody, Request};
 use cored_proto::etcdserverpb as pb;
+use cored_store::standby::{Progress, SourceRecord, is_fence};
 use cored_store::types::Revision;
-use pb::AlarmType;
-use pb::alarm_request::AlarmAction;
 use serde_json::{Value, json};
 
+use super::leases::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL};
+use super::monitor::PROBE_INTERVAL;
 use super::replicator::Replicator;
-use super::{Command, Environment, Error, until};
+use super::survey::{Sighting, survey};
+use super::{Command, Environment, Error, Remote as _, all, fence, until};
 
 /// Maximum time that the source stays fenced. After that the alarm is cleared and the source
 /// accepts writes again.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Attempts to compare the data, each of which a compaction of the source can overtake.
+const COMPARISONS_MAX: usize = 5;
 
 /// If the hash comparison took at most this long, it is repeated while the source is fenced.
 const QUICK_COMPARISON: Duration = Duration::from_millis(200);
@@ -54,10 +53,7 @@ impl<E: Environment> Replicator<'_, E> {
         is_abandoned: impl Fn() -> bool,
     ) -> Result<Option<Value>, Error> {
         match command {
-            Command::Status => {
-                self.source_revision().await?;
-                self.check_source(reasons).await;
-            }
+            Command::Status => self.check_status(reasons).await?,
             Command::Check => self.check(feed, reasons).await?,
             Command::TakeOver => {
                 self.check(feed, reasons).await?;
@@ -91,7 +87,16 @@ impl<E: Environment> Replicator<'_, E> {
         json!({
             "follows": true,
             "leads": true,
+            "state": self.state().name(),
+            "reason": self.record.reason(),
+            "caught_up_ms": (self.record.caught_up_ms > 0)
+                .then(|| self.environment.unix_ms().saturating_sub(self.record.caught_up_ms)),
             "source": endpoints,
+            "source_serves": self.source.serves(),
+            "source_id": self.record.cluster_id.to_string(),
+            "source_members": self.record.members.iter()
+                .map(|it| json!({ "client": it.client_ur_ls, "peer": it.peer_ur_ls }))
+                .collect::<Value>(),
             "source_revision": state.revision(now),
             "revision": self.revision.0,
             "heard_ms": state.confirmed.map(|(at, _)| (now - at).as_millis() as u64),
@@ -105,28 +110,33 @@ impl<E: Environment> Replicator<'_, E> {
 
     /// What makes a takeover less reliable, without blocking it.
     fn warnings(&self) -> Vec<String> {
-        let failing = self.source.failing_endpoints().into_iter();
-        let mut warnings: Vec<_> =
-            failing.map(|url| format!("{url} is unreachable or has no quorum")).collect();
-        let (given, members) = (self.options.endpoints.len(), self.source_members.len());
+        let mut warnings = self.source.problems();
+        let (given, members) = (self.options.endpoints.len(), self.record.members.len());
         if given < members {
             warnings.push(format!("--follow names {given} of the source's {members} members"));
         }
         warnings
     }
 
-    async fn source_revision(&self) -> Result<Revision, Error> {
-        self.source.revision().await.map(Revision)
+    /// Runs the checks for a status report, which any member can.
+    pub(super) async fn check_status(&mut self, reasons: &mut Vec<String>) -> Result<(), Error> {
+        if let Some(reason) = self.record.reason().filter(|_| self.record.has_diverged()) {
+            return Err(Error::Diverged(reason.to_owned()));
+        }
+        self.leases = self.own_leases().await?.into_iter().collect();
+        self.source_revision().await?;
+        self.check_source(reasons).await;
+        Ok(())
     }
 
     /// Runs the cheap checks of the source.
     async fn check_source(&self, reasons: &mut Vec<String>) {
-        match self.alarms().await {
-            Ok(alarms) => reasons.extend(
-                alarms
-                    .iter()
-                    .map(|it| format!("the source has the alarm {}", it.alarm().as_str_name())),
-            ),
+        let describe = |alarm: &pb::AlarmMember| match is_fence(alarm) {
+            true => "the source is fenced: a cluster is taking over from it, or has".to_owned(),
+            false => format!("the source has the alarm {}", alarm.alarm().as_str_name()),
+        };
+        match self.source.call(&pb::AlarmRequest::default()).await {
+            Ok(listed) => reasons.extend(listed.alarms.iter().map(describe)),
             Err(error) => reasons.push(error.to_string()),
         }
         match self.has_same_users().await {
@@ -141,7 +151,7 @@ impl<E: Environment> Replicator<'_, E> {
     pub(super) async fn rehearse(&mut self, reasons: &mut Vec<String>) {
         self.check_source(reasons).await;
         // Clearing an alarm that does not exist needs the same permission as the fence.
-        match self.change_fence(AlarmAction::Deactivate, self.new_fence()).await {
+        match fence::lift(self.source, self.new_fence()).await {
             Err(Error::Source(error)) => {
                 reasons.push(format!("cannot stop the source's writes: {error}"))
             }
@@ -166,38 +176,18 @@ impl<E: Environment> Replicator<'_, E> {
         self.rehearse(reasons).await;
         copied?;
         self.list_source_members().await?;
-        let latest = self.source_revision().await?;
-        self.catch_up_to(feed, latest).await?;
-        self.poll_source().await?;
-        if !self.compare().await? {
-            reasons.push(format!("the hashes differ at revision {}", self.revision.0));
+        for _ in 0..COMPARISONS_MAX {
+            let latest = self.source_revision().await?;
+            self.catch_up_to(feed, latest).await?;
+            self.poll_source(RECHECKED_PER_POLL).await?;
+            // This must not end the watch, which could not be opened again below the compaction.
+            match self.verify().await {
+                Err(Error::Overtaken(_)) => {}
+                verified => return verified,
+            }
         }
+        reasons.push("the source is compacted too often for its data to be compared".to_owned());
         Ok(())
-    }
-
-    /// Compares the hashes of all keys and their history at [`Replicator::revision`].
-    async fn compare(&mut self) -> Result<bool, Error> {
-        let (revision, began) = (self.revision, self.environment.now());
-        let theirs = self.source.unless_lost(self.environment.hash(revision)).await?;
-        if theirs.compact_revision > self.compacted {
-            // The hash depends on the last compaction.
-            self.poll_source().await?;
-        }
-        let own = self.request_engine(Request::HashKv { revision: revision.0 }).await?.body;
-        let ReplyBody::Hash { hash, compact_revision, .. } = own else { unreachable!("a hash") };
-        // At its compaction revision, etcd returns the hash from before the compaction.
-        let is_equal = theirs.hash == hash || theirs.compact_revision == revision.0;
-        self.last_comparison = Some((revision, is_equal, self.environment.now() - began));
-        if !is_equal {
-            let (there, here) = (theirs.compact_revision, compact_revision);
-            tracing::warn!(
-                revision = revision.0,
-                there,
-                here,
-                "the hashes differ; compacted revisions"
-            );
-        }
-        Ok(is_equal)
     }
 
     async fn take_over(
@@ -216,6 +206,8 @@ impl<E: Environment> Replicator<'_, E> {
         if is_abandoned() {
             return Err(abandoned());
         }
+        let progress = Progress::TakingOver;
+        self.write_record(SourceRecord { progress, ..(*self.record).clone() }).await?;
         let began = self.environment.now();
         let served = until(self.environment, began + FENCE_TIMEOUT, self.finish(feed)).await;
         let served = served.unwrap_or_else(|| {
@@ -251,56 +243,48 @@ impl<E: Environment> Replicator<'_, E> {
     /// Fences the source, imports its last revision, and leaves standby mode.
     async fn finish(&mut self, feed: &mut E::Feed) -> Result<(), Error> {
         let fence = *self.fence.insert(self.new_fence());
-        self.change_fence(AlarmAction::Activate, fence).await?;
+        fence::raise(self.source, fence).await?;
         let mut last = self.source_revision().await?;
         while last > self.revision {
             self.catch_up_to(feed, last).await?;
             // A lease revocation that was already in progress may still have deleted keys.
             last = self.source_revision().await?;
         }
-        self.poll_source().await?;
+        self.poll_source(RECHECKED_AT_TAKEOVER).await?;
         let is_quick = self.last_comparison.is_some_and(|(_, _, took)| took <= QUICK_COMPARISON);
-        if is_quick && !self.compare().await? {
-            return Err(Error::Rejected(format!("the hashes differ at revision {}", last.0)));
+        if is_quick {
+            self.verify().await?;
         }
         if self.has_same_users().await? == Some(false) {
             let text = "users or roles of the source changed during the takeover; try again";
             return Err(Error::Rejected(text.to_owned()));
         }
+        self.serve().await
+    }
+
+    async fn serve(&mut self) -> Result<(), Error> {
         self.sent_final_import = true;
-        self.write(Vec::new(), true).await
+        self.send(Import { is_last: true, ..self.next_import() }).await
     }
 
     fn new_fence(&self) -> u64 {
-        self.options.cluster_id >> 32 << 32 | u64::from(self.environment.random())
+        fence::id(self.options.cluster_id, self.environment.random() as u16)
     }
 
     /// Clears any fence that this cluster has raised at the source.
     pub(super) async fn unfence(&mut self) -> Result<(), Error> {
-        let mut fences = self.alarms().await?;
-        fences.retain(|alarm| alarm.member_id >> 32 == self.options.cluster_id >> 32);
+        let fences = fence::find(self.source, Some(self.options.cluster_id)).await?;
         if fences.is_empty() {
             self.fence = None;
             return Ok(());
         }
         // Confirm leadership with an empty import first: the fence may belong to a newer leader.
-        self.write(Vec::new(), false).await?;
-        for alarm in fences {
-            self.change_fence(AlarmAction::Deactivate, alarm.member_id).await?;
+        self.send(self.next_import()).await?;
+        for id in fences {
+            fence::lift(self.source, id).await?;
         }
         self.fence = None;
         tracing::warn!("the source accepts writes again");
-        Ok(())
-    }
-
-    async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Error> {
-        Ok(self.source.call(&pb::AlarmRequest::default()).await?.alarms)
-    }
-
-    async fn change_fence(&self, action: AlarmAction, member_id: u64) -> Result<(), Error> {
-        let (action, alarm) = (action as i32, AlarmType::Corrupt as i32);
-        let request = pb::AlarmRequest { action, member_id, alarm };
-        self.source.call(&request).await?;
         Ok(())
     }
 
@@ -310,37 +294,40 @@ impl<E: Environment> Replicator<'_, E> {
         &mut self,
         is_abandoned: impl Fn() -> bool,
     ) -> Result<Value, Error> {
-        let (environment, mut urls) = (self.environment, self.options.endpoints.clone());
-        let mut members = self.source_members.clone();
-        for endpoint in &self.options.endpoints {
-            // A member without a quorum still knows the others.
-            let request = pb::MemberListRequest::default();
-            let listed = until(
-                environment,
-                environment.now() + LIST_TIMEOUT,
-                environment.call_at(endpoint, &request),
-            );
-            members.extend(listed.await.and_then(Result::ok).into_iter().flat_map(|it| it.members));
-        }
-        urls.extend(members.into_iter().flat_map(|member| member.client_ur_ls));
-        urls.sort_unstable();
-        urls.dedup();
-        if let Some(url) = self.source.find_serving(&urls, environment.now() + SOURCE_TIMEOUT).await
-        {
-            return Ok(self.report(vec![format!(
-                "the source still serves at {url}: take over without --without-source, or stop its \
-                 members first"
-            )]));
-        }
+        let (environment, endpoints) = (self.environment, &self.options.endpoints);
+        let began = environment.now();
+        // A member without a quorum still knows the others.
+        let list = |url| until(environment, began + LIST_TIMEOUT, environment.members_at(url));
+        let listed = all(endpoints.iter().map(|url| list(url))).await;
+        let mut members = self.record.members.clone();
+        members.extend(listed.into_iter().flatten().flatten().flatten());
+        let seen = loop {
+            let round = environment.now();
+            let seen = survey(environment, endpoints, &members, self.record.cluster_id).await;
+            if let Some(alive) = seen.iter().find(|it| it.may_serve()) {
+                return Ok(
+                    self.report(vec![format!("the source may still accept writes: {alive}")])
+                );
+            }
+            if environment.now() >= began + SOURCE_TIMEOUT {
+                break seen;
+            }
+            environment.sleep_until(round + PROBE_INTERVAL).await;
+        };
         if is_abandoned() {
             return Err(abandoned());
         }
         self.read_position().await?;
-        self.sent_final_import = true;
-        self.write(Vec::new(), true).await?;
-        tracing::warn!(revision = self.revision.0, "serving without the source");
+        self.serve().await?;
+        let seen: Vec<String> = seen.iter().map(Sighting::to_string).collect();
+        tracing::warn!(
+            revision = self.revision.0,
+            seen = seen.join("; "),
+            "serving without the source"
+        );
         let mut report = self.report(Vec::new());
         report["follows"] = false.into();
+        report["seen"] = seen.into();
         Ok(report)
     }
 }

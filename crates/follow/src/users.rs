@@ -2,14 +2,10 @@
 //! in a snapshot, so this downloads a full one.
 
 use cored_engine::request::Import;
-use cored_net::client;
-use cored_proto::etcdserverpb as pb;
+use cored_proto::{call, etcdserverpb as pb};
 
 use super::replicator::Replicator;
-use super::{Environment, Error};
-
-/// The gRPC status code for an unknown method.
-const UNIMPLEMENTED: u32 = 12;
+use super::{Environment, Error, Remote as _};
 
 impl<E: Environment> Replicator<'_, E> {
     /// Returns whether users and roles match the source's, or `None` if that cannot be determined.
@@ -20,7 +16,7 @@ impl<E: Environment> Replicator<'_, E> {
                 Ok(Some(here == (enabled, auth_revision)))
             }
             // etcd 3.4 has no `AuthStatus`.
-            Err(Error::Source(client::Error::Status { code: UNIMPLEMENTED, .. })) => {
+            Err(Error::Source(error)) if error.is_unimplemented() => {
                 let there = self.source.call(&pb::AuthUserListRequest {}).await?.users;
                 if !there.is_empty() && !self.users.is_enabled() && self.is_auth_enabled().await? {
                     return Ok(Some(false));
@@ -35,7 +31,7 @@ impl<E: Environment> Replicator<'_, E> {
     /// that an empty `Authenticate` request returns.
     async fn is_auth_enabled(&self) -> Result<bool, Error> {
         match self.source.call(&pb::AuthenticateRequest::default()).await {
-            Err(Error::Source(client::Error::Status { message, .. })) => {
+            Err(Error::Source(call::Error::Status { message, .. })) => {
                 Ok(message.starts_with("etcdserver: authentication failed"))
             }
             response => response.map(|_| true),
@@ -68,7 +64,6 @@ impl<E: Environment> Replicator<'_, E> {
         self.copying = None;
         let copied = copied.unwrap_or_else(|| Err("cannot start copying the users".to_owned()));
         let users = copied.map_err(Error::Rejected)?;
-        let (epoch, first, users) = (self.epoch, self.revision.next(), Some(users));
-        self.send(Import { epoch, first, revisions: Vec::new(), users, is_last: false }).await
+        self.send(Import { users: Some(users), ..self.next_import() }).await
     }
 }

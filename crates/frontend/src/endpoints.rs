@@ -25,8 +25,8 @@ const HTML: &str = "text/html; charset=utf-8";
 const JSON: &str = "application/json; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
-/// This endpoint has side effects, so it requires a POST that is not cross-site.
-const TAKE_OVER_PATH: &str = "/debug/take-over";
+/// These endpoints have side effects, so they require a POST that is not cross-site.
+const CHANGING_PATHS: [&str; 3] = ["/debug/take-over", "/debug/reseed", "/debug/archived"];
 
 pub(super) const INDEX_HTML: &str = include_str!("page.html");
 
@@ -69,7 +69,7 @@ pub(super) async fn respond<C: Service, B>(
     path: &str,
     request: &Request<B>,
 ) -> Response<Body> {
-    let changes = path == TAKE_OVER_PATH;
+    let changes = CHANGING_PATHS.contains(&path);
     if changes
         && (request.method() != Verb::POST
             || cross_site::is_cross_site(request.headers(), request.uri()))

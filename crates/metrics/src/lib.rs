@@ -69,7 +69,7 @@ impl Number {
 }
 
 /// The `/livez` and `/readyz` checks as (endpoint, check), with etcd's names.
-pub const CHECKS: [(&str, &str); 6] = [
+pub const CHECKS: [(&str, &str); 7] = [
     ("livez", "serializable_read"),
     ("readyz", "data_corruption"),
     ("readyz", "linearizable_read"),
@@ -77,6 +77,7 @@ pub const CHECKS: [(&str, &str); 6] = [
     ("readyz", "serializable_read"),
     // cored only.
     ("readyz", "disk_write"),
+    ("readyz", "standby"),
 ];
 
 /// Result counts for a health check.
@@ -183,6 +184,8 @@ pub struct Core {
     pub compacted: Number,
     /// When that compaction was applied, in Unix seconds; 0 if before startup.
     pub compacted_s: Number,
+    /// When a backup or an archive last got all data through this core, in Unix seconds.
+    pub backup_s: Number,
     /// Versions removed by compaction.
     pub collected: Number,
     /// Bytes of all keys and values that were put.

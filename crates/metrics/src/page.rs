@@ -11,6 +11,8 @@ use cored_proto::{CODE_NAMES, Kind, Method};
 use super::histogram::Histogram;
 use super::process::Process;
 use super::text::{Text, Type};
+use cored_store::standby::{State, is_fence};
+
 use super::{CHECKS, CODES, Calls, CheckResults, Core, Number, unfinished_write_ms};
 
 /// A limit of a user or prefix, and its use on this member.
@@ -45,6 +47,10 @@ pub struct Facts {
     /// On a standby: the source's revision if it is known, and the time since its quorum last
     /// confirmed it.
     pub standby: Option<(Option<i64>, Duration)>,
+    /// With `--follow`: the state, and the Unix time in milliseconds at which it was last caught up.
+    pub standby_state: Option<(State, u64)>,
+    /// Each certificate file, with the Unix time in seconds at which it expires.
+    pub certificates: Vec<(String, i64)>,
     pub process: Process,
 }
 
@@ -64,9 +70,18 @@ pub(super) struct Page<'a> {
 
 impl Page<'_> {
     fn own(&mut self, facts: &Facts) {
+        let backup_s = self.cores.iter().map(|core| core.backup_s.get()).max().unwrap_or(0);
+        let help =
+            "When a backup or an archive last got all data of this member; 0 if not since startup.";
+        self.gauge("cored_backup_last_timestamp_seconds", help, backup_s as f64);
         let name = "cored_build_info";
         self.text.family(name, Type::Gauge, "The release of cored, as a label.");
         self.text.sample(name, &[("version", cored_config::VERSION)], 1.0);
+        let name = "cored_certificate_expiry_timestamp_seconds";
+        self.text.family(name, Type::Gauge, "When the certificates in a file expire.");
+        for (file, expiry_s) in &facts.certificates {
+            self.text.sample(name, &[("file", file)], *expiry_s as f64);
+        }
         let help = "1 while this member's checkpoint has a corrupt block.";
         self.summed_gauge("cored_checkpoint_corrupt", help, |core| &core.is_corrupt);
         let longest = self.cores.iter().map(|core| core.turn_longest.get()).max().unwrap_or(0);
@@ -97,24 +112,7 @@ impl Page<'_> {
         self.responses();
         let name = "cored_requests_in_flight";
         self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);
-        let lag = |(source, _): (Option<i64>, _)| {
-            source.map_or(f64::NAN, |source| (source - facts.revision).max(0) as f64)
-        };
-        for (name, help, value) in [
-            (
-                "cored_standby_lag_revisions",
-                "Revisions behind the source; NaN if unknown.",
-                facts.standby.map(lag),
-            ),
-            (
-                "cored_standby_last_contact_seconds",
-                "Time since a quorum of the source confirmed its revision.",
-                facts.standby.map(|(_, silence)| silence.as_secs_f64()),
-            ),
-        ] {
-            self.text.family(name, Type::Gauge, help);
-            value.into_iter().for_each(|value| self.text.sample(name, &[], value));
-        }
+        self.standby(facts);
         let name = "cored_store_allocated_bytes";
         self.summed_gauge(name, "Memory and checkpoint of the store.", |c| &c.allocated_bytes);
         self.histogram(
@@ -133,6 +131,38 @@ impl Page<'_> {
             "Age of the oldest unfinished WAL write.",
             unfinished_write_ms(self.cores, facts.now_ms) as f64 / 1e3,
         );
+    }
+
+    fn standby(&mut self, facts: &Facts) {
+        let lag = |(source, _): (Option<i64>, _)| {
+            source.map_or(f64::NAN, |source| (source - facts.revision).max(0) as f64)
+        };
+        for (name, help, value) in [
+            (
+                "cored_standby_caught_up_timestamp_seconds",
+                "The standby has everything that its source had at this time; 0 if it never had.",
+                facts.standby_state.map(|(_, at_ms)| at_ms as f64 / 1e3),
+            ),
+            (
+                "cored_standby_lag_revisions",
+                "Revisions behind the source; NaN if unknown.",
+                facts.standby.map(lag),
+            ),
+            (
+                "cored_standby_last_contact_seconds",
+                "Time since a quorum of the source confirmed its revision.",
+                facts.standby.map(|(_, silence)| silence.as_secs_f64()),
+            ),
+        ] {
+            self.text.family(name, Type::Gauge, help);
+            value.into_iter().for_each(|value| self.text.sample(name, &[], value));
+        }
+        let name = "cored_standby_state";
+        self.text.family(name, Type::Gauge, "1 for the state of this standby, 0 for the others.");
+        for state in State::ALL.into_iter().filter(|_| facts.standby_state.is_some()) {
+            let is_current = facts.standby_state.is_some_and(|(current, _)| current == state);
+            self.text.sample(name, &[("state", state.name())], f64::from(is_current));
+        }
     }
 
     fn limits(&mut self, limits: &[LimitUse]) {
@@ -223,8 +253,8 @@ impl Page<'_> {
         self.text.family(name, Type::Gauge, "1 for each active alarm, by member.");
         for core in self.cores {
             for alarm in &*core.alarms.lock().unwrap_or_else(PoisonError::into_inner) {
-                let (kind, member) =
-                    (alarm.alarm().as_str_name(), format!("{:x}", alarm.member_id));
+                let kind = if is_fence(alarm) { "FENCED" } else { alarm.alarm().as_str_name() };
+                let member = format!("{:x}", alarm.member_id);
                 self.text.sample(name, &[("alarm_type", kind), ("server_id", &member)], 1.0);
             }
         }

@@ -27,6 +27,11 @@ pub fn monotonic_ns(is_precise: bool) -> i64 {
     now.tv_sec * 1_000_000_000 + now.tv_nsec
 }
 
+/// The wall clock, in milliseconds since 1970.
+pub fn unix_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
 /// Formats a Unix time as RFC 3339 with microseconds, in UTC. Saturates at the end of the year
 /// 9999.
 pub fn timestamp(since_1970_us: u64) -> String {

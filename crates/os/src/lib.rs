@@ -8,6 +8,6 @@
 mod clock;
 mod machine;
 
-pub use clock::{Clock, monotonic_ns, timestamp};
+pub use clock::{Clock, monotonic_ns, timestamp, unix_ms};
 pub use machine::{allow_huge_pages, cpus, kernel, memory_bytes, probe_uring, raise};
 pub use rustix::process::Resource;

@@ -56,7 +56,7 @@ impl fmt::Debug for Violation {
 pub(super) type Rows = BTreeMap<Bytes, OwnedRow>;
 
 /// The state at every revision, from 1 on.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct States {
     at: Vec<Rows>,
     pub(super) writes: BTreeMap<Revision, Vec<Write>>,
@@ -79,6 +79,12 @@ impl States {
         writes.iter().for_each(|write| apply(&mut rows, revision, write));
         self.at.push(rows);
         self.writes.insert(revision, writes);
+    }
+
+    /// Forgets the revisions after `last`.
+    pub(super) fn truncate(&mut self, last: Revision) {
+        self.at.truncate(last.0 as usize + 1);
+        self.writes.split_off(&last.next());
     }
 
     /// Executes a transaction on the state at `before`. Returns its response and its writes.
@@ -288,6 +294,8 @@ impl Checker {
                     // Each member serves these from its own state, at whatever revision it has
                     // reached.
                     Request::HashKv { .. } | Request::Status | Request::Checkpoint => self.is_alone,
+                    // It reads at a revision that its caller has chosen, and needs no confirmation.
+                    Request::Slice(_) => self.is_alone,
                     // As in etcd, the leader renews, but the header is the member's own.
                     Request::LeaseKeepAlive { .. } => self.is_alone,
                     _ => true,
@@ -407,12 +415,6 @@ impl Checker {
         let mut taken = BTreeSet::new();
         for recorded in self.requests.values() {
             if let Some(reply) = &recorded.reply {
-                // A standby imports keys whose lease the source has since revoked, and later their
-                // deletion. Only its replicator can see that: clients are proxied.
-                let is_gone = matches!(reply.body, ReplyBody::TimeToLive { ttl_s: -1, .. });
-                if is_gone && reply.revision < self.imported {
-                    continue;
-                }
                 check(recorded, reply, states, &mut taken).map_err(|violation| {
                     Violation::new(format!("{:?}: {violation}\n{reply:?}", recorded.request))
                 })?;
@@ -546,7 +548,7 @@ fn strip_headers(response: &mut pb::TxnResponse) {
     }
 }
 
-fn range(request: &pb::RangeRequest, rows: &Rows) -> pb::RangeResponse {
+pub(super) fn range(request: &pb::RangeRequest, rows: &Rows) -> pb::RangeResponse {
     let keys = KeyRange::from_request(&request.key, &request.range_end);
     let inside = rows.iter().filter(|(key, _)| keys.contains(key));
     let kvs: Vec<KeyValue> = inside.map(|(key, row)| to_kv(key, row)).collect();
@@ -569,7 +571,7 @@ fn modified(kv: &KeyValue) -> Revision {
 /// The expected HashKV result at revision `at`, after a compaction at `compacted`. A write at or
 /// below `compacted` is hashed only if its value is still live at `at`. If no key is live at `at`,
 /// the values that were live at `compacted` are hashed instead.
-fn digest(states: &States, at: Revision, compacted: Revision) -> u32 {
+pub(super) fn digest(states: &States, at: Revision, compacted: Revision) -> u32 {
     let values_at = |at: Revision| {
         let mut latest = BTreeMap::new();
         for (revision, writes) in states.writes.range(..=at) {

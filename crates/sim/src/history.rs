@@ -18,7 +18,7 @@ use cored_store::redo::{self, Configuration, Control, Record, RecordRef, Write};
 use cored_store::types::{LaneId, LeaseId, Position};
 
 use crate::checker::{States, Violation, expect_equal, keys_of_lease};
-use crate::model::ControlModel;
+use crate::model::{ControlModel, Takeover};
 
 /// A Raft entry that a member has appended to its log.
 pub(super) struct LoggedEntry {
@@ -69,6 +69,7 @@ pub(super) struct Point {
 type Entries = Vec<(u64, Option<Position>)>;
 
 pub(super) struct History {
+    pub(super) takeover: Takeover,
     /// By lane and term.
     entries: BTreeMap<(LaneId, u64), Entries>,
     /// By [`number`] and epoch.
@@ -92,6 +93,7 @@ fn number(at: Position) -> usize {
 impl Default for History {
     fn default() -> History {
         History {
+            takeover: Takeover::default(),
             entries: BTreeMap::new(),
             proposals: BTreeMap::new(),
             resumed: Position::START,
@@ -213,6 +215,9 @@ impl History {
         let rows = self.states.at(before.revision)?;
         let wrong = |what| Violation::new(format!("the record at {}: {what}", record.at));
         if let Some(change) = &record.control {
+            if let Some(takeover) = control.takeover(change, before.revision) {
+                self.takeover = takeover;
+            }
             Arc::make_mut(&mut control).apply(change, before, rows).map_err(wrong)?;
         } else {
             control.check_writes(&record.writes).map_err(wrong)?;

@@ -29,6 +29,13 @@ pub(super) struct ControlModel {
     map: RangeMap,
 }
 
+/// A standby's last imported revision, and the TTLs of its leases then, except those that have ended.
+#[derive(Default)]
+pub(super) struct Takeover {
+    pub(super) revision: Revision,
+    pub(super) leases: BTreeMap<LeaseId, i64>,
+}
+
 impl Default for ControlModel {
     fn default() -> ControlModel {
         ControlModel::of(&ControlState::default())
@@ -49,6 +56,14 @@ impl ControlModel {
         }
     }
 
+    /// The takeover, if the record `control` at `revision` is one.
+    pub(super) fn takeover(&self, control: &Control, revision: Revision) -> Option<Takeover> {
+        let ttls =
+            self.leases.iter().map(|(id, it)| (*id, it.ttl_s)).filter(|(_, ttl_s)| *ttl_s > 0);
+        matches!(control, Control::Alarm { alarm: FOLLOWS, on: false, .. })
+            .then(|| Takeover { revision, leases: ttls.collect() })
+    }
+
     fn is_standby(&self) -> bool {
         self.alarms.contains(&(FOLLOWS, 0))
     }
@@ -64,7 +79,8 @@ impl ControlModel {
             Control::Grant { lease, ttl_s } => {
                 // A TTL of 0 starts the revocation of an existing lease.
                 let before = self.leases.insert(*lease, LoggedLease { ttl_s: *ttl_s, left_s: 0 });
-                if before.is_some() != (*ttl_s == 0) {
+                // A standby takes each TTL from its source, where the ID may have been granted again.
+                if before.is_some() != (*ttl_s == 0) && !self.is_standby() {
                     return Err(format!("{lease:?} is granted {ttl_s} s after {before:?}"));
                 }
             }
@@ -105,6 +121,7 @@ impl ControlModel {
             Control::Map { .. } => return Err("only checkpoints contain a whole range map".into()),
             Control::Move { .. }
             | Control::Member(_)
+            | Control::Source(_)
             | Control::Limits(_)
             | Control::LeaseOwner { .. }
             | Control::NoOp => {}
@@ -116,17 +133,14 @@ impl ControlModel {
         self.leases.remove(&lease).map(drop).ok_or_else(|| format!("{lease:?} is revoked twice"))
     }
 
-    /// Checks that keys are attached only to existing leases. A standby can import keys whose lease
-    /// has since expired at the source.
+    /// Checks that keys are attached only to existing leases.
     pub(super) fn check_writes(&self, writes: &[Write]) -> Result<(), String> {
         let is_missing = |lease: LeaseId| lease.is_some() && !self.leases.contains_key(&lease);
         let is_orphan =
             |it: &&Write| matches!(it.change, Change::Put { lease, .. } if is_missing(lease));
         match writes.iter().find(is_orphan) {
-            Some(write) if !self.is_standby() => {
-                Err(format!("the lease of {write:?} does not exist"))
-            }
-            _ => Ok(()),
+            Some(write) => Err(format!("the lease of {write:?} does not exist")),
+            None => Ok(()),
         }
     }
 }

@@ -2,23 +2,24 @@
 //! wakes it: the simulation polls it, and every wait checks its condition again.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use cored_engine::request::{ReplyBody, Request};
+use cored_engine::request::Request;
+use cored_follow::survey::Prober;
 use cored_follow::{
-    Command, EngineReply, Environment, Feed, OperatorRequest, Options, PendingUsers, SourceState,
+    Command, EngineReply, Environment, Feed, OperatorRequest, Options, PendingUsers, Remote,
+    SourceState,
 };
-use cored_net::client::revisions::{self, Step};
-use cored_net::client::{Call, Error};
+use cored_proto::call::{Call, Down, Error};
+use cored_proto::history::{self, Step};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_random::Random;
 use cored_store::limits::Limits;
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::Revision;
 use futures_channel::{mpsc, oneshot};
 use pb::alarm_request::AlarmAction;
 use prost::Message as _;
@@ -42,15 +43,13 @@ struct Shared {
     reply: RefCell<Option<EngineReply>>,
     /// The index of the endpoint that calls and the feed use.
     endpoint: Cell<usize>,
-    /// The standby's leases, according to the engine's replies.
-    leases: RefCell<BTreeSet<LeaseId>>,
 }
 
 impl Replicator {
     pub(super) fn new(source: &Rc<RefCell<Source>>, seed: u64) -> Replicator {
-        let (request, reply, endpoint, leases) = Default::default();
+        let (request, reply, endpoint) = Default::default();
         let (source, random) = (Rc::clone(source), Random::new(seed).into());
-        let shared = Rc::new(Shared { source, random, request, reply, endpoint, leases });
+        let shared = Rc::new(Shared { source, random, request, reply, endpoint });
         let endpoints = URLS[..ENDPOINTS].iter().map(ToString::to_string).collect();
         let options =
             Options { endpoints, cluster_id: 7 << 32, quota_bytes: -1, limits: Limits::SMALL };
@@ -128,10 +127,8 @@ impl Shared {
             };
             self.wait(deadline, &is_avoided, is_done).await?;
         }
-        match self.source.borrow().read(method, &request) {
-            Ok(response) => Ok(C::Response::decode(&response[..]).expect("its response")),
-            Err(message) => Err(Error::Status { code: 11, message: message.to_owned() }),
-        }
+        let response = self.source.borrow().read(method, &request).map_err(out_of_range)?;
+        Ok(C::Response::decode(&response[..]).expect("its response"))
     }
 
     fn send_alarm(&self, fence: u64, on: bool) -> u64 {
@@ -143,11 +140,48 @@ impl Shared {
     }
 }
 
+fn out_of_range(message: &str) -> Error {
+    Error::Status { code: 11, message: message.to_owned() }
+}
+
+fn member_at(url: &str) -> usize {
+    URLS.iter().position(|it| *it == url).expect("a member of the source")
+}
+
+impl Remote for Simulated {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
+        let member = self.0.endpoint.get();
+        Ok(self.0.call(member, request, || self.0.endpoint.get() != member).await?)
+    }
+
+    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, cored_follow::Error> {
+        self.call(&pb::StatusRequest {}).await?;
+        Ok(self.0.source.borrow().hash(at).map_err(out_of_range)?)
+    }
+}
+
+impl Prober for Simulated {
+    async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down> {
+        match self.0.call(member_at(url), &history::read_at(0), || false).await {
+            Ok(response) => Ok(response.header.unwrap_or_default()),
+            Err(error) => Err(Down::Silent { why: error.to_string(), is_closed: false }),
+        }
+    }
+
+    async fn knock(&self, _: &str, _: &[u8]) -> bool {
+        unreachable!("the source has no peer URLs")
+    }
+}
+
 impl Environment for Simulated {
     type Feed = SimulatedFeed;
 
     fn now(&self) -> Duration {
         self.0.source.borrow().now
+    }
+
+    fn unix_ms(&self) -> u64 {
+        1 + self.now().as_millis() as u64
     }
 
     async fn sleep_until(&self, time: Duration) {
@@ -160,43 +194,21 @@ impl Environment for Simulated {
 
     async fn request(&self, request: Request) -> Option<EngineReply> {
         self.0.reply.take();
-        self.0.request.replace(Some(request.clone()));
-        let replied = poll_fn(|_| self.0.reply.take().map_or(Poll::Pending, Poll::Ready)).await;
-        let mut leases = self.0.leases.borrow_mut();
-        match (request, replied.reply.as_ref().map(|reply| &reply.body)) {
-            (_, Ok(ReplyBody::Leases(all))) => *leases = all.iter().copied().collect(),
-            (Request::LeaseGrant { id, .. }, Ok(_)) => _ = leases.insert(id),
-            (Request::LeaseRevoke { id, .. }, Ok(_)) => _ = leases.remove(&id),
-            (Request::Import(import), Ok(_)) if import.is_last => {
-                self.0.source.borrow_mut().taken_over = Some(leases.clone());
-            }
-            _ => {}
-        }
-        Some(replied)
+        self.0.request.replace(Some(request));
+        Some(poll_fn(|_| self.0.reply.take().map_or(Poll::Pending, Poll::Ready)).await)
     }
 
-    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
-        let member = self.0.endpoint.get();
-        self.0.call(member, request, || self.0.endpoint.get() != member).await
-    }
-
-    async fn call_at<C: Call>(&self, endpoint: &str, request: &C) -> Result<C::Response, Error> {
-        let member = URLS.iter().position(|url| *url == endpoint).expect("a member of the source");
-        self.0.call(member, request, || false).await
-    }
-
-    /// Like etcd at its compaction revision, returns a hash that cannot be compared. The simulation
-    /// compares all revisions itself.
-    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, Error> {
-        Ok(pb::HashKvResponse { compact_revision: at.0, ..Default::default() })
+    async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, Error> {
+        let request = pb::MemberListRequest::default();
+        Ok(self.0.call(member_at(endpoint), &request, || false).await?.members)
     }
 
     async fn compacted(&self) -> Result<i64, Error> {
         Ok(self.0.source.borrow().compacted().0)
     }
 
-    fn feed(&self, last: Revision) -> SimulatedFeed {
-        SimulatedFeed { shared: Rc::clone(&self.0), last }
+    fn feed(&self, cluster_id: u64, last: Revision) -> SimulatedFeed {
+        SimulatedFeed { shared: Rc::clone(&self.0), cluster_id, last, connection: None }
     }
 
     fn copy_users(&self) -> PendingUsers {
@@ -204,8 +216,10 @@ impl Environment for Simulated {
     }
 
     fn publish(&self, state: &SourceState) {
-        if state.avoided[self.0.endpoint.get()] {
-            self.0.endpoint.set(state.avoided.iter().position(|it| !it).expect("never all"));
+        if state.avoided[self.0.endpoint.get()]
+            && let Some(other) = state.avoided.iter().position(|it| !it)
+        {
+            self.0.endpoint.set(other);
         }
     }
 }
@@ -213,19 +227,39 @@ impl Environment for Simulated {
 /// A watch, which falls silent while its member has no quorum.
 struct SimulatedFeed {
     shared: Rc<Shared>,
+    cluster_id: u64,
     last: Revision,
+    /// The member that it is connected to, and [`Source::restarts`] at that time.
+    connection: Option<(usize, u64)>,
 }
 
 impl Feed for SimulatedFeed {
-    async fn next(&mut self) -> Result<Step, revisions::Error> {
+    /// Unlike the real one, does not compare the last revision's events, so only the hash can tell.
+    async fn next(&mut self) -> Result<Step, history::Error> {
         poll_fn(|_| {
-            let source = self.shared.source.borrow();
-            let is_sent = source.serves_at(self.shared.endpoint.get()) && !self.shared.one_in(4);
-            let Some(changes) = source.changes(self.last.next()).filter(|_| is_sent) else {
+            let (source, member) = (self.shared.source.borrow(), self.shared.endpoint.get());
+            if !source.serves_at(member) || self.shared.one_in(4) {
                 return Poll::Pending;
-            };
-            self.last = self.last.next();
-            Poll::Ready(Ok(Step::Changes(changes)))
+            }
+            let pb::ResponseHeader { cluster_id: found, revision: latest, .. } = source.header();
+            let (last, compacted) = (self.last.0, source.compacted().0);
+            let is_new = self.connection.replace((member, source.restarts))
+                != Some((member, source.restarts));
+            Poll::Ready(match source.changes(self.last.next()) {
+                _ if found != self.cluster_id => {
+                    Err(history::Error::OtherCluster { expected: self.cluster_id, found })
+                }
+                _ if latest < last => Err(history::Error::WentBack { last, latest }),
+                _ if compacted > last => {
+                    Err(history::Error::Compacted { next: last + 1, compacted })
+                }
+                _ if is_new => Ok(Step::Opened { latest }),
+                Some(changes) => {
+                    self.last = self.last.next();
+                    Ok(Step::Changes(changes))
+                }
+                None => return Poll::Pending,
+            })
         })
         .await
     }

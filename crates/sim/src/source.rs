@@ -2,14 +2,14 @@
 //! alarm there that blocks writes.
 //!
 //! The source is a model with three members, each of which can lose its peers or fall silent. It
-//! executes each request immediately, and loses nothing. The replicators are the real ones.
+//! executes each request immediately, and loses nothing unless it is [broken](Source::apply_break). The replicators are the real ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::Request;
-use cored_net::client::revisions::Changes;
+use cored_proto::history::Changes;
 use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Store;
@@ -17,7 +17,8 @@ use cored_store::redo::{Change, Write};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message;
 
-use super::checker::{States, Violation, as_txn, keys_of_lease};
+use super::checker::{States, Violation, as_txn, digest, keys_of_lease, range};
+use super::model::Takeover;
 
 /// The client URLs of the source's members.
 pub(super) const URLS: [&str; 3] = ["source-1", "source-2", "source-3"];
@@ -42,6 +43,19 @@ pub(super) struct AlarmCall {
     pub(super) on: bool,
 }
 
+/// What can end the history that a standby follows.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Break {
+    /// It loses this many revisions and keeps its cluster ID, as by `--force-new-cluster`.
+    Forced(i64),
+    /// Likewise, with a new cluster ID.
+    Restored(i64),
+    /// It is compacted at its latest revision.
+    Compacted,
+    /// All its members fall silent permanently.
+    Lost,
+}
+
 /// The cluster that the standby replicates from.
 #[derive(Default)]
 pub(super) struct Source {
@@ -56,11 +70,70 @@ pub(super) struct Source {
     pub(super) alarm_count: u64,
     /// The replicators' clock.
     pub(super) now: Duration,
-    /// The standby's leases at takeover, once a replicator knows that it succeeded.
-    pub(super) taken_over: Option<BTreeSet<LeaseId>>,
+    /// The history before the break, if there was one.
+    earlier: Option<States>,
+    restores: u64,
+    /// Counts the events that close all connections.
+    pub(super) restarts: u64,
+    pub(super) is_lost: bool,
 }
 
 impl Source {
+    pub(super) fn header(&self) -> pb::ResponseHeader {
+        let (cluster_id, revision) = (1 + self.restores, self.states.latest().0);
+        pb::ResponseHeader { cluster_id, revision, ..<_>::default() }
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.earlier.is_some()
+    }
+
+    pub(super) fn apply_break(&mut self, kind: Break) {
+        self.earlier.get_or_insert_with(|| self.states.clone());
+        let latest = self.states.latest();
+        match kind {
+            Break::Forced(lost) | Break::Restored(lost) => {
+                let last = Revision(latest.0 - lost).max(self.compacted).max(Revision::FIRST);
+                self.states.truncate(last);
+                for row in self.states.at(last).expect("it is kept").values() {
+                    self.leases.extend(row.lease.is_some().then_some((row.lease, 10)));
+                }
+                self.restores += u64::from(matches!(kind, Break::Restored(_)));
+                self.restarts += 1;
+                // Often, its clients pass the old revision before the standby reconnects.
+                for count in 0..2 * lost * (lost % 2) {
+                    let (key, value) = (
+                        Bytes::from(crate::client::KEYS[count as usize % 8]),
+                        "after the break".into(),
+                    );
+                    self.serve(
+                        &Request::Put(pb::PutRequest { key, value, ..<_>::default() }),
+                        last,
+                    );
+                }
+            }
+            Break::Compacted => self.compacted = latest,
+            Break::Lost => (self.is_lost, self.members) = (true, [MemberState::Silent; 3]),
+        }
+    }
+
+    /// As etcd, fails at or below the compaction revision.
+    pub(super) fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, &'static str> {
+        self.check_readable(at.0, self.compacted.next())?;
+        let hash = digest(&self.states, at, self.compacted);
+        Ok(pb::HashKvResponse { hash, compact_revision: self.compacted.0, ..<_>::default() })
+    }
+
+    fn check_readable(&self, at: i64, first: Revision) -> Result<(), &'static str> {
+        match at {
+            1.. if at < first.0 => Err("etcdserver: mvcc: required revision has been compacted"),
+            _ if at > self.states.latest().0 => {
+                Err("etcdserver: mvcc: required revision is a future revision")
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Executes a client request, unless it is rejected. Never compacts above `imported`, since the
     /// standby would then have to copy the source again.
     pub(super) fn serve(&mut self, request: &Request, imported: Revision) {
@@ -96,7 +169,7 @@ impl Source {
     }
 
     pub(super) fn is_serving(&self) -> bool {
-        self.fences.is_empty()
+        self.fences.is_empty() && !self.is_lost
     }
 
     fn has_quorum(&self) -> bool {
@@ -130,15 +203,18 @@ impl Source {
 
     /// Responds to a replicator's read, or returns the error's text.
     pub(super) fn read(&self, method: Method, request: &[u8]) -> Result<Vec<u8>, &'static str> {
-        let header =
-            Some(pb::ResponseHeader { revision: self.states.latest().0, ..<_>::default() });
+        let header = Some(self.header());
         Ok(match method {
             Method::Range => {
-                let at = pb::RangeRequest::decode(request).expect("a range").revision;
-                if (1..self.compacted.0).contains(&at) {
-                    return Err("etcdserver: mvcc: required revision has been compacted");
-                }
-                pb::RangeResponse { header, ..<_>::default() }.encode_to_vec()
+                let request = pb::RangeRequest::decode(request).expect("a range");
+                self.check_readable(request.revision, self.compacted)?;
+                let at = if request.revision > 0 {
+                    Revision(request.revision)
+                } else {
+                    self.states.latest()
+                };
+                let rows = self.states.at(at).expect("it is readable");
+                pb::RangeResponse { header, ..range(&request, rows) }.encode_to_vec()
             }
             Method::LeaseLeases => {
                 let leases = self.leases.keys().map(|id| pb::LeaseStatus { id: id.0 }).collect();
@@ -146,9 +222,9 @@ impl Source {
             }
             Method::LeaseTimeToLive => {
                 let id = pb::LeaseTimeToLiveRequest::decode(request).expect("a lease").id;
-                let ttl = self.leases.get(&LeaseId(id)).copied().unwrap_or(-1);
-                pb::LeaseTimeToLiveResponse { ttl, granted_ttl: ttl, ..<_>::default() }
-                    .encode_to_vec()
+                let ttl = self.leases.get(&LeaseId(id)).copied().unwrap_or(0);
+                // No remaining time, because nobody renews a lease here.
+                pb::LeaseTimeToLiveResponse { granted_ttl: ttl, ..<_>::default() }.encode_to_vec()
             }
             Method::Alarm => {
                 let alarm = |id: &u64| pb::AlarmMember {
@@ -162,6 +238,11 @@ impl Source {
                 let auth_revision = Store::default().revision();
                 pb::AuthStatusResponse { header, enabled: false, auth_revision }.encode_to_vec()
             }
+            Method::Status => {
+                pb::StatusResponse { cored_version: "0.3.0".into(), ..<_>::default() }
+                    .encode_to_vec()
+            }
+            Method::LimitList => Vec::new(),
             Method::MemberList => {
                 let member =
                     |url: &str| pb::Member { client_ur_ls: vec![url.to_owned()], ..<_>::default() };
@@ -190,21 +271,35 @@ impl Source {
         })
     }
 
-    /// Checks that a promoted standby has all the source's leases and revisions. It may have an
-    /// extra lease, granted late after an abandoned attempt, which has no keys and will expire.
-    pub(super) fn check(&self, here: &States) -> Result<(), Violation> {
-        let leases: BTreeSet<LeaseId> = self.leases.keys().copied().collect();
-        if let Some(taken) = self.taken_over.as_ref().filter(|taken| !leases.is_subset(taken)) {
-            let text = format!("the source has the leases {leases:?}, not {taken:?}");
-            return Err(Violation::new(text));
+    /// Checks that a standby has one history of the source up to its takeover. After
+    /// a planned takeover, it must have everything, and exactly the same leases.
+    pub(super) fn check(&self, here: &States, takeover: &Takeover) -> Result<(), Violation> {
+        let (last, taken) = (takeover.revision, &takeover.leases);
+        if !self.is_lost && *taken != self.leases {
+            return Err(Violation::new(format!(
+                "the source has the leases {:?}, not {taken:?}",
+                self.leases
+            )));
         }
-        for (at, writes) in &self.states.writes {
-            if here.writes.get(at) != Some(writes) {
-                let here = here.writes.get(at);
-                let text = format!("the source has written {writes:?} at {at}, and not {here:?}");
-                return Err(Violation::new(text));
-            }
+        let is_prefix = |there: &States| there.writes.range(..=last).eq(here.writes.range(..=last));
+        // If the source has compacted the differences away, the same keys are all that can be asked.
+        let has_same_keys = |at: Revision| {
+            let all =
+                pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..<_>::default() };
+            let keys = |states: &States| states.at(at).ok().map(|rows| range(&all, rows).kvs);
+            keys(&self.states) == keys(here)
+        };
+        let continues = is_prefix(&self.states)
+            || self.is_broken() && self.compacted > Revision::ZERO && has_same_keys(last);
+        let is_right = match self.is_lost {
+            true => continues || self.earlier.as_ref().is_some_and(is_prefix),
+            false => continues && last == self.states.latest(),
+        };
+        match is_right {
+            true => Ok(()),
+            false => Err(Violation::new(format!(
+                "up to {last}, the standby has no history of its source"
+            ))),
         }
-        Ok(())
     }
 }

@@ -16,7 +16,7 @@
 //! lease           leases and their deadlines         auth     users, roles and permissions
 //! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
 //! tenants         limits per user and prefix         probe    marks rare branches for tests
-//! work            measures the work of a request
+//! work            measures the work of a request     standby  what a standby knows of its source
 //! ```
 //!
 //! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
@@ -33,6 +33,7 @@ pub mod mvcc;
 pub mod probe;
 pub mod redo;
 pub mod sizes;
+pub mod standby;
 pub mod tenants;
 pub mod txn;
 pub mod types;

@@ -115,7 +115,7 @@ fn alarms_fail_health_and_corruption_fails_readiness() {
     let counted = |counts: &cored_metrics::CheckResults| (counts.success.get(), counts.error.get());
     assert_eq!(counted(&world.api.metrics.health), (2, 3));
     let checks: Vec<_> = world.api.metrics.checks.iter().map(counted).collect();
-    assert_eq!(checks, [(1, 0), (1, 1), (2, 0), (2, 0), (2, 0), (0, 0)]);
+    assert_eq!(checks, [(1, 0), (1, 1), (2, 0), (2, 0), (2, 0), (0, 0), (0, 0)]);
 }
 
 #[test]

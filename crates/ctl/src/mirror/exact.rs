@@ -14,25 +14,26 @@
 //!             on any failure or timeout ─▶ the fence is lifted, and the source continues
 //! ```
 
-use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cored_follow::verify::{Replica, verify};
+use cored_follow::{Error as FollowError, RECHECKED_AT_TAKEOVER, Remote as _, fence};
 use cored_net::client::revisions::{
     ALL, Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
 };
-use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request;
 use cored_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest,
-    HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
+    HashKvResponse, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use cored_proto::mvccpb::{Event, KeyValue};
+use cored_store::types::Revision;
 use futures_lite::future::or;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -48,8 +49,8 @@ const TICK: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time the source stays fenced during a takeover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Attempts per comparison, since the source may be compacted between the two hashes.
-const COMPARISONS_MAX: usize = 5;
+/// The page size when keys are compared.
+const PAGE_KEYS: i64 = 500;
 /// TTL on the copy for a lease that is gone from the source but still has keys to replay.
 const FALLBACK_TTL_S: i64 = 60;
 
@@ -69,6 +70,8 @@ struct Mirror {
     options: ExactMirror,
     leases: Rc<Leases>,
     revision: i64,
+    /// The member ID of the alarm with which it would fence the source.
+    fence: u64,
     /// The revision at which the mirror last compacted the copy.
     compacted: i64,
 }
@@ -115,9 +118,13 @@ impl Mirror {
         };
         let leases = Leases::of(Rc::clone(&options.copy)).await?;
         // Lift any fence left by an earlier takeover.
-        fence(&options.copy, AlarmAction::Deactivate).await?;
-        let revision = header.revision;
-        let mut mirror = Mirror { options, leases, revision, compacted: 0 };
+        let copy = Remote::Retrying(&options.copy);
+        for id in fence::find(&copy, None).await? {
+            fence::lift(&copy, id).await?;
+        }
+        let attempt = getrandom::u32().expect("the operating system has random numbers") as u16;
+        let (revision, fence) = (header.revision, fence::id(header.cluster_id, attempt));
+        let mut mirror = Mirror { options, leases, revision, fence, compacted: 0 };
         let latest = latest_revision(&mirror.options.source).await?.revision;
         if latest < revision {
             return Err(Failure::Rejected(format!(
@@ -125,7 +132,7 @@ impl Mirror {
                  copy"
             )));
         }
-        mirror.compare(latest).await?;
+        mirror.verify().await?;
         mirror.compare_users().await?;
         mirror.copy_leases().await?;
         mirror.options.print_line(&format!("Both clusters are the same at revision {revision}"))?;
@@ -140,7 +147,12 @@ impl Mirror {
         while !self.options.takes_over || self.revision < latest {
             let due = (&mut tick, TICK);
             match revisions.next_ticking(due, async || self.tick().await).await? {
-                Ok(Step::Opened { latest: now }) => latest = now,
+                Ok(Step::Opened { latest: now }) => {
+                    // After a reconnection, the source may be a restored one.
+                    if std::mem::replace(&mut latest, now) != i64::MAX {
+                        self.verify().await?;
+                    }
+                }
                 Ok(Step::Changes(changes)) => self.apply(&changes).await?,
                 Err(Error::Call(error)) if !error.is_rejection() => sleep(RETRY_DELAY).await,
                 Err(Error::Call(error)) => return Err(error.into()),
@@ -160,7 +172,9 @@ impl Mirror {
             )))
         });
         let Err(failure) = done else { return Ok(()) };
-        let text = match timeout(FENCE_TIMEOUT, fence(&source, AlarmAction::Deactivate)).await {
+        let text = match timeout(FENCE_TIMEOUT, fence::lift(&Remote::Retrying(&source), self.fence))
+            .await
+        {
             Ok(Ok(())) => "This cluster accepts writes again",
             _ => "This cluster may still reject writes: run `alarm disarm`",
         };
@@ -169,7 +183,7 @@ impl Mirror {
 
     async fn complete(&mut self) -> Outcome {
         let source = Rc::clone(&self.options.source);
-        fence(&source, AlarmAction::Activate).await?;
+        fence::raise(&Remote::Retrying(&source), self.fence).await?;
         // Get the final revision. Counting all keys waits for writes accepted before the fence.
         let (key, range_end) = (ALL.into(), ALL.into());
         let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
@@ -183,7 +197,11 @@ impl Mirror {
             }
         }
         self.copy_leases().await?;
-        let hash = self.compare(last).await?;
+        for id in self.leases.ids().into_iter().take(RECHECKED_AT_TAKEOVER) {
+            self.copy_lease(id).await?;
+        }
+        self.verify().await?;
+        let (hash, _) = self.hash().await?;
         self.leases.renew_all().await?;
         self.options.print_line(&format!(
             "The other cluster has everything up to revision {last}, with HashKV {hash}. Clients \
@@ -192,11 +210,10 @@ impl Mirror {
     }
 
     async fn apply(&mut self, changes: &Changes) -> Outcome {
-        for event in &changes.events {
-            let lease = event.kv.as_ref().map_or(0, |kv| kv.lease);
-            if lease != 0 && !self.leases.has(lease) {
-                self.copy_lease(lease).await?;
-            }
+        let leases: BTreeSet<i64> =
+            changes.events.iter().flat_map(|it| &it.kv).map(|kv| kv.lease).collect();
+        for lease in leases.into_iter().filter(|lease| *lease != 0) {
+            self.copy_lease(lease).await?;
         }
         let write = if changes.events.len() <= self.options.max_txn_ops {
             Write::Txn(changes.events.iter().map(operation).collect())
@@ -328,17 +345,10 @@ impl Mirror {
         self.copy_leases().await?;
         match compacted(&self.options.source).await {
             Ok(revision) if revision > self.compacted && revision <= self.revision => {
-                self.compact(revision).await
+                Ok(self.compact(revision).await?)
             }
             _ => Ok(()),
         }
-    }
-
-    async fn compact(&mut self, revision: i64) -> Outcome {
-        let request = CompactionRequest { revision, physical: true };
-        call_unless_done(&self.options.copy, &request, "has been compacted").await?;
-        self.compacted = revision;
-        Ok(())
     }
 
     /// Grants leases missing on the copy, and revokes those gone from the source. A lease that
@@ -359,9 +369,20 @@ impl Mirror {
         Ok(())
     }
 
+    /// Grants a lease on the copy. One that the source has granted again with another TTL is replaced,
+    /// which takes no revision while it has no keys.
     async fn copy_lease(&self, id: i64) -> Outcome {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let response = retry(&self.options.source, &request).await?;
+        if self.leases.has(id) {
+            let (copy, with_keys) = (&self.options.copy, LeaseTimeToLiveRequest { id, keys: true });
+            let is_current =
+                [0, retry(copy, &request).await?.granted_ttl].contains(&response.granted_ttl);
+            if is_current || !retry(copy, &with_keys).await?.keys.is_empty() {
+                return Ok(());
+            }
+            call_unless_done(copy, &LeaseRevokeRequest { id }, "not found").await?;
+        }
         let ttl = if response.granted_ttl > 0 { response.granted_ttl } else { FALLBACK_TTL_S };
         let request = LeaseGrantRequest { id, ttl };
         call_unless_done(&self.options.copy, &request, "already exists").await?;
@@ -369,37 +390,10 @@ impl Mirror {
         Ok(())
     }
 
-    /// Compares both clusters' hashes at the copy's revision and returns the hash. `latest` is the
-    /// source's latest revision.
-    async fn compare(&mut self, latest: i64) -> Result<u32, Failure> {
-        // When asked for the revision at which it was compacted, etcd returns the hash from before
-        // the compaction. Asking for revision 0 (the latest) avoids that.
-        let at_source = if latest == self.revision { 0 } else { self.revision };
-        for _ in 0..COMPARISONS_MAX {
-            let request = HashKvRequest { revision: at_source };
-            let source = self.options.source.call_without_deadline(&request).await?;
-            let copy =
-                self.options.copy.call_without_deadline(&HashKvRequest { revision: 0 }).await?;
-            match source.compact_revision.cmp(&copy.compact_revision) {
-                Ordering::Greater => self.compact(source.compact_revision).await?,
-                Ordering::Less => {
-                    let at = copy.compact_revision;
-                    return Err(Failure::Rejected(format!(
-                        "the other cluster is compacted at {at}. Run `compaction {at}` here, so \
-                         that both can be compared"
-                    )));
-                }
-                Ordering::Equal if source.hash == copy.hash => return Ok(source.hash),
-                Ordering::Equal => {
-                    return Err(Failure::Rejected(format!(
-                        "the clusters differ at revision {}: HashKV is {} here and {} there",
-                        self.revision, source.hash, copy.hash
-                    )));
-                }
-            }
-        }
-        let text = "this cluster was compacted during the comparison; try again";
-        Err(Failure::Rejected(text.into()))
+    /// Fails unless both clusters have the same data at the copy's revision.
+    async fn verify(&mut self) -> Outcome {
+        let (source, revision) = (Rc::clone(&self.options.source), Revision(self.revision));
+        Ok(verify(&Remote::Retrying(&source), self, revision).await?)
     }
 
     /// Checks that users and roles are unchanged since the copy was made. They are not mirrored.
@@ -415,32 +409,59 @@ impl Mirror {
     }
 }
 
-/// Raises or clears the CORRUPT alarm, which blocks all writes and lease expiry.
-async fn fence(client: &Client, action: AlarmAction) -> Outcome {
-    let alarm = AlarmType::Corrupt as i32;
-    let request =
-        |action: AlarmAction, member_id| AlarmRequest { action: action.into(), member_id, alarm };
-    if action == AlarmAction::Activate {
-        let member_id =
-            retry(client, &StatusRequest {}).await?.header.unwrap_or_default().member_id;
-        return retry(client, &request(action, member_id)).await.map(drop);
+impl Replica for Mirror {
+    async fn compact(&mut self, revision: i64) -> Result<(), FollowError> {
+        let request = CompactionRequest { revision, physical: true };
+        match Remote::Retrying(&self.options.copy).call(&request).await {
+            Err(FollowError::Source(error)) if error.is_compacted() => {}
+            response => drop(response?),
+        }
+        self.compacted = revision;
+        Ok(())
     }
-    for armed in retry(client, &request(AlarmAction::Get, 0)).await?.alarms {
-        if armed.alarm == alarm {
-            retry(client, &request(action, armed.member_id)).await?;
+
+    async fn hash(&mut self) -> Result<(u32, i64), FollowError> {
+        let response = Remote::Retrying(&self.options.copy).hash(Revision::ZERO).await?;
+        Ok((response.hash, response.compact_revision))
+    }
+
+    async fn page(&mut self, key: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), FollowError> {
+        let range = RangeRequest { key, range_end: ALL.into(), limit: PAGE_KEYS, ..<_>::default() };
+        let mut page = Remote::Retrying(&self.options.copy).call(&range).await?;
+        let next = if page.more { page.kvs.pop() } else { None };
+        Ok((page.kvs, next.map(|kv| kv.key)))
+    }
+}
+
+/// A cluster, for the code that this shares with a standby.
+pub enum Remote<'a> {
+    Once(&'a Client),
+    /// Repeats a call until it succeeds or is rejected, so only for idempotent ones.
+    Retrying(&'a Client),
+}
+
+impl cored_follow::Remote for Remote<'_> {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, FollowError> {
+        let (Remote::Once(client) | Remote::Retrying(client)) = self;
+        loop {
+            match client.call(request).await {
+                Err(error) if matches!(self, Remote::Retrying(_)) && !error.is_rejection() => {
+                    sleep(RETRY_DELAY).await
+                }
+                response => return Ok(response?),
+            }
         }
     }
-    Ok(())
+
+    async fn hash(&self, Revision(revision): Revision) -> Result<HashKvResponse, FollowError> {
+        let (Remote::Once(client) | Remote::Retrying(client)) = self;
+        Ok(client.call_without_deadline(&HashKvRequest { revision }).await?)
+    }
 }
 
 /// Retries an idempotent request until it succeeds or is rejected.
 pub async fn retry<C: Call>(client: &Client, request: &C) -> Result<C::Response, Failure> {
-    loop {
-        match client.call(request).await {
-            Err(error) if !error.is_rejection() => sleep(RETRY_DELAY).await,
-            response => return Ok(response?),
-        }
-    }
+    Ok(Remote::Retrying(client).call(request).await?)
 }
 
 /// Like [`retry`], but treats an error ending in `text` as already done.

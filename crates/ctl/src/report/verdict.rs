@@ -1,6 +1,7 @@
 //! Detects problems in a cluster and describes them in plain language. Each rule checks one thing;
 //! the most urgent come first.
 
+use cored_net::client::Down;
 use serde_json::Value;
 
 use crate::links::Links;
@@ -22,18 +23,35 @@ const UTILIZATION_MAX: f64 = 0.8;
 /// Requests that take at least this long are reported.
 const REQUEST_MS: f64 = 1000.0;
 
+const DAY_S: f64 = 86_400.0;
+
+/// A certificate is reported this long before it expires.
+const CERTIFICATE_LEFT_S: f64 = 14.0 * DAY_S;
+
+/// A backup is reported as old after this long.
+const BACKUP_AGE_S: f64 = 2.0 * DAY_S;
+
 #[derive(Clone, Default)]
 pub struct Facts {
     pub name: String,
     pub endpoint: String,
     /// Server name and version.
     pub release: String,
-    pub error: Option<String>,
+    /// In hexadecimal.
+    pub id: String,
+    /// Why it cannot be asked.
+    pub down: Option<Down>,
+    /// Whether it responds at its peer URL nevertheless.
+    pub responds_to_peers: bool,
     /// Two consecutive metric samples.
     pub samples: Option<(Sample, Sample)>,
 }
 
 impl Facts {
+    fn sample(&self) -> Option<&Sample> {
+        self.samples.as_ref().map(|(_, now)| now)
+    }
+
     fn get(&self, name: &str) -> f64 {
         self.samples.as_ref().and_then(|(_, now)| now.get(name)).unwrap_or_default()
     }
@@ -75,6 +93,7 @@ pub fn verdict(
                 "{name} has raised the NOSPACE alarm: writes that need space are rejected. Delete keys and compact, then run \
                  `coredctl alarm disarm`."
             ),
+            "FENCED" => "This cluster is fenced, and rejects writes: another one is taking over from it, or has done so.".to_owned(),
             alarm => format!("{name} has raised the alarm {alarm}."),
         });
     }
@@ -93,6 +112,12 @@ pub fn verdict(
             ));
         }
     }
+    found.extend(
+        standby(&responding, now).filter(|(is_healthy, _)| !is_healthy).map(|(_, line)| line),
+    );
+    found.extend(certificates(&responding, now));
+    found
+        .extend(backup(&responding, now).filter(|(is_recent, _)| !is_recent).map(|(_, line)| line));
     found.extend(slow_disks(&responding));
     found.extend(behind(&responding));
     for member in &responding {
@@ -108,33 +133,109 @@ pub fn verdict(
     found
 }
 
+/// Facts that are no problem, but that an operator checks.
+pub fn notes(members: &[Facts], now: u64) -> Vec<String> {
+    let members: Vec<&Facts> = members.iter().collect();
+    let all = standby(&members, now).into_iter().chain(backup(&members, now));
+    all.filter(|(is_fine, _)| *is_fine).map(|(_, line)| line).collect()
+}
+
+/// Reports the members that cannot be asked. It advises a change only if the others agree.
 fn silent(members: &[Facts]) -> Vec<String> {
-    let mut found = Vec::new();
-    for Facts { name, endpoint, error, samples, .. } in members {
-        match error {
-            Some(error) => found.push(format!(
-                "{name} is not responding at {endpoint}: {error}. Check its process and its network. If it is lost: \
-                 `coredctl member replace {name}`."
-            )),
-            None if samples.is_none() => {
-                found.push(format!(
-                    "{name} has no metrics at {endpoint}, so little is known about it."
-                ));
+    let witnesses: Vec<_> =
+        members.iter().filter_map(|it| Some((&it.name, it.sample()?))).collect();
+    let has_leader = members.iter().any(|it| it.get("etcd_server_has_leader") > 0.0);
+    let (mut found, mut lost) = (Vec::new(), 0);
+    for Facts { name, endpoint, id, down, responds_to_peers, samples, .. } in members {
+        let witness = witnesses.iter().find(|(_, sample)| sample.hears(id));
+        found.extend(match down {
+            None if samples.is_some() => None,
+            None => Some(format!("{name} has no metrics at {endpoint}, so little is known about it.")),
+            Some(Down::Silent { why, .. }) => {
+                let advice = if let Some((other, _)) = witness {
+                    format!("It is running, because {other} hears it. Check its client URL and the firewall.")
+                } else if *responds_to_peers {
+                    "It is running, because its peer port responds. Check its client URL and the firewall.".to_owned()
+                } else if has_leader {
+                    format!("Check its process and its network. If it is lost: `coredctl member replace {name}`.")
+                } else {
+                    lost += 1;
+                    "Check the endpoint, its process and its network.".to_owned()
+                };
+                Some(format!("{name} is not responding at {endpoint}: {why}. {advice}"))
             }
-            None => {}
-        }
+            Some(down) => Some(format!("{name} at {endpoint} {down}. Check the flags of this command.")),
+        });
     }
-    let silent = members.iter().filter(|member| member.error.is_some()).count();
-    if members.len() > 1 && silent * 2 >= members.len() {
+    if !witnesses.is_empty() && lost * 2 >= members.len() {
         let all = members.len();
         let line = format!(
             "Only {} of {all} members are responding, and writes need a majority. Start the others. If they \
              are lost: `coredctl recover`.",
-            all - silent
+            all - lost
         );
         found.insert(0, line);
     }
     found
+}
+
+/// A number of seconds, in the largest unit that keeps it readable.
+fn age(seconds: f64) -> String {
+    match seconds.max(0.0) {
+        seconds @ ..120.0 => format!("{seconds:.0} s"),
+        seconds @ ..7200.0 => format!("{:.0} minutes", seconds / 60.0),
+        seconds if seconds < 2.0 * DAY_S => format!("{:.0} hours", seconds / 3600.0),
+        seconds => format!("{:.0} days", seconds / DAY_S),
+    }
+}
+
+/// Whether a standby is healthy, and its state, according to the member that knows the most.
+fn standby(members: &[&Facts], now: u64) -> Option<(bool, String)> {
+    let caught_up = |it: &Facts| it.get("cored_standby_caught_up_timestamp_seconds");
+    let states =
+        members.iter().filter_map(|it| Some((caught_up(it), it.sample()?.standby.as_deref()?)));
+    let (at, state) =
+        states.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(_, state)| *state != "serving")?;
+    let when = match at > 0.0 {
+        true => format!("was last caught up {} ago", age(now as f64 - at)),
+        false => "has not caught up yet".to_owned(),
+    };
+    let is_healthy = matches!(state, "replicating" | "taking over");
+    let advice = if is_healthy { "" } else { " Run `coredctl follow status`." };
+    Some((is_healthy, format!("This standby's state is {state}, and it {when}.{advice}")))
+}
+
+fn certificates(members: &[&Facts], now: u64) -> Vec<String> {
+    let mut found = Vec::new();
+    for (name, sample) in members.iter().filter_map(|it| Some((&it.name, it.sample()?))) {
+        for (file, expiry_s) in &sample.certificates {
+            match expiry_s - now as f64 {
+                ..0.0 => found.push(format!("{name}'s certificate {file} has expired.")),
+                left_s @ ..CERTIFICATE_LEFT_S => {
+                    found.push(format!("{name}'s certificate {file} expires in {}.", age(left_s)));
+                }
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
+/// Whether the latest backup or archive is recent, and its age. Members forget it when they restart.
+fn backup(members: &[&Facts], now: u64) -> Option<(bool, String)> {
+    let all = |name| members.iter().filter_map(move |it| it.sample()?.get(name));
+    let latest = all("cored_backup_last_timestamp_seconds").reduce(f64::max)?;
+    let started = all("process_start_time_seconds").reduce(f64::max)?;
+    let age_s = now as f64 - if latest > 0.0 { latest } else { started };
+    let line = match latest > 0.0 {
+        true => format!("The latest backup or archive is {} old.", age(age_s)),
+        false => format!(
+            "There has been no backup or archive in the {} since the last start.",
+            age(age_s)
+        ),
+    };
+    // The member that made the latest backup may have restarted since.
+    Some((age_s.min(now as f64 - started) < BACKUP_AGE_S, line))
 }
 
 fn slow_disks(members: &[&Facts]) -> Vec<String> {
@@ -268,6 +369,20 @@ etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {writes}
     }
 
     #[test]
+    fn reports_old_backups_expiring_certificates_and_a_stalled_standby() {
+        let metrics = "process_start_time_seconds 1\ncored_backup_last_timestamp_seconds 740800
+cored_certificate_expiry_timestamp_seconds{file=\"a.crt\"} 1259200
+cored_certificate_expiry_timestamp_seconds{file=\"b.crt\"} 9000000
+cored_standby_state{state=\"stalled\"} 1\ncored_standby_caught_up_timestamp_seconds 999400\n";
+        let expected = [
+            "This standby's state is stalled, and it was last caught up 10 minutes ago. Run `coredctl follow status`.",
+            "a's certificate a.crt expires in 3 days.",
+            "The latest backup or archive is 3 days old.",
+        ];
+        assert_eq!(verdict(&[member("a", 1, metrics)], &no_links(), &[], &[], 1_000_000), expected);
+    }
+
+    #[test]
     fn reports_other_problems() {
         let latest = "etcd_debugging_mvcc_current_revision 9000\n";
         let old = "etcd_debugging_mvcc_current_revision 2000\netcd_server_quota_backend_bytes 100
@@ -277,7 +392,8 @@ etcd_server_leader_changes_seen_total 9\n";
         members[1].release = "cored 0.2.0".to_owned();
         members[2].name = "c".to_owned();
         members[2].endpoint = "c:2379".to_owned();
-        members[2].error = Some("connection refused".to_owned());
+        members[2].down =
+            Some(Down::Silent { why: "connection refused".to_owned(), is_closed: true });
         let slow = [json!({"took_ms": 2500.0, "disk_ms": 2400.0, "queue_ms": 100.0})];
         let expected = [
             "c is not responding at c:2379: connection refused. Check its process and its network. If it is lost: `coredctl member replace c`.",

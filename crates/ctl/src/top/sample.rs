@@ -4,6 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+/// Members ping each other twice a second. One that is silent for this long is not heard.
+pub const SILENT_S: f64 = 1.5;
+
 /// Histogram buckets as (upper bound in seconds, cumulative count), in ascending order.
 pub type Buckets = Vec<(f64, f64)>;
 
@@ -30,15 +33,32 @@ pub struct Sample {
     pub limits: BTreeMap<(String, String), [f64; 3]>,
     /// The `cored_peer_*` metrics without that prefix, and `sent_bytes_total`, by the peer's ID.
     pub peers: BTreeMap<String, BTreeMap<String, f64>>,
+    /// The IDs of the members to which it is connected. etcd has only this.
+    connected: Vec<String>,
+    /// A standby's state.
+    pub standby: Option<String>,
+    /// Each certificate file, with the Unix time in seconds at which it expires.
+    pub certificates: Vec<(String, f64)>,
     /// All metrics without labels.
     plain: BTreeMap<String, f64>,
 }
 
 impl Sample {
     pub fn parse(page: &str, at: Instant) -> Sample {
-        let (methods, plain, limits, peers) = Default::default();
-        let mut sample =
-            Sample { at, methods, disk: Vec::new(), id: String::new(), limits, peers, plain };
+        let (methods, plain, limits, peers, disk, id) = Default::default();
+        let (connected, standby, certificates) = Default::default();
+        let mut sample = Sample {
+            at,
+            methods,
+            disk,
+            id,
+            limits,
+            peers,
+            connected,
+            standby,
+            certificates,
+            plain,
+        };
         let mut coarse = Vec::new();
         for line in page.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else { continue };
@@ -46,7 +66,8 @@ impl Sample {
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
             let label = |name| label(labels, name);
             let bucket = || Some((label("le")?.parse::<f64>().ok()?, value));
-            let method = label("grpc_method").unwrap_or_default().to_owned();
+            let owned = |name| label(name).unwrap_or_default().to_owned();
+            let method = owned("grpc_method");
             match name {
                 "grpc_server_msg_received_total" => {
                     sample.methods.entry(method).or_default().received += value;
@@ -68,15 +89,13 @@ impl Sample {
                     sample.disk.extend(bucket());
                 }
                 "cored_limit_max" | "cored_limit_used" | "cored_limit_rejected_total" => {
-                    let limit =
-                        ["subject", "limit"].map(|it| label(it).unwrap_or_default().to_owned());
+                    let limit = ["subject", "limit"].map(owned);
                     let at = usize::from(name.ends_with("used"))
                         + 2 * usize::from(name.ends_with("total"));
                     sample.limits.entry(limit.into()).or_default()[at] = value;
                 }
                 _ if let Some(name) = name.strip_prefix("cored_peer_") => {
-                    let peer = label("member").unwrap_or_default().to_owned();
-                    sample.peers.entry(peer).or_default().insert(name.to_owned(), value);
+                    sample.peers.entry(owned("member")).or_default().insert(name.to_owned(), value);
                 }
                 // It comes after those, and includes removed members.
                 "etcd_network_peer_sent_bytes_total" => {
@@ -84,7 +103,14 @@ impl Sample {
                         peer.insert("sent_bytes_total".to_owned(), value);
                     }
                 }
-                "etcd_server_id" => sample.id = label("server_id").unwrap_or_default().to_owned(),
+                "etcd_network_active_peers" if value > 0.0 => {
+                    sample.connected.push(owned("Remote"))
+                }
+                "cored_standby_state" if value > 0.0 => sample.standby = Some(owned("state")),
+                "cored_certificate_expiry_timestamp_seconds" => {
+                    sample.certificates.push((owned("file"), value))
+                }
+                "etcd_server_id" => sample.id = owned("server_id"),
                 _ if labels.is_empty() => drop(sample.plain.insert(name.to_owned(), value)),
                 _ => {}
             }
@@ -95,6 +121,14 @@ impl Sample {
             sample.methods.entry(method).or_default().took.extend(bucket);
         }
         sample
+    }
+
+    /// Whether this member has just heard from the one with this hexadecimal ID.
+    pub fn hears(&self, id: &str) -> bool {
+        match self.peers.get(id).and_then(|it| it.get("silent_seconds")) {
+            Some(silent_s) => *silent_s < SILENT_S,
+            None => self.connected.iter().any(|it| it == id),
+        }
     }
 
     /// Returns an unlabelled metric, or `None` if the server lacks it.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::{FOLLOWS, FULL_DISK};
+use cored_store::standby::is_fence;
 use cored_store::txn::cost;
 use pb::AlarmType;
 
@@ -45,6 +46,11 @@ impl Alarms {
 
     pub fn is_standby(&self) -> bool {
         self.0.contains(&(FOLLOWS, 0))
+    }
+
+    /// Whether another cluster has stopped this one's writes, in order to take over.
+    pub fn is_fenced(&self) -> bool {
+        self.logged().any(|(alarm, member_id)| is_fence(&pb::AlarmMember { member_id, alarm }))
     }
 
     /// Whether lease expiry is suspended. A corrupt store must not change on its own, and a

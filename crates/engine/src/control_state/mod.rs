@@ -17,6 +17,7 @@ use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease;
 use cored_store::redo::{Configuration, Control, Epoch};
+use cored_store::standby::SourceRecord;
 use cored_store::tenants;
 use cored_store::types::Revision;
 
@@ -32,6 +33,8 @@ pub struct ControlState {
     pub limits: tenants::Table,
     /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,
+    /// Only a standby changes it, and it keeps it after the takeover.
+    pub source: Arc<SourceRecord>,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
     /// Determines which formats the members may write and send.
@@ -43,6 +46,7 @@ impl Default for ControlState {
     fn default() -> ControlState {
         ControlState {
             published: BTreeMap::new(),
+            source: Arc::default(),
             map: RangeMap::default(),
             leases: lease::Table::default(),
             alarms: Alarms::default(),
@@ -92,6 +96,7 @@ impl ControlState {
             Control::Map { version, ranges } => {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
+            Control::Source(source) => self.source = Arc::clone(source),
             Control::Version(version) => self.version = *version,
             Control::Move { range, to } => {
                 if self.map.source(range, *to).is_some() {
@@ -119,6 +124,9 @@ impl ControlState {
         let raised = |(alarm, member)| Control::Alarm { member, alarm, on: true };
         controls.extend(self.alarms.logged().map(raised));
         controls.extend(self.published.values().cloned().map(Control::Member));
+        if *self.source != SourceRecord::default() {
+            controls.push(Control::Source(Arc::clone(&self.source)));
+        }
         if !self.auth.is_empty() {
             controls.push(Control::Auth(self.auth.record()));
         }
@@ -164,6 +172,7 @@ mod tests {
             Control::Move { range: KeyRange::single(b"a"), to: LaneId(1) },
             Control::Epoch(Epoch { number: 3, ..Epoch::default() }),
             Control::Auth(auth),
+            Control::Source(SourceRecord { cluster_id: 7, ..Default::default() }.into()),
             Control::Limits(vec![tenants::Limit { subject: "ann".into(), ..Default::default() }]),
             Control::LeaseOwner { lease: LeaseId(2), user: "ann".into() },
             Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),

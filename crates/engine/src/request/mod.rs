@@ -11,6 +11,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, ForbiddenKeys, Permit, Principal};
 use cored_store::format_version::Release;
 use cored_store::redo::Chunks;
+use cored_store::standby::SourceRecord;
 use cored_store::tenants::Limit;
 use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
@@ -121,8 +122,8 @@ pub enum Request {
     Import(Box<Import>),
 }
 
-/// A batch of consecutive revisions from the source cluster.
-#[derive(Clone, Debug, PartialEq)]
+/// A batch of consecutive revisions from the source cluster, and its other state.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Import {
     /// The epoch in which the caller started replicating. The import is rejected in any other.
     pub epoch: u64,
@@ -132,6 +133,13 @@ pub struct Import {
     pub revisions: Vec<Chunks>,
     /// All users and roles, if they have changed on the source.
     pub users: Option<Arc<auth::Store>>,
+    /// Leases with their granted TTL at the source in seconds, or 0 if they are gone there. They take
+    /// effect before the revisions.
+    pub leases: Vec<(LeaseId, i64)>,
+    /// All of the source's limits.
+    pub limits: Option<Vec<Limit>>,
+    /// Replaces the source record. After one that has diverged, only the last import is accepted.
+    pub source: Option<Arc<SourceRecord>>,
     /// Whether this is the last import, which promotes the standby.
     pub is_last: bool,
 }

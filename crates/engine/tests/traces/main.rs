@@ -130,7 +130,13 @@ fn request(command: &Command, epoch: u64) -> Request {
                 Chunks::of(vec![Write { key: bytes(key), change }], &Limits::SERVER)
             });
             let (first, revisions, is_last) = (Revision(*first), revisions.collect(), *is_last);
-            Request::Import(Box::new(Import { epoch, first, revisions, users: None, is_last }))
+            Request::Import(Box::new(Import {
+                epoch,
+                first,
+                revisions,
+                is_last,
+                ..Import::default()
+            }))
         }
         _ => unreachable!("it is not a request"),
     }

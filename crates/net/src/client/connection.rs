@@ -6,105 +6,26 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cored_http2::client::{self, Call, PREFIX_BYTES, WeakClient, put_prefix};
-use cored_proto::CODE_NAMES;
 use futures_lite::future::or;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::{Endpoint, Settings};
+use super::{Endpoint, Error, Settings};
 
 /// Minimum interval between keepalive pings, as in etcd's clients. Members disconnect clients that
 /// ping too often, or that ping with no call open.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// Why a call failed.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error("not an endpoint: {0}")]
-    Endpoint(String),
-    #[error("cannot connect: {0}")]
-    Connect(#[from] io::Error),
-    /// The connection was lost or the stream was reset.
-    #[error(transparent)]
-    Broken(client::Error),
-    /// A keepalive ping timed out, or the endpoint is [avoided](super::Client::avoiding).
-    #[error("the server stopped responding")]
-    Silent,
-    /// The server returned an error status.
-    #[error("{}", status_text(*.code, .message))]
-    Status { code: u32, message: String },
-    #[error(transparent)]
-    Authentication(Box<Error>),
-    #[error("not a gRPC response: {0}")]
-    NotGrpc(String),
-    #[error("the server sent a message of {len} bytes; at most {max} are accepted")]
-    TooLarge { len: usize, max: usize },
-    /// The server lacks this HTTP endpoint. The ones `coredctl` uses exist only in cored.
-    #[error("the server has no page {path} (HTTP status {status:?}); is it an etcd server?")]
-    Page { path: String, status: String },
-    /// The command timed out. The text matches etcdctl's.
-    #[error("context deadline exceeded")]
-    Deadline {
-        /// The endpoint and error of the last failed connection attempt.
-        last: Option<(String, Box<Error>)>,
-    },
-}
-
-impl Error {
-    /// Whether the server rejected the call, so that a retry would fail too.
-    pub fn is_rejection(&self) -> bool {
-        match self {
-            Error::Status { code, message } => {
-                let is_busy = message == "etcdserver: too many requests";
-                ![DEADLINE_EXCEEDED, UNAVAILABLE].contains(code) && !is_busy
-            }
-            Error::Authentication(error) => error.is_rejection(),
-            Error::Endpoint(_)
-            | Error::NotGrpc(_)
-            | Error::TooLarge { .. }
-            | Error::Page { .. } => true,
-            _ => false,
-        }
-    }
-
-    /// Whether the call needs a revision that was compacted.
-    pub fn is_compacted(&self) -> bool {
-        matches!(self, Error::Status { message, .. } if message.contains("compacted"))
-    }
-
-    /// Whether the call might succeed on another endpoint.
-    pub(super) fn is_transient(&self) -> bool {
-        matches!(self, Error::Broken(_) | Error::Silent | Error::Status { code: UNAVAILABLE, .. })
-    }
-}
-
-impl From<client::Error> for Error {
-    fn from(error: client::Error) -> Error {
-        match error {
-            client::Error::Status { code, message } => Error::Status { code, message },
-            client::Error::NotGrpc(why) => Error::NotGrpc(why),
-            client::Error::TooLarge { len, max } => Error::TooLarge { len, max },
-            client::Error::Lost(why) if why == SILENT => Error::Silent,
-            broken => Error::Broken(broken),
-        }
-    }
-}
-
 /// The close reason used when a keepalive ping times out.
 const SILENT: &str = "silent";
 
-const DEADLINE_EXCEEDED: u32 = 4;
-/// The gRPC status code for a temporarily unavailable server.
-pub const UNAVAILABLE: u32 = 14;
-
-/// Formats a status as etcd's client does: `etcdserver:` errors appear as the bare message.
-fn status_text(code: u32, message: &str) -> String {
-    if message.starts_with("etcdserver: ") {
-        return message.to_owned();
-    }
-    match CODE_NAMES.get(code as usize) {
-        Some(name) => format!("rpc error: code = {name} desc = {message}"),
-        None => format!("rpc error: code = Code({code}) desc = {message}"),
+fn call_error(error: client::Error) -> Error {
+    match error {
+        client::Error::Status { code, message } => Error::Status { code, message },
+        client::Error::NotGrpc(why) => Error::NotGrpc(why),
+        client::Error::TooLarge { len, max } => Error::TooLarge { len, max },
+        client::Error::Lost(why) if why == SILENT => Error::Silent,
+        broken => Error::Broken(broken.to_string()),
     }
 }
 
@@ -156,7 +77,7 @@ impl Connection {
     ) -> Result<Stream, Error> {
         let head = client::head(&self.address, path, "coredctl");
         let head = metadata.fold(head.extended(), |head, (name, value)| head.with(name, value));
-        Ok(Stream(self.client.start(&Rc::new(head), Bytes::new(), false).await?))
+        self.client.start(&Rc::new(head), Bytes::new(), false).await.map(Stream).map_err(call_error)
     }
 }
 
@@ -200,17 +121,17 @@ impl Stream {
     /// Resumes [`Stream::only_encoded`] with a higher limit after it returned [`Error::TooLarge`].
     pub async fn resume_only(&mut self, bytes_max: usize) -> Result<Bytes, Error> {
         self.0.accept(bytes_max);
-        Ok(self.0.only().await?)
+        self.0.only().await.map_err(call_error)
     }
 
     /// Like [`Stream::next`], without decoding the message.
     pub async fn next_encoded(&mut self) -> Result<Option<Bytes>, Error> {
-        Ok(self.0.next().await?)
+        self.0.next().await.map_err(call_error)
     }
 
     /// Receives the next message, or `None` at the end of the stream. Cancel safe.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Error> {
-        let Some(message) = self.0.next().await? else { return Ok(None) };
+        let Some(message) = self.next_encoded().await? else { return Ok(None) };
         M::decode(message).map(Some).map_err(|error| Error::NotGrpc(error.to_string()))
     }
 }

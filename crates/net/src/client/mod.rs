@@ -2,17 +2,17 @@
 //! `coredctl` is built on it. A new member also uses it to find its peers before its cores start,
 //! so it does not run on the [`runtime`](crate::runtime) executors.
 //!
-//! - `calls`: the API's methods
 //! - `connection`: gRPC over a single connection
 //! - `endpoint`: addresses and sockets
+//! - `probe`: finds out whether a member serves, and why not
 //! - `revisions`: streams a cluster's changes, one revision at a time
 //! - `snapshot`: downloads a backup
 //! - `discovery`: bootstraps a new cluster through a discovery service
 
-mod calls;
 mod connection;
 pub mod discovery;
 mod endpoint;
+mod probe;
 pub mod revisions;
 pub mod snapshot;
 
@@ -26,10 +26,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-pub use calls::{Call, RANGE_STREAM, Response};
 use connection::Connection;
-pub use connection::{Error, Stream, UNAVAILABLE, frame};
+pub use connection::{Stream, frame};
+pub use cored_proto::call::{Call, Down, Error, RANGE_STREAM, Reason, Response, UNAVAILABLE};
 pub use endpoint::{Endpoint, Socket};
+pub use probe::knock;
 
 use crate::tls;
 
@@ -38,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The default flow-control window of a call, sized for high-latency links.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// For each endpoint, whether it must not be used. Never all of them.
+/// For each endpoint, whether it must not be used. If that is all of them, calls fail.
 pub type Avoided = watch::Receiver<Vec<bool>>;
 
 /// User credentials.
@@ -343,12 +344,14 @@ impl Client {
         }
     }
 
+    async fn dial(&self, index: usize) -> Result<Connection, Error> {
+        let endpoint = self.endpoint(&self.settings.endpoints[index])?;
+        Connection::open(endpoint, &self.settings, self.window_bytes, self.until_avoided(index))
+            .await
+    }
+
     async fn connect(&self, index: usize) -> Result<(Connection, Option<String>), Error> {
-        let settings = &self.settings;
-        let endpoint = self.endpoint(&settings.endpoints[index])?;
-        let connection =
-            Connection::open(endpoint, settings, self.window_bytes, self.until_avoided(index))
-                .await?;
+        let (settings, connection) = (&self.settings, self.dial(index).await?);
         let Some(Credentials { name, password }) = settings.credentials.clone() else {
             return Ok((connection, settings.token.clone()));
         };

@@ -23,9 +23,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cored_proto::etcdserverpb::watch_request::RequestUnion;
-use cored_proto::etcdserverpb::{
-    RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
-};
+use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+pub use cored_proto::history::{ALL, Changes, Error, Step, read_at};
 use cored_proto::mvccpb::Event;
 use futures_lite::future::or;
 use prost::Message as _;
@@ -42,38 +41,6 @@ const COMPACTED_WAIT: Duration = Duration::from_secs(1);
 /// was too large, because etcd takes quadratic time to build them: minutes for a deletion of about
 /// 100,000 keys.
 const UNFRAGMENTED_BYTES_MAX: usize = 512 << 20;
-
-/// As both `key` and `range_end`, selects all keys. As `key` alone, a key not expected to exist.
-pub const ALL: &[u8] = &[0];
-
-/// Why the next revision cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The source is unreachable or denied access. [`Revisions::next`] can be called again.
-    #[error(transparent)]
-    Call(#[from] CallError),
-    #[error(
-        "the source has compacted its history up to revision {compacted}; revision {next} is needed"
-    )]
-    Compacted { next: i64, compacted: i64 },
-    /// The source has lost revisions.
-    #[error(
-        "the source's latest revision is {latest}, but it had revision {last} before; was it restored?"
-    )]
-    WentBack { last: i64, latest: i64 },
-    /// The source has reused a revision number for different changes.
-    #[error(
-        "revision {revision} of the source differs from what was read before; was it restored?"
-    )]
-    Differs { revision: i64 },
-    #[error("the source is cluster {found:x}, expected {expected:x}")]
-    OtherCluster { expected: u64, found: u64 },
-    /// A revision was skipped, which is a bug in the source.
-    #[error("the source sent revision {found}, expected {expected}")]
-    Gap { expected: i64, found: i64 },
-    #[error("the source cancelled the watch: {0}")]
-    Ended(String),
-}
 
 /// A revision that was already read, with checksums of its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,26 +71,6 @@ impl KnownRevision {
 
 fn checksum(event: &Event) -> u32 {
     crc32c::crc32c(&event.encode_to_vec())
-}
-
-/// All changes in one revision.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Changes {
-    pub revision: i64,
-    /// In order, so an event's index is its sub-revision. A deletion carries only its key and
-    /// revision.
-    pub events: Vec<Event>,
-}
-
-/// What [`Revisions::next`] returns.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Step {
-    /// The watch was opened or reopened. Changes up to `latest`, the source's revision at that
-    /// time, may be historical rather than live.
-    Opened {
-        latest: i64,
-    },
-    Changes(Changes),
 }
 
 /// Reads a source's revisions. Memory use is bounded by the largest revision or response.
@@ -302,11 +249,6 @@ fn revision(event: &Event) -> i64 {
 /// Returns a cluster's latest revision and ID, using a linearizable read.
 pub async fn latest_revision(client: &Client) -> Result<ResponseHeader, CallError> {
     Ok(client.call(&read_at(0)).await?.header.unwrap_or_default())
-}
-
-/// The cheapest read at `revision`, or at the latest if that is 0.
-pub fn read_at(revision: i64) -> RangeRequest {
-    RangeRequest { key: ALL.into(), revision, count_only: true, ..<_>::default() }
 }
 
 /// Returns a cluster's compacted revision, or 0 if it was never compacted or is very slow to

@@ -79,6 +79,15 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     }
 }
 
+/// When the certificates in a file stop working, in Unix seconds: a chain with the first that
+/// expires, and with `is_bundle` a bundle of CAs with the last. `None` if it has none that is valid.
+pub fn expiry_s(path: &Path, is_bundle: bool) -> Option<i64> {
+    let all = certificates(path, &read(path).ok()?).ok()?;
+    let parsed = all.iter().filter_map(|der| Certificate::parse(der).ok());
+    let times = parsed.map(|it| it.x509.validity().not_after.timestamp());
+    if is_bundle { times.max() } else { times.min() }
+}
+
 /// Loads the trusted CAs from `path`, or from the system trust store.
 pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     let mut roots = Roots::default();

@@ -95,7 +95,7 @@ impl World {
         let states = self.invariants.history.states();
         self.checker.finish(states)?;
         if let Some(following) = &mut self.following {
-            following.finish(states)?;
+            following.finish(states, &self.invariants.history.takeover)?;
         }
         Ok(())
     }

@@ -18,8 +18,9 @@ use serde_json::Value;
 use super::World;
 use super::finish::EarlyStop;
 use crate::checker::{States, Violation};
+use crate::model::Takeover;
 use crate::replicator::Replicator;
-use crate::source::{MemberState, Source};
+use crate::source::{Break, MemberState, Source};
 use crate::trace::Actor;
 
 /// How far the replicators' clock advances per step, during faults and afterwards.
@@ -43,6 +44,10 @@ pub(super) struct Standby {
     /// An earlier import, kept to be delivered again as a duplicate.
     imported: Option<Import>,
     has_taken_over: bool,
+    /// Whether this run may break the source's history.
+    may_break: bool,
+    /// Whether the standby has said that it has diverged without a reason.
+    has_false_divergence: bool,
 }
 
 impl Standby {
@@ -59,14 +64,17 @@ impl Standby {
     }
 
     /// Checks the final state, after the takeover.
-    pub(super) fn finish(&mut self, here: &States) -> Result<(), Violation> {
+    pub(super) fn finish(&mut self, here: &States, takeover: &Takeover) -> Result<(), Violation> {
+        if self.has_false_divergence {
+            return Err(Violation::new("the standby has diverged from an intact source"));
+        }
         while !self.source.borrow().alarm_calls.is_empty() {
             self.source.borrow_mut().deliver(0);
         }
         if self.source.borrow().is_serving() {
             return Err(Violation::new("both the source and this cluster accept writes"));
         }
-        self.source.borrow().check(here)
+        self.source.borrow().check(here, takeover)
     }
 }
 
@@ -79,7 +87,7 @@ impl World {
             self.run_until_idle()?;
             self.tick_all(100);
         }
-        self.following = Some(Standby::default());
+        self.following = Some(Standby { may_break: self.random.one_in(3), ..Standby::default() });
         Ok(())
     }
 
@@ -133,11 +141,18 @@ impl World {
         if let Some(reply) = running.reply.take() {
             let (follows, epoch, users) =
                 (core.engine.follows(), core.engine.term(), Arc::clone(core.engine.auth()));
-            running.follower.on_reply(EngineReply { reply, follows, epoch, users });
+            let source = Arc::clone(&core.engine.control().source);
+            if source.has_diverged() && !following.source.borrow().is_lost {
+                following.has_false_divergence |= !following.source.borrow().is_broken();
+                // The operator gives the source up, and takes over without it.
+                following.source.borrow_mut().apply_break(Break::Lost);
+            }
+            running.follower.on_reply(EngineReply { reply, follows, epoch, users, source });
         }
         following.command.take_if(|(_, report)| !matches!(report.try_recv(), Ok(None)));
         if following.command.is_none() && self.random.one_in(100) {
             let command = match self.random.below(8) {
+                _ if following.source.borrow().is_lost => Command::WithoutSource,
                 0 => Command::Status,
                 1 => Command::Check,
                 // It must be rejected, or else both clusters accept writes in the end.
@@ -168,7 +183,22 @@ impl World {
             }
         }
         let must_stay = matches!(following.command, Some((Command::WithoutSource, _)));
-        if is_faulty && !must_stay && self.random.one_in(400) {
+        // Not during a command: nothing can protect a takeover from a restore of its fenced source.
+        let may_break = following.may_break && following.command.is_none() && source.is_serving();
+        if is_faulty && may_break && !source.is_broken() && self.random.one_in(100) {
+            let lost = self.random.below(6) as i64;
+            let kinds = [
+                Break::Forced(lost),
+                Break::Forced(lost),
+                Break::Restored(lost),
+                Break::Compacted,
+                Break::Lost,
+            ];
+            let kind = kinds[self.random.index(kinds.len())];
+            source.apply_break(kind);
+            self.log(Actor::Network, format_args!("the source is {kind:?}"));
+        }
+        if is_faulty && !must_stay && !source.is_lost && self.random.one_in(400) {
             let states = [MemberState::Up, MemberState::Up, MemberState::Cut, MemberState::Silent];
             let (member, state) = (self.random.index(3), states[self.random.index(states.len())]);
             source.members[member] = state;
@@ -185,11 +215,14 @@ impl World {
         let (is_repeated, is_kept) = (self.random.one_in(4), self.random.one_in(4));
         let following = self.following.as_mut().expect("a replicator is running");
         if let Some(earlier) = following.imported.clone().filter(|_| is_repeated) {
-            let earlier = Import { epoch: import.epoch, ..earlier };
+            // Only revisions have numbers. The other state relies on the order of the requests.
+            let Import { first, revisions, leases, .. } = earlier;
+            let earlier =
+                Import { epoch: import.epoch, first, revisions, leases, ..Import::default() };
             let client = self.clients.len() + member;
             self.send_request_to((member, 0), client, Request::Import(Box::new(earlier)));
         }
-        if is_kept && !import.is_last {
+        if is_kept && !import.revisions.is_empty() {
             self.following.as_mut().expect("as above").imported = Some((**import).clone());
         }
     }
@@ -198,8 +231,10 @@ impl World {
     pub(super) fn take_over(&mut self) -> Result<(), EarlyStop> {
         let Some(following) = &self.following else { return Ok(()) };
         // The first endpoint never recovers.
-        following.source.borrow_mut().members =
-            [MemberState::Cut, MemberState::Up, MemberState::Up];
+        if !following.source.borrow().is_lost {
+            following.source.borrow_mut().members =
+                [MemberState::Cut, MemberState::Up, MemberState::Up];
+        }
         for _ in 0..2000 {
             if self.has_taken_over() {
                 return self.run_until_idle();

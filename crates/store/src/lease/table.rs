@@ -73,6 +73,10 @@ impl Table {
     }
 
     /// All leases, by ascending ID.
+    pub fn get(&self, lease: LeaseId) -> Option<LoggedLease> {
+        self.leases.get(&lease).copied()
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = (LeaseId, LoggedLease)> + '_ {
         self.leases.iter().map(|(lease, logged)| (*lease, *logged))
     }

@@ -8,6 +8,7 @@ use super::{
     PUT, Part, REVOKE, Record, WRITE, Write,
 };
 use crate::format_version::{RECORDS, Release};
+use crate::standby::SourceRecord;
 use crate::types::{LeaseId, Position, Revision};
 
 /// The bytes are not a record or message that this release knows. They have passed a checksum, so
@@ -226,6 +227,9 @@ impl<'a> Reader<'a> {
                 if !has_all_keys || !ranges.is_sorted_by(|a, b| a.0 < b.0) {
                     return Err(self.malformed());
                 }
+            }
+            Control::Member(member) if let Some(source) = SourceRecord::from_member(member) => {
+                return Ok(Control::Source(source.into()));
             }
             // After a newer cluster version, records may use formats unknown to this release.
             Control::Version(version) if version.release > Release::own() => {

@@ -16,11 +16,14 @@ pub use fields::Reader;
 
 use std::collections::BTreeMap;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use cored_proto::authpb::{Role, User};
 use cored_proto::etcdserverpb as pb;
 
 use crate::format_version::{ClusterVersion, RECORDS, Release};
+use crate::standby::SourceRecord;
 use crate::tenants::Limit;
 use crate::types::{KeyRange, LaneId, LeaseId, Position, Revision};
 use fields::{Field, Tagged, number, string};
@@ -177,6 +180,8 @@ pub enum Control {
     },
     /// A member's name and client URLs.
     Member(pb::Member),
+    /// Replaces what a standby knows about its source. It is encoded as a [`Control::Member`].
+    Source(Arc<SourceRecord>),
     Version(ClusterVersion),
     /// Starts an epoch. It is the only record in its entry.
     Epoch(Epoch),
@@ -230,6 +235,7 @@ crate::variants! { Control {
     19 Move { range, to },
     20 Limits(limits),
     21 LeaseOwner { lease, user },
+    never Source,
 } }
 
 const WRITE: u8 = 1;
@@ -339,6 +345,9 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
 
 /// Like [`encode`], for a [`Record::Control`].
 pub fn encode_control(out: &mut Vec<u8>, at: Position, control: &Control, release: Release) {
+    if let Control::Source(source) = control {
+        return encode_control(out, at, &Control::Member(source.to_member()), release);
+    }
     let is_next_grant = control.tag() == GRANTS[0] && release.knows(RECORDS, GRANTS[1]);
     release.check(RECORDS, control.tag());
     begin(out, if is_next_grant { GRANTS[1] } else { control.tag() }, at);

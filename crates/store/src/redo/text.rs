@@ -119,6 +119,7 @@ fn show_control(out: &mut fmt::Formatter<'_>, at: Position, control: &Control) -
         Control::LeaseOwner { lease, user } => {
             write!(out, "lease owner at {at}: {:x} of {}", lease.0, DisplayKey(user))
         }
+        Control::Source(source) => write!(out, "source at {at}: {}", source.to_member().name),
         Control::Auth(auth) => show_auth(out, at, auth),
         Control::Version(ClusterVersion { release, downgrade }) => {
             write!(out, "cluster version at {at}: {release}")?;

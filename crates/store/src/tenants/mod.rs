@@ -76,6 +76,20 @@ impl Table {
         self.defaults().is_some()
     }
 
+    /// The changes that turn this table into one with exactly `limits`. Empty if it is that already.
+    pub fn changes_to(&self, limits: &[Limit]) -> Vec<Limit> {
+        let mut wanted = Table::default();
+        wanted.apply(limits);
+        if wanted == *self {
+            return Vec::new();
+        }
+        let removals = self.limits().into_iter().map(|limit| Limit { max: -1, ..limit });
+        let is_gone = |limit: &Limit| {
+            wanted.0.get(&limit.subject).is_none_or(|it| it[limit.kind() as usize].is_none())
+        };
+        removals.filter(is_gone).chain(wanted.limits()).collect()
+    }
+
     /// The changes that turn an empty table into this one, sorted by subject and kind.
     pub fn limits(&self) -> Vec<Limit> {
         let of_subject = |(subject, maxima): (&Bytes, &Maxima)| {

@@ -111,6 +111,10 @@ impl Leases {
     /// Renews leases. If a lease's logged TTL is below its full TTL, the renewal is logged before
     /// the reply; otherwise a restart would fall back to the shorter one.
     pub fn keep_alive(&mut self, core: &mut Core, origin: Origin, leases: &[LeaseId]) {
+        if core.control.alarms.is_fenced() {
+            // The lease now expires in the cluster that takes over, which would not learn of this.
+            return core.reply_state(origin, Err(Error::Corrupt));
+        }
         let mut to_log = Vec::new();
         let renew = |&lease: &LeaseId| {
             if self.ends.is_ending(lease) {

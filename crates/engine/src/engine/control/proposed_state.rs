@@ -19,6 +19,8 @@ use crate::request::ReplyBody;
 pub struct ProposedState {
     alarms: Alarms,
     auth: Arc<auth::Store>,
+    /// Whether this standby has diverged from its source.
+    pub has_diverged: bool,
 }
 
 impl ProposedState {
@@ -26,6 +28,7 @@ impl ProposedState {
     pub fn begin(&mut self, core: &Core) {
         self.alarms.clone_from(&core.control.alarms);
         self.auth.clone_from(&core.control.auth);
+        self.has_diverged = core.control.source.has_diverged();
     }
 
     /// Raises an alarm for `member`. Returns false if it is already raised.

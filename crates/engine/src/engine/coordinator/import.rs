@@ -6,6 +6,7 @@
 //!
 //! [`Alarms::rejection`]: crate::control_state::Alarms::rejection
 
+use cored_store::redo::Control;
 use cored_store::txn::TxnError;
 use cored_store::types::LaneId;
 
@@ -15,6 +16,10 @@ use crate::engine::reads::all_shards::OperationProgress;
 use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Import, ReplyBody};
 use crate::route::ClaimId;
+
+/// A lease that has ended at the source keeps its keys for this long after a takeover, so that the
+/// cluster first serves the revision that it has reported.
+const ENDED_LEASE_MS: u64 = 1000;
 
 /// The import being applied, if any. Only one runs at a time.
 #[derive(Default)]
@@ -47,13 +52,14 @@ impl Coordinator {
         origin: Origin,
         fx: &mut Effects,
     ) -> OperationProgress {
-        let Import { epoch, first, revisions, users, is_last } = import;
+        let Import { epoch, first, revisions, users, leases, limits, source, is_last } = import;
         // Not `core.control`: the last import may be logged but not yet in effect.
         let follows = self.leading.proposed.follows();
         let is_next = follows && first == core.order.counter().revision.next();
+        let changes = !revisions.is_empty() || users.is_some() || source.is_some();
         let rejected = if epoch != core.epoch() {
             Some(Error::NoLeader)
-        } else if !is_next {
+        } else if !is_next || self.leading.proposed.has_diverged && changes {
             Some(TxnError::FutureRevision.into())
         } else if self.imports.0.is_some()
             // Wait for lease revocations: the import could attach keys to such a lease.
@@ -67,6 +73,19 @@ impl Coordinator {
         if let Some(error) = rejected {
             core.reply_state(origin, Err(error));
             return OperationProgress::Ended;
+        }
+        for (lease, ttl_s) in leases {
+            if core.control.leases.get(lease).is_none_or(|it| it.ttl_s != ttl_s) {
+                core.log_control(Control::Grant { lease, ttl_s });
+            }
+        }
+        let limits = limits.map(|limits| core.control.limits.changes_to(&limits));
+        if let Some(changes) = limits.filter(|changes| !changes.is_empty()) {
+            core.log_control(Control::Limits(changes));
+        }
+        if let Some(source) = source {
+            self.leading.proposed.has_diverged = source.has_diverged();
+            core.log_control(Control::Source(source));
         }
         let take = |writes| (core.order.take_write(core.id), writes);
         let revisions: Vec<_> = revisions.into_iter().map(take).collect();
@@ -85,9 +104,13 @@ impl Coordinator {
             // From now on, leases expire here. Each starts with its full TTL, as after a leader
             // change.
             self.leases.begin(core);
+            for (lease, _) in core.control.leases.iter().filter(|(_, it)| it.ttl_s == 0) {
+                self.leases.ends.clock.grant(lease, 0, 0, core.now_ms() + ENDED_LEASE_MS);
+            }
             self.leading.proposed.end_following(core, &mut self.leading.records, origin);
         } else {
-            core.reply_at(last.unwrap_or(core.position()), origin, Ok(ReplyBody::Done));
+            // Also after those of an earlier import whose caller has given up, so that it can resume.
+            core.reply_after_writes(origin, Ok(ReplyBody::Done));
         }
         if last.is_some() { OperationProgress::Waits } else { OperationProgress::Ended }
     }

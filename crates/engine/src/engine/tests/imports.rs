@@ -28,7 +28,7 @@ fn import(node: &Node, first: i64, revisions: &[&[&str]], is_last: bool) -> Requ
         .map(|(at, keys)| Chunks::of(keys.iter().map(|key| write((at, key))), &Limits::SMALL));
     let (first, revisions) = (Revision(first), revisions.collect());
     let epoch = node.order.epoch();
-    Request::Import(Box::new(Import { epoch, first, revisions, users: None, is_last }))
+    Request::Import(Box::new(Import { epoch, first, revisions, is_last, ..Import::default() }))
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn a_standby_replaces_its_users_and_roles() {
         source.apply(&redo::Auth { enabled, revision: 9, users: users.into(), roles });
         let users = Some(Arc::new(source.clone()));
         let (epoch, first) = (node.order.epoch(), Revision(2));
-        let import = Import { epoch, first, revisions: Vec::new(), users, is_last: false };
+        let import = Import { epoch, first, users, ..Import::default() };
         node.call(0, Request::Import(Box::new(import))).expect("imported");
         assert!(node.engines.iter().all(|engine| engine.auth().record() == source.record()));
     };

@@ -1,16 +1,18 @@
-//! Maps each request type to its gRPC method and response type.
+//! The client's view of a call, without any I/O: each request's method and response, and how it fails.
 
-use cored_proto::Method;
-use cored_proto::coredpb::{
-    LimitListRequest, LimitListResponse, LimitSetRequest, LimitSetResponse,
-};
-use cored_proto::etcdserverpb::*;
-use cored_proto::shape::{self, Shape};
-use cored_proto::v3electionpb::{
+mod error;
+
+use crate::Method;
+use crate::coredpb::{LimitListRequest, LimitListResponse, LimitSetRequest, LimitSetResponse};
+use crate::etcdserverpb::*;
+use crate::shape::{self, Shape};
+use crate::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ResignRequest, ResignResponse,
 };
-use cored_proto::v3lockpb::{LockRequest, LockResponse};
+use crate::v3lockpb::{LockRequest, LockResponse};
 use prost::Message;
+
+pub use error::{Down, Error, Reason, UNAVAILABLE};
 
 /// A request message.
 pub trait Call: Message {

@@ -1,6 +1,6 @@
 //! Startup of a standby (`--follow`). The first member in `--initial-cluster` copies the source's
 //! data, and the others copy that member's checkpoint, so all start at the same revision. Each
-//! member then starts the standby thread ([`follow`]).
+//! member then starts the standby thread.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use cored_disk::file_system::OsFileSystem;
 use cored_follow::Options;
 use cored_store::limits::Limits;
 
-use super::{Failure, bootstrap, discovery};
-use crate::follow::{self, EngineRequests, Source};
+use super::{EngineRequests, Source, reseed, seed};
+use crate::node::{Failure, bootstrap, discovery};
 
 /// Seeds the data directory from the source, if this is the first member's first startup.
-pub(super) fn copy(config: &Config) -> Result<(), Failure> {
+pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
     let Some(service) = config.follow.as_deref().filter(|_| !config.joins) else { return Ok(()) };
     let is_first = config.initial_cluster.first().is_some_and(|(name, _)| *name == config.name);
     if !is_first
@@ -29,18 +29,19 @@ pub(super) fn copy(config: &Config) -> Result<(), Failure> {
         return Ok(());
     }
     let settings = discovery::settings(service)?;
-    follow::copy(config, settings).map_err(Failure::follow)
+    seed::copy(config, settings).map_err(Failure::follow)
 }
 
 /// Returns whether this is a new standby member that must copy the first member's checkpoint.
-pub(super) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
+pub(crate) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
     config.follow.is_some() && !config.joins && !has_data && config.initial_cluster.len() > 1
 }
 
-/// Starts the standby thread if `--follow` is set.
-pub(super) fn start(
+/// Starts the standby thread if `--follow` is set. `restart` must stop this member and start it again.
+pub(crate) fn start(
     config: &Config,
     cluster: u64,
+    restart: impl Fn() + Send + Sync + 'static,
 ) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
     let Some(service) = &config.follow else { return Ok((None, None)) };
     let mut urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
@@ -54,7 +55,12 @@ pub(super) fn start(
     }
     let (endpoints, quota_bytes) = (service.endpoints.clone(), config.quota_bytes);
     let options = Options { endpoints, cluster_id: cluster, quota_bytes, limits: Limits::SERVER };
-    let started = follow::start(discovery::settings(service)?, options, config.data_dir.clone())
-        .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;
+    let reseed = reseed::Trigger { config: config.clone(), cluster, restart: Box::new(restart) };
+    let started =
+        super::start(discovery::settings(service)?, options, config.data_dir.clone(), reseed)
+            .map_err(|source| Failure::System {
+                what: "start the standby thread".into(),
+                source,
+            })?;
     Ok((Some(started.0), Some(started.1)))
 }

@@ -1,0 +1,110 @@
+//! What commands may conclude about a member that they cannot reach. The cause is usually on this
+//! side: a flag, a certificate or a firewall. So a member counts as lost only if it is silent at all its
+//! URLs, and the other members do not hear it either.
+
+use std::time::{Duration, Instant};
+
+use cored_follow::all;
+use cored_follow::survey::{self, Sighting, survey};
+use cored_net::client::revisions::read_at;
+use cored_net::client::{Down, knock};
+use cored_proto::etcdserverpb::{Member, MemberListRequest, ResponseHeader};
+use tokio::time::{sleep, timeout};
+
+use crate::client::Client;
+use crate::top::{SILENT_S, Sample};
+
+/// Probes with a client's settings.
+pub enum Prober<'a> {
+    /// Lists the members, which needs no permission, and which a standby does not leave to its source.
+    Members(&'a Client),
+    /// Reads a key, which etcd 3.4 does linearizably too.
+    Keys(&'a Client),
+}
+
+impl survey::Prober for Prober<'_> {
+    async fn probe(&self, url: &str) -> Result<ResponseHeader, Down> {
+        let header = match self {
+            Prober::Members(client) => {
+                client.only(url).probe(&MemberListRequest { linearizable: true }).await?.header
+            }
+            Prober::Keys(client) => client.only(url).probe(&read_at(0)).await?.header,
+        };
+        Ok(header.unwrap_or_default())
+    }
+
+    async fn knock(&self, url: &str, greeting: &[u8]) -> bool {
+        let (Prober::Members(client) | Prober::Keys(client)) = self;
+        knock(url, greeting, client.settings().dial_timeout).await
+    }
+}
+
+/// Returns the members that any endpoint knows, and what is seen at all their URLs and the endpoints.
+pub async fn look(client: &Client) -> (Vec<Member>, Vec<Sighting>) {
+    let (settings, request) = (client.settings(), MemberListRequest::default());
+    let list =
+        async |url: &String| timeout(settings.dial_timeout, client.only(url).call(&request)).await;
+    let (mut members, mut cluster_id) = (Vec::<Member>::new(), 0);
+    for listed in all(settings.endpoints.iter().map(&list)).await.into_iter().flatten().flatten() {
+        cluster_id = listed.header.unwrap_or_default().cluster_id;
+        members.extend(listed.members);
+    }
+    members.sort_by_key(|member| member.id);
+    members.dedup_by_key(|member| member.id);
+    let seen = survey(&Prober::Members(client), &settings.endpoints, &members, cluster_id).await;
+    (members, seen)
+}
+
+/// One sighting after the other, for an error message.
+pub fn describe(seen: &[Sighting]) -> String {
+    seen.iter().map(Sighting::to_string).collect::<Vec<_>>().join("; ")
+}
+
+/// A member's name, or its ID if it has not started yet.
+pub fn label(member: &Member) -> String {
+    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
+}
+
+/// Fetches the body of `path`, or `None` on any failure.
+pub async fn page(client: &Client, path: &str) -> Option<String> {
+    let page = client.page(path).await.ok()?;
+    let (head, body) = page.split_once("\r\n\r\n")?;
+    (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
+}
+
+/// What one member says about some others.
+pub struct Witness<'a> {
+    pub member: &'a Member,
+    /// One of those that it hears, if any.
+    pub hears: Option<&'a Member>,
+}
+
+/// Asks the other `members`, through their metrics, whether they hear any of the `missing` ones.
+/// Returns those that have responded.
+pub async fn witnesses<'a>(
+    client: &Client,
+    members: &'a [Member],
+    missing: &[&'a Member],
+) -> Vec<Witness<'a>> {
+    let others = || members.iter().filter(|member| !missing.contains(member));
+    let urls = || others().flat_map(|it| &it.client_ur_ls).chain(&client.settings().endpoints);
+    let scrape = async |url: &String| {
+        Some(Sample::parse(&page(&client.only(url), "/metrics").await?, Instant::now()))
+    };
+    let ask = async || {
+        let samples = all(urls().map(&scrape)).await;
+        let witness = |member: &'a Member| {
+            let sample = samples.iter().flatten().find(|it| it.id == format!("{:x}", member.id))?;
+            let hears = missing.iter().find(|it| sample.hears(&format!("{:x}", it.id))).copied();
+            Some(Witness { member, hears })
+        };
+        others().filter_map(witness).collect::<Vec<_>>()
+    };
+    let found = ask().await;
+    if found.iter().all(|it| it.hears.is_none()) {
+        return found;
+    }
+    // It may have stopped just now.
+    sleep(Duration::from_secs_f64(SILENT_S)).await;
+    ask().await
+}

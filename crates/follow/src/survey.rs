@@ -1,0 +1,115 @@
+//! Finds out whether any member of a cluster that seems lost still runs. A closed or silent client
+//! port proves little, so each member is also tried at its peer port.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use cored_handshake::{Hello, JOIN};
+use cored_proto::call::{Down, Reason};
+use cored_proto::etcdserverpb as pb;
+
+use super::all;
+
+/// Reaches single members, with timeouts of a few seconds.
+#[expect(async_fn_in_trait, reason = "everything runs in one task")]
+pub trait Prober {
+    /// Makes a linearizable call at a client URL.
+    async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down>;
+
+    /// Whether a process responds at a peer URL, to `greeting` or to the start of a TLS handshake.
+    async fn knock(&self, url: &str, greeting: &[u8]) -> bool;
+}
+
+/// What was observed at one URL.
+#[derive(Clone, Debug)]
+pub struct Sighting {
+    pub url: String,
+    pub seen: Seen,
+}
+
+#[derive(Clone, Debug)]
+pub enum Seen {
+    Serving(pb::ResponseHeader),
+    Down(Down),
+    /// The member responds at this peer URL, but at none of its client URLs.
+    OnlyToPeers,
+    /// A member's old address now belongs to something else.
+    Unrelated,
+}
+
+impl Sighting {
+    /// Whether the cluster may accept writes, for all that this shows.
+    pub fn may_serve(&self) -> bool {
+        matches!(self.seen, Seen::Serving(_) | Seen::Down(Down::Rejected(..)) | Seen::OnlyToPeers)
+    }
+}
+
+impl fmt::Display for Sighting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let url = &self.url;
+        match &self.seen {
+            Seen::Serving(_) => write!(f, "{url} is serving"),
+            Seen::Down(down) => write!(f, "{url} {down}"),
+            Seen::OnlyToPeers => write!(
+                f,
+                "{url} responds, so that member runs, but its client port is blocked or has another URL"
+            ),
+            Seen::Unrelated => write!(f, "{url} belongs to another cluster or service"),
+        }
+    }
+}
+
+/// Probes `endpoints` and all URLs of `members` concurrently. `cluster_id` is 0 if it is unknown.
+pub async fn survey(
+    prober: &impl Prober,
+    endpoints: &[String],
+    members: &[pb::Member],
+    cluster_id: u64,
+) -> Vec<Sighting> {
+    // Members advertise `localhost` by default. Elsewhere, only the cluster ID shows who responds there.
+    let is_local = endpoints.iter().any(|url| is_loopback(url));
+    let is_usable = |url: &&String| is_local || !is_loopback(url);
+    let mut urls: Vec<&String> = members.iter().flat_map(|it| &it.client_ur_ls).collect();
+    urls.extend(endpoints);
+    urls.sort_unstable();
+    urls.dedup();
+    let look = async |url: &String| {
+        let is_given = endpoints.contains(url);
+        let seen = match prober.probe(url).await {
+            Ok(header) if is_given || cluster_id == 0 || header.cluster_id == cluster_id => {
+                Seen::Serving(header)
+            }
+            Err(Down::Rejected(Reason::NotEtcd, _)) if !is_given => Seen::Unrelated,
+            Ok(_) => Seen::Unrelated,
+            Err(down) => Seen::Down(down),
+        };
+        Sighting { url: url.clone(), seen }
+    };
+    let mut found = all(urls.into_iter().map(&look)).await;
+    found.retain(|it| is_usable(&&it.url) || matches!(it.seen, Seen::Serving(_)));
+    let is_silent = |member: &&pb::Member| {
+        let mut own = found.iter().filter(|it| member.client_ur_ls.contains(&it.url));
+        own.all(|it| matches!(it.seen, Seen::Down(Down::Silent { .. })))
+    };
+    let mut urls: Vec<_> =
+        members.iter().filter(is_silent).flat_map(|it| &it.peer_ur_ls).filter(is_usable).collect();
+    urls.sort_unstable();
+    urls.dedup();
+    let greeting = greeting();
+    let responses = all(urls.iter().map(|url| prober.knock(url, &greeting))).await;
+    let running = urls.into_iter().zip(responses).filter(|(_, responds)| *responds);
+    found.extend(running.map(|(url, _)| Sighting { url: url.clone(), seen: Seen::OnlyToPeers }));
+    found
+}
+
+/// cored responds to the hello of a new member, and etcd to a line that is not HTTP.
+pub fn greeting() -> Vec<u8> {
+    [&Hello::without_id(JOIN).encode()[..], b"\r\n\r\n"].concat()
+}
+
+fn is_loopback(url: &str) -> bool {
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host == "localhost"
+        || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified())
+}

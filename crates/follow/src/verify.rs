@@ -1,0 +1,73 @@
+//! Verifies that a copy has the same history as its source, up to the copy's revision.
+//!
+//! A source that was restored or forced can have its old cluster ID, and reach the same revision with
+//! the same last change. Only a checksum of everything tells, and `HashKV` is one that both sides
+//! maintain. Where the two hashes cannot be compared, all keys are.
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+use cored_proto::history::ALL;
+use cored_proto::mvccpb::KeyValue;
+use cored_store::types::Revision;
+
+use super::{Error, Remote};
+
+/// The copy, which does not change during a verification.
+#[expect(async_fn_in_trait, reason = "everything runs in one task")]
+pub trait Replica {
+    /// Compacts at `revision`, unless it already has at that or a later one.
+    async fn compact(&mut self, revision: i64) -> Result<(), Error>;
+
+    /// `HashKV` at the latest revision, and the compaction revision.
+    async fn hash(&mut self) -> Result<(u32, i64), Error>;
+
+    /// The keys from `first` up to the returned key, which is `None` at the end.
+    async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error>;
+}
+
+/// Compares both at `at`, the copy's latest revision. Fails with [`Error::Diverged`] if they differ.
+pub async fn verify(
+    source: &impl Remote,
+    copy: &mut impl Replica,
+    at: Revision,
+) -> Result<(), Error> {
+    let differs =
+        || Error::Diverged(format!("the source has other data at revision {at}; was it restored?"));
+    // There is no reliable hash at a compaction's own revision.
+    let theirs = match source.hash(at).await {
+        Err(Error::Source(error)) if error.is_compacted() => None,
+        theirs => Some(theirs?).filter(|it| it.compact_revision < at.0),
+    };
+    if let Some(pb::HashKvResponse { hash, compact_revision, .. }) = theirs {
+        if compact_revision > 0 {
+            copy.compact(compact_revision).await?;
+        }
+        let (own, compacted) = copy.hash().await?;
+        if compacted.max(0) == compact_revision.max(0) {
+            if own == hash {
+                return Ok(());
+            }
+            // `etcdutl snapshot restore --bump-revision` compacts, and leaves an entry without a key
+            // that etcd hashes forever.
+            let status = source.call(&pb::StatusRequest {}).await?;
+            if compacted <= 0 || !status.cored_version.is_empty() {
+                return Err(differs());
+            }
+        }
+    }
+    let mut first = Some(Bytes::from_static(ALL));
+    while let Some(key) = first {
+        let (own, next) = copy.page(key.clone()).await?;
+        // With an end, etcd does not count all remaining keys for each page.
+        let (range_end, limit) = (next.clone().unwrap_or(ALL.into()), own.len() as i64 + 1);
+        let range = pb::RangeRequest { key, range_end, limit, revision: at.0, ..<_>::default() };
+        match source.call(&range).await {
+            Err(Error::Source(error)) if error.is_compacted() => {
+                return Err(Error::Overtaken(at));
+            }
+            theirs => (theirs?.kvs == own).then_some(()).ok_or_else(differs)?,
+        }
+        first = next;
+    }
+    Ok(())
+}

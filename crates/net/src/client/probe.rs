@@ -1,0 +1,153 @@
+//! Finds out whether a member serves, and otherwise what exactly was observed. Everything that acts
+//! or advises on a member being down uses this, so that a rejection is never taken for a loss.
+
+use std::cell::Cell;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cored_proto::etcdserverpb::StatusRequest;
+use futures_lite::future::or;
+use rustls::{CertificateError, ClientConnection};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{sleep, timeout};
+
+use super::{Call, Client, Down, Endpoint, Error, Reason, UNAVAILABLE, unary};
+use crate::tls::{self, Trust};
+
+/// If the read is pending for this long, a call that needs no quorum shows whether the member runs.
+const GREETING_DELAY: Duration = Duration::from_millis(200);
+
+/// The gRPC codes for an invalid argument, a denied permission and a missing authentication.
+const DENIALS: [u32; 3] = [3, 7, 16];
+
+impl Client {
+    /// Makes the linearizable call `read` at the first endpoint, without the usual retries. `Ok` means
+    /// that the member is serving. Takes at most `command_timeout`, and twice `dial_timeout` more to
+    /// explain a failure.
+    pub async fn probe<C: Call>(&self, read: &C) -> Result<C::Response, Down> {
+        let (within, responds) = (self.settings.command_timeout, Cell::new(false));
+        let greet = async {
+            sleep(GREETING_DELAY).await;
+            responds.set(matches!(self.greet().await, Ok(()) | Err(Error::Status { .. })));
+            std::future::pending().await
+        };
+        match timeout(within, or(self.read_once(read), greet)).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => Err(self.explain(error).await),
+            Err(_) if responds.get() => Err(Down::NoQuorum),
+            Err(_) => {
+                Err(Down::Silent { why: format!("timed out after {within:?}"), is_closed: false })
+            }
+        }
+    }
+
+    /// Keeps the connection only after a success, because its token or its socket may be stale.
+    async fn read_once<C: Call>(&self, read: &C) -> Result<C::Response, Error> {
+        loop {
+            let kept = self.open.take();
+            let is_new = kept.is_none();
+            let (connection, token) = match kept {
+                Some(open) => open,
+                None => self.connect(0).await?,
+            };
+            let response = async {
+                let mut stream = connection.start(C::PATH, token.as_deref()).await?;
+                unary(&mut stream, read, self.settings.send_bytes_max).await
+            };
+            let response = response.await;
+            if response.is_ok() {
+                self.open.replace(Some((connection, token)));
+            }
+            if response.is_ok() || is_new {
+                return response;
+            }
+        }
+    }
+
+    async fn greet(&self) -> Result<(), Error> {
+        let connection = self.dial(0).await?;
+        let mut stream = connection.start(StatusRequest::PATH, None).await?;
+        unary(&mut stream, &StatusRequest {}, usize::MAX).await.map(drop)
+    }
+
+    async fn explain(&self, error: Error) -> Down {
+        let error = if let Error::Authentication(error) = error { *error } else { error };
+        let rejected = |reason| Down::Rejected(reason, error.to_string());
+        let silent = |is_closed| Down::Silent { why: error.to_string(), is_closed };
+        match &error {
+            Error::Status { code: UNAVAILABLE, .. } => Down::NoQuorum,
+            Error::Status { message, .. } if message.ends_with("for learner") => Down::NoQuorum,
+            Error::Status { code, .. } if DENIALS.contains(code) => rejected(Reason::Credentials),
+            Error::Status { .. } if !error.is_unimplemented() => rejected(Reason::Other),
+            Error::Status { .. } | Error::NotGrpc(_) => rejected(Reason::NotEtcd),
+            Error::Connect(cause) if let Some(reason) = tls_reason(cause) => rejected(reason),
+            Error::Connect(cause) if cause.kind() == io::ErrorKind::ConnectionRefused => {
+                silent(true)
+            }
+            Error::Connect(cause) if cause.kind() == io::ErrorKind::TimedOut => silent(false),
+            // A closed connection can come from a server that rejects us, or from a proxy without one.
+            _ => {
+                let (url, within) = (&self.settings.endpoints[0], self.settings.dial_timeout);
+                let Ok(endpoint) = Endpoint::new(url, None) else { return silent(false) };
+                let is_plain = self.endpoint(url).is_ok_and(|it| it.tls.is_none());
+                match first_byte(&endpoint, &tls_hello(&endpoint), within).await {
+                    Some(TLS_ALERT | TLS_HANDSHAKE) if is_plain => {
+                        Down::Rejected(Reason::Tls, "it requires https:// and a certificate".into())
+                    }
+                    Some(TLS_ALERT | TLS_HANDSHAKE) => rejected(Reason::Tls),
+                    Some(_) => rejected(if is_plain { Reason::NotEtcd } else { Reason::Tls }),
+                    None => match first_byte(&endpoint, b"GET / HTTP/1.0\r\n\r\n", within).await {
+                        Some(_) => rejected(if is_plain { Reason::NotEtcd } else { Reason::Tls }),
+                        None => silent(false),
+                    },
+                }
+            }
+        }
+    }
+}
+
+/// The first byte of a TLS record of these types.
+const TLS_ALERT: u8 = 21;
+const TLS_HANDSHAKE: u8 = 22;
+
+fn tls_reason(error: &io::Error) -> Option<Reason> {
+    use CertificateError::{NotValidForName, NotValidForNameContext};
+    Some(match error.get_ref()?.downcast_ref()? {
+        rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
+            Reason::Name
+        }
+        _ => Reason::Tls,
+    })
+}
+
+/// Whether a process responds at the peer URL `url` within `within`. It needs no credentials: for
+/// `https`, the start of a handshake suffices, and otherwise `greeting` is sent.
+pub async fn knock(url: &str, greeting: &[u8], within: Duration) -> bool {
+    let Ok(endpoint) = Endpoint::new(url, None) else { return false };
+    let greeting = if url.starts_with("https://") { &tls_hello(&endpoint) } else { greeting };
+    first_byte(&endpoint, greeting, within).await.is_some()
+}
+
+/// A `ClientHello`, or nothing if the endpoint has no valid host name.
+fn tls_hello(endpoint: &Endpoint) -> Vec<u8> {
+    let hello = || {
+        let config = Arc::new(tls::client(Trust::All, None).ok()?);
+        let mut hello = Vec::new();
+        ClientConnection::new(config, endpoint.tls_name().ok()?)
+            .ok()?
+            .write_tls(&mut hello)
+            .ok()?;
+        Some(hello)
+    };
+    hello().unwrap_or_default()
+}
+
+async fn first_byte(endpoint: &Endpoint, request: &[u8], within: Duration) -> Option<u8> {
+    let exchange = async {
+        let mut socket = endpoint.dial().await.ok()?;
+        socket.write_all(request).await.ok()?;
+        socket.read_u8().await.ok()
+    };
+    timeout(within, exchange).await.ok()?
+}

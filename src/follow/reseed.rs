@@ -1,0 +1,120 @@
+//! `coredctl follow reseed`: replaces a standby by a new one, on the same members.
+//!
+//! ```text
+//! write the marker ─▶ restart ─▶ wait until no other member runs the old cluster ─▶ delete the data
+//!                  ─▶ start as on the first day ─▶ remove the marker
+//! ```
+//!
+//! The marker holds the old cluster ID and the members, so every step can be repeated after a crash.
+//! The new cluster's ID derives from the old one, so a member that missed the command cannot join it.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, fs, io, thread};
+
+use cored_config::Config;
+use cored_disk::data_dir::{self, read_identity};
+use cored_disk::file_system::{FileSystem as _, OsFileSystem};
+
+use crate::node::{Failure, bootstrap};
+
+/// The interval at which a member checks whether the others have restarted too.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Starts the reseeding of a running member.
+pub(super) struct Trigger {
+    pub(super) config: Config,
+    pub(super) cluster: u64,
+    pub(super) restart: Box<dyn Fn() + Send + Sync>,
+}
+
+impl fmt::Debug for Trigger {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Trigger").finish_non_exhaustive()
+    }
+}
+
+impl Trigger {
+    /// `members` has the form of `--initial-cluster`. Blocks the thread.
+    pub(super) fn pull(&self, members: &str) -> Result<(), String> {
+        let text = format!("{:x} {members}", self.cluster);
+        let (_, config) =
+            parse(&text, &self.config).ok_or("the members are invalid, or lack this one")?;
+        cored_disk::initial_cluster::members(&config).map_err(|error| error.to_string())?;
+        let path = marker(&config);
+        let written = OsFileSystem.replace(&path, &path.with_extension("new"), text.as_bytes());
+        written.map_err(|error| format!("{}: {error}", path.display()))?;
+        (self.restart)();
+        Ok(())
+    }
+}
+
+fn marker(config: &Config) -> PathBuf {
+    config.data_dir.join("reseed")
+}
+
+/// Returns a marker's cluster ID, and the settings for the new cluster.
+fn parse(marker: &str, config: &Config) -> Option<(u64, Config)> {
+    let (cluster, members) = marker.split_once(' ')?;
+    let initial_cluster = Config::parse_cluster(members).ok()?;
+    let (_, own_urls) = initial_cluster.iter().find(|(name, _)| *name == config.name)?;
+    let config = Config {
+        advertise_peer_urls: own_urls.clone(),
+        initial_cluster,
+        cluster_token: format!("reseeded-{cluster}"),
+        discovery: None,
+        joins: false,
+        force_new_cluster: false,
+        ..config.clone()
+    };
+    Some((u64::from_str_radix(cluster, 16).ok()?, config))
+}
+
+/// If this member is being reseeded, deletes its old data and returns the settings for the new cluster.
+pub(crate) fn prepare(config: Config) -> Result<Config, Failure> {
+    let path = marker(&config);
+    if config.follow.is_none() || !path.exists() {
+        return Ok(config);
+    }
+    let text = fs::read_to_string(&path).map_err(failed(&path))?;
+    let (old, config) =
+        parse(&text, &config).ok_or(io::ErrorKind::InvalidData.into()).map_err(failed(&path))?;
+    let member = config.member_dir();
+    let _lock = data_dir::lock(&member)?;
+    if read_identity(&OsFileSystem, &member)?.is_none_or(|identity| identity.cluster == old) {
+        tracing::warn!("reseeding: this member deletes its data once all others have stopped too");
+        while matches!(bootstrap::begin(&config), Err(bootstrap::Error::OtherCluster(id)) if id == old)
+        {
+            thread::sleep(POLL_INTERVAL);
+        }
+        // A `--wal-dir` of its own may have other files.
+        let is_log = |name: &str| [".wal", ".spare", ".new"].iter().any(|it| name.ends_with(it));
+        remove_in(&config.wal_dir, is_log).map_err(failed(&config.wal_dir))?;
+        let is_data =
+            |name: &str| [cored_disk::checkpoints::DIRECTORY, data_dir::IDENTITY].contains(&name);
+        remove_in(&member, is_data).map_err(failed(&member))?;
+    }
+    Ok(config)
+}
+
+/// Called once this member has data, from which it starts in the future.
+pub(crate) fn finish(config: &Config) -> Result<(), Failure> {
+    if !marker(config).exists() {
+        return Ok(());
+    }
+    remove_in(&config.data_dir, |name| name == "reseed").map_err(failed(&marker(config)))
+}
+
+/// Durably removes the selected files and directories in `directory`.
+fn remove_in(directory: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
+    for name in OsFileSystem.list(directory)?.iter().filter(|name| is_selected(name)) {
+        let path = directory.join(name);
+        if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
+    }
+    OsFileSystem.sync_directory(directory)
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
+    let path = path.to_owned();
+    move |source| cored_disk::Error::Directory { path, source }.into()
+}
