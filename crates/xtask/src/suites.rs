@@ -172,7 +172,7 @@ pub const SUITES: &[Suite] = &[
         needs: &[DEBUG, ETCD],
         steps: &[
             "tests --test integration follow:: -- --ignored --nocapture --test-threads 1",
-            "tests --test integration -- --ignored archive:: exact_mirror::",
+            "tests --test integration -- --ignored archive:: exact_mirror:: round_trips:: standby_history::",
         ],
     },
     Suite {

@@ -1,0 +1,214 @@
+//! A standby whose source does not continue its history, and the leases and limits that it inherits.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::common::http::{b64, number};
+use crate::common::wait::{Period, pace, wait_until};
+use crate::common::{self, Http, Server, ctl};
+use crate::follow::{etcd, start_standby};
+use crate::standby_faults::{metric, standby, take_over};
+use std::time::Duration;
+
+fn status(port: u16) -> Result<String, String> {
+    ctl::run(&[port], &["follow", "status"])
+}
+
+fn wait_for_revision(port: u16, revision: i64) {
+    let line = format!("revision  {revision}, 0 behind");
+    wait_until("it has caught up", || status(port).is_ok_and(|it| it.contains(&line)));
+}
+
+fn local_value(port: u16, key: &str) -> Value {
+    let range = json!({ "key": b64(key), "serializable": true });
+    Http::connect(port).call("/v3/kv/range", &range).expect("a response").1["kvs"][0]["value"]
+        .clone()
+}
+
+fn assert_diverged(port: u16) {
+    wait_until("it has diverged", || {
+        status(port).is_err_and(|it| it.contains("state     diverged"))
+    });
+    let page = |path| Http::connect(port).request("GET", path, b"").expect("a response").text();
+    wait_until("it is not ready", || page("/readyz").contains("standby failed: diverged"));
+    wait_until("the metrics say so", || page("/metrics").contains("state=\"diverged\"} 1"));
+    ctl::wait_for_report(&[port], &["state is diverged"]);
+}
+
+/// The source keeps its cluster ID, and has the same revision and last change as before.
+#[test]
+fn a_source_with_another_history_is_never_followed_until_the_standby_is_seeded_again() {
+    let mut source = Server::start();
+    let (data, earlier) = (source.place.data(), source.place.directory.path().join("earlier"));
+    source.stop();
+    assert!(Command::new("cp").arg("-a").args([&data, &earlier]).status().expect("cp").success());
+    source.restart();
+    let mut standby = start_standby(&source, 3, &["--follow-reads=local"]);
+    let ports = standby.ports();
+    source.put("key", "undone");
+    let last = source.put("heartbeat", "x");
+    ports.iter().for_each(|port| wait_for_revision(*port, last));
+
+    standby.members.iter_mut().for_each(|member| member.process.kill());
+    source.stop();
+    std::fs::remove_dir_all(&data).expect("removed");
+    std::fs::rename(&earlier, &data).expect("moved");
+    source.restart();
+    source.put("key", "new");
+    assert_eq!(source.put("heartbeat", "x"), last);
+    let last = source.put("later", "x");
+    (0..3).for_each(|at| standby.restart(at));
+    (0..3).for_each(|at| standby.wait_ready(at));
+    ports.iter().for_each(|port| assert_diverged(*port));
+    assert_eq!(local_value(ports[0], "later"), Value::Null);
+    ctl::run(&ports, &["follow", "take-over"]).expect_err("it has other data");
+
+    let text = ctl::run(&ports[1..2], &["follow", "reseed"]).expect_err("it asks");
+    assert!(
+        text.contains("next      coredctl follow reseed") && text.contains("nothing was changed")
+    );
+    let logs: Vec<_> = standby.members.iter().map(|it| it.process.output.text().len()).collect();
+    ctl::run(&ports[1..2], &["follow", "reseed", "--yes"]).expect("all members restart");
+    for (member, from) in standby.members.iter().zip(logs) {
+        assert!(
+            member.process.output.wait_for(common::READY, from),
+            "{}",
+            member.process.output.text()
+        );
+    }
+    ports.iter().for_each(|port| wait_for_revision(*port, last));
+    standby.members[0].process.kill();
+    standby.restart(0);
+    standby.wait_ready(0);
+    wait_until("it takes over", || ctl::run(&ports[..1], &["follow", "take-over"]).is_ok());
+    assert_eq!(local_value(ports[0], "key"), b64("new"));
+}
+
+#[test]
+fn a_standby_diverges_if_its_source_is_replaced_or_compacts_past_it() {
+    for is_replaced in [true, false] {
+        let mut source = Server::start();
+        let mut standby = standby(&[source.port()], &[]);
+        wait_for_revision(standby.port(), source.put("key", "x"));
+        standby.process.kill();
+        if is_replaced {
+            source.stop();
+            std::fs::remove_dir_all(source.place.data()).expect("removed");
+            source.restart_with(|command| _ = command.arg("--initial-cluster-token=other"));
+        }
+        let last = (0..3).map(|_| source.put("key", "x")).max();
+        if !is_replaced {
+            assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": last })).0, 200);
+        }
+        let follow = format!("--follow=http://127.0.0.1:{}", source.port());
+        standby.restart_with(|command| _ = command.arg(&follow));
+        assert_diverged(standby.port());
+        // It needs neither its memory nor its source to know.
+        source.process.kill();
+        standby.process.kill();
+        standby.restart_with(|command| _ = command.arg(&follow));
+        assert_eq!(metric(&standby, "cored_standby_state{state=\"diverged\"}"), 1.0);
+        let text = take_over(&standby, &["--without-source"]).expect_err("it asks");
+        assert!(text.contains("It has diverged"), "{text}");
+    }
+}
+
+fn lease(server: &Server, call: &str, body: Value) -> Value {
+    server.call(&format!("/v3/lease/{call}"), &body).1
+}
+
+#[test]
+fn a_fenced_cored_renews_no_lease_and_its_successor_has_its_last_ttls_and_limits() {
+    let source = Server::start();
+    let root = |port, words: &str| {
+        let words: Vec<_> = words.split(' ').chain(["--user=root:pw"]).collect();
+        ctl::output(
+            ctl::without_timeouts().arg(format!("--endpoints=127.0.0.1:{port}")).args(words),
+        )
+    };
+    lease(&source, "grant", json!({ "ID": 1, "TTL": 1000 }));
+    let standby = standby(&[source.port()], &["--follow-user=root:pw"]);
+    wait_for_revision(standby.port(), source.put("key", "x"));
+    lease(&source, "revoke", json!({ "ID": 1 }));
+    lease(&source, "grant", json!({ "ID": 1, "TTL": 2000 }));
+    for words in [
+        "user add root:pw",
+        "user grant-role root root",
+        "auth enable",
+        "limit set --prefix a/ --keys 7",
+    ] {
+        root(source.port(), words).expect(words);
+    }
+    wait_until("the limit is copied", || {
+        root(standby.port(), "limit list").is_ok_and(|it| it.contains("a/"))
+    });
+    root(standby.port(), "limit set --prefix b/ --keys 8").expect("the source knows the token");
+    root(source.port(), "auth disable").expect("disabled");
+    wait_until("it takes over", || root(standby.port(), "follow take-over").is_ok());
+
+    let limits = ctl::run(&[standby.port()], &["limit", "list"]).expect("the limits");
+    assert!(limits.contains("a/") && limits.contains("b/"), "{limits}");
+    assert_eq!(number(&lease(&standby, "timetolive", json!({ "ID": 1 }))["grantedTTL"]), 2000);
+    let renewal = lease(&source, "keepalive", json!({ "ID": 1 })).to_string();
+    assert!(renewal.contains("is fenced"), "{renewal}");
+    for path in ["/health", "/readyz", "/metrics"] {
+        let page = || source.http().request("GET", path, b"").expect("a response").text();
+        wait_until(path, || {
+            page().to_lowercase().contains("fenced") && !page().contains("CORRUPT")
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs an etcd"]
+fn a_lease_lives_for_as_long_as_a_fenced_etcd_renews_it() {
+    const TTL_S: u64 = 10;
+    let source = etcd();
+    let standby = standby(&[source.port()], &[]);
+    wait_for_revision(standby.port(), source.put("key", "x"));
+    lease(&source, "grant", json!({ "ID": 1, "TTL": TTL_S }));
+    assert_eq!(
+        source.call("/v3/kv/put", &json!({ "key": b64("lock"), "value": b64("x"), "lease": 1 })).0,
+        200
+    );
+    take_over(&standby, &[]).expect("it takes over");
+    let period = Period::of(Duration::from_secs(TTL_S + 3));
+    while !period.is_over() {
+        // On a stalled machine, the holder may really lose its lock.
+        let is_held = standby.get("lock").is_some();
+        let ttl = lease(&source, "timetolive", json!({ "ID": 1 }));
+        if number(&ttl["TTL"]) <= 0 {
+            break;
+        }
+        assert!(is_held, "it has expired here, but not at the source: {ttl}");
+        lease(&source, "keepalive", json!({ "ID": 1 }));
+        pace(Duration::from_millis(500));
+    }
+    wait_until("it expires without renewals", || standby.get("lock").is_none());
+}
+
+#[test]
+fn an_endpoint_of_another_cluster_is_never_used_and_a_lost_source_is_not_copied() {
+    let (mut source, other) = (Server::start(), Server::start());
+    let mut standby = standby(&[source.port()], &[]);
+    wait_for_revision(standby.port(), source.put("key", "x"));
+    source.process.kill();
+    standby.process.kill();
+    let follow =
+        format!("--follow=http://127.0.0.1:{},http://127.0.0.1:{}", other.port(), source.port());
+    standby.restart_with(|command| _ = command.arg(&follow));
+    wait_until("it says why", || {
+        status(standby.port()).is_err_and(|it| it.contains("belongs to another cluster"))
+    });
+    assert!(standby.http().put("key", "y").expect("a response").is_err());
+    assert_eq!(other.get("key"), None);
+    source.restart();
+    wait_for_revision(standby.port(), source.put("key", "z"));
+
+    drop((source, other));
+    wait_until("the data stays", || {
+        let text = ctl::run(&[standby.port()], &["follow", "reseed"]).expect_err("no source");
+        text.contains("the only copy")
+    });
+}
