@@ -25,7 +25,7 @@ storage:
   # Empty for the default class. The WAL needs a fast disk: below 10 ms for a durable write.
   class: ""
 
-# By default cored uses all CPUs of the node, regardless of the pod's limits.
+# Without it, cored uses as many cores as the pod's CPU limit allows, or else all CPUs of the node.
 cores: 2
 resources:
   requests: { cpu: "2", memory: 2Gi }

@@ -148,6 +148,33 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a corrupt block, and has not repaired it. Its log says why."
 
+      - alert: CoredCertificateExpires
+        expr: cored_certificate_expiry_timestamp_seconds{job="cored"} - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires within two weeks."
+
+      # Members forget the time when they restart, so this looks back further than it allows.
+      - alert: CoredBackupIsOld
+        expr: time() - max by (job, namespace) (max_over_time(cored_backup_last_timestamp_seconds{job="cored"}[3d])) > 2 * 86400
+        for: 1d
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has had no backup or archive for days."
+
+      - alert: CoredStandbyDiverged
+        expr: cored_standby_state{job="cored", state="diverged"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The standby {{ $labels.instance }} has diverged from its source. Run coredctl follow status."
+
+      - alert: CoredStandbyIsStalled
+        expr: cored_standby_state{job="cored", state=~"stalled|seeding"} == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The standby {{ $labels.instance }} is {{ $labels.state }}. Run coredctl follow status."
+
       - alert: CoredStandbyLags
         expr: cored_standby_lag_revisions{job="cored"} > 10000
         for: 2m

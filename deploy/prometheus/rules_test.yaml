@@ -125,6 +125,37 @@ tests:
             exp_annotations:
               summary: Member cd is out of space, and writes are rejected. Free up space. If it exceeded the quota, also disarm the alarm.
 
+  - name: an expiring certificate, an old backup, and standbys without the latest data
+    interval: 1m
+    input_series:
+      - { series: 'cored_certificate_expiry_timestamp_seconds{job="cored", instance="a", file="a.crt"}', values: "86400x5" }
+      - { series: 'cored_certificate_expiry_timestamp_seconds{job="cored", instance="a", file="b.crt"}', values: "9000000x5" }
+      - { series: 'cored_backup_last_timestamp_seconds{job="cored", instance="a"}', values: "60x5000" }
+      - { series: 'cored_standby_state{job="cored", instance="a", state="diverged"}', values: "1x5" }
+      - { series: 'cored_standby_state{job="cored", instance="b", state="stalled"}', values: "1x5" }
+    alert_rule_test:
+      - alertname: CoredCertificateExpires
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cored, instance: a, file: a.crt }
+            exp_annotations: { summary: The certificate a.crt of a expires within two weeks. }
+      - { alertname: CoredBackupIsOld, eval_time: 2d, exp_alerts: [] }
+      - alertname: CoredBackupIsOld
+        eval_time: 74h
+        exp_alerts:
+          - exp_labels: { severity: warning, job: cored }
+            exp_annotations: { summary: The cluster has had no backup or archive for days. }
+      - alertname: CoredStandbyDiverged
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: cored, instance: a, state: diverged }
+            exp_annotations: { summary: The standby a has diverged from its source. Run coredctl follow status. }
+      - alertname: CoredStandbyIsStalled
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: cored, instance: b, state: stalled }
+            exp_annotations: { summary: The standby b is stalled. Run coredctl follow status. }
+
   - name: one standby lags, and another has lost its source
     interval: 1m
     input_series:
