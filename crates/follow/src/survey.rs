@@ -54,7 +54,7 @@ impl fmt::Display for Sighting {
                 f,
                 "{url} responds, so that member runs, but its client port is blocked or has another URL"
             ),
-            Seen::Unrelated => write!(f, "{url} belongs to another cluster or service"),
+            Seen::Unrelated => write!(f, "{url} belongs to another service"),
         }
     }
 }
@@ -74,12 +74,12 @@ pub async fn survey(
     urls.sort_unstable();
     urls.dedup();
     let look = async |url: &String| {
-        let is_given = endpoints.contains(url);
         let seen = match prober.probe(url).await {
-            Ok(header) if is_given || cluster_id == 0 || header.cluster_id == cluster_id => {
+            // At a member's address, another cluster is probably this one after a restore.
+            Ok(header) if is_usable(&url) || header.cluster_id == cluster_id => {
                 Seen::Serving(header)
             }
-            Err(Down::Rejected(Reason::NotEtcd, _)) if !is_given => Seen::Unrelated,
+            Err(Down::Rejected(Reason::NotEtcd, _)) if !endpoints.contains(url) => Seen::Unrelated,
             Ok(_) => Seen::Unrelated,
             Err(down) => Seen::Down(down),
         };

@@ -230,10 +230,11 @@ impl World {
     /// The takeover must complete once failures stop, if it has not in the random phase.
     pub(super) fn take_over(&mut self) -> Result<(), EarlyStop> {
         let Some(following) = &self.following else { return Ok(()) };
-        // The first endpoint never recovers.
+        // The first endpoint never recovers, except that a standby must see all to know of a restore.
+        let first =
+            if following.source.borrow().is_broken() { MemberState::Up } else { MemberState::Cut };
         if !following.source.borrow().is_lost {
-            following.source.borrow_mut().members =
-                [MemberState::Cut, MemberState::Up, MemberState::Up];
+            following.source.borrow_mut().members = [first, MemberState::Up, MemberState::Up];
         }
         for _ in 0..2000 {
             if self.has_taken_over() {
