@@ -285,7 +285,8 @@ fn the_report_names_a_corrupt_block_and_a_member_that_copies_a_checkpoint() {
     network.cluster.members[lost].process.kill();
     std::fs::remove_dir_all(network.cluster.members[lost].place.data()).expect("removed");
     wait_until("it is replaced", || {
-        ctl::run(&[ports[leader]], &["member", "replace", "--yes", &format!("m{lost}")]).is_ok()
+        let words = ["member", "replace", "--yes", &format!("m{lost}")];
+        ctl::run(&[ports[leader]], &words).inspect_err(|error| println!("{error}")).is_ok()
     });
     network.hosts.set(Faults { bits_per_s: Some(2_000_000), ..<_>::default() });
     network.cluster.restart_with(lost, |command| {

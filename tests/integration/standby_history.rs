@@ -212,3 +212,16 @@ fn an_endpoint_of_another_cluster_is_never_used_and_a_lost_source_is_not_copied(
         text.contains("the only copy")
     });
 }
+
+#[test]
+#[ignore = "needs an etcd"]
+fn an_etcd_whose_client_port_is_blocked_is_not_lost() {
+    let mut source = etcd();
+    let standby = standby(&[source.port()], &[]);
+    wait_for_revision(standby.port(), source.put("key", "x"));
+    source.stop();
+    let elsewhere = format!("--listen-client-urls=http://127.0.0.1:{}", common::free_port());
+    source.restart_with(|command| _ = command.arg(elsewhere));
+    let text = take_over(&standby, &["--without-source", "--yes"]).expect_err("it runs");
+    assert!(text.contains("its client port is blocked"), "{text}");
+}

@@ -16,7 +16,7 @@ pub trait Prober {
     /// Makes a linearizable call at a client URL.
     async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down>;
 
-    /// Whether a process responds at a peer URL, to `greeting` or to the start of a TLS handshake.
+    /// Whether a cored or an etcd responds at a peer URL. `greeting` is what a cored expects.
     async fn knock(&self, url: &str, greeting: &[u8]) -> bool;
 }
 
@@ -89,7 +89,7 @@ pub async fn survey(
     found.retain(|it| is_usable(&&it.url) || matches!(it.seen, Seen::Serving(_)));
     let is_silent = |member: &&pb::Member| {
         let mut own = found.iter().filter(|it| member.client_ur_ls.contains(&it.url));
-        own.all(|it| matches!(it.seen, Seen::Down(Down::Silent { .. })))
+        own.all(|it| matches!(it.seen, Seen::Down(Down::Silent { .. }) | Seen::Unrelated))
     };
     let mut urls: Vec<_> =
         members.iter().filter(is_silent).flat_map(|it| &it.peer_ur_ls).filter(is_usable).collect();
@@ -102,7 +102,7 @@ pub async fn survey(
     found
 }
 
-/// cored responds to the hello of a new member, and etcd to a line that is not HTTP.
+/// The hello of a new member, to which cored responds. The line ends make an HTTP server give up.
 pub fn greeting() -> Vec<u8> {
     [&Hello::without_id(JOIN).encode()[..], b"\r\n\r\n"].concat()
 }

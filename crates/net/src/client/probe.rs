@@ -121,12 +121,23 @@ fn tls_reason(error: &io::Error) -> Option<Reason> {
     })
 }
 
-/// Whether a process responds at the peer URL `url` within `within`. It needs no credentials: for
-/// `https`, the start of a handshake suffices, and otherwise `greeting` is sent.
+/// Whether a member responds at the peer URL `url`. It needs no credentials: for `https`, the start of
+/// a handshake suffices. Otherwise the response must be cored's to `greeting`, which starts with the
+/// same magic bytes, or etcd's, because a proxy responds without a member too.
 pub async fn knock(url: &str, greeting: &[u8], within: Duration) -> bool {
     let Ok(endpoint) = Endpoint::new(url, None) else { return false };
-    let greeting = if url.starts_with("https://") { &tls_hello(&endpoint) } else { greeting };
-    first_byte(&endpoint, greeting, within).await.is_some()
+    if url.starts_with("https://") {
+        let first = first_byte(&endpoint, &tls_hello(&endpoint), within).await;
+        return matches!(first, Some(TLS_ALERT | TLS_HANDSHAKE));
+    }
+    let is_cored = async {
+        greeting.starts_with(&exchange(&endpoint, greeting, 4, within).await?).then_some(())
+    };
+    let is_etcd = async {
+        let page = exchange(&endpoint, b"GET /version HTTP/1.0\r\n\r\n", 4096, within).await?;
+        String::from_utf8_lossy(&page).contains("etcdserver").then_some(())
+    };
+    is_cored.await.is_some() || is_etcd.await.is_some()
 }
 
 /// A `ClientHello`, or nothing if the endpoint has no valid host name.
@@ -144,10 +155,22 @@ fn tls_hello(endpoint: &Endpoint) -> Vec<u8> {
 }
 
 async fn first_byte(endpoint: &Endpoint, request: &[u8], within: Duration) -> Option<u8> {
+    Some(exchange(endpoint, request, 1, within).await?[0])
+}
+
+/// Sends `request`, and returns up to `len` of the first bytes that arrive. etcd does not close the
+/// connection, so this cannot wait for the end.
+async fn exchange(
+    endpoint: &Endpoint,
+    request: &[u8],
+    len: usize,
+    within: Duration,
+) -> Option<Vec<u8>> {
     let exchange = async {
-        let mut socket = endpoint.dial().await.ok()?;
+        let (mut socket, mut response) = (endpoint.dial().await.ok()?, vec![0; len]);
         socket.write_all(request).await.ok()?;
-        socket.read_u8().await.ok()
+        let count = socket.read(&mut response).await.ok()?;
+        (count > 0).then(|| response[..count].to_vec())
     };
     timeout(within, exchange).await.ok()?
 }
