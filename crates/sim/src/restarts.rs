@@ -60,8 +60,8 @@ impl Restarts {
             self.guarded.insert(member);
         }
         // An operator can ask for the status of a member that does not serve yet. It shows how far
-        // the member has caught up, and exposes no data.
-        if matches!(request, Request::Status) {
+        // the member has caught up, and exposes no data. A slice's reply names the requested revision.
+        if matches!(request, Request::Status | Request::Slice(_)) {
             return;
         }
         let reads = matches!(request, Request::Range(_));
