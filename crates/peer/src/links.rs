@@ -36,6 +36,9 @@ pub struct Links {
     setup: Option<LinksSetup>,
     pub(super) to: Vec<Link>,
     from: Vec<Incoming>,
+    /// The removed members in `to` that cannot be dialed. Their connections are closed, so that they
+    /// redial and learn of their removal from the handshake.
+    removed: Vec<u64>,
     /// Requests that could not be sent, with their destination.
     unsent: Vec<(u64, UnsentRequest)>,
     version: Release,
@@ -224,6 +227,8 @@ impl Links {
                         Err(error) => setup.end(to, number, &error),
                     }
                 }
+                // Its handshake ran before the removal.
+                Event::Accepted(member, ..) if self.removed.contains(&member) => {}
                 Event::Accepted(member, core, connection) => {
                     // The peer reconnected because the previous connection closed, which this side
                     // might not notice until much later.
@@ -252,9 +257,10 @@ impl Links {
                     visit(Input::DirectoryId { member, directory_id })
                 }
                 Event::Release(member, release) => visit(Input::Release { member, release }),
-                // Nothing can be sent to it, so it must reconnect to learn from the handshake that
-                // it was removed.
-                Event::Removed(member) => self.from.retain(|from| from.member != member),
+                Event::Removed(member) => {
+                    self.removed.push(member);
+                    self.from.retain(|from| from.member != member);
+                }
                 Event::Replaced(by) => self.rejected_by = Some(by),
                 Event::Disconnected(member, cause) => {
                     let to = self.to.iter_mut().filter(|to| to.member == member);

@@ -363,6 +363,33 @@ fn a_removed_member_that_cannot_be_dialed_learns_of_its_removal() {
     });
 }
 
+/// The thread of a handshake can be descheduled between its verdict and the hand-over to the core.
+#[test]
+fn a_connection_accepted_just_before_a_removal_is_closed_too() {
+    run(async {
+        let ((listener_1, url_1), (other, _)) = (listener(), listener());
+        let known = members(1, &[&url_1, &"http://127.0.0.1:1".to_owned()]);
+        let listeners = vec![Listener { socket: listener_1, tls: None }];
+        let (tls, timeouts, serve) = (Arc::default(), Timeouts::default(), Box::new(|_, _| Ok(())));
+        let setups = start(&known, (1, LANES), 11, listeners, &tls, timeouts, serve);
+        let setup = setups.expect("threads").remove(0);
+        let events = Arc::clone(&setup.events);
+        let mut links = Links::new(setup);
+        events.push(0, events::Event::Removed(2));
+        links.take(drop);
+
+        let mut dialed = TcpStream::connect(other.local_addr().expect("bound")).expect("listening");
+        let accepted = other.accept().expect("connected").0;
+        events.accepted(2, 0, socket::Connection::new(accepted, None, timeouts).expect("a socket"));
+        links.take(drop);
+        dialed.set_nonblocking(true).expect("a socket");
+        let deadline = Deadline::start();
+        while dialed.read(&mut [0]).ok() != Some(0) {
+            deadline.next_poll("the connection is closed").await;
+        }
+    });
+}
+
 /// Member 1 was offline and cannot reach member 2, which was added or changed its address in the
 /// meantime.
 #[test]
