@@ -22,7 +22,7 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use cored_net::client::revisions::{
@@ -414,6 +414,5 @@ fn saved(path: &Path) -> Result<SavedSnapshot, Failure> {
 
 /// Wall-clock time in milliseconds since the Unix epoch.
 fn now_ms() -> i64 {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX)
+    cored_os::unix_ms().cast_signed()
 }

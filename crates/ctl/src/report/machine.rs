@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use cored_config::without_secrets;
 use serde_json::Value;
@@ -23,7 +22,7 @@ const STATE_BYTES: u64 = 64 << 10;
 const KEYS: &str = "request content";
 
 pub fn seconds() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
+    cored_os::unix_ms() / 1000
 }
 
 /// The current time in UTC.
