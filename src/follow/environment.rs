@@ -11,7 +11,7 @@ use cored_engine::request::Request;
 use cored_follow::survey::Prober;
 use cored_follow::{EngineReply, Environment, Feed, PendingUsers, Remote, SourceState};
 use cored_net::client::revisions::{self, KnownRevision, Revisions, Step};
-use cored_net::client::{Call, Client, Down, Error, Settings, knock};
+use cored_net::client::{Call, Client, Down, Error, Settings, probe_peer};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::Revision;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -54,8 +54,8 @@ impl Prober for Network {
         Ok(response?.header.unwrap_or_default())
     }
 
-    async fn knock(&self, url: &str, greeting: &[u8]) -> bool {
-        knock(url, greeting, self.source.settings().dial_timeout).await
+    async fn probe_peer(&self, url: &str, greeting: &[u8]) -> bool {
+        probe_peer(url, greeting, self.source.settings().dial_timeout).await
     }
 }
 

@@ -66,7 +66,7 @@ pub struct Source {
     /// Its times count from `began`.
     state: watch::Receiver<SourceState>,
     began: Instant,
-    reseed: Arc<reseed::Trigger>,
+    reseed: Arc<reseed::Reseeder>,
 }
 
 impl Source {
@@ -116,9 +116,9 @@ impl Upstream for Source {
     }
 
     fn reseed(&self, members: String) -> BoxFuture<'static, Result<(), String>> {
-        let ((sender, result), trigger) = (oneshot::channel(), Arc::clone(&self.reseed));
+        let ((sender, result), reseeder) = (oneshot::channel(), Arc::clone(&self.reseed));
         // A core must not wait for the disk. If the thread cannot start, the sender is dropped.
-        let _ = thread::Builder::new().spawn(move || sender.send(trigger.pull(&members)));
+        let _ = thread::Builder::new().spawn(move || sender.send(reseeder.start(&members)));
         Box::pin(async { result.await.unwrap_or_else(|_| Err("cannot start a thread".into())) })
     }
 
@@ -147,7 +147,7 @@ fn start(
     settings: Settings,
     options: Options,
     directory: PathBuf,
-    reseed: reseed::Trigger,
+    reseed: reseed::Reseeder,
 ) -> io::Result<(Arc<Source>, EngineRequests)> {
     let (calls, passed) = mpsc::unbounded_channel();
     let (commands, command_receiver) = futures_channel::mpsc::channel(COMMANDS_MAX);

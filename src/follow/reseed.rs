@@ -22,21 +22,21 @@ use crate::node::{Failure, bootstrap};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts the reseeding of a running member.
-pub(super) struct Trigger {
+pub(super) struct Reseeder {
     pub(super) config: Config,
     pub(super) cluster: u64,
     pub(super) restart: Box<dyn Fn() + Send + Sync>,
 }
 
-impl fmt::Debug for Trigger {
+impl fmt::Debug for Reseeder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Trigger").finish_non_exhaustive()
+        f.debug_struct("Reseeder").finish_non_exhaustive()
     }
 }
 
-impl Trigger {
+impl Reseeder {
     /// `members` has the form of `--initial-cluster`. Blocks the thread.
-    pub(super) fn pull(&self, members: &str) -> Result<(), String> {
+    pub(super) fn start(&self, members: &str) -> Result<(), String> {
         let text = format!("{:x} {members}", self.cluster);
         let (_, config) =
             parse(&text, &self.config).ok_or("the members are invalid, or lack this one")?;

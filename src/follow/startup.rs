@@ -55,7 +55,7 @@ pub(crate) fn start(
     }
     let (endpoints, quota_bytes) = (service.endpoints.clone(), config.quota_bytes);
     let options = Options { endpoints, cluster_id: cluster, quota_bytes, limits: Limits::SERVER };
-    let reseed = reseed::Trigger { config: config.clone(), cluster, restart: Box::new(restart) };
+    let reseed = reseed::Reseeder { config: config.clone(), cluster, restart: Box::new(restart) };
     let started =
         super::start(discovery::settings(service)?, options, config.data_dir.clone(), reseed)
             .map_err(|source| Failure::System {

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use cored_config::Config;
-use cored_net::client::{Client, Down, Reason, Settings, knock};
+use cored_net::client::{Client, Down, Reason, Settings, probe_peer};
 use cored_net::tls;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
@@ -78,7 +78,7 @@ fn responds_otherwise(config: &Config, cluster_id: u64, member: &pb::Member) -> 
         |url: &String| config.advertise_client_urls.iter().any(|own| own.to_string() == *url);
     let responds = async {
         for url in member.peer_ur_ls.iter().filter(|url| url.starts_with("https://")) {
-            if knock(url, &[], PROBE_TIMEOUT).await {
+            if probe_peer(url, &[], PROBE_TIMEOUT).await {
                 return true;
             }
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use cored_follow::fence;
-use cored_follow::survey::{Prober as _, Seen, Sighting, survey};
+use cored_follow::survey::{ProbeResult, Prober as _, Seen, survey};
 use cored_net::client::Down;
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use cored_store::standby::State;
@@ -136,7 +136,7 @@ async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
     }
     // A script that cannot be asked goes on only if every host says that its member has exited.
     let has_exited =
-        |it: &Sighting| matches!(it.seen, Seen::Down(Down::Silent { is_closed: true, .. }));
+        |it: &ProbeResult| matches!(it.seen, Seen::Down(Down::Silent { is_closed: true, .. }));
     let is_clear = !has_diverged && seen.iter().all(has_exited);
     let question =
         "If any client can still write to the source, both clusters will accept writes. Take over?";
@@ -175,28 +175,21 @@ async fn reseed(context: &Context, has_yes: bool) -> Outcome {
     let members: String = members.bytes().map(|byte| format!("%{byte:02x}")).collect();
     let header = listed.header.unwrap_or_default();
     let path = format!("/debug/reseed?cluster={}&members={members}", header.cluster_id);
-    let restart = async |member: &Member| {
-        // The endpoints reach a member also if its advertised URL does not.
-        let mut url = member.client_ur_ls.first();
-        for endpoint in &client.settings().endpoints {
-            let own = client.only(endpoint).probe(&MemberListRequest::default()).await;
-            url = own
-                .ok()
-                .and_then(|it| it.header)
-                .filter(|it| it.member_id == member.id)
-                .map(|_| endpoint)
-                .or(url);
-        }
-        url.map(|url| client.only(url))
+    let endpoints = &client.settings().endpoints;
+    let identify = async |endpoint: &String| {
+        let listed = client.only(endpoint).probe(&MemberListRequest::default()).await;
+        Some(listed.ok()?.header?.member_id)
     };
-    let clients = cored_follow::all(listed.members.iter().map(&restart)).await;
-    let post = async |client: &Option<Client>| match client {
-        Some(client) => client.json_by("POST", &path).await.map_err(|error| error.to_string()),
-        None => Err("it has no client URL".to_owned()),
+    let ids = cored_follow::all(endpoints.iter().map(&identify)).await;
+    let post = async |member: &Member| {
+        // The endpoints reach a member also if its advertised URL does not.
+        let endpoint = ids.iter().position(|id| *id == Some(member.id)).map(|at| &endpoints[at]);
+        let url = endpoint.or(member.client_ur_ls.first()).ok_or("it has no client URL")?;
+        client.only(url).json_by("POST", &path).await.map_err(|error| error.to_string())
     };
     let mut outcome = Ok(());
     for (member, result) in
-        listed.members.iter().zip(cored_follow::all(clients.iter().map(&post)).await)
+        listed.members.iter().zip(cored_follow::all(listed.members.iter().map(&post)).await)
     {
         match result {
             Ok(_) => {

@@ -5,9 +5,9 @@
 use std::time::{Duration, Instant};
 
 use cored_follow::all;
-use cored_follow::survey::{self, Sighting, survey};
+use cored_follow::survey::{self, ProbeResult, survey};
 use cored_net::client::revisions::read_at;
-use cored_net::client::{Down, knock};
+use cored_net::client::{Down, probe_peer};
 use cored_proto::etcdserverpb::{Member, MemberListRequest, ResponseHeader};
 use tokio::time::{sleep, timeout};
 
@@ -33,14 +33,14 @@ impl survey::Prober for Prober<'_> {
         Ok(header.unwrap_or_default())
     }
 
-    async fn knock(&self, url: &str, greeting: &[u8]) -> bool {
+    async fn probe_peer(&self, url: &str, greeting: &[u8]) -> bool {
         let (Prober::Members(client) | Prober::Keys(client)) = self;
-        knock(url, greeting, client.settings().dial_timeout).await
+        probe_peer(url, greeting, client.settings().dial_timeout).await
     }
 }
 
 /// Returns the members that any endpoint knows, and what is seen at all their URLs and the endpoints.
-pub async fn look(client: &Client) -> (Vec<Member>, Vec<Sighting>) {
+pub async fn survey_cluster(client: &Client) -> (Vec<Member>, Vec<ProbeResult>) {
     let (settings, request) = (client.settings(), MemberListRequest::default());
     let list =
         async |url: &String| timeout(settings.dial_timeout, client.only(url).call(&request)).await;
@@ -55,9 +55,9 @@ pub async fn look(client: &Client) -> (Vec<Member>, Vec<Sighting>) {
     (members, seen)
 }
 
-/// One sighting after the other, for an error message.
-pub fn describe(seen: &[Sighting]) -> String {
-    seen.iter().map(Sighting::to_string).collect::<Vec<_>>().join("; ")
+/// One result after the other, for an error message.
+pub fn describe(seen: &[ProbeResult]) -> String {
+    seen.iter().map(ProbeResult::to_string).collect::<Vec<_>>().join("; ")
 }
 
 /// A member's name, or its ID if it has not started yet.

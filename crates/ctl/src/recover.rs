@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cored_disk::survivor::Survivor;
-use cored_follow::survey::{Seen, Sighting, survey};
+use cored_follow::survey::{ProbeResult, Seen, survey};
 use cored_net::client::Down;
 use cored_proto::etcdserverpb::{Member, StatusRequest};
 
@@ -134,8 +134,8 @@ async fn ensure_stopped(context: &Context, members: &[Member], cluster_id: u64) 
     seen.iter().try_for_each(|it| context.out.line(format_args!("{it}")))
 }
 
-fn has_no_quorum(sighting: &Sighting) -> bool {
-    matches!(sighting.seen, Seen::Down(Down::NoQuorum))
+fn has_no_quorum(result: &ProbeResult) -> bool {
+    matches!(result.seen, Seen::Down(Down::NoQuorum))
 }
 
 /// Fails if a survivor hears one of the `members` that is not `running`.
@@ -152,26 +152,26 @@ async fn ensure_unheard(client: &Client, members: &[Member], running: &BTreeSet<
 
 async fn compare_running(context: &Context) -> Outcome {
     let (client, out) = (context.client()?, &context.out);
-    let (members, seen) = probe::look(&client).await;
+    let (members, seen) = probe::survey_cluster(&client).await;
     if let Some(serving) = seen.iter().find(|it| matches!(it.seen, Seen::Serving(_))) {
         return out
             .line(format_args!("{} has a leader, so there is nothing to recover.", serving.url));
     }
-    if seen.iter().any(Sighting::may_serve) || !seen.iter().any(has_no_quorum) {
+    if seen.iter().any(ProbeResult::may_serve) || !seen.iter().any(has_no_quorum) {
         let text = format!("cannot tell whether the cluster has a majority: {}", describe(&seen));
         return Err(Failure::new(Code::BadConnection, text));
     }
     let (mut survivors, mut running) = (Vec::new(), BTreeSet::new());
-    for sighting in &seen {
-        let status = async { client.only(&sighting.url).call(&StatusRequest {}).await.ok() };
-        let Some(status) = (if has_no_quorum(sighting) { status.await } else { None }) else {
-            out.line(format_args!("{sighting}"))?;
+    for result in &seen {
+        let status = async { client.only(&result.url).call(&StatusRequest {}).await.ok() };
+        let Some(status) = (if has_no_quorum(result) { status.await } else { None }) else {
+            out.line(format_args!("{result}"))?;
             continue;
         };
         let header = status.header.unwrap_or_default();
         if running.insert(header.member_id) {
             let member = members.iter().find(|it| it.id == header.member_id);
-            let name = member.map_or_else(|| sighting.url.clone(), label);
+            let name = member.map_or_else(|| result.url.clone(), label);
             out.line(format_args!(
                 "{name} has no leader, revision {}, and {} log entries",
                 header.revision, status.raft_index

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cored_config::Url;
-use cored_follow::survey::{Seen, Sighting, survey};
+use cored_follow::survey::{ProbeResult, Seen, survey};
 use cored_net::client::Down;
 use cored_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
@@ -33,7 +33,7 @@ pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>, has_yes
     let (saved, mut members) = (saved_urls_path(cluster_id, name), listed.members);
     let old = members.iter().find(|member| member.name == name).cloned();
     let seen = match &old {
-        Some(old) => sightings(&client, old, cluster_id).await,
+        Some(old) => survey_member(&client, old, cluster_id).await,
         None => Vec::new(),
     };
     if seen.iter().any(|it| matches!(it.seen, Seen::Serving(_) | Seen::Down(Down::NoQuorum))) {
@@ -109,9 +109,9 @@ fn save(path: &Path, text: &str) -> Option<()> {
 
 /// Adds to `error` why the members cannot be listed.
 async fn explain(client: &Client, error: Error) -> Failure {
-    let (_, seen) = probe::look(client).await;
+    let (_, seen) = probe::survey_cluster(client).await;
     let has_no_quorum = seen.iter().any(|it| matches!(it.seen, Seen::Down(Down::NoQuorum)));
-    let advice = match has_no_quorum && !seen.iter().any(Sighting::may_serve) {
+    let advice = match has_no_quorum && !seen.iter().any(ProbeResult::may_serve) {
         true => ". Without a majority, run `coredctl recover`",
         false => "",
     };
@@ -119,7 +119,7 @@ async fn explain(client: &Client, error: Error) -> Failure {
 }
 
 /// What is seen of `member`, at its own URLs or at an endpoint.
-async fn sightings(client: &Client, member: &Member, cluster_id: u64) -> Vec<Sighting> {
+async fn survey_member(client: &Client, member: &Member, cluster_id: u64) -> Vec<ProbeResult> {
     let (prober, endpoints) = (Prober::Members(client), &client.settings().endpoints);
     let mut seen = survey(&prober, endpoints, std::slice::from_ref(member), cluster_id).await;
     seen.retain(|it| match &it.seen {
@@ -134,10 +134,10 @@ async fn ensure_lost(
     client: &Client,
     members: &[Member],
     old: &Member,
-    seen: &[Sighting],
+    seen: &[ProbeResult],
 ) -> Result<String, Failure> {
     let (name, here) = (&old.name, describe(seen));
-    if seen.iter().any(Sighting::may_serve) {
+    if seen.iter().any(ProbeResult::may_serve) {
         return Err(Failure::Rejected(format!("{name} may be running: {here}")));
     }
     let witnesses = probe::witnesses(client, members, &[old]).await;

@@ -152,7 +152,8 @@ async fn probe(client: &Client, member: &Member) -> (Option<Down>, bool) {
     };
     let greeting = greeting();
     let responses =
-        cored_follow::all(member.peer_ur_ls.iter().map(|url| prober.knock(url, &greeting))).await;
+        cored_follow::all(member.peer_ur_ls.iter().map(|url| prober.probe_peer(url, &greeting)))
+            .await;
     (Some(down), responses.contains(&true))
 }
 

@@ -17,12 +17,12 @@ pub trait Prober {
     async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down>;
 
     /// Whether a cored or an etcd responds at a peer URL. `greeting` is what a cored expects.
-    async fn knock(&self, url: &str, greeting: &[u8]) -> bool;
+    async fn probe_peer(&self, url: &str, greeting: &[u8]) -> bool;
 }
 
 /// What was observed at one URL.
 #[derive(Clone, Debug)]
-pub struct Sighting {
+pub struct ProbeResult {
     pub url: String,
     pub seen: Seen,
 }
@@ -37,14 +37,14 @@ pub enum Seen {
     Unrelated,
 }
 
-impl Sighting {
+impl ProbeResult {
     /// Whether the cluster may accept writes, for all that this shows.
     pub fn may_serve(&self) -> bool {
         matches!(self.seen, Seen::Serving(_) | Seen::Down(Down::Rejected(..)) | Seen::OnlyToPeers)
     }
 }
 
-impl fmt::Display for Sighting {
+impl fmt::Display for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let url = &self.url;
         match &self.seen {
@@ -65,7 +65,7 @@ pub async fn survey(
     endpoints: &[String],
     members: &[pb::Member],
     cluster_id: u64,
-) -> Vec<Sighting> {
+) -> Vec<ProbeResult> {
     // Members advertise `localhost` by default. Elsewhere, only the cluster ID shows who responds there.
     let is_local = endpoints.iter().any(|url| is_loopback(url));
     let is_usable = |url: &&String| is_local || !is_loopback(url);
@@ -73,7 +73,7 @@ pub async fn survey(
     urls.extend(endpoints);
     urls.sort_unstable();
     urls.dedup();
-    let look = async |url: &String| {
+    let probe = async |url: &String| {
         let seen = match prober.probe(url).await {
             // At a member's address, another cluster is probably this one after a restore.
             Ok(header) if is_usable(&url) || header.cluster_id == cluster_id => {
@@ -83,9 +83,9 @@ pub async fn survey(
             Ok(_) => Seen::Unrelated,
             Err(down) => Seen::Down(down),
         };
-        Sighting { url: url.clone(), seen }
+        ProbeResult { url: url.clone(), seen }
     };
-    let mut found = all(urls.into_iter().map(&look)).await;
+    let mut found = all(urls.into_iter().map(&probe)).await;
     found.retain(|it| is_usable(&&it.url) || matches!(it.seen, Seen::Serving(_)));
     let is_silent = |member: &&pb::Member| {
         let mut own = found.iter().filter(|it| member.client_ur_ls.contains(&it.url));
@@ -96,9 +96,9 @@ pub async fn survey(
     urls.sort_unstable();
     urls.dedup();
     let greeting = greeting();
-    let responses = all(urls.iter().map(|url| prober.knock(url, &greeting))).await;
+    let responses = all(urls.iter().map(|url| prober.probe_peer(url, &greeting))).await;
     let running = urls.into_iter().zip(responses).filter(|(_, responds)| *responds);
-    found.extend(running.map(|(url, _)| Sighting { url: url.clone(), seen: Seen::OnlyToPeers }));
+    found.extend(running.map(|(url, _)| ProbeResult { url: url.clone(), seen: Seen::OnlyToPeers }));
     found
 }
 

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::leases::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL};
 use super::monitor::PROBE_INTERVAL;
 use super::replicator::Replicator;
-use super::survey::{Sighting, survey};
+use super::survey::{ProbeResult, survey};
 use super::{Command, Environment, Error, Remote as _, all, fence, until};
 
 /// Maximum time that the source stays fenced. After that the alarm is cleared and the source
@@ -319,7 +319,7 @@ impl<E: Environment> Replicator<'_, E> {
         }
         self.read_position().await?;
         self.serve().await?;
-        let seen: Vec<String> = seen.iter().map(Sighting::to_string).collect();
+        let seen: Vec<String> = seen.iter().map(ProbeResult::to_string).collect();
         tracing::warn!(
             revision = self.revision.0,
             seen = seen.join("; "),

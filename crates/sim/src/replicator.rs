@@ -168,7 +168,7 @@ impl Prober for Simulated {
         }
     }
 
-    async fn knock(&self, _: &str, _: &[u8]) -> bool {
+    async fn probe_peer(&self, _: &str, _: &[u8]) -> bool {
         unreachable!("the source has no peer URLs")
     }
 }

@@ -30,7 +30,7 @@ use connection::Connection;
 pub use connection::{Stream, frame};
 pub use cored_proto::call::{Call, Down, Error, RANGE_STREAM, Reason, Response, UNAVAILABLE};
 pub use endpoint::{Endpoint, Socket};
-pub use probe::knock;
+pub use probe::probe_peer;
 
 use crate::tls;
 

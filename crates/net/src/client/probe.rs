@@ -124,7 +124,7 @@ fn tls_reason(error: &io::Error) -> Option<Reason> {
 /// Whether a member responds at the peer URL `url`. It needs no credentials: for `https`, the start of
 /// a handshake suffices. Otherwise the response must be cored's to `greeting`, which starts with the
 /// same magic bytes, or etcd's, because a proxy responds without a member too.
-pub async fn knock(url: &str, greeting: &[u8], within: Duration) -> bool {
+pub async fn probe_peer(url: &str, greeting: &[u8], within: Duration) -> bool {
     let Ok(endpoint) = Endpoint::new(url, None) else { return false };
     if url.starts_with("https://") {
         let first = first_byte(&endpoint, &tls_hello(&endpoint), within).await;
