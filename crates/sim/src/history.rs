@@ -9,7 +9,7 @@
 //! epoch 3 logs         7  8      the history is 5 and 6 of epoch 2, then 7 and 8 of epoch 3
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -251,22 +251,19 @@ impl History {
         Ok((0..).map(LaneId).zip(&epoch.barriers).map(cut).collect())
     }
 
-    /// The histories up to `at` that a member can have in its own logs, latest epoch first. They
-    /// contain `exposed`, and may end with records that the rest of the cluster has voided.
-    pub(super) fn branches(
+    /// The history up to `at` of a member whose logs end in epoch `last`. It may end with records
+    /// that the rest of the cluster has voided. Fails unless it contains `exposed`.
+    pub(super) fn branch(
         &self,
         exposed: Position,
+        last: u64,
         at: Position,
-    ) -> impl Iterator<Item = History> {
-        let first = self.control_at(exposed).map_or(u64::MAX, |control| control.epoch.number);
-        let epochs = self.proposals.keys().map(|(_, epoch)| *epoch).chain([0]);
-        let epochs: BTreeSet<u64> = epochs.filter(|epoch| *epoch >= first).collect();
-        epochs.into_iter().rev().filter_map(move |last| {
-            let mut branch = History { proposals: self.proposals.clone(), ..History::default() };
-            branch.proposals.retain(|(_, epoch), _| *epoch <= last);
-            branch.extend_to(at).and_then(|()| branch.since(exposed).map(drop)).ok()?;
-            branch.proposals.clear();
-            Some(branch)
-        })
+    ) -> Result<History, Violation> {
+        let mut branch = History { proposals: self.proposals.clone(), ..History::default() };
+        branch.proposals.retain(|(_, epoch), _| *epoch <= last);
+        branch.extend_to(at)?;
+        branch.proposals.clear();
+        expect_equal("the exposed state", branch.control_at(exposed)?, self.control_at(exposed)?)?;
+        Ok(branch)
     }
 }

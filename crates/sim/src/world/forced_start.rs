@@ -40,6 +40,7 @@ impl World {
         }
         let how = if self.random.coin() { Crash::Power } else { Crash::Kill };
         self.crash(survivor, how);
+        let (last_epoch, _) = self.members[survivor].recovered;
         self.checker.finish(self.invariants.history.states())?;
         // The survivor may not have the renewals that the others acknowledged.
         self.checker.leases = Leases::default();
@@ -49,7 +50,11 @@ impl World {
         self.work_until("a forced member does not serve", |world| world.leader().is_some())?;
         self.run_until_idle()?;
         let entries = self.invariants.unplaced.take().expect("just set");
-        self.switch_to_branch(survivor, exposed, &entries)?;
+        let resume = entries.iter().find_map(LoggedEntry::resume).expect("it serves an epoch");
+        let wrong = |why| Violation::new(format!("a forced start resumes at {resume}: {why}"));
+        let branch = self.invariants.history.branch(exposed, last_epoch, resume).map_err(wrong)?;
+        self.invariants.reset(branch);
+        self.compare_member(survivor, &entries).map_err(wrong)?;
 
         // Clients may have seen more at other members, so they start afresh.
         let latest = self.invariants.history.states().latest();
@@ -62,25 +67,5 @@ impl World {
         self.run_until_idle()?;
         self.checker.finish(self.invariants.history.states())?;
         Ok(true)
-    }
-
-    /// Finds the branch of the history that the survivor has continued with `entries`.
-    fn switch_to_branch(
-        &mut self,
-        survivor: usize,
-        exposed: Position,
-        entries: &[LoggedEntry],
-    ) -> Result<(), Violation> {
-        let resume = entries.iter().find_map(LoggedEntry::resume).expect("it serves an epoch");
-        let old = std::mem::take(&mut self.invariants.history);
-        let mut outcome = Err(Violation::new(format!("no branch of the history has {exposed}")));
-        for branch in old.branches(exposed, resume) {
-            self.invariants.reset(branch);
-            outcome = self.compare_member(survivor, entries);
-            if outcome.is_ok() {
-                break;
-            }
-        }
-        outcome.map_err(|why| Violation::new(format!("a forced start resumes at {resume}: {why}")))
     }
 }
