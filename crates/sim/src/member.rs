@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use cored_disk::Error;
 use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::Senders;
 use cored_disk::data_dir::Identity;
@@ -269,16 +270,20 @@ impl Member {
 
     /// Opens all logs and creates a random number of cores. Returns the membership, if the logs or
     /// the checkpoint contain one.
-    pub(super) fn start(&mut self, plan: Plan, random: &mut Random) -> Option<Configuration> {
+    pub(super) fn start(
+        &mut self,
+        plan: Plan,
+        random: &mut Random,
+    ) -> Result<Option<Configuration>, Error> {
         self.release = self.binary;
         self.is_too_early &= self.release < Release::NEXT;
         self.release.run(|| self.begin(plan, random))
     }
 
-    fn begin(&mut self, plan: Plan, random: &mut Random) -> Option<Configuration> {
+    fn begin(&mut self, plan: Plan, random: &mut Random) -> Result<Option<Configuration>, Error> {
         // A forced start drops entries on purpose.
         let keeps_all = !self.is_forced && !plan.malformed && !plan.load;
-        let logs = self.open_logs(plan, random);
+        let logs = self.open_logs(plan, random)?;
         self.checkpoints.set_identity(&self.directory.identity());
         self.jobs.push_back(Job::TidyUp);
         self.disks = self.directory.disks();
@@ -342,11 +347,11 @@ impl Member {
             .collect();
         self.cores[0].inputs.push_back(Input::DirectoryId { member, directory_id });
         self.cores[0].inputs.push_back(Input::Release { member, release });
-        known
+        Ok(known)
     }
 
     /// Runs the server's startup, possibly after some that crash.
-    fn open_logs(&mut self, plan: Plan, random: &mut Random) -> Logs<MemoryDisk> {
+    fn open_logs(&mut self, plan: Plan, random: &mut Random) -> Result<Logs<MemoryDisk>, Error> {
         let (sizes, is_forced) = (self.sizes, std::mem::take(&mut self.is_forced));
         loop {
             // Another core count rewrites the logs, so keep it often enough for them to grow old.
@@ -359,7 +364,7 @@ impl Member {
             let base = self.checkpoints.latest().map(|found| &found.base);
             let input = StartupInput { checkpoint, base, cores, sizes, is_forced };
             if !plan.crashes || !random.one_in(3) {
-                return self.directory.start(input).expect("logs and checkpoint are valid");
+                return self.directory.start(input);
             }
             self.directory.interrupt_startup(input, random);
         }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use cored_disk::Error;
 use cored_engine::Input;
+use cored_engine::replay::RecoverError;
 use cored_store::format_version::Release;
 use cored_store::types::LaneId;
 use cored_wal::disk::memory::Crash;
@@ -75,7 +77,15 @@ impl World {
     pub(super) fn start(&mut self, member: usize) {
         let drift_ppm = self.random.below(self.settings.drift_ppm + 1);
         self.members[member].clock = Clock { started_ms: self.now_ms, drift_ppm };
-        let known = self.members[member].start(self.plan, &mut self.random);
+        let known = match self.members[member].start(self.plan, &mut self.random) {
+            // It has logged a well-formed entry that was sent for the wrong lane. Rejecting that log
+            // is all it can do, so the run ends.
+            Err(Error::Recover(RecoverError::Order { .. })) if self.plan.malformed => {
+                (self.members[member].is_removed, self.plan.until_ms) = (true, 0);
+                return;
+            }
+            started => started.expect("logs and checkpoint are valid"),
+        };
         self.members[member].trace_startup(self.trace());
         if let Some(known) = known {
             self.configured(&known);
