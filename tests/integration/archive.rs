@@ -176,3 +176,33 @@ fn a_gap_is_detected_and_a_new_snapshot_taken() {
     assert!(error.contains("the archive has no revision 3 to 4"), "{error}");
     assert!(!place.path().join("new").exists());
 }
+
+/// The new source has the same cluster ID, and the same change at the archive's last revision.
+#[test]
+fn a_source_with_another_history_is_not_archived() {
+    for is_in_snapshot in [true, false] {
+        let (mut source, directory) = (Server::start(), common::directory());
+        let write = |source: &Server, value| {
+            // The key that differs is on the second page of the comparison.
+            source.put("large", &"x".repeat(1 << 20));
+            source.put("other", value);
+            source.put("heartbeat", "x")
+        };
+        let written = is_in_snapshot.then(|| write(&source, "old"));
+        let mut archiver = archive(directory.path(), source.port(), "Snapshot saved");
+        let last = written.unwrap_or_else(|| write(&source, "old"));
+        drop(restore(directory.path(), &[&format!("--revision={last}")]).expect("restored"));
+        archiver.kill();
+        archive(directory.path(), source.port(), "Archiving from").kill();
+
+        source.stop();
+        std::fs::remove_dir_all(source.place.data()).expect("removed");
+        source.restart();
+        assert_eq!(write(&source, "new"), last);
+        source.put("later", "x");
+        let mut archiver = archive(directory.path(), source.port(), "needs a new directory");
+        assert!(!archiver.end().0.success());
+        let restored = restore(directory.path(), &[]).expect("restored");
+        assert_eq!((restored.get("other").as_deref(), restored.get("later")), (Some("old"), None));
+    }
+}

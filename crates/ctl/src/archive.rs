@@ -5,6 +5,7 @@
 //! - this module: tails the source, saves snapshots and applies retention
 //! - `changes`: the change file format
 //! - `directory`: file names and the lock
+//! - `merge`: the keys that a restore would have
 //! - `restore_point`: finds the files needed for a restore
 //!
 //! Changes are written while their base snapshot is still downloading, because a large snapshot
@@ -13,6 +14,7 @@
 
 mod changes;
 mod directory;
+mod merge;
 mod restore_point;
 #[cfg(test)]
 mod tests;
@@ -25,6 +27,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use cored_follow::Error as FollowError;
 use cored_net::client::revisions::{
     Changes, Error, KnownRevision, Revisions, Step, latest_revision,
 };
@@ -38,10 +41,12 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::file::{BackupFile, Kind};
 use crate::flags::Context;
+use crate::mirror::Remote;
 use crate::print::{Outcome, Printer};
 use crate::{etcd, go, process, save};
 use changes::Writer;
 use directory::Directory;
+pub use merge::MergedKeys;
 pub use restore_point::{LaterChanges, RestorePoint, RestoreTarget};
 
 /// Changes are synced at this interval.
@@ -181,12 +186,11 @@ impl Archiver {
             chain.writer.sync()?;
             match outcome {
                 Ok(_) => return Ok(()),
-                Err(StopReason::Source(error @ Error::Compacted { .. })) => {
+                Err(StopReason::Gap(error)) => {
                     self.warn(&format!("{error}. The archive has a gap there"));
                     self.directory.end(&mut chain.writer)?;
                 }
-                Err(StopReason::Source(Error::Call(error))) => return Err(error.into()),
-                Err(StopReason::Source(error)) => {
+                Err(StopReason::Diverged(error)) => {
                     let text = format!("the archive needs a new directory: {error}");
                     return Err(Failure::Rejected(text));
                 }
@@ -237,6 +241,7 @@ impl Archiver {
             let due = (&mut tick, TICK);
             match revisions.next_ticking(due, async || self.tick(chain).await).await? {
                 Ok(Step::Opened { latest }) => {
+                    self.verify(chain).await?;
                     if !self.is_connected {
                         self.print_line(&format!(
                             "Archiving from revision {}",
@@ -253,9 +258,35 @@ impl Archiver {
                     }
                     sleep(RETRY_DELAY).await;
                 }
-                Err(error) => return Err(StopReason::Source(error)),
+                Err(Error::Call(error)) => return Err(StopReason::Failed(error.into())),
+                Err(error @ Error::Compacted { .. }) => {
+                    return Err(StopReason::Gap(error.to_string()));
+                }
+                Err(error) => return Err(StopReason::Diverged(error.to_string())),
             }
         }
+    }
+
+    /// Checks that the source continues the archive's history. A source that was restored or
+    /// replaced can have the same cluster ID, revision and last change, so this compares all keys.
+    async fn verify(&self, chain: &mut Chain) -> Result<(), StopReason> {
+        chain.writer.sync()?;
+        let last = chain.writer.extent.last;
+        // A snapshot can be ahead of the changes.
+        let ahead = self.directory.files()?.snapshots.into_iter().filter(|it| *it > last);
+        for target in ahead.chain([last]).map(RestoreTarget::Revision) {
+            // No change can be restored on top of a revision that cannot be restored itself.
+            let Ok(point) = RestorePoint::find(&self.options.path, target) else { continue };
+            let compared = merge::compare(&Remote::Retrying(&self.client), &point).await?;
+            compared.map_err(|error| match error {
+                FollowError::Overtaken(at) => {
+                    StopReason::Gap(format!("the source has compacted revision {at}"))
+                }
+                FollowError::Diverged(text) => StopReason::Diverged(text),
+                error => StopReason::Failed(error.into()),
+            })?;
+        }
+        Ok(())
     }
 
     fn add(&mut self, chain: &mut Chain, changes: &Changes) -> Outcome {
@@ -393,7 +424,9 @@ impl Archiver {
 }
 
 enum StopReason {
-    Source(Error),
+    /// The source has compacted revisions that the archive needs to continue.
+    Gap(String),
+    Diverged(String),
     Failed(Failure),
 }
 

@@ -4,16 +4,15 @@
 //! Keys keep their revisions, but the cluster and member IDs are new. Existing files are never
 //! modified.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
-use cored_store::mvcc::VersionRef;
 use cored_store::mvcc::base::BlockRef;
 use cored_store::mvcc::build::{Builder, Sink as _};
-use cored_store::types::{KeyRange, Revision};
+use cored_store::types::Revision;
 
-use super::archive::LaterChanges;
+use super::archive::{LaterChanges, MergedKeys};
 use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
@@ -65,7 +64,7 @@ pub fn restore(
                 etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(file.path()))?;
             let backup = changed(snapshot.backup.clone(), &later, options)?;
             make(config, beginning(&backup), |blocks| {
-                from_etcd(file.path(), &snapshot, later, backup.control.compacted, config, blocks)
+                build(MergedKeys::of_etcd(file, &snapshot, later)?, &backup, config, blocks)
             })
         }
         Kind::Own => {
@@ -73,7 +72,7 @@ pub fn restore(
             let backup = changed(snapshot.backup.clone(), &later, options)?;
             make(config, beginning(&backup), |blocks| match later.is_empty() {
                 true => from_own(file, &snapshot, config, blocks),
-                false => merged(file, &snapshot, later, backup.control.compacted, config, blocks),
+                false => build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks),
             })
         }
     }
@@ -115,71 +114,15 @@ fn changed(
     bumped.ok_or_else(|| Failure::Rejected("the resulting revision is too large".into()))
 }
 
-fn from_etcd(
-    path: &Path,
-    snapshot: &etcd::Snapshot<'_>,
-    later: LaterChanges<'_>,
-    compacted: Revision,
+fn build(
+    mut keys: MergedKeys<'_>,
+    backup: &Backup,
     config: &Config,
     blocks: &mut Blocks,
 ) -> Result<Vec<BlockRef>, Failure> {
-    let mut by_key = snapshot.by_key().map_err(Failure::etcd(path))?;
-    build(later, compacted, config, blocks, |versions| {
-        by_key.next_into(versions);
-        Ok(())
-    })
-}
-
-fn merged(
-    file: &BackupFile,
-    snapshot: &native::Snapshot,
-    later: LaterChanges<'_>,
-    compacted: Revision,
-    config: &Config,
-    blocks: &mut Blocks,
-) -> Result<Vec<BlockRef>, Failure> {
-    let all = KeyRange::all();
-    let mut cursor = snapshot.base().cursor(&all);
-    build(later, compacted, config, blocks, |versions| {
-        versions.clear();
-        if let Some(key) = cursor.peek().map_err(Failure::own(file.path()))? {
-            versions.extend(key.versions());
-            cursor.advance();
-        }
-        Ok(())
-    })
-}
-
-/// Builds blocks by merging `later` with the backup's keys. `next` yields each key's versions in
-/// key order, and no versions at the end.
-fn build<'a>(
-    mut later: LaterChanges<'a>,
-    compacted: Revision,
-    config: &Config,
-    blocks: &mut Blocks,
-    mut next: impl FnMut(&mut Vec<VersionRef<'a>>) -> Result<(), Failure>,
-) -> Result<Vec<BlockRef>, Failure> {
-    let mut builder = Builder::new(blocks, compacted);
-    let (mut backup_versions, mut versions) = (Vec::new(), Vec::new());
-    next(&mut backup_versions)?;
-    loop {
-        let key = backup_versions.first().map(|version| version.key);
-        let first = match (key, later.key()) {
-            (Some(key), Some(changed)) => key.min(changed),
-            (key, changed) => match key.or(changed) {
-                Some(key) => key,
-                None => break,
-            },
-        };
-        versions.clear();
-        if key == Some(first) {
-            versions.append(&mut backup_versions);
-            next(&mut backup_versions)?;
-        }
-        if later.key() == Some(first) {
-            later.next_into(&mut versions);
-        }
-        builder.add(first, &versions).map_err(Failure::file(&config.data_dir))?;
+    let mut builder = Builder::new(blocks, backup.control.compacted);
+    while let versions @ [first, ..] = keys.next_key()? {
+        builder.add(first.key, versions).map_err(Failure::file(&config.data_dir))?;
     }
     builder.finish().map_err(Failure::file(&config.data_dir))
 }

@@ -15,7 +15,7 @@ use super::{Error, Remote};
 /// The copy, which does not change during a verification.
 #[expect(async_fn_in_trait, reason = "everything runs in one task")]
 pub trait Replica {
-    /// Compacts at `revision`, unless it already has at that or a later one.
+    /// Compacts at `revision`, unless it cannot, or already has at that or a later one.
     async fn compact(&mut self, revision: i64) -> Result<(), Error>;
 
     /// `HashKV` at the latest revision, and the compaction revision.
@@ -31,8 +31,6 @@ pub async fn verify(
     copy: &mut impl Replica,
     at: Revision,
 ) -> Result<(), Error> {
-    let differs =
-        || Error::Diverged(format!("the source has other data at revision {at}; was it restored?"));
     // There is no reliable hash at a compaction's own revision.
     let theirs = match source.hash(at).await {
         Err(Error::Source(error)) if error.is_compacted() => None,
@@ -51,23 +49,37 @@ pub async fn verify(
             // that etcd hashes forever.
             let status = source.call(&pb::StatusRequest {}).await?;
             if compacted <= 0 || !status.cored_version.is_empty() {
-                return Err(differs());
+                return Err(differs(at));
             }
         }
     }
     let mut first = Some(Bytes::from_static(ALL));
     while let Some(key) = first {
         let (own, next) = copy.page(key.clone()).await?;
-        // With an end, etcd does not count all remaining keys for each page.
-        let (range_end, limit) = (next.clone().unwrap_or(ALL.into()), own.len() as i64 + 1);
-        let range = pb::RangeRequest { key, range_end, limit, revision: at.0, ..<_>::default() };
-        match source.call(&range).await {
-            Err(Error::Source(error)) if error.is_compacted() => {
-                return Err(Error::Overtaken(at));
-            }
-            theirs => (theirs?.kvs == own).then_some(()).ok_or_else(differs)?,
-        }
+        compare_page(source, key, next.clone(), &own, at).await?;
         first = next;
     }
     Ok(())
+}
+
+/// Checks that `own` is what the source has at `at`, from `key` up to `end` or else to the last key.
+/// Fails with [`Error::Diverged`] if not, and with [`Error::Overtaken`] if `at` is compacted.
+pub async fn compare_page(
+    source: &impl Remote,
+    key: Bytes,
+    end: Option<Bytes>,
+    own: &[KeyValue],
+    at: Revision,
+) -> Result<(), Error> {
+    // With an end, etcd does not count all remaining keys for each page.
+    let (range_end, limit) = (end.unwrap_or(ALL.into()), own.len() as i64 + 1);
+    let range = pb::RangeRequest { key, range_end, limit, revision: at.0, ..<_>::default() };
+    match source.call(&range).await {
+        Err(Error::Source(error)) if error.is_compacted() => Err(Error::Overtaken(at)),
+        theirs => (theirs?.kvs == own).then_some(()).ok_or_else(|| differs(at)),
+    }
+}
+
+fn differs(at: Revision) -> Error {
+    Error::Diverged(format!("the source has other data at revision {at}; was it restored?"))
 }

@@ -1,0 +1,115 @@
+//! Merges a backup with the changes after it, key by key, to restore it or to compare it with its source.
+
+use cored_follow::verify::compare_page;
+use cored_follow::{Error, Remote};
+use cored_net::client::revisions::ALL;
+use cored_store::mvcc::VersionRef;
+use cored_store::types::{KeyRange, Revision};
+
+use super::{LaterChanges, RestorePoint};
+use crate::failure::Failure;
+use crate::file::{BackupFile, Kind};
+use crate::print::Outcome;
+use crate::{etcd, native};
+
+/// A page of a comparison ends with the key that reaches one of these limits.
+const PAGE_KEYS: usize = 2000;
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Fills an empty list with the versions of a backup's next key, if there is one.
+type KeyReader<'a> = Box<dyn FnMut(&mut Vec<VersionRef<'a>>) -> Outcome + 'a>;
+
+pub struct MergedKeys<'a> {
+    read: KeyReader<'a>,
+    later: LaterChanges<'a>,
+    /// The backup's next key, once it has been read.
+    ahead: Vec<VersionRef<'a>>,
+    versions: Vec<VersionRef<'a>>,
+}
+
+impl<'a> MergedKeys<'a> {
+    pub fn of_etcd(
+        file: &BackupFile,
+        snapshot: &etcd::Snapshot<'a>,
+        later: LaterChanges<'a>,
+    ) -> Result<MergedKeys<'a>, Failure> {
+        let mut by_key = snapshot.by_key().map_err(Failure::etcd(file.path()))?;
+        let read: KeyReader<'a> = Box::new(move |versions| {
+            by_key.next_into(versions);
+            Ok(())
+        });
+        Ok(MergedKeys { read, later, ahead: Vec::new(), versions: Vec::new() })
+    }
+
+    pub fn of_own(
+        file: &'a BackupFile,
+        snapshot: &'a native::Snapshot,
+        later: LaterChanges<'a>,
+    ) -> MergedKeys<'a> {
+        let mut cursor = snapshot.base().cursor(&KeyRange::all());
+        let read: KeyReader<'a> = Box::new(move |versions| {
+            if let Some(key) = cursor.peek().map_err(Failure::own(file.path()))? {
+                versions.extend(key.versions());
+                cursor.advance();
+            }
+            Ok(())
+        });
+        MergedKeys { read, later, ahead: Vec::new(), versions: Vec::new() }
+    }
+
+    /// The versions of the next key, oldest first, or none at the end. Fails if the backup is corrupt.
+    pub fn next_key(&mut self) -> Result<&[VersionRef<'a>], Failure> {
+        if self.ahead.is_empty() {
+            (self.read)(&mut self.ahead)?;
+        }
+        let (saved, changed) = (self.ahead.first().map(|version| version.key), self.later.key());
+        let first = saved.into_iter().chain(changed).min();
+        self.versions.clear();
+        if saved == first {
+            self.versions.append(&mut self.ahead);
+        }
+        if changed == first {
+            self.later.next_into(&mut self.versions);
+        }
+        Ok(&self.versions)
+    }
+}
+
+/// Compares all keys that `point` would restore with those that the source has at that revision.
+/// The outer error concerns the archive's files, and the inner one is that of [`compare_page`].
+pub async fn compare(
+    source: &impl Remote,
+    point: &RestorePoint,
+) -> Result<Result<(), Error>, Failure> {
+    let (file, later) = (BackupFile::open(&point.snapshot)?, point.later()?);
+    let own;
+    let mut keys = match file.kind() {
+        Kind::Etcd => {
+            let snapshot =
+                etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(file.path()))?;
+            MergedKeys::of_etcd(&file, &snapshot, later)?
+        }
+        Kind::Own => {
+            own = file.own()?;
+            MergedKeys::of_own(&file, &own, later)
+        }
+    };
+    let mut first = Some(ALL.into());
+    while let Some(key) = first.take() {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        while first.is_none()
+            && let [.., latest] = keys.next_key()?
+        {
+            page.extend((!latest.is_tombstone()).then(|| latest.to_kv()));
+            bytes += latest.key.len() + latest.value.len();
+            if page.len() >= PAGE_KEYS || bytes >= PAGE_BYTES {
+                first = Some([latest.key, &[0]].concat().into());
+            }
+        }
+        let at = Revision(point.revision);
+        if let Err(error) = compare_page(source, key, first.clone(), &page, at).await {
+            return Ok(Err(error));
+        }
+    }
+    Ok(Ok(()))
+}
