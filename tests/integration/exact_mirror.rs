@@ -117,6 +117,25 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let output = coredctl().args(mirror).output().expect("it runs");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(error.contains("it is not a copy"), "{error}");
+
+    // Mirroring back lifts the fence, but not if it is rejected.
+    let (stranger, back) = (Server::start(), format!("127.0.0.1:{}", source.port()));
+    let mirror_back = |from: &Server| {
+        let from = format!("--endpoints=127.0.0.1:{}", from.port());
+        common::ctl::output(coredctl().args([
+            "make-mirror",
+            "--exact",
+            "--take-over",
+            &from,
+            &back,
+        ]))
+    };
+    mirror_back(&stranger).expect_err("it is not a copy");
+    source.http().put("a", "2").expect("a response").expect_err("it is still fenced");
+    let _: pb::CompactionResponse =
+        call(&copy, "KV/Compact", &pb::CompactionRequest { revision: 300, physical: true });
+    mirror_back(&copy).expect("it takes over again");
+    assert_eq!(source.put("a", "2"), revision + 2);
 }
 
 pub fn flags(command: &mut Command, backup: &Path, place: &ServerSetup) {

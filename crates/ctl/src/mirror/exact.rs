@@ -72,6 +72,8 @@ struct Mirror {
     revision: i64,
     /// The member ID of the alarm with which it would fence the source.
     fence: u64,
+    /// Whether the copy is still fenced. It then cannot compact, so its keys are compared instead.
+    is_fenced: bool,
     /// The revision at which the mirror last compacted the copy.
     compacted: i64,
 }
@@ -116,15 +118,15 @@ impl Mirror {
                 header => break header?,
             }
         };
-        let leases = Leases::of(Rc::clone(&options.copy)).await?;
-        // Lift any fence left by an earlier takeover.
-        let copy = Remote::Retrying(&options.copy);
-        for id in fence::find(&copy, None).await? {
-            fence::lift(&copy, id).await?;
+        // An earlier takeover from the copy has left a fence. Its leases do not expire meanwhile.
+        let fences = fence::find(&Remote::Retrying(&options.copy), None).await?;
+        let (leases, is_fenced) = (Leases::new(Rc::clone(&options.copy)), !fences.is_empty());
+        if !is_fenced {
+            leases.start().await?;
         }
         let attempt = getrandom::u32().expect("the operating system has random numbers") as u16;
         let (revision, fence) = (header.revision, fence::id(header.cluster_id, attempt));
-        let mut mirror = Mirror { options, leases, revision, fence, compacted: 0 };
+        let mut mirror = Mirror { options, leases, revision, fence, is_fenced, compacted: 0 };
         let latest = latest_revision(&mirror.options.source).await?.revision;
         if latest < revision {
             return Err(Failure::Rejected(format!(
@@ -134,6 +136,16 @@ impl Mirror {
         }
         mirror.verify().await?;
         mirror.compare_users().await?;
+        // Only now, because a rejected command must not leave two clusters that accept writes.
+        if std::mem::take(&mut mirror.is_fenced) {
+            for id in fences {
+                fence::lift(&Remote::Retrying(&mirror.options.copy), id).await?;
+            }
+            mirror
+                .options
+                .print_line("Lifted the other cluster's fence. No client may write to it")?;
+            mirror.leases.start().await?;
+        }
         mirror.copy_leases().await?;
         mirror.options.print_line(&format!("Both clusters are the same at revision {revision}"))?;
         Ok(mirror)
@@ -411,6 +423,9 @@ impl Mirror {
 
 impl Replica for Mirror {
     async fn compact(&mut self, revision: i64) -> Result<(), FollowError> {
+        if self.is_fenced {
+            return Ok(());
+        }
         let request = CompactionRequest { revision, physical: true };
         match Remote::Retrying(&self.options.copy).call(&request).await {
             Err(FollowError::Source(error)) if error.is_compacted() => {}

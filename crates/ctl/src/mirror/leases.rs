@@ -27,17 +27,20 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Renews all of a cluster's leases and keeps renewing them in the background. Fails if access
+    pub fn new(client: Rc<Client>) -> Rc<Leases> {
+        Rc::new(Leases { client, due: RefCell::default() })
+    }
+
+    /// Renews all of the cluster's leases and keeps renewing them in the background. Fails if access
     /// is denied or leases have already expired.
-    pub async fn of(client: Rc<Client>) -> Result<Rc<Leases>, Failure> {
-        let found = retry(&client, &LeaseLeasesRequest {}).await?.leases;
-        let due = found.iter().map(|lease| (lease.id, Instant::now())).collect();
-        let leases = Rc::new(Leases { client, due: RefCell::new(due) });
-        if !leases.renew().await? {
+    pub async fn start(self: &Rc<Leases>) -> Result<(), Failure> {
+        let found = retry(&self.client, &LeaseLeasesRequest {}).await?.leases;
+        found.iter().for_each(|lease| self.add(lease.id));
+        if !self.renew().await? {
             let text = "the other cluster's leases have expired. Make a new copy, and start this command before starting the copy";
             return Err(Failure::Rejected(text.into()));
         }
-        let renewing = Rc::downgrade(&leases);
+        let renewing = Rc::downgrade(self);
         tokio::task::spawn_local(async move {
             while let Some(leases) = renewing.upgrade() {
                 // A failed renewal is retried on the next tick. If it keeps failing, leases expire
@@ -47,7 +50,7 @@ impl Leases {
                 sleep(TICK).await;
             }
         });
-        Ok(leases)
+        Ok(())
     }
 
     /// Renews every lease, giving clients a full TTL to switch to this cluster.
