@@ -55,14 +55,16 @@ impl Api {
     pub(crate) async fn limit_set(
         &self,
         call: &Call,
-        request: coredpb::LimitSetRequest,
+        mut request: coredpb::LimitSetRequest,
     ) -> Result<coredpb::LimitSetResponse, Status> {
         self.read_index().await?;
         if let Some(source) = self.followed() {
             // A standby copies the limits of a cored, which would undo a change made only here.
             match source.call(Method::LimitSet, call, request.encode_to_vec().into(), false).await {
                 Err(status) if status.code == Code::Unimplemented => {}
-                response => drop(response?),
+                Err(status) => return Err(status),
+                // The limits of a user who has not been copied yet arrive with the next poll.
+                Ok(_) => request.limits.retain(|limit| self.validated(limit.clone()).is_ok()),
             }
         }
         let limits = request.limits.into_iter().map(|limit| self.validated(limit));
