@@ -15,6 +15,8 @@ use std::{fmt, fs, io, thread};
 use cored_config::Config;
 use cored_disk::data_dir::{self, read_identity};
 use cored_disk::file_system::{FileSystem as _, OsFileSystem};
+use cored_net::client::{Client, Settings};
+use cored_proto::etcdserverpb::AuthUserListRequest;
 
 use crate::node::{Failure, bootstrap};
 
@@ -24,6 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Starts the reseeding of a running member.
 pub(super) struct Reseeder {
     pub(super) config: Config,
+    pub(super) source: Settings,
     pub(super) cluster: u64,
     pub(super) restart: Box<dyn Fn() + Send + Sync>,
 }
@@ -41,11 +44,24 @@ impl Reseeder {
         let (_, config) =
             parse(&text, &self.config).ok_or("the members are invalid, or lack this one")?;
         cored_disk::initial_cluster::members(&config).map_err(|error| error.to_string())?;
+        self.check_permission()?;
         let path = marker(&config);
         let written = OsFileSystem.replace(&path, &path.with_extension("new"), text.as_bytes());
         written.map_err(|error| format!("{}: {error}", path.display()))?;
         (self.restart)();
         Ok(())
+    }
+
+    /// A snapshot needs the root role, as does listing the users. That the source serves reads, which
+    /// `coredctl` has checked, does not prove it.
+    fn check_permission(&self) -> Result<(), String> {
+        let runtime = super::client_runtime().map_err(|error| error.to_string())?;
+        match runtime.block_on(Client::new(self.source.clone()).call(&AuthUserListRequest {})) {
+            Err(error) if error.is_rejection() => {
+                Err(format!("--follow-user needs the root role to copy the source: {error}"))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

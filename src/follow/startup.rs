@@ -55,12 +55,10 @@ pub(crate) fn start(
     }
     let (endpoints, quota_bytes) = (service.endpoints.clone(), config.quota_bytes);
     let options = Options { endpoints, cluster_id: cluster, quota_bytes, limits: Limits::SERVER };
-    let reseed = reseed::Reseeder { config: config.clone(), cluster, restart: Box::new(restart) };
-    let started =
-        super::start(discovery::settings(service)?, options, config.data_dir.clone(), reseed)
-            .map_err(|source| Failure::System {
-                what: "start the standby thread".into(),
-                source,
-            })?;
+    let (source, restart) = (discovery::settings(service)?, Box::new(restart));
+    let reseed =
+        reseed::Reseeder { config: config.clone(), source: source.clone(), cluster, restart };
+    let started = super::start(source, options, config.data_dir.clone(), reseed)
+        .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;
     Ok((Some(started.0), Some(started.1)))
 }

@@ -15,6 +15,11 @@ fn status(port: u16) -> Result<String, String> {
     ctl::run(&[port], &["follow", "status"])
 }
 
+fn root(port: u16, words: &str) -> Result<String, String> {
+    let words = words.split(' ').chain(["--user=root:pw"]);
+    ctl::output(ctl::without_timeouts().arg(format!("--endpoints=127.0.0.1:{port}")).args(words))
+}
+
 fn wait_for_revision(port: u16, revision: i64) {
     let line = format!("revision  {revision}, 0 behind");
     wait_until("it has caught up", || status(port).is_ok_and(|it| it.contains(&line)));
@@ -86,6 +91,51 @@ fn a_source_with_another_history_is_never_followed_until_the_standby_is_seeded_a
 }
 
 #[test]
+fn a_reseeding_that_could_not_complete_deletes_nothing() {
+    let source = Server::start();
+    let mut standby = start_standby(&source, 3, &[]);
+    let ports = standby.ports();
+    let wait_for_rejection = |port, why: &str| {
+        wait_until(why, || {
+            ctl::run(&[port], &["follow", "reseed"]).expect_err("it would ask").contains(why)
+        });
+    };
+    wait_for_rejection(ports[1], "nothing was changed");
+    standby.members[0].process.kill();
+    wait_for_rejection(ports[1], "must copy the source for the others");
+    standby.restart(0);
+    standby.wait_ready(0);
+
+    // A second reseeding of the others would leave the last member two clusters behind.
+    standby.members[2].process.kill();
+    wait_until("they are reseeded, but only once", || {
+        let text = ctl::run(&ports[..2], &["follow", "reseed", "--yes"]).expect_err("one is down");
+        text.contains("with only its endpoint")
+    });
+}
+
+#[test]
+fn a_standby_that_may_not_copy_its_source_is_not_reseeded() {
+    let source = Server::start();
+    let standby = standby(&[source.port()], &["--follow-user=reader:pw"]);
+    for words in [
+        "user add root:pw",
+        "user grant-role root root",
+        "user add reader:pw",
+        "role add all",
+        "role grant-permission all read --prefix=true ",
+        "user grant-role reader all",
+        "auth enable",
+    ] {
+        root(source.port(), words).expect(words);
+    }
+    wait_until("it says why", || {
+        let text = root(standby.port(), "follow reseed --yes").expect_err("it is rejected");
+        text.contains("needs the root role")
+    });
+}
+
+#[test]
 fn a_standby_diverges_if_its_source_is_replaced_or_compacts_past_it() {
     for is_replaced in [true, false] {
         let mut source = Server::start();
@@ -121,12 +171,6 @@ fn lease(server: &Server, call: &str, body: Value) -> Value {
 #[test]
 fn a_fenced_cored_renews_no_lease_and_its_successor_has_its_last_ttls_and_limits() {
     let source = Server::start();
-    let root = |port, words: &str| {
-        let words: Vec<_> = words.split(' ').chain(["--user=root:pw"]).collect();
-        ctl::output(
-            ctl::without_timeouts().arg(format!("--endpoints=127.0.0.1:{port}")).args(words),
-        )
-    };
     lease(&source, "grant", json!({ "ID": 1, "TTL": 1000 }));
     let standby = standby(&[source.port()], &["--follow-user=root:pw"]);
     wait_for_revision(standby.port(), source.put("key", "x"));
@@ -144,11 +188,13 @@ fn a_fenced_cored_renews_no_lease_and_its_successor_has_its_last_ttls_and_limits
         root(standby.port(), "limit list").is_ok_and(|it| it.contains("a/"))
     });
     root(standby.port(), "limit set --prefix b/ --keys 8").expect("the source knows the token");
+    root(standby.port(), "user add fresh --no-password").expect("it is proxied");
+    root(standby.port(), "limit set --of-user fresh --watchers 3").expect("the source knows it");
     root(source.port(), "auth disable").expect("disabled");
     wait_until("it takes over", || root(standby.port(), "follow take-over").is_ok());
 
     let limits = ctl::run(&[standby.port()], &["limit", "list"]).expect("the limits");
-    assert!(limits.contains("a/") && limits.contains("b/"), "{limits}");
+    assert!(["a/", "b/", "fresh"].iter().all(|it| limits.contains(it)), "{limits}");
     assert_eq!(number(&lease(&standby, "timetolive", json!({ "ID": 1 }))["grantedTTL"]), 2000);
     let renewal = lease(&source, "keepalive", json!({ "ID": 1 })).to_string();
     assert!(renewal.contains("is fenced"), "{renewal}");

@@ -154,12 +154,7 @@ async fn reseed(context: &Context, has_yes: bool) -> Outcome {
         return Err(Failure::new(Code::Error, "the cluster is not a standby"));
     }
     let listed = client.call(&MemberListRequest::default()).await?;
-    if let Some(other) = listed.members.iter().find(|it| it.is_learner || it.name.is_empty()) {
-        return Err(Failure::Rejected(format!(
-            "{} is a learner or has not started; remove it first",
-            label(other)
-        )));
-    }
+    let clients = reach_members(&client, &listed.members).await?;
     show(context, &report, true)?;
     context.out.flush()?;
     if report["source_serves"] != true {
@@ -175,21 +170,12 @@ async fn reseed(context: &Context, has_yes: bool) -> Outcome {
     let members: String = members.bytes().map(|byte| format!("%{byte:02x}")).collect();
     let header = listed.header.unwrap_or_default();
     let path = format!("/debug/reseed?cluster={}&members={members}", header.cluster_id);
-    let endpoints = &client.settings().endpoints;
-    let identify = async |endpoint: &String| {
-        let listed = client.only(endpoint).probe(&MemberListRequest::default()).await;
-        Some(listed.ok()?.header?.member_id)
-    };
-    let ids = cored_follow::all(endpoints.iter().map(&identify)).await;
-    let post = async |member: &Member| {
-        // The endpoints reach a member also if its advertised URL does not.
-        let endpoint = ids.iter().position(|id| *id == Some(member.id)).map(|at| &endpoints[at]);
-        let url = endpoint.or(member.client_ur_ls.first()).ok_or("it has no client URL")?;
-        client.only(url).json_by("POST", &path).await.map_err(|error| error.to_string())
+    let post = async |client: &Client| {
+        client.json_by("POST", &path).await.map_err(|error| error.to_string())
     };
     let mut outcome = Ok(());
     for (member, result) in
-        listed.members.iter().zip(cored_follow::all(listed.members.iter().map(&post)).await)
+        listed.members.iter().zip(cored_follow::all(clients.iter().map(&post)).await)
     {
         match result {
             Ok(_) => {
@@ -206,6 +192,37 @@ async fn reseed(context: &Context, has_yes: bool) -> Outcome {
         }
     }
     outcome
+}
+
+/// Returns a client for each member. Fails if reseeding them would leave no working standby.
+async fn reach_members(client: &Client, members: &[Member]) -> Result<Vec<Client>, Failure> {
+    if let Some(other) = members.iter().find(|it| it.is_learner || it.client_ur_ls.is_empty()) {
+        return Err(Failure::Rejected(format!(
+            "{} is a learner or has not started in this cluster. If it missed a reseeding, run this \
+             command with only its endpoint. Otherwise remove it first",
+            label(other)
+        )));
+    }
+    let (endpoints, list) = (&client.settings().endpoints, MemberListRequest::default());
+    let identify =
+        async |url: &String| Some(client.only(url).probe(&list).await.ok()?.header?.member_id);
+    let ids = cored_follow::all(endpoints.iter().map(&identify)).await;
+    // The endpoints reach a member also if its advertised URL does not.
+    let reach = |member: &Member| match ids.iter().position(|id| *id == Some(member.id)) {
+        Some(at) => client.only(&endpoints[at]),
+        None => client.only(&member.client_ur_ls[0]),
+    };
+    // Without a quorum, the first member may be waiting for the others after an earlier run.
+    if let Some(first) = members.iter().min_by_key(|it| &it.name)
+        && let Err(down) = reach(first).probe(&list).await
+        && client.call(&MemberListRequest { linearizable: true }).await.is_ok()
+    {
+        return Err(Failure::Rejected(format!(
+            "{} must copy the source for the others, but it {down}. Start it, or remove it first",
+            first.name
+        )));
+    }
+    Ok(members.iter().map(reach).collect())
 }
 
 /// Clears the alarm of a failed takeover, which the standby could not clear itself.
