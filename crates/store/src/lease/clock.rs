@@ -82,6 +82,15 @@ impl Clock {
         Some(Renewal { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
     }
 
+    /// Gives each lease at least its logged remaining TTL again, as a new leader would.
+    pub fn restart(&mut self, now_ms: u64) {
+        for (id, mut lease) in std::mem::take(self).leases {
+            let left_ms = millis(lease.logging_s.unwrap_or(lease.logged_s));
+            lease.deadline_ms = lease.deadline_ms.max(now_ms.saturating_add(left_ms));
+            self.insert(id, lease);
+        }
+    }
+
     /// Returns the granted TTL and the remaining TTL (rounded down), in seconds.
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
         let lease = self.leases.get(&id)?;

@@ -47,6 +47,7 @@ impl Engine {
             }
             _ => {}
         }
+        let was_fenced = core.control.alarms.is_fenced();
         core.control.change(control);
         match control {
             Control::Limits(changes) => core.update_tenants(changes),
@@ -66,6 +67,10 @@ impl Engine {
                 fx.log_events.push(LogEvent::Version(*version));
             }
             Control::Member(_) => members::publish_members(core, fx),
+            // The fence has rejected all renewals, so the holders need time for their next one.
+            Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
+                coordinator.leases.ends.clock.restart(core.now_ms());
+            }
             // Followers need no lease clock. A new leader builds one; see `Leases::begin`.
             _ if core.is_leading() => coordinator.leases.applied(core, control),
             _ => {}

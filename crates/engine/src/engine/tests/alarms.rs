@@ -102,6 +102,20 @@ fn a_full_store_rejects_requests_that_would_grow_it() {
 }
 
 #[test]
+fn leases_restart_when_a_fence_is_lifted() {
+    let (mut node, fence) = (two(), cored_store::standby::fence_id(0, 1));
+    node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 2, user: None }).expect("a grant");
+    node.put_leased(0, "x", "1", 7).expect("attached");
+    alarm(&mut node, 0, AlarmAction::Activate, AlarmType::Corrupt as i32, fence);
+    (0..100).for_each(|_| node.tick(100));
+    alarm(&mut node, 1, AlarmAction::Deactivate, AlarmType::Corrupt as i32, fence);
+    (0..19).for_each(|_| node.tick(100));
+    assert_eq!(node.all(1), "x=1@2");
+    (0..10).for_each(|_| node.tick(100));
+    assert_eq!(node.all(1), "");
+}
+
+#[test]
 fn a_corrupt_store_is_read_only() {
     let mut node = two();
     node.put(0, "a", "1");
