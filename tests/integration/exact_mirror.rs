@@ -95,8 +95,7 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let operations = [delete("txn/", "txn/150"), delete("txn/151", "txn/3"), done];
     let success = operations.map(|op| pb::RequestOp { request: Some(op) }).into();
     let _: pb::TxnResponse = call(&source, "KV/Txn", &pb::TxnRequest { success, ..<_>::default() });
-    let compact = pb::CompactionRequest { revision: 200, physical: true };
-    let _: pb::CompactionResponse = call(&source, "KV/Compact", &compact);
+    compact(&source, 200);
     grant(&source, 4, 1000);
     put(&source, "last", 2);
     wait_until("the short lease has expired", || copy.get("short").is_none());
@@ -117,25 +116,49 @@ fn a_copy_takes_over(copy: ServerSetup, restore: impl Fn(&Path, &ServerSetup)) {
     let output = coredctl().args(mirror).output().expect("it runs");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(error.contains("it is not a copy"), "{error}");
+    the_source_takes_over_again(&source, &copy);
+}
 
-    // Mirroring back lifts the fence, but not if it is rejected.
-    let (stranger, back) = (Server::start(), format!("127.0.0.1:{}", source.port()));
-    let mirror_back = |from: &Server| {
-        let from = format!("--endpoints=127.0.0.1:{}", from.port());
-        common::ctl::output(coredctl().args([
-            "make-mirror",
-            "--exact",
-            "--take-over",
-            &from,
-            &back,
-        ]))
-    };
-    mirror_back(&stranger).expect_err("it is not a copy");
-    source.http().put("a", "2").expect("a response").expect_err("it is still fenced");
-    let _: pb::CompactionResponse =
-        call(&copy, "KV/Compact", &pb::CompactionRequest { revision: 300, physical: true });
-    mirror_back(&copy).expect("it takes over again");
-    assert_eq!(source.put("a", "2"), revision + 2);
+fn take_over(from: &Server, to: &Server, flags: &[&str]) -> Result<String, String> {
+    let [from, to] = [from, to].map(|server| format!("127.0.0.1:{}", server.port()));
+    let mirror = ["make-mirror", "--exact", "--take-over", "--endpoints", &from, &to];
+    common::ctl::output(coredctl().args(mirror).args(flags))
+}
+
+fn compact(server: &Server, revision: i64) {
+    let request = pb::CompactionRequest { revision, physical: true };
+    let _: pb::CompactionResponse = call(server, "KV/Compact", &request);
+}
+
+fn the_source_takes_over_again(source: &Server, copy: &Server) {
+    compact(copy, 300);
+    let put =
+        |key: &'static str| Op::RequestPut(pb::PutRequest { key: key.into(), ..<_>::default() });
+    let success = ["b", "c"].map(|key| pb::RequestOp { request: Some(put(key)) }).into();
+    let _: pb::TxnResponse = call(copy, "KV/Txn", &pb::TxnRequest { success, ..<_>::default() });
+    for (from, why) in
+        [(&Server::start(), "not a copy"), (source, "same fence"), (copy, "has 2 changes")]
+    {
+        let text = take_over(from, source, &["--max-txn-ops=1"]).expect_err(why);
+        assert!(text.contains(why), "{text}");
+        source.http().put("a", "2").expect("a response").expect_err("it is still fenced");
+    }
+    take_over(copy, source, &[]).expect("it takes over again");
+    assert_eq!(source.put("a", "2"), hash(copy).0 + 1);
+}
+
+#[test]
+fn a_cluster_that_is_not_a_copy_is_not_compacted() {
+    let (source, other) = (Server::start(), Server::start());
+    for key in ["a", "b", "c"] {
+        source.put(key, "1");
+        other.put(key, "2");
+    }
+    compact(&source, 3);
+    let text = take_over(&source, &other, &[]).expect_err("it differs");
+    assert!(text.contains("other data"), "{text}");
+    let old = pb::RangeRequest { key: "a".into(), revision: 2, ..<_>::default() };
+    assert_eq!(call::<pb::RangeResponse>(&other, "KV/Range", &old).count, 1);
 }
 
 pub fn flags(command: &mut Command, backup: &Path, place: &ServerSetup) {
@@ -156,10 +179,7 @@ fn a_value_above_the_default_limit_of_the_client_is_mirrored() {
     let value = vec![7; 20 << 20].into();
     let request = pb::PutRequest { key: "large".into(), value, ..<_>::default() };
     let _: pb::PutResponse = call(&source, "KV/Put", &request);
-    let endpoint = format!("--endpoints=127.0.0.1:{}", source.place.client);
-    let to = format!("127.0.0.1:{}", copy.place.client);
-    let mirror = ["make-mirror", "--exact", "--take-over", &endpoint, &to];
-    run(coredctl().args(mirror));
+    take_over(&source, &copy, &[]).expect("it takes over");
     assert_eq!(hash(&copy), hash(&source));
 }
 

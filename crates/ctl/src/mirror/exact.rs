@@ -72,8 +72,9 @@ struct Mirror {
     revision: i64,
     /// The member ID of the alarm with which it would fence the source.
     fence: u64,
-    /// Whether the copy is still fenced. It then cannot compact, so its keys are compared instead.
-    is_fenced: bool,
+    /// Whether the first checks have passed. Until then the other cluster may not be a copy at all,
+    /// so a compaction is only noted.
+    is_copy: bool,
     /// The revision at which the mirror last compacted the copy.
     compacted: i64,
 }
@@ -81,10 +82,28 @@ struct Mirror {
 impl ExactMirror {
     /// Mirrors until the copy takes over or the process is interrupted. Fails if the clusters
     /// diverge or either rejects a request.
+    ///
+    /// A copy from which the source once took over is fenced. It accepts writes only while this runs,
+    /// unless it takes over again.
     pub async fn run(self) -> Outcome {
+        let (copy, mut lifted) = (Rc::clone(&self.copy), Vec::new());
+        let outcome = self.mirror(&mut lifted).await;
+        for id in lifted {
+            if let Err(error) = fence::raise(&Remote::Once(&copy), id).await {
+                eprintln!(
+                    "Warning: the other cluster still accepts writes: {}",
+                    Failure::from(error)
+                );
+            }
+        }
+        outcome
+    }
+
+    /// Leaves in `lifted` the fences of the copy that must be raised again.
+    async fn mirror(self, lifted: &mut Vec<u64>) -> Outcome {
         let mut stopped = pin!(process::stopped());
         let follow = async {
-            let mut mirror = Mirror::begin(self).await?;
+            let mut mirror = Mirror::begin(self, lifted).await?;
             mirror.follow().await?;
             Ok(Some(mirror))
         };
@@ -97,7 +116,7 @@ impl ExactMirror {
             stopped.await?;
             Err(Failure::new(Code::Interrupted, "interrupted"))
         };
-        mirror.take_over(stop).await
+        mirror.take_over(stop).await.inspect(|()| lifted.clear())
     }
 
     fn print_line(&self, text: &str) -> Outcome {
@@ -108,7 +127,7 @@ impl ExactMirror {
 
 impl Mirror {
     /// Waits for the copy to be reachable and verifies it against the source.
-    async fn begin(options: ExactMirror) -> Result<Mirror, Failure> {
+    async fn begin(options: ExactMirror, lifted: &mut Vec<u64>) -> Result<Mirror, Failure> {
         let header = loop {
             match latest_revision(&options.copy).await {
                 Err(error) if !error.is_rejection() => {
@@ -120,13 +139,17 @@ impl Mirror {
         };
         // An earlier takeover from the copy has left a fence. Its leases do not expire meanwhile.
         let fences = fence::find(&Remote::Retrying(&options.copy), None).await?;
-        let (leases, is_fenced) = (Leases::new(Rc::clone(&options.copy)), !fences.is_empty());
-        if !is_fenced {
+        let leases = Leases::new(Rc::clone(&options.copy));
+        if fences.is_empty() {
             leases.start().await?;
+        } else if fences == fence::find(&Remote::Retrying(&options.source), None).await? {
+            let text =
+                "both clusters have the same fence. --endpoints must name the one that took over";
+            return Err(Failure::Rejected(text.into()));
         }
         let attempt = getrandom::u32().expect("the operating system has random numbers") as u16;
         let (revision, fence) = (header.revision, fence::id(header.cluster_id, attempt));
-        let mut mirror = Mirror { options, leases, revision, fence, is_fenced, compacted: 0 };
+        let mut mirror = Mirror { options, leases, revision, fence, is_copy: false, compacted: 0 };
         let latest = latest_revision(&mirror.options.source).await?.revision;
         if latest < revision {
             return Err(Failure::Rejected(format!(
@@ -136,15 +159,19 @@ impl Mirror {
         }
         mirror.verify().await?;
         mirror.compare_users().await?;
-        // Only now, because a rejected command must not leave two clusters that accept writes.
-        if std::mem::take(&mut mirror.is_fenced) {
+        mirror.is_copy = true;
+        if !fences.is_empty() {
             for id in fences {
+                lifted.push(id);
                 fence::lift(&Remote::Retrying(&mirror.options.copy), id).await?;
             }
             mirror
                 .options
                 .print_line("Lifted the other cluster's fence. No client may write to it")?;
             mirror.leases.start().await?;
+        }
+        if mirror.compacted > 0 {
+            mirror.compact(mirror.compacted).await?;
         }
         mirror.copy_leases().await?;
         mirror.options.print_line(&format!("Both clusters are the same at revision {revision}"))?;
@@ -423,7 +450,8 @@ impl Mirror {
 
 impl Replica for Mirror {
     async fn compact(&mut self, revision: i64) -> Result<(), FollowError> {
-        if self.is_fenced {
+        self.compacted = revision;
+        if !self.is_copy {
             return Ok(());
         }
         let request = CompactionRequest { revision, physical: true };
@@ -431,7 +459,6 @@ impl Replica for Mirror {
             Err(FollowError::Source(error)) if error.is_compacted() => {}
             response => drop(response?),
         }
-        self.compacted = revision;
         Ok(())
     }
 
