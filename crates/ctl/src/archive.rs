@@ -259,6 +259,9 @@ impl Archiver {
                     sleep(RETRY_DELAY).await;
                 }
                 Err(Error::Call(error)) => return Err(StopReason::Failed(error.into())),
+                Err(error @ Error::Ended(_)) => {
+                    return Err(Failure::Rejected(error.to_string()).into());
+                }
                 Err(error @ Error::Compacted { .. }) => {
                     return Err(StopReason::Gap(error.to_string()));
                 }

@@ -136,7 +136,9 @@ async fn ensure_lost(
     old: &Member,
     seen: &[ProbeResult],
 ) -> Result<String, Failure> {
-    let (name, here) = (&old.name, describe(seen));
+    let name = &old.name;
+    let here =
+        if seen.is_empty() { format!("{name} has no usable client URL") } else { describe(seen) };
     if seen.iter().any(ProbeResult::may_serve) {
         return Err(Failure::Rejected(format!("{name} may be running: {here}")));
     }
