@@ -73,9 +73,10 @@ class Servers(Cluster):
         # The clock that clock_getcpuclockid(3) returns.
         return sum(time.clock_gettime(~process.pid << 3 | 2) for process in processes)
 
-    def metric(self, member, name):
+    def metrics(self, member):
+        """The values of the series that have no labels, by name."""
         with urllib.request.urlopen(f"http://127.0.0.1:{self.clients[member]}/metrics", timeout=30) as response:
-            return float(re.search(rf"^{name} (\S+)", response.read().decode(), re.MULTILINE)[1])
+            return {name: float(value) for name, value in re.findall(r"^(\w+) (\S+)", response.read().decode(), re.MULTILINE)}
 
     def post(self, path, request, member=0):
         response = call(self.clients[member], f"/v3/{path}", request, timeout=120)

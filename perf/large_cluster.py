@@ -2,11 +2,15 @@
 """Runs `cored-loadgen k8s-cluster`, the load of 100,000 Kubernetes nodes, on one cored and then on one etcd.
 
 Each server first gets 2 GB of objects, and needs up to 10 GB of disk. The run has two compaction intervals, so memory is
-flat if its peak in the second half is no higher than in the first. The report is rewritten after each server.
+flat if its peak in the second half is no higher than in the first. After cored has stopped, a probe repeats the writes of
+its WAL on the idle disk, for a tenth of the time. The report is rewritten after each server.
 """
 
+import collections
 import json
 import os
+import pathlib
+import re
 import subprocess
 import sys
 import time
@@ -15,42 +19,104 @@ import bench
 from bench import Servers, goal, number, ratio, table
 from measure import status_mib
 from soak import disk_mib
+from stalls import Threads, probe_disk, quantile, read_hlog
 
 KINDS = {"all": "All requests", "lease": "Lease update", "pod": "Pod change", "page": "Page of 500", "compact": "Compaction",
          "event": "Watch event"}  # fmt: skip
 SIZES = {"rss_mib": "resident", "anon_mib": "anonymous", "disk_mib": "disk"}
 # The report shows the peaks of memory and disk usage in this many equal periods.
 PERIODS = 10
+COUNTERS = {"changed_bytes": "etcd_debugging_mvcc_total_put_size_in_bytes", "wal_bytes": "etcd_disk_wal_write_bytes_total",
+            "wal_writes": "cored_wal_groups_total", "collected": "etcd_debugging_mvcc_db_compaction_keys_total"}  # fmt: skip
+# The background thread has work if it is busy for more than this share of a second. The scrub, which never stops, needs less.
+BACKGROUND_SHARE = 0.1
+PHASES = {"quiet": "Requests without background work", "background": "Requests during background work", "probe": "The disk alone"}
+
+
+def sample(servers, threads, seconds):
+    """Observes the threads for this long, and then reads the sizes and counters."""
+    pid, observed, metrics = servers.processes[0].pid, threads.observe(seconds), servers.metrics(0)
+    written = re.search(r"^write_bytes: (\d+)", pathlib.Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1]
+    return status_mib(pid) | {ours: metrics.get(name, 0) for ours, name in COUNTERS.items()} | {
+        "at": time.time(), "threads": observed, "written_bytes": int(written), "disk_mib": disk_mib(f"{servers.name}-0.data"),
+    }  # fmt: skip
 
 
 def run(server, binary, options):
-    """Returns the load generator's result, with `peaks`: {size: [its peak in each period]}."""
+    """Returns the load generator's result, with `peaks` ({size: [its peak in each period]}) and `amplification`.
+
+    For cored, it also has `cores` (see `blocked_cores`), `phases` (see `split_latencies`) and `wal` (bytes per write, and
+    writes per second).
+    """
     window_s = 60 * options.minutes
     warmup_s = window_s / 20
     flags = f"k8s-cluster --keys {options.keys} --duration {window_s}s --warmup {warmup_s}s --compact-interval {window_s / 2}s"
     samples = []
     with Servers(server, binary, 1, options.loadgen, quota_backend_bytes=32 << 30) as servers, open("result", "w+") as output:
         process = servers.processes[0]
+        threads = Threads(process.pid)
         print(f"{server}: {flags}", flush=True)
-        loadgen = subprocess.Popen(servers.load_command(0, flags), stdout=output)
+        loadgen = subprocess.Popen(servers.load_command(0, f"{flags} --hlog latencies"), stdout=output)
         try:
             while loadgen.poll() is None:
                 assert process.poll() is None, f"the server exited with code {process.returncode}"
                 try:
-                    samples.append((time.time(), status_mib(process.pid) | {"disk_mib": disk_mib(f"{server}-0.data")}))
-                except KeyError:
-                    # The server is exiting, and no longer has memory.
+                    samples.append(sample(servers, threads, min(1, window_s / PERIODS / 3)))
+                except (KeyError, OSError):
+                    # The server is exiting, or too busy to respond.
                     continue
-                time.sleep(window_s / PERIODS / 30)
         finally:
             loadgen.kill()
             loadgen.wait()
         output.seek(0)
         assert loadgen.returncode in (0, 3, 4), f"cored-loadgen exited with code {loadgen.returncode}"
-        result = json.load(output)
+        # The files are deleted only after the probe, because freeing them stalls the disk for a long time.
+        process.kill_and_wait()
+        return evaluate(server, json.load(output), samples, warmup_s, window_s)
+
+
+def evaluate(server, result, samples, warmup_s, window_s):
+    """Adds the samples' figures to the load generator's result, and probes the disk."""
     start = result["begun_unix_s"] + warmup_s
-    periods = [[sizes for at, sizes in samples if (at - start) * PERIODS // window_s == period] for period in range(PERIODS)]
-    return result | {"peaks": {size: [max((it[size] for it in period), default=0) for period in periods] for size in SIZES}}
+    periods = [[it for it in samples if (it["at"] - start) * PERIODS // window_s == period] for period in range(PERIODS)]
+    window = sum(periods, [])
+    assert len(window) > 1, "the server's metrics were unavailable"
+    grown = {name: window[-1][name] - window[0][name] for name in ("at", "written_bytes", *COUNTERS)}
+    result["peaks"] = {size: [max((it[size] for it in period), default=0) for period in periods] for size in SIZES}
+    result["amplification"] = ratio(grown["written_bytes"], grown["changed_bytes"])
+    if server == "cored":
+        result["cores"], result["phases"] = blocked_cores(window), split_latencies(samples, result["begun_unix_s"])
+        result["wal"] = grown["wal_bytes"] / grown["wal_writes"], grown["wal_writes"] / grown["at"]
+        os.sync()
+        result["phases"]["probe"] = window_s / 10, probe_disk("probe", *result["wal"], window_s / 10)
+    return result
+
+
+def blocked_cores(samples):
+    """Returns {core: (major faults, seconds blocked by kernel function)}."""
+    cores = {}
+    for name in sorted(samples[0]["threads"].keys() - {"background"}):
+        blocked_s = collections.Counter()
+        for before, after in zip(samples, samples[1:]):
+            for where, share in after["threads"][name]["blocked"].items():
+                blocked_s[where] += share * (after["at"] - before["at"])
+        cores[name] = samples[-1]["threads"][name]["major_faults"] - samples[0]["threads"][name]["major_faults"], blocked_s
+    return cores
+
+
+def split_latencies(samples, begun_s):
+    """Returns {phase: (seconds, latencies)} for the requests that completed in seconds with and without background work."""
+    busy = [
+        (before["at"] - begun_s, after["at"] - begun_s) for before, after in zip(samples, samples[1:])
+        if after["threads"]["background"]["busy"] > BACKGROUND_SHARE or after["collected"] > before["collected"]
+    ]  # fmt: skip
+    lengths_s, latencies = collections.defaultdict(dict), collections.defaultdict(collections.Counter)
+    for kind, start_s, length_s, found in read_hlog("latencies"):
+        if kind != "event":
+            phase = "background" if any(begin < start_s + length_s and start_s < end for begin, end in busy) else "quiet"
+            lengths_s[phase][start_s] = length_s
+            latencies[phase].update(found)
+    return {phase: (sum(lengths_s[phase].values()), latencies[phase]) for phase in ("quiet", "background")}
 
 
 def problems_of(server, result):
@@ -64,6 +130,22 @@ def problems_of(server, result):
     return [f"{server}: {count:,} × {what}" for what, count in counts.items() if count]
 
 
+def stalls_text(cored):
+    write_bytes, per_s = cored["wal"]
+    return (
+        f"Background work is a checkpoint, the removal of its predecessor's files, or a compaction. The disk alone got "
+        f"{per_s:,.0f} durable writes of {write_bytes / 1024:.0f} KiB per second, as from the WAL, just after the run. The goal "
+        f"for the p99 is 25 ms, or three times the disk's if that is more. The time blocked is estimated from samples.\n\n"
+    ) + table(["latency", "seconds", "p50 (ms)", "p99", "p99.9", "max"], [
+        [PHASES[phase], f"{seconds:.0f}", *(number(quantile(latencies, it)) for it in (0.5, 0.99, 0.999, 1))]
+        for phase, (seconds, latencies) in cored["phases"].items()
+    ]) + "\n" + table(["core", "major faults", "blocked (s)", "mostly in"], [
+        [name, f"{faults:,}", number(sum(blocked_s.values())),
+         ", ".join([f"`{where}` {number(seconds)}" for where, seconds in blocked_s.most_common() if where != "0"][:3])]
+        for name, (faults, blocked_s) in cored["cores"].items()
+    ])  # fmt: skip
+
+
 def text(results, options):
     def growth(peaks):
         return ratio(max(peaks[PERIODS // 2 :]), max(peaks[: PERIODS // 2]))
@@ -74,12 +156,15 @@ def text(results, options):
         f"memory includes mapped files, which the kernel can reclaim.\n\n"
     )
     if cored := results.get("cored"):
+        p99 = {phase: quantile(latencies, 0.99) for phase, (_, latencies) in cored["phases"].items()}
         body += table(["cored", "measured", "goal", "met"], [
-            goal("p99 of all requests (ms)", cored["kinds"]["all"]["response_ms"]["p99"], "≤", 25),
+            goal("p99 of all requests (ms)", cored["kinds"]["all"]["response_ms"]["p99"], "≤", max(25, round(3 * p99["probe"]))),
+            goal("p99 during background work / without", ratio(p99["background"], p99["quiet"]), "≤", 1.5),
+            goal("Bytes written per byte changed", cored["amplification"], "≤", 5),
             goal("Problems: failed requests, missed events, or a lower rate", len(problems_of("", cored)), "≤", 0),
             *(goal(f"Peak of {SIZES[size]} memory: second half / first half", growth(cored["peaks"][size]), "≤", 1.1)
               for size in ("rss_mib", "anon_mib")),
-        ]) + "\n"  # fmt: skip
+        ]) + "\n" + stalls_text(cored) + "\n"  # fmt: skip
     body += table(["kind", "server", "count", "per second", "p50 (ms)", "p99", "p99.9", "max"], [
         [label, server, f"{row['ok']:,}", number(row["per_s"]), *(number(row["response_ms"][it]) for it in ("p50", "p99", "p999", "max"))]
         for kind, label in KINDS.items() for server, result in results.items() for row in [result["kinds"][kind]]
@@ -88,6 +173,7 @@ def text(results, options):
         [server, *(number(100 * cpu[it] / result["window_s"]) for it in ("server_s", "own_s")), number(cpu["foreign_percent"])]
         for server, result in results.items() if (cpu := result["cpu"])
     ])  # fmt: skip
+    body += "\n" + table(["server", "bytes written per byte changed"], [[server, number(it["amplification"])] for server, it in results.items()])
     minutes = [f"{options.minutes * (period + 1) / PERIODS:.3g}" for period in range(PERIODS)]
     return body + "\n" + table(["peak (MiB) until minute", *minutes], [
         [f"{server}, {label}", *(f"{peak:,.0f}" for peak in result["peaks"][size])]
