@@ -42,6 +42,7 @@ macro_rules! with_both_backends {
 with_both_backends! {
     records_survive_many_segments_and_reopening
     the_eventfd_signals_a_completion
+    the_submitting_thread_issues_no_write
     a_directory_belongs_to_one_process
     files_are_readable_only_by_their_owner
     logs_share_a_directory_and_are_found_again
@@ -596,4 +597,21 @@ fn acknowledged_records_survive_sigkill(way: IoBackend) {
         }
         drop(log);
     }
+}
+
+/// A thread that issues a write can end up waiting for its flush.
+fn the_submitting_thread_issues_no_write(way: IoBackend) {
+    let written = || {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+        counters.lines().find(|line| line.starts_with("write_bytes")).map(str::to_owned)
+    };
+    let scratch = scratch();
+    let (mut log, ..) = open(&Directory::open(scratch.path().join("wal")).unwrap(), way, &small());
+    let before = written();
+    for _ in 0..100 {
+        log.append(0, 1, &[&[7; 300]]);
+        log.submit().unwrap();
+        wait_until_idle(&mut log, || ());
+    }
+    assert_eq!(written(), before);
 }

@@ -94,7 +94,10 @@ impl Ring {
 
 impl Backend for Ring {
     unsafe fn start(&mut self, id: u64, operation: Operation) -> io::Result<()> {
-        let entry = entry(operation).user_data(id);
+        // Without this flag, the kernel starts a write on the calling thread. If the device is fast
+        // enough to complete it meanwhile, that thread also waits for the flush of `RWF_DSYNC`. A
+        // linked `fdatasync` avoids that too, but costs more than twice as much additional CPU time.
+        let entry = entry(operation).flags(squeue::Flags::ASYNC).user_data(id);
         // SAFETY: guaranteed by the caller.
         unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
         self.in_flight += 1;
