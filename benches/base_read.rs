@@ -1,12 +1,11 @@
-//! Benchmarks reads from a checkpoint: point reads, scans, counts, the first access to a block, and
-//! opening. It uses a million keys, with all blocks in memory as if in the page cache.
+//! Benchmarks reads from a checkpoint's index: point reads, scans, counts, and loading it. It uses
+//! a million keys, whose values are in segments and are not read.
 
-use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 
-use cored_store::mvcc::base::{Base, BlockRef, MappedBlocks};
-use cored_store::mvcc::build::{MemorySink, image};
+use cored_store::mvcc::base::{Base, BaseLoader, Image, Source, ValueSettings};
+use cored_store::mvcc::build::{Build, MemorySink};
 use cored_store::mvcc::{Store, VersionRef};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use criterion::{BatchSize, Criterion};
@@ -18,25 +17,33 @@ fn key(n: u64) -> [u8; 8] {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()
 }
 
-fn blocks() -> (Vec<BlockRef>, MappedBlocks) {
+fn frozen(keys: u64) -> Store {
     let mut store = Store::new();
-    for n in 0..KEYS {
+    for n in 0..keys {
         store.put((Revision(n as i64 + 2), 0), &key(n), &[7; 256], LeaseId::NONE);
     }
     store.freeze(store.highest());
-    let layer = store.frozen().expect("just frozen");
-    let mut memory = MemorySink { file: 1, bytes: Vec::with_capacity(300 << 20) };
-    let Ok(rows) = image(&mut memory, None, &[&**layer], Revision::ZERO) else {
-        unreachable!("writing to memory cannot fail, and there is no older base")
-    };
-    let logical: u64 = rows.iter().map(|row| row.bytes).sum();
-    println!("{} blocks, {} bytes for {logical}", rows.len(), memory.bytes.len());
-    (rows, Arc::new(memory.bytes))
+    store
 }
 
-fn open(rows: &[BlockRef], file: &MappedBlocks) -> Base {
-    let files = BTreeMap::from([(1, file.clone())]);
-    Base::open(Revision(KEYS as i64 + 2), rows.to_vec(), files).expect("rows in order")
+fn sink(capacity_bytes: usize) -> MemorySink {
+    let mut memory = MemorySink::new(1);
+    memory.bytes.reserve(capacity_bytes);
+    memory
+}
+
+fn build(store: &Store, settings: &ValueSettings, memory: &mut MemorySink) -> Image {
+    let layers = [&**store.frozen().expect("frozen")];
+    Build::new(None, &layers, Revision::ZERO, settings).run(memory).expect("in memory")
+}
+
+fn loader<'a>(
+    image: &Image,
+    file: &Arc<dyn Source>,
+    settings: &'a ValueSettings,
+) -> BaseLoader<'a> {
+    let at = Revision(KEYS as i64 + 2);
+    BaseLoader::new(at, image.clone(), (settings, None), &|_| Ok(file.clone())).expect("complete")
 }
 
 /// Reads `limit` keys from `start` and adds up the sizes of their values.
@@ -54,9 +61,16 @@ fn scan(base: &Base, start: &[u8], at: Revision, limit: usize) -> usize {
 }
 
 fn reads(c: &mut Criterion) {
-    let (rows, file) = blocks();
-    let base = open(&rows, &file);
-    base.touch(&KeyRange::all()).expect("intact");
+    let (settings, mut memory) = (ValueSettings::default(), sink(320 << 20));
+    let image = build(&frozen(KEYS), &settings, &mut memory);
+    let file: Arc<dyn Source> = Arc::new(memory.bytes);
+    let base = loader(&image, &file, &settings).finish().expect("intact");
+    println!(
+        "{} blocks, {} bytes for {}",
+        image.blocks.len(),
+        file.len_bytes(),
+        base.logical_bytes()
+    );
     let at = base.at();
     let mut group = c.benchmark_group("base_read");
     let mut next = 0;
@@ -67,13 +81,13 @@ fn reads(c: &mut Criterion) {
     group.bench_function("latest", |b| {
         b.iter(|| {
             let version = base.latest(&next_key()).expect("intact");
-            black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
+            black_box(version.map(|version| version.stored()))
         });
     });
     group.bench_function("get_at", |b| {
         b.iter(|| {
             let version = base.get_at(&next_key(), at).expect("intact");
-            black_box(version.map(|version| (version.value.len(), version.value.first().copied())))
+            black_box(version.map(|version| version.stored()))
         });
     });
     group.bench_function("latest_absent", |b| {
@@ -99,34 +113,31 @@ fn reads(c: &mut Criterion) {
             black_box(history.map(|version| version.expect("intact").value.len()).sum::<usize>())
         });
     });
-    group.bench_function("check_block", |b| {
-        let mut number = 0;
+    group.bench_function("load_block", |b| {
+        let (loader, mut number) = (loader(&image, &file, &settings), 0);
         b.iter(|| {
-            number = (number + 7) % base.blocks().len();
-            base.check_block(number).expect("intact");
+            number = (number + 7) % image.blocks.len();
+            loader.load(number).expect("intact");
         });
     });
-    group.bench_function("open", |b| {
-        let files = || (rows.clone(), BTreeMap::from([(1, file.clone())]));
-        b.iter_batched(files, |(rows, files)| Base::open(at, rows, files), BatchSize::LargeInput);
+    group.sample_size(10).bench_function("open", |b| {
+        b.iter_batched(
+            || loader(&image, &file, &settings),
+            BaseLoader::finish,
+            BatchSize::PerIteration,
+        );
     });
     group.finish();
 }
 
 fn builds(c: &mut Criterion) {
-    let mut store = Store::new();
-    for n in 0..KEYS / 10 {
-        store.put((Revision(n as i64 + 2), 0), &key(n), &[7; 256], LeaseId::NONE);
-    }
-    store.freeze(store.highest());
-    let layer = store.frozen().expect("just frozen");
+    let (store, settings) = (frozen(KEYS / 10), ValueSettings::default());
     let mut group = c.benchmark_group("base_build");
     group.sample_size(10);
     group.bench_function("100000_keys", |b| {
-        let memory = || MemorySink { file: 1, bytes: Vec::with_capacity(40 << 20) };
         b.iter_batched_ref(
-            memory,
-            |memory| image(memory, None, &[&**layer], Revision::ZERO).map(|rows| rows.len()).ok(),
+            || sink(40 << 20),
+            |memory| build(&store, &settings, memory),
             BatchSize::LargeInput,
         );
     });

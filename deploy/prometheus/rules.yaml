@@ -146,7 +146,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has a corrupt block, and has not repaired it. Its log says why."
+          summary: "{{ $labels.instance }} has corrupt data, and has not repaired it. Its log says why."
 
       - alert: CoredCertificateExpires
         expr: cored_certificate_expiry_timestamp_seconds{job="cored"} - time() < 14 * 86400

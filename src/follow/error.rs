@@ -4,7 +4,7 @@ use std::io;
 
 use cored_disk::backup::{etcd, native};
 use cored_net::client;
-use cored_store::mvcc::base::CorruptBlock;
+use cored_store::mvcc::base::Corruption;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -26,8 +26,8 @@ pub enum Error {
     Checksum,
 }
 
-impl From<CorruptBlock> for Error {
-    fn from(error: CorruptBlock) -> Error {
+impl From<Corruption> for Error {
+    fn from(error: Corruption) -> Error {
         Error::OwnSnapshot(error.into())
     }
 }

@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cored_config::Config;
 use cored_disk::backup::{Backup, etcd, native};
 use cored_disk::files;
@@ -16,8 +17,8 @@ use cored_disk::restore::{Blocks, InitialState, restore};
 use cored_net::client::{Client, Settings, revisions, snapshot};
 use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
-use cored_store::mvcc::base::{BlockRef, Image};
-use cored_store::mvcc::build::{Builder, Sink as _};
+use cored_store::mvcc::base::Image;
+use cored_store::mvcc::build::Builder;
 use cored_store::redo::{Control, FOLLOWS};
 use cored_store::types::Revision;
 use memmap2::Mmap;
@@ -31,29 +32,23 @@ pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
     let client = Client::new(settings);
     loop {
         tracing::info!("copying the source; this member starts serving when the copy is complete");
-        let (mapped, bytes) = snapshot(&runtime, &client, &config.data_dir)?;
+        let file = snapshot(&runtime, &client, &config.data_dir)?;
         let is_readable = |Revision(revision)| match runtime
             .block_on(client.call(&revisions::read_at(revision)))
         {
             Err(error) if error.is_compacted() => Ok(false),
             response => Ok(response.map(|_| true)?),
         };
-        let result = match cored_engine::checkpoint_format::Snapshot::has_magic(mapped.bytes()) {
-            true => restore_cored(
-                config,
-                &native::Snapshot::open(Arc::new(mapped), bytes)?,
-                is_readable,
-            ),
-            false => {
-                restore_etcd(config, &etcd::Snapshot::open(&mapped.bytes()[..bytes])?, is_readable)
-            }
+        let result = match cored_engine::checkpoint_format::Snapshot::has_magic(&file) {
+            true => restore_cored(config, &native::Snapshot::open(file.clone())?, is_readable),
+            false => restore_etcd(config, &etcd::Snapshot::open(&file)?, is_readable),
         };
         match result {
             Err(Error::Compacted) => {
                 tracing::warn!("the source compacted past the snapshot; copying again");
             }
             result => {
-                tracing::info!(bytes, "copied the source");
+                tracing::info!(bytes = file.len(), "copied the source");
                 return result;
             }
         }
@@ -62,10 +57,10 @@ pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
 
 /// Copies only users and roles. Blocks the thread.
 pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Error> {
-    let (mapped, bytes) = snapshot(&runtime()?, client, directory)?;
-    let backup = match cored_engine::checkpoint_format::Snapshot::has_magic(mapped.bytes()) {
-        true => native::Snapshot::open(Arc::new(mapped), bytes)?.backup,
-        false => etcd::Snapshot::open(&mapped.bytes()[..bytes])?.backup,
+    let file = snapshot(&runtime()?, client, directory)?;
+    let backup = match cored_engine::checkpoint_format::Snapshot::has_magic(&file) {
+        true => native::Snapshot::open(file.clone())?.backup,
+        false => etcd::Snapshot::open(&file)?.backup,
     };
     Ok(backup.control.auth)
 }
@@ -74,12 +69,8 @@ pub(crate) fn runtime() -> io::Result<LocalRuntime> {
     runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
 }
 
-/// Downloads and maps a snapshot of the source. Also returns its length, excluding the checksum.
-fn snapshot(
-    runtime: &LocalRuntime,
-    client: &Client,
-    directory: &Path,
-) -> Result<(Map, usize), Error> {
+/// Downloads and maps a snapshot of the source, without its checksum.
+fn snapshot(runtime: &LocalRuntime, client: &Client, directory: &Path) -> Result<Bytes, Error> {
     let file = files::unnamed(directory)?;
     runtime.block_on(snapshot::download(client, snapshot::Format::Native, &file)).map_err(
         |error| match error {
@@ -91,7 +82,7 @@ fn snapshot(
     // SAFETY: no other process can open the file, and this one does not change it any more.
     let mapped = unsafe { Mmap::map(&file)? };
     let bytes = mapped.len() - snapshot::SHA256_BYTES;
-    Ok((Map(mapped), bytes))
+    Ok(Bytes::from_owner(mapped).slice(..bytes))
 }
 
 fn restore_etcd(
@@ -115,15 +106,7 @@ fn restore_cored(
     snapshot: &native::Snapshot,
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
 ) -> Result<(), Error> {
-    create_data_dir(config, &snapshot.backup, is_readable, |blocks| {
-        let mut rows = Vec::new();
-        for block in snapshot.blocks() {
-            let (mut row, bytes) = block?;
-            (row.file, row.offset) = blocks.block(bytes)?;
-            rows.push(row);
-        }
-        Ok(rows)
-    })
+    create_data_dir(config, &snapshot.backup, is_readable, |blocks| Ok(snapshot.copy_to(blocks)?))
 }
 
 /// Creates the data directory. `fill` writes the keys; `is_readable` then checks that the source
@@ -132,7 +115,7 @@ fn create_data_dir(
     config: &Config,
     backup: &Backup,
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
-    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, Error>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Image, Error>,
 ) -> Result<(), Error> {
     let Backup { revision: at, mut control } = backup.clone();
     // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
@@ -147,16 +130,8 @@ fn create_data_dir(
     let records = Backup { revision: at, control }.records();
     let beginning = InitialState { at, compacted, control: records, fingerprint: None };
     restore(config, beginning, |blocks| {
-        let rows = fill(blocks)?;
-        if is_readable(at)? { Ok(rows) } else { Err(Error::Compacted) }
+        let image = fill(blocks)?;
+        if is_readable(at)? { Ok(image) } else { Err(Error::Compacted) }
     })?;
     Ok(())
-}
-
-struct Map(Mmap);
-
-impl Image for Map {
-    fn bytes(&self) -> &[u8] {
-        &self.0
-    }
 }

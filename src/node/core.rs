@@ -1,6 +1,6 @@
 //! A core's drive loop, which connects the engine to the log, other cores, peers and clients.
 //!
-//! Each turn collects the inputs that arrived since the last one (completed writes, messages from
+//! Each turn collects the inputs that arrived since the last one (completed I/O, messages from
 //! cores and peers, requests), calls [`Engine::step`] for each, and executes the [`Effects`].
 //! Between turns the loop waits in [`DriveLoop::arrived`]. It never interprets requests or records.
 
@@ -33,6 +33,7 @@ use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
 use super::shutdown::Shutdown;
 use crate::storage::background::Background;
+use crate::storage::readers::Readers;
 
 /// A turn stops taking requests after this long, so that with the remaining work it lasts about a
 /// millisecond. The budget does not apply to messages from other cores (R11).
@@ -92,6 +93,7 @@ struct DriveLoop<D> {
     /// Client inputs that no turn has taken yet. At most `IN_FLIGHT_MAX` are requests; the rest
     /// belong to watch streams.
     backlog: Backlog,
+    readers: Readers,
     writes: WriteTimes,
     load: Load,
     counting: MetricsSampler,
@@ -116,7 +118,9 @@ impl<D: Disk> DriveLoop<D> {
             ..WriteTimes::default()
         };
         let finished = parts.log.wake_fd().map(EventFd::new);
+        let (bell, core) = (parts.mesh.bell(), parts.core);
         DriveLoop {
+            readers: Readers::new(move || bell.wake(core)),
             effects: Effects::default(),
             backlog: Backlog::default(),
             writes,
@@ -185,6 +189,9 @@ impl<D: Disk> DriveLoop<D> {
             Input::Peer(_, PeerMessage::Token(credentials)) => issuer.learn(credentials, now_ms),
             input => engine.step(input, now_ms, fx),
         });
+        while let Some(read) = self.readers.take(&self.parts.metrics) {
+            self.parts.engine.step(read, now_ms, &mut self.effects);
+        }
         if let Some(built) = self.parts.background.as_ref().and_then(Background::take) {
             self.parts.engine.step(Input::Built(built), now_ms, &mut self.effects);
         }
@@ -253,6 +260,7 @@ impl<D: Disk> DriveLoop<D> {
             self.load.logged();
         }
         self.parts.log.write_turn(&mut self.effects, now_ms)?;
+        self.effects.reads.drain(..).for_each(|(id, read)| self.readers.submit(id, read));
         self.send_messages();
         self.maintain_log(now_ms)?;
         self.deliver();

@@ -74,6 +74,11 @@ pub(super) fn log(event: LogEvent) {
         LogEvent::Corrupt { fault } => {
             tracing::error!(error = %fault, "found a corrupt checkpoint")
         }
+        LogEvent::Repaired => tracing::info!("repaired the checkpoint"),
+        LogEvent::IndexFull { is_full: true } => tracing::error!(
+            "the keys have outgrown this member's memory; rejecting puts until keys are deleted and compacted"
+        ),
+        LogEvent::IndexFull { is_full: false } => tracing::info!("the keys fit in memory again"),
         LogEvent::AutoCompaction { at, retention, step } => log_compaction(at.0, retention, step),
     }
 }

@@ -1,6 +1,5 @@
 //! Starts a core's thread, whose executor runs the drive loop, the API and the client front end.
 
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -23,7 +22,7 @@ use cored_engine::order::Order;
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, Setup};
 use cored_frontend::{FrontEvent, Incoming, Limits};
-use cored_metrics::{Facts, LimitUse, Process};
+use cored_metrics::{Facts, LimitUse, Process, StorageUse};
 use cored_net::runtime;
 use cored_os::Clock;
 use cored_peer::{Links, LinksSetup};
@@ -50,6 +49,7 @@ use super::shutdown::Shutdown;
 use crate::follow;
 use crate::storage::background::Background;
 use crate::storage::backups::Backups;
+use crate::storage::cache;
 
 /// A checkpoint is due once the versions written since the last one occupy this fraction (1/n) of
 /// the process's memory. Until it completes, in-memory versions may grow to three times that (see
@@ -97,7 +97,6 @@ pub(super) struct Shared {
     pub clock: Clock,
     pub order: Arc<Order>,
     pub memory_bytes: u64,
-    pub checkpoint_dir: PathBuf,
     pub latest: LatestCheckpoint,
     pub shutdown: Arc<Shutdown>,
     pub barrier: Arc<Barrier>,
@@ -168,7 +167,7 @@ async fn live(
         RequestQueue::new(request_queue::Identity { cluster_id: cluster, member_id: member });
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
     let engine = Engine::new(setup.engine);
-    let backups = Rc::new(Backups::new(shared.checkpoint_dir.clone(), shared.latest.clone()));
+    let backups = Rc::new(Backups::new(shared.latest.clone()));
     let api = Api::new(settings(shared), Rc::clone(&queue), Some(backups), Arc::clone(&metrics));
     let front_config = front_config(shared, &queue, &metrics);
     let shutdown = Arc::clone(&shared.shutdown);
@@ -255,6 +254,7 @@ fn engine_limits(memory_bytes: u64) -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
     // A debug build fills a core with a fraction of the load.
     limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
+    limits.index_bytes = cache::index_bytes_max(memory_bytes);
     limits.deleted_key_bytes = (memory_bytes / 4) as usize;
     limits
 }
@@ -369,10 +369,23 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
                 (record.state(queue.follows(), cored_os::unix_ms()), record.caught_up_ms)
             }),
             certificates: super::certificates::expiries(),
+            storage: storage_use(&shared),
             process: Process::read(),
         };
         cored_metrics::page(&shared.metrics, &facts)
     })
+}
+
+fn storage_use(shared: &Shared) -> StorageUse {
+    let base = shared.latest.get().map(|found| found.base);
+    let (segment_bytes, live_bytes) = base.as_ref().map_or((0, 0), |base| base.segment_bytes());
+    StorageUse {
+        index_bytes: base.as_ref().map_or(0, |base| base.index_bytes()),
+        index_bytes_max: cache::index_bytes_max(shared.memory_bytes),
+        segment_bytes,
+        garbage_bytes: segment_bytes.saturating_sub(live_bytes),
+        cache_bytes: base.as_ref().map_or(0, |base| base.cache().bytes()),
+    }
 }
 
 fn limit_use(limit: &Limit) -> LimitUse {

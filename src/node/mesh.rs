@@ -165,10 +165,12 @@ impl<M> Inbox<M> {
 impl<M> CoreWaker<M> {
     /// Makes every core run a turn.
     pub(super) fn ring(&self) {
-        for post in self.0.iter() {
-            post.poked.store(true, Ordering::SeqCst);
-            post.waker.wake();
-        }
+        (0..self.0.len()).for_each(|core| self.wake(core));
+    }
+
+    pub(super) fn wake(&self, core: usize) {
+        self.0[core].poked.store(true, Ordering::SeqCst);
+        self.0[core].waker.wake();
     }
 }
 

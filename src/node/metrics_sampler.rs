@@ -75,6 +75,8 @@ fn note_stats(metrics: &cored_metrics::Core, stats: &CoreStats) {
     metrics.compacted.set(stats.compacted.0.max(0) as u64);
     metrics.collected.set(stats.collected);
     metrics.put_bytes.set(stats.put_bytes);
+    metrics.cache_hits.set(stats.cache_hits);
+    metrics.cache_misses.set(stats.cache_misses);
     metrics.events.set(stats.events);
     metrics.leases_expired.set(stats.leases_expired);
     metrics.is_disk_full.set(stats.is_disk_full.into());

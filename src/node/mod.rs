@@ -78,6 +78,7 @@ use cored_wal::disk::direct::DirectDisk;
 
 use crate::follow;
 use crate::storage::background::{self, Background};
+use crate::storage::cache::CacheSize;
 use barrier::Barrier;
 use executor::{CoreSetup, Event, Shared};
 use io_methods::IoMethods;
@@ -102,6 +103,9 @@ const CONNECTION_BYTES: u64 = 128 << 10;
 
 /// Memory budget for an open stream. An idle watch or keepalive stream needs 6 to 7 KiB.
 const STREAM_BYTES: u64 = 8 << 10;
+
+/// File descriptors are reserved for this many segments, which hold about 150 GB of values.
+const SEGMENT_FILES: usize = 4096;
 
 /// File descriptors are reserved for at least this many peers, because members can be added later.
 const OTHERS_MIN: usize = 4;
@@ -143,13 +147,13 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let meshes = Mesh::new(config.cores, CoreMessage::peer_bytes);
     let bell = || meshes[0].bell();
     reserve_thread.start(ring(bell())).map_err(system("start the disk reserve thread"))?;
-    let (is_repaired, checkpoint_dir) = (checkpoints.is_repaired(), checkpoints.path().to_owned());
+    let is_repaired = checkpoints.is_repaired();
     let (lanes, timeouts) = (data_dir.identity().lanes, crate::timeouts(&config));
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls), timeouts);
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.source(Arc::clone(&order));
-    let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
+    let background = start_background(checkpoints, (&reserve, &config), peers, &events, bell())?;
     let (source, requests) =
         standby::start(&config, data_dir.identity().cluster, reseeder(&events))?;
     let shared = Arc::new(Shared {
@@ -159,7 +163,6 @@ pub fn run(config: Config) -> Result<(), Failure> {
         clock: Clock::start(),
         order,
         memory_bytes: cored_os::memory_bytes(),
-        checkpoint_dir,
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
@@ -229,17 +232,27 @@ fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
     move || bell.ring()
 }
 
+fn cache_size(config: &Config) -> CacheSize {
+    CacheSize { memory_bytes: cored_os::memory_bytes(), configured_bytes: config.value_cache_bytes }
+}
+
 fn start_background(
     checkpoints: Checkpoints,
-    reserve: &DiskReserve,
+    (reserve, config): (&DiskReserve, &Config),
     peers: cored_peer::CheckpointClient,
     events: &Sender<Event>,
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Background, Failure> {
     let events = events.clone();
     let replaced = move |what| drop(events.send(Event::Replaced(what)));
-    Background::start(checkpoints, reserve.clone(), peers, replaced, ring(bell))
-        .map_err(system("start the checkpoint thread"))
+    Background::start(
+        checkpoints,
+        (reserve.clone(), cache_size(config)),
+        peers,
+        replaced,
+        ring(bell),
+    )
+    .map_err(system("start the checkpoint thread"))
 }
 
 fn start_links(
@@ -314,6 +327,7 @@ fn front_limits(
 ) -> Limits {
     let others = members.others().count().max(OTHERS_MIN);
     let peer_files = cored_peer::files_max(peer_listeners, config.cores, others)
+        + SEGMENT_FILES
         + config.follow.as_ref().map_or(0, |_| follow::FILES_MAX);
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);

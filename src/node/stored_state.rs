@@ -11,7 +11,6 @@ use cored_disk::data_dir::{self, DataDirectory};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{Logs, WalDirectory};
-use cored_disk::mapped;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
 use cored_store::mvcc::base::Base;
@@ -47,8 +46,15 @@ impl StoredState {
         let huge_pages = cored_os::allow_huge_pages(false);
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let corrupt = |failure: Failure| failure.in_cluster(has_others);
+        let settings = super::cache_size(config).initial();
+        let mut began = Instant::now();
         let open = |data_dir: &DataDirectory| {
-            Checkpoints::open(Arc::new(OsFileSystem), data_dir.path(), data_dir.identity())
+            Checkpoints::open(
+                Arc::new(OsFileSystem),
+                data_dir.path(),
+                data_dir.identity(),
+                &settings,
+            )
         };
         let mut checkpoints = open(&data_dir).map_err(|error| corrupt(error.into()))?;
         let follows = standby::needs_checkpoint(config, data_dir.has_data());
@@ -64,15 +70,10 @@ impl StoredState {
             let peers = (&peers, &**peer_tls);
             join::copy_checkpoint(&mut checkpoints, peers, members, config, follows)?;
             data_dir.note_checkpoint();
+            began = Instant::now();
             checkpoints = open(&data_dir)?;
         }
-        let began = Instant::now();
         let checkpoint = checkpoints.state().map_err(|error| corrupt(error.into()))?;
-        if has_others || checkpoint.members.as_ref().is_some_and(|known| known.members.len() > 1) {
-            // Log replay comes next and may read checkpoint blocks.
-            checkpoints.avoid_unreadable();
-            mapped::note_failures_in(&checkpoints.unreadable());
-        }
         let base = checkpoints.latest().map(|found| Arc::clone(&found.base));
         // As in etcd, the flag has no effect on a member's first startup.
         let is_forced = config.force_new_cluster && data_dir.has_data();

@@ -1,6 +1,6 @@
 //! The background thread, for slow work that must not run on an executor: building checkpoints,
 //! freeing large structures, fetching a peer's checkpoint, and scrubbing (scanning for corrupt
-//! blocks). It throttles itself unless its result is awaited. Its priority is not lower than the
+//! data). It throttles itself unless its result is awaited. Its priority is not lower than the
 //! cores', because on busy CPUs writes would then wait too long for a checkpoint.
 //!
 //! The cores only load a checkpoint at startup, so after fetching one the member shuts down
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use concurrent_queue::ConcurrentQueue;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::transfer::{Purpose, Senders};
-use cored_disk::checkpoints::{BuildError, Checkpoints, ThrottleOverride};
+use cored_disk::checkpoints::{BuildError, Checkpoints, Part, Throttle, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_engine::{CheckpointBuild, Effects, NeedsCheckpoint};
 use cored_peer::{CheckpointClient, Links};
@@ -26,13 +26,20 @@ use cored_store::mvcc;
 use cored_store::mvcc::base::Base;
 use cored_store::types::Revision;
 
+use super::cache::{self, CacheSize};
 use crate::node::logging;
 
 /// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(600);
 
-/// After a job, the scrub catches up with at most this many blocks before it looks for the next.
-const SCRUB_BURST_BLOCKS: usize = 64;
+/// A large checkpoint takes longer: 40 minutes for 20 GB.
+const SCRUB_BYTES_PER_S_MAX: f64 = 8e6;
+
+/// After a job, the scrub catches up with about this much before it looks for the next.
+const SCRUB_BURST_BYTES: u64 = 16 << 20;
+
+/// A copy that has made progress is resumed with the same peer, until this many attempts made none.
+const RESUME_ATTEMPTS_MAX: u32 = 3;
 
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -40,7 +47,8 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) enum Job {
     Build(Box<CheckpointBuild>),
     Drop(Vec<mvcc::ReplacedLayers>),
-    /// Copy the latest checkpoint of the given peer, at these URLs, and restart from it.
+    /// Copy the latest checkpoint of the given peer, at these URLs, and restart from it. A repair
+    /// may need only some values.
     Copy(Purpose, u64, Vec<String>),
     /// Remove the repair marker, now that the `CORRUPT` alarm has been cleared.
     ClearRepairMarker,
@@ -64,7 +72,7 @@ impl Background {
     /// `replaced` after fetching a peer's checkpoint, in which case the member must restart.
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
-        reserve: DiskReserve,
+        (reserve, cache_size): (DiskReserve, CacheSize),
         peers: CheckpointClient,
         replaced: impl Fn(Purpose) + Send + 'static,
         ring: impl Fn() + Send + 'static,
@@ -74,13 +82,16 @@ impl Background {
         let queue = Arc::clone(&built);
         let latest = checkpoints.shared();
         let hurry = checkpoints.hurry();
+        let base = checkpoints.latest().map(|found| Arc::clone(&found.base));
+        cache_size.adapt(checkpoints.settings(), base.as_deref());
+        base.into_iter().for_each(cache::warm);
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
         thread::Builder::new().name("background".to_owned()).spawn(move || {
             yield_to_cores();
             // Remove files left by an earlier process.
             checkpoints.tidy_up();
-            let mut scrub = Scrub { block: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
+            let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
             loop {
                 scrub.catch_up(&checkpoints);
                 let wait = scrub.due.saturating_duration_since(Instant::now());
@@ -93,6 +104,10 @@ impl Background {
                     Job::Build(build) => {
                         let built = run(&mut checkpoints, &build, &reserve);
                         drop(build);
+                        cache_size.adapt(
+                            checkpoints.settings(),
+                            checkpoints.latest().map(|it| &*it.base),
+                        );
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
                         ring();
@@ -177,25 +192,38 @@ pub(super) fn yield_to_cores() {
 }
 
 struct Scrub {
-    /// Index of the last verified block in the latest image.
-    block: usize,
+    /// Index of the last verified block or segment in the latest image.
+    part: usize,
     due: Instant,
 }
 
 impl Scrub {
-    /// Verifies the blocks that are due. Jobs therefore delay the scrub, but do not slow it down.
+    /// Verifies the parts that are due, so that jobs delay the scrub but do not slow it down. The
+    /// next checkpoint replaces a corrupt file, if possible before anything needs it.
     fn catch_up(&mut self, checkpoints: &Checkpoints) {
-        let blocks = checkpoints.latest().map_or(0, |latest| latest.base.blocks().len());
-        for _ in 0..SCRUB_BURST_BLOCKS {
-            if Instant::now() < self.due {
-                return;
+        // A checkpoint that is small now may soon be large.
+        let (mut checked_bytes, pause_max) = (0, SCRUB_INTERVAL / 10);
+        while checked_bytes < SCRUB_BURST_BYTES && self.due <= Instant::now() {
+            let Some(base) = checkpoints.latest().map(|it| &it.base).filter(|it| it.keys() > 0)
+            else {
+                return self.due = Instant::now() + pause_max;
+            };
+            let (blocks, segments) = (base.blocks(), base.image().segments());
+            self.part = (self.part + 1) % (blocks.len() + segments.len());
+            if self.part == 0 {
+                checkpoints.report_missing_files();
             }
-            self.block = if self.block + 1 < blocks { self.block + 1 } else { 0 };
-            if let Err(error) = checkpoints.scrub(self.block) {
+            let segment = || Part::segment(&segments[self.part - blocks.len()]);
+            let part = blocks.get(self.part).map_or_else(segment, Part::block);
+            let (bytes, all_bytes) =
+                (part.len_bytes(), base.block_bytes() + base.segment_bytes().0);
+            let mut pace = Throttle::new(ThrottleOverride::default());
+            if let Err(error) = part.check(base, &mut || pace.pause(0)) {
                 tracing::error!(error = %error, "cannot read the checkpoint");
             }
-            // A checkpoint that is small now may soon be large.
-            self.due += SCRUB_INTERVAL / blocks.max(10) as u32;
+            checked_bytes += bytes;
+            let share = SCRUB_INTERVAL.mul_f64(bytes as f64 / all_bytes as f64).min(pause_max);
+            self.due += share.max(Duration::from_secs_f64(bytes as f64 / SCRUB_BYTES_PER_S_MAX));
         }
     }
 }
@@ -208,10 +236,26 @@ pub(crate) fn copy(
     purpose: Purpose,
     (member, urls): (u64, &[String]),
 ) -> io::Result<Option<Revision>> {
-    let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
-    let mut peer = peers.connect(member, urls)?;
-    peer.write_all(&request.encode())?;
-    checkpoints.receive(&request, &mut peer).map_err(io::Error::other)
+    let attempt = |checkpoints: &mut Checkpoints| {
+        let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
+        let (mut peer, release) = peers.connect(member, urls)?;
+        let request = request.for_peer(release);
+        peer.write_all(&request.encode())?;
+        checkpoints.receive(&request, &mut peer).map_err(io::Error::other)
+    };
+    // Another peer has other segments, so a copy from it would start over.
+    let mut attempts_left = 0;
+    loop {
+        let before = checkpoints.copied_segments();
+        let copied = attempt(checkpoints);
+        if checkpoints.copied_segments() > before {
+            attempts_left = RESUME_ATTEMPTS_MAX;
+        }
+        let (Err(error), 1..) = (&copied, attempts_left) else { return copied };
+        tracing::warn!(%error, from = format!("{member:016x}"), "resuming the copy of a checkpoint");
+        attempts_left -= 1;
+        thread::sleep(FETCH_RETRY_DELAY);
+    }
 }
 
 /// Like [`copy`], but logs the result. Returns whether the checkpoint was replaced. If not, the
@@ -227,7 +271,7 @@ fn try_copy(
             tracing::info!(revision = revision.0, "copied the checkpoint");
             return true;
         }
-        // The peer is still building the checkpoint.
+        // The peer is still building the checkpoint, or has sent values.
         Ok(None) => {}
         Err(error) => {
             let from = format!("{member:016x}");
@@ -253,6 +297,7 @@ fn run(
     reserve: &DiskReserve,
 ) -> BuildResult {
     let began = Instant::now();
+    checkpoints.report_missing_files();
     let built = match checkpoints.build(build) {
         // The disk is full. Release the reserve and retry.
         Err(error) if error.is_full() && reserve.release() => checkpoints.build(build),
@@ -265,7 +310,8 @@ fn run(
                 compact_revision = found.manifest.compacted.0,
                 keys = found.base.keys(),
                 versions = found.base.versions(),
-                bytes = found.base.file_bytes(),
+                bytes = found.base.block_bytes() + found.base.segment_bytes().0,
+                index_bytes = found.base.index_bytes(),
                 took = ?began.elapsed(),
                 "created a checkpoint"
             );

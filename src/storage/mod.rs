@@ -2,4 +2,6 @@
 
 pub(crate) mod background;
 pub(crate) mod backups;
+pub(crate) mod cache;
 pub(crate) mod force_new_cluster;
+pub(crate) mod readers;

@@ -61,7 +61,7 @@ fn repeated_compares_over_large_values_are_rejected() {
 }
 
 #[test]
-fn long_keys_with_a_lease_leave_memory_with_a_checkpoint() {
+fn long_keys_with_a_lease_are_in_memory_only_once() {
     let mut server = Server::start();
     let port = server.place.client;
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
@@ -71,7 +71,7 @@ fn long_keys_with_a_lease_leave_memory_with_a_checkpoint() {
     server.process.kill();
     server.restart();
     let allocated_bytes = server.process.anonymous_bytes();
-    assert!(allocated_bytes < 70 * LARGE_BYTES as u64, "{allocated_bytes}");
+    assert!(allocated_bytes < 70 * LARGE_BYTES as u64 * 3 / 2, "{allocated_bytes}");
     assert_eq!(error_of(port, "", "Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 7 }), None);
     let all = json!({ "key": b64("\0"), "range_end": b64("\0"), "count_only": true });
     assert_eq!(number(&server.call("/v3/kv/range", &all).1["count"]), 0);

@@ -147,14 +147,19 @@ fn corrupt_wal(wal: &Path) {
     }
 }
 
-/// A stopped server whose keys are all in a checkpoint. The values are 20 kB each, so there are
-/// several blocks.
+/// A stopped server whose keys are all in a checkpoint. The values are large, so they are in a
+/// segment.
 fn with_a_checkpoint() -> Server {
     let mut server = Server::start();
     let value = "v".repeat(20_000);
     for n in 0..60 {
         server.put(&format!("key{n:02}"), &value);
     }
+    // Long keys make several blocks.
+    for n in 0..40 {
+        server.put(&format!("key30{n}{value}"), "");
+    }
+    assert!(server.process.output.wait_for("the cluster version changed", 0));
     let (status, response) = server.call("/v3/maintenance/defragment", &json!({}));
     assert_eq!(status, 200, "{response}");
     assert!(server.stop().0.success());
@@ -198,7 +203,7 @@ fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
     let mut server = with_a_checkpoint();
     flip(&server, "blocks", 1_000);
     server.restart();
-    // The corruption has not been detected yet, and keys in other blocks are readable.
+    // Keys in other blocks are readable.
     assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
     let get = |key: &str| server.call("/v3/kv/range", &json!({"key": b64(key)}));
     assert_eq!(get("key00"), (500, corrupt.clone()));
@@ -228,24 +233,22 @@ fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
 }
 
 #[test]
-fn an_unreadable_checkpoint_page_exits_with_20() {
+fn an_unreadable_value_fails_only_the_requests_that_need_it() {
     if common::is_other_server() {
         return;
     }
     let mut server = with_a_checkpoint();
-    server.restart();
+    server.restart_with(|command| _ = command.arg("--value-cache-bytes=0"));
     let checkpoint = fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
     let mut paths = checkpoint.map(|entry| entry.expect("readable").path());
-    let blocks = paths.find(|path| path.extension().is_some_and(|found| found == "blocks"));
-    let blocks = blocks.expect("a file of blocks");
-    let file = fs::OpenOptions::new().write(true).open(&blocks).expect("writable");
-    file.set_len(0).expect("cut");
-    let result = server.http().call("/v3/kv/range", &json!({"key": b64("key00")}));
-    assert!(result.is_err(), "{result:?}");
-    let (status, text) = server.process.end();
-    assert_eq!(status.code(), Some(20), "{text}");
-    let part = format!("cored: {}: the disk cannot read the page at byte ", blocks.display());
-    assert!(text.contains(&part), "{text}");
+    let segment = paths.find(|path| path.extension().is_some_and(|found| found == "values"));
+    let file = fs::OpenOptions::new().write(true).open(segment.expect("a segment"));
+    file.and_then(|file| file.set_len(1 << 20)).expect("truncated");
+    let (_, response) = server.call("/v3/kv/range", &json!({"key": b64("key59")}));
+    assert_eq!(response["message"], "etcdserver: corrupt cluster");
+    assert!(server.process.output.wait_for("the disk cannot read it", 0));
+    assert_eq!(server.get("key00").map(|value| value.len()), Some(20_000));
+    server.put("key59", "new");
 }
 
 #[test]

@@ -24,7 +24,7 @@ use crate::common::http::number;
 use crate::common::wait::{Deadline, Period, Stopwatch, Timing, pace, wait_until};
 use crate::common::workload::{PUT, Workload, put};
 use crate::common::{self, Http, SetOnDrop, TIMEOUT, ctl};
-use crate::repair::{ACCOUNTS, account, flip_balance, write_accounts};
+use crate::repair::{ACCOUNTS, NO_CACHE, REPAIRED, account, flip_balance, write_accounts};
 
 /// A value that needs several full packets.
 const PACKETS_BYTES: usize = 5000;
@@ -39,7 +39,8 @@ impl Network {
     fn start(count: usize) -> Option<Network> {
         let (hosts, next) = (Hosts::start(count)?, Cell::new(0));
         let cores = |at: usize| {
-            Vec::from_iter((!common::is_other_server()).then(|| format!("--cores={}", 1 + at % 2)))
+            let flags = vec![format!("--cores={}", 1 + at % 2), NO_CACHE.to_owned()];
+            if common::is_other_server() { Vec::new() } else { flags }
         };
         let cluster = Cluster::start_many_with(count, cores, |command| {
             hosts.place(next.replace(next.get() + 1), command)
@@ -262,7 +263,7 @@ fn a_slow_link_slows_the_writers_and_causes_no_election() {
 /// The link is slow, so that the repair takes long enough to be seen.
 #[test]
 #[ignore = "needs root"]
-fn the_report_names_a_corrupt_block_and_a_member_that_copies_a_checkpoint() {
+fn the_report_names_corrupt_data_and_a_member_that_copies_a_checkpoint() {
     let Some(mut network) = Network::start(3).filter(|_| !common::is_other_server()) else {
         return;
     };
@@ -270,15 +271,12 @@ fn the_report_names_a_corrupt_block_and_a_member_that_copies_a_checkpoint() {
     write_accounts(&network.cluster, leader);
     network.hosts.set(Faults { bits_per_s: Some(2_000_000), ..<_>::default() });
     let (corrupt, port) = (others[0], network.cluster.ports()[others[0]]);
-    flip_balance(&network.cluster.members[corrupt].place, ACCOUNTS / 2);
+    (0..ACCOUNTS).for_each(|number| flip_balance(&network.cluster.members[corrupt].place, number));
     assert!(Http::connect(port).get(&account(ACCOUNTS / 2)).expect("a response").is_some());
-    let text =
-        network.expect_report(&[&format!("m{corrupt} has a corrupt block"), "repairs itself"]);
+    let text = network.expect_report(&[&format!("m{corrupt} has corrupt data"), "repairs itself"]);
     assert!(text.contains("REACHES"), "{text}");
     network.hosts.set(Faults::default());
-    assert!(
-        network.cluster.members[corrupt].process.output.wait_for("the checkpoint was replaced", 0)
-    );
+    assert!(network.cluster.members[corrupt].process.output.wait_for(REPAIRED, 0));
     let (leader, others) = network.heal();
 
     let (lost, ports) = (others[0], network.cluster.ports());

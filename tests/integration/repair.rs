@@ -10,7 +10,12 @@ use crate::common::cluster::Cluster;
 use crate::common::http::b64;
 use crate::common::wait::wait_until;
 use crate::common::writers::Writers;
-use crate::common::{self, Http, READY, ServerSetup, ctl};
+use crate::common::{self, Http, ServerSetup, ctl};
+
+/// With this flag, every read of a value goes to the disk.
+pub const NO_CACHE: &str = "--value-cache-bytes=0";
+
+pub const REPAIRED: &str = "repaired the checkpoint";
 
 /// They fill about 3 MB.
 pub const ACCOUNTS: usize = 100;
@@ -30,6 +35,7 @@ pub fn write_accounts(cluster: &Cluster, through: usize) {
         http.put(&account(number), &balance(number)).expect("a response").expect("written");
     }
     cluster.wait_equal();
+    cluster.wait_for_latest_version();
     for at in 0..cluster.members.len() {
         assert_eq!(cluster.call(at, "/v3/maintenance/defragment", &json!({})).0, 200);
     }
@@ -52,7 +58,7 @@ pub fn flip_balance(place: &ServerSetup, number: usize) {
 
 #[test]
 fn a_bit_that_flips_after_its_first_read_is_never_served() {
-    let cluster = Cluster::alone();
+    let cluster = Cluster::start_many(1, |_| vec![NO_CACHE.into()]);
     write_accounts(&cluster, 0);
     let range = json!({ "key": b64(account(50)) });
     assert_eq!(cluster.call(0, "/v3/kv/range", &range).0, 200);
@@ -61,12 +67,20 @@ fn a_bit_that_flips_after_its_first_read_is_never_served() {
     for (path, body) in [("/v3/kv/put", keep), ("/v3/kv/range", range)] {
         assert_eq!(cluster.call(0, path, &body).1["message"], "etcdserver: corrupt cluster");
     }
-    ctl::wait_for_report(&cluster.ports(), &["m0 has a corrupt block", "Restore a backup"]);
+    ctl::wait_for_report(&cluster.ports(), &["m0 has corrupt data", "Restore a backup"]);
+
+    // Only the requests that need the value fail, and overwriting it ends the corruption.
+    let mut http = Http::connect(cluster.ports()[0]);
+    assert_eq!(http.get(&account(51)).expect("a response"), Some(balance(51)));
+    let revision = http.put(&account(50), "new").expect("a response").expect("written");
+    assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
+    assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
+    assert!(cluster.members[0].process.output.wait_for(REPAIRED, 0));
 }
 
 #[test]
 fn a_flipped_bit_does_not_decide_a_transaction() {
-    let cluster = Cluster::alone();
+    let cluster = Cluster::start_many(1, |_| vec![NO_CACHE.into()]);
     write_accounts(&cluster, 0);
     flip_balance(&cluster.members[0].place, 50);
     let flipped = b64(balance(50).replace("=1000", "=9000"));
@@ -81,7 +95,7 @@ fn a_flipped_bit_does_not_decide_a_transaction() {
 #[test]
 fn a_corrupt_member_serves_from_another_and_rejects_no_write() {
     for is_leader in [false, true] {
-        let cluster = Cluster::start();
+        let cluster = Cluster::start_with("http", |_| vec![NO_CACHE.into()]);
         write_accounts(&cluster, 0);
         let corrupt = (cluster.leader(&[0, 1, 2]) + usize::from(!is_leader)) % 3;
         let (member, others) = (&cluster.members[corrupt], [(corrupt + 1) % 3, (corrupt + 2) % 3]);
@@ -89,20 +103,18 @@ fn a_corrupt_member_serves_from_another_and_rejects_no_write() {
         writers.wait_for(10);
         writers.measure();
         flip_balance(&member.place, 50);
-        // The first read gets its response before the member restarts.
         assert_eq!(
             Http::connect(member.place.client).get(&account(50)).expect("a response"),
             Some(balance(50))
         );
         let output = &member.process.output;
-        assert!(
-            output.wait_for("found a corrupt checkpoint", 0)
-                && output.wait_for("the checkpoint was replaced", 0)
+        assert!(output.wait_for("found a corrupt checkpoint", 0) && output.wait_for(REPAIRED, 0));
+        let local = json!({ "key": b64(account(50)), "serializable": true });
+        assert_eq!(
+            cluster.call(corrupt, "/v3/kv/range", &local).1["kvs"][0]["value"],
+            b64(balance(50))
         );
-        assert!(output.wait_for(
-            READY,
-            output.text().find("the checkpoint was replaced").expect("just seen")
-        ));
+        assert!(!output.text().contains("restarting"), "{}", output.text());
         writers.wait_for(10);
         assert_eq!(writers.measured().1, 0, "failed writes");
         writers.end(&cluster, &[0, 1, 2]);
@@ -111,8 +123,8 @@ fn a_corrupt_member_serves_from_another_and_rejects_no_write() {
 }
 
 #[test]
-fn a_watch_that_needs_a_corrupt_block_resumes_at_another_member() {
-    let cluster = Cluster::start();
+fn a_watch_that_needs_a_corrupt_value_resumes_at_another_member() {
+    let cluster = Cluster::start_with("http", |_| vec![NO_CACHE.into()]);
     write_accounts(&cluster, 0);
     let member = &cluster.members[0];
     flip_balance(&member.place, 50);
@@ -125,16 +137,17 @@ fn a_watch_that_needs_a_corrupt_block_resumes_at_another_member() {
 }
 
 #[test]
-fn a_backup_that_finds_a_corrupt_block_starts_the_repair() {
+fn a_backup_that_finds_a_corrupt_value_starts_the_repair() {
     for format in [None, Some("--native")] {
-        let cluster = Cluster::start();
+        let cluster = Cluster::start_with("http", |_| vec![NO_CACHE.into()]);
         write_accounts(&cluster, 0);
         let member = &cluster.members[0];
         flip_balance(&member.place, 50);
         let mut save = ctl::command(&[member.place.client], &["snapshot", "save"]);
         save.args(format).arg(member.place.directory.path().join("backup"));
-        ctl::output(&mut save).expect_err("a corrupt block");
-        assert!(member.process.output.wait_for("the checkpoint was replaced", 0));
+        ctl::output(&mut save).expect_err("a corrupt value");
+        assert!(member.process.output.wait_for(REPAIRED, 0));
+        ctl::output(&mut save).expect("an intact backup");
     }
 }
 

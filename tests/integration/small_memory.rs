@@ -26,7 +26,7 @@ const CLIENTS: usize = 4;
 /// Keys that a client writes with one request.
 const TXN_KEYS: usize = 100;
 
-/// Writes new keys until it is time to kill the member. Returns how many.
+/// Writes new keys until it is time to kill the member, or its index is full. Returns how many.
 fn write(port: u16, run: usize) -> usize {
     let (written, period) = (AtomicUsize::new(0), Period::of(RUN));
     thread::scope(|scope| {
@@ -44,7 +44,11 @@ fn write(port: u16, run: usize) -> usize {
                     };
                     let puts: Vec<Value> = (0..TXN_KEYS).map(put).collect();
                     let response = http.call("/v3/kv/txn", &json!({ "success": puts }));
-                    assert_eq!(response.expect("a response").0, 200);
+                    let (status, response) = response.expect("a response");
+                    if response.to_string().contains("the keys have outgrown") {
+                        return;
+                    }
+                    assert_eq!(status, 200, "{response}");
                     written.fetch_add(TXN_KEYS, Relaxed);
                 }
             });
@@ -90,4 +94,31 @@ fn a_killed_member_has_enough_memory_to_recover() {
         assert_eq!((status, number(&response["count"])), (200, keys as i64), "{response}");
     }
     println!("{keys} keys, {} MB at most", server.peak_memory_bytes() >> 20);
+}
+
+#[test]
+fn a_member_with_a_full_index_survives_the_deletion_of_its_keys() {
+    let Some(cgroup) = Cgroup::with_memory("full", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let runs = (0..).take_while(|run| write(server.place.client, *run) > 0).count();
+    let defragment = || assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    let delete = |key: String, end: String| {
+        server.call("/v3/kv/deleterange", &json!({ "key": b64(key), "range_end": b64(end) })).1
+    };
+    defragment();
+    let all = delete("\0".into(), "\0".into());
+    assert_eq!(all["message"], "etcdserver: request is too large", "{all}");
+    for (run, client) in (0..runs).flat_map(|run| (0..CLIENTS).map(move |client| (run, client))) {
+        // In steps of 100 transactions.
+        for step in 0..=RUN_KEYS / TXN_KEYS / 100 {
+            let key = |step| format!("{run}/{client}/{step:04}");
+            let deleted = delete(key(step), key(step + 1));
+            assert!(deleted["header"].is_object(), "{deleted}");
+            server.call("/v3/kv/compaction", &json!({ "revision": deleted["header"]["revision"] }));
+        }
+        defragment();
+    }
+    server.put_large("key", "value");
 }

@@ -1,26 +1,57 @@
-//! A rolling upgrade of three members under load to the next release, followed by a downgrade.
-//!
-//! The "next release" is this one built with the `next-release` feature, which changes the fields
-//! of a record, a message and the checkpoint. Build it first:
-//!
-//! ```text
-//! cargo build --workspace --features next-release --bin cored-next
-//! cargo test --workspace --test integration upgrade:: -- --ignored --nocapture
-//! ```
+//! A rolling upgrade of three members under load from release 0.3.0, followed by a downgrade. The
+//! suite `upgrade` builds that release from its commit, and passes it as `CORED_PREVIOUS`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::common::cluster::Cluster;
 use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{READY, TIMEOUT, binary};
+use crate::common::{Http, READY, TIMEOUT, binary};
 use serde_json::{Value, json};
 
-fn next_release() -> PathBuf {
-    let path = binary().with_file_name("cored-next");
-    assert!(path.exists(), "{} is missing; see the first lines of this test", path.display());
-    path
+fn previous_release() -> PathBuf {
+    std::env::var_os("CORED_PREVIOUS").expect("see the first lines of this test").into()
+}
+
+/// Starts three members, and stores values that are large enough for segments.
+fn start(binary: &Path) -> Cluster {
+    let cluster = Cluster::start_three(binary, "http", |_| Vec::new());
+    write_large_values(&cluster, 0);
+    cluster
+}
+
+fn large_value(round: usize, number: usize) -> (String, String) {
+    (format!("large/{round}/{number}"), format!("{round}.{number};").repeat(100 * number))
+}
+
+/// Also has every member put them into a checkpoint.
+fn write_large_values(cluster: &Cluster, round: usize) {
+    let mut http = Http::connect(cluster.ports()[0]);
+    for (key, value) in (1..20).map(|number| large_value(round, number)) {
+        http.put(&key, &value).expect("a response").expect("written");
+    }
+    for at in 0..3 {
+        check_large_values(cluster, at, round);
+        assert_eq!(cluster.call(at, "/v3/maintenance/defragment", &json!({})).0, 200);
+    }
+}
+
+fn check_large_values(cluster: &Cluster, at: usize, last_round: usize) {
+    let mut http = Http::connect(cluster.ports()[at]);
+    for (key, value) in
+        (0..=last_round).flat_map(|round| (1..20).map(move |it| large_value(round, it)))
+    {
+        assert!(http.get(&key).expect("a response") == Some(value), "{key} at member {at}");
+    }
+}
+
+fn has_segments(cluster: &Cluster, at: usize) -> bool {
+    let files = std::fs::read_dir(cluster.members[at].place.member().join("checkpoint"));
+    files
+        .expect("readable")
+        .flatten()
+        .any(|it| it.path().extension().is_some_and(|it| it == "values"))
 }
 
 /// The version of the cluster, and the oldest release that can read the member's directory.
@@ -29,7 +60,7 @@ fn versions(cluster: &Cluster, at: usize) -> [Value; 2] {
     ["coredClusterVersion", "coredStorageVersion"].map(|name| status[name].clone())
 }
 
-/// Restarts a member with `binary`, then grants a lease: the next release changes that record.
+/// Restarts a member with `binary`, and checks that it can write.
 fn replace(cluster: &mut Cluster, at: usize, binary: PathBuf) {
     cluster.members[at].process.signal(libc::SIGTERM);
     let (status, output) = cluster.members[at].process.end();
@@ -52,8 +83,8 @@ fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
 #[test]
 #[ignore = "it needs another build"]
 fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
-    let (old, next) = (binary(), next_release());
-    let mut cluster = Cluster::start();
+    let (old, next) = (previous_release(), binary());
+    let mut cluster = start(&old);
     (0..3).for_each(|at| grant(&cluster, at));
     // The `Workload` clients verify what they read and must see no errors. The `Writers` measure
     // the longest gap between writes.
@@ -72,7 +103,8 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
         });
     };
     all_have(&cluster, ["0.4", "0.4"]);
-    (0..3).for_each(|at| grant(&cluster, at));
+    write_large_values(&cluster, 1);
+    assert!((0..3).all(|at| has_segments(&cluster, at)));
     writers.wait_for(200);
 
     // The older release rejects the directory without modifying it.
@@ -99,10 +131,44 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     wait_until("the downgrade has finished", || {
         (0..3).all(|at| cluster.status(at)["downgradeInfo"]["enabled"] != true)
     });
+    (0..3).for_each(|at| check_large_values(&cluster, at, 1));
     let (longest, _) = writers.measured();
     println!("{longest:?} without a put");
     assert_eq!(cluster.election_timeouts(), 0, "a stopping leader transfers leadership");
     assert_eq!(work.failures(), []);
     writers.end(&cluster, &[0, 1, 2]);
     work.end(&cluster);
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn members_of_both_releases_copy_checkpoints_from_each_other() {
+    for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
+        // One member keeps the cluster version at 0.3.
+        let mut cluster = start(&previous_release());
+        (0..2).for_each(|at| replace(&mut cluster, at, senders.clone()));
+        write_large_values(&cluster, 1);
+        cluster.members[2].process.kill();
+        cluster.leader(&[0, 1]);
+        // A member keeps the entries after its second-latest checkpoint.
+        for _ in 0..3 {
+            Http::connect(cluster.ports()[0])
+                .put("missed", "it")
+                .expect("a response")
+                .expect("written");
+            (0..2).for_each(|at| {
+                assert_eq!(cluster.call(at, "/v3/maintenance/defragment", &json!({})).0, 200)
+            });
+        }
+        cluster.members[2].place.binary = receiver;
+        cluster.restart(2);
+        assert!(cluster.members[2].process.output.wait_for("the checkpoint was replaced", 0));
+        let output = &cluster.members[2].process.output;
+        assert!(output.wait_for(
+            READY,
+            output.text().find("the checkpoint was replaced").expect("just seen")
+        ));
+        check_large_values(&cluster, 2, 1);
+        cluster.wait_equal();
+    }
 }

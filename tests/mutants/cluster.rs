@@ -251,13 +251,13 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a copied checkpoint is published before its blocks are durable",
         rule: "R16",
         file: "crates/disk/src/checkpoints/transfer.rs",
-        replace: "file.sync().map_err(failed_in(&path))?;",
+        replace: "self.file.sync().map_err(failed_in(self.path))?;",
         with: "",
     },
     Mutant {
         name: "a checkpoint older than the own one is installed",
         rule: "R16",
-        file: "crates/disk/src/checkpoints/transfer.rs",
+        file: "crates/disk/src/checkpoints/transfer/request.rs",
         replace: "has_entries && manifest.position() >= self.own",
         with: "has_entries",
     },
@@ -390,9 +390,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a checkpoint keeps the newer format during a downgrade",
         rule: "version",
-        file: "crates/engine/src/checkpoint_format/manifest.rs",
-        replace: "let format = self.release().latest(MANIFESTS);",
-        with: "let format = Release::own().latest(MANIFESTS);",
+        file: "crates/engine/src/engine/turn/build.rs",
+        replace: "release_of(&self.control) >= Release::SEGMENTS",
+        with: "Release::own() >= Release::SEGMENTS",
     },
 ];
 

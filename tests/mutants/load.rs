@@ -8,7 +8,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "memory accounting ignores keys and per-version overhead",
         rule: "load",
         file: "crates/store/src/mvcc/mod.rs",
-        replace: "(VERSION_BYTES + key.len()) as u64 + ",
+        replace: "VERSION_BYTES + key.len() + ",
         with: "",
     },
     Mutant {

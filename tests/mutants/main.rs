@@ -30,6 +30,7 @@ mod positions;
 mod report;
 mod survivors;
 mod table;
+mod values;
 mod windows;
 
 use table::Mutant;
@@ -45,11 +46,23 @@ struct Simulation {
 const SIMULATIONS: &[Simulation] = &[
     Simulation {
         flags: &[],
-        mutants: &[table::MUTANTS, positions::MUTANTS, fixed::SINGLE, windows::SINGLE],
+        mutants: &[
+            table::MUTANTS,
+            positions::MUTANTS,
+            fixed::SINGLE,
+            windows::SINGLE,
+            values::SINGLE,
+        ],
     },
     Simulation {
         flags: &["--members", "3"],
-        mutants: &[cluster::MUTANTS, positions::OF_CLUSTER, fixed::CLUSTER, windows::CLUSTER],
+        mutants: &[
+            cluster::MUTANTS,
+            positions::OF_CLUSTER,
+            fixed::CLUSTER,
+            windows::CLUSTER,
+            values::CLUSTER,
+        ],
     },
     Simulation { flags: &["--members", "2"], mutants: &[cluster::TWO_MEMBERS] },
     Simulation { flags: &["--members", "3", "--follow"], mutants: &[cluster::FOLLOWING] },

@@ -3,6 +3,11 @@
 
 pub const SURVIVORS: &[(&str, &str)] = &[
     (
+        "entries in the newer format are resent after a downgrade",
+        "Release 0.4 has changed only the checkpoint's format, so no entry is newer than 0.3 can read. \
+         The rule stays for the first release that adds a record.",
+    ),
+    (
         "a new member is removed by a membership from before it was added",
         "The transport is a second guard. A member rejects connections from a peer that it does not \
      know, and in the handshake only the side with the newer membership sends it, so an older one \

@@ -23,8 +23,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the response to a failed compare is not gated",
         rule: "R1",
         file: "crates/engine/src/engine/requests/writes.rs",
-        replace: "(seen, Ok(Reply { revision: seen, body }))",
-        with: "(Revision::ZERO, Ok(Reply { revision: seen, body }))",
+        replace: "(current, Ok(Reply { revision: current, body }))",
+        with: "(Default::default(), Ok(Reply { revision: current, body }))",
     },
     Mutant {
         name: "the response to a failed cross-shard compare is not gated",
@@ -216,8 +216,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "newly releasable events wait for an unrelated turn",
         rule: "R11",
         file: "crates/engine/src/engine/mod.rs",
-        replace: "let is_settled = self.update_awaited() && self.requests.is_empty();",
-        with: "let is_settled = self.requests.is_empty();",
+        replace: "self.update_awaited() && self.requests.is_empty()",
+        with: "self.requests.is_empty()",
     },
     Mutant {
         name: "a watcher receives duplicates of events it read from the history",
@@ -453,9 +453,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a checkpoint is published before its blocks are durable",
         rule: "R15",
-        file: "crates/disk/src/checkpoints/block_file.rs",
-        replace: "self.file.sync().map_err(failed_in(&self.path))?;",
-        with: "",
+        file: "crates/disk/src/checkpoints/writer.rs",
+        replace: "open.file.sync().map_err(failed_in(&open.path))",
+        with: "Ok(drop(open))",
     },
     Mutant {
         name: "the renaming of a manifest is not made durable",

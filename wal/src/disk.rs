@@ -15,8 +15,8 @@ pub mod direct;
 pub mod memory;
 
 /// Writes a message to stderr before the process exits on a disk failure. Gives up if stderr stays
-/// blocked for a second. Async-signal-safe.
-pub fn write_fatal_message(message: &[&[u8]]) {
+/// blocked for a second.
+fn write_fatal_message(message: &[&[u8]]) {
     let (stderr, timeout) = (rustix::stdio::stderr(), Timespec { tv_sec: 1, tv_nsec: 0 });
     if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&timeout)) == Ok(1) {
         for part in message {

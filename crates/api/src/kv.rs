@@ -44,7 +44,7 @@ impl Api {
     pub(super) async fn put(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
         let (who, memory, len_bytes) = (&call.who, &call.memory, request.len());
         let put: pb::PutRequest = decode(request)?;
-        if !self.has_space(cost::put(&put)) {
+        if !self.has_space_for_keys(cost::put(&put)) {
             // Boxed to keep the put future small.
             return Err(Box::pin(self.out_of_space(who, Request::Put(put), len_bytes)).await);
         }
@@ -92,7 +92,7 @@ impl Api {
         let operations = precheck::encoded_txn(&request, self.settings.max_txn_ops)?;
         let _decoded = memory.hold_request(operations * OPERATION_BYTES)?;
         let txn: pb::TxnRequest = decode(request.clone())?;
-        if !self.has_space(cost::txn(&txn)) {
+        if !self.has_space_for_keys(cost::txn(&txn)) {
             return Err(Box::pin(self.out_of_space(who, Request::Txn(txn), len_bytes)).await);
         }
         if operations > ANALYZED_UNCHECKED_MAX {

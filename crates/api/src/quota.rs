@@ -3,7 +3,11 @@
 //! `NOSPACE` alarm. (In etcd even an unauthorized client can raise it, stopping all writes.) Until
 //! an operator clears the alarm, the engine rejects all writes that need space, regardless of
 //! usage.
+//!
+//! Such writes are also rejected while the member's keys have outgrown its memory. That needs no
+//! alarm, and ends once a compaction has made room.
 
+use cored_engine::control_state::cost_bytes;
 use cored_engine::request::Request;
 use cored_engine::request::validate;
 use cored_proto::etcdserverpb::AlarmType;
@@ -12,7 +16,12 @@ use super::Api;
 use super::alarm::{self, AlarmAction};
 use super::guard::Credential;
 use super::precheck;
-use super::status::Status;
+use super::status::{Code, Status};
+
+const INDEX_FULL: Status = Status::fixed(
+    Code::ResourceExhausted,
+    "the keys have outgrown this member's memory; delete keys and compact, or add memory",
+);
 
 impl Api {
     /// Whether `cost_bytes` fit within the quota. A zero cost always fits. What readers keep from
@@ -23,14 +32,22 @@ impl Api {
         cost_bytes == 0 || self.settings.pins.make_space(wanted, self.settings.quota_bytes)
     }
 
+    /// Like [`Api::has_space`], for a write that adds keys or versions.
+    pub(super) fn has_space_for_keys(&self, cost_bytes: u64) -> bool {
+        (cost_bytes == 0 || !self.settings.usage.is_index_full()) && self.has_space(cost_bytes)
+    }
+
     /// Handles a write of `len_bytes` that exceeds the quota: raises the alarm if the write is
-    /// valid and permitted, and returns [`Status::NO_SPACE`].
+    /// valid and permitted, and returns [`Status::NO_SPACE`]. If only the index is full, says so.
     pub(super) async fn out_of_space(
         &self,
         who: &Credential,
         write: Request,
         len_bytes: usize,
     ) -> Status {
+        if self.has_space(cost_bytes(&write).unwrap_or(0)) {
+            return INDEX_FULL;
+        }
         let checked = match &write {
             Request::Put(put) => validate::put(put),
             Request::Txn(txn) => validate::txn(txn, self.settings.max_txn_ops),

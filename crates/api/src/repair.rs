@@ -1,4 +1,4 @@
-//! Serves requests that need a corrupt block from another member, while this one repairs itself.
+//! Serves requests that need corrupt data from another member, while this one repairs itself.
 //!
 //! A corrupt member gives up its leadership, and the leader executes all writes and transactions.
 //! So a failed write is retried, and a failed read is retried as a transaction. Its response must
@@ -29,7 +29,7 @@ impl Api {
         Ok(!self.queue.is_alone() && !self.alarms().await?.is_raised(pb::AlarmType::Corrupt))
     }
 
-    /// The status for a call that needs a corrupt block, and that only its client can retry.
+    /// The status for a call that needs corrupt data, and that only its client can retry.
     pub(super) async fn corrupt_status(&self) -> Status {
         match self.has_intact_peer().await {
             Ok(true) => REPAIRING,

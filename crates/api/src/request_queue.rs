@@ -396,7 +396,7 @@ impl RequestQueue {
         }
     }
 
-    /// For the drive loop: fails a stream that needs a corrupt block, if another member could serve
+    /// For the drive loop: fails a stream that needs corrupt data, if another member could serve
     /// it. Later responses are dropped, so its client resumes before the missing events.
     pub fn fail_corrupt_watch(&self, id: StreamId) {
         if let Some(queue) = self.streams.borrow_mut().get_mut(&id).filter(|_| !self.is_alone()) {

@@ -534,6 +534,13 @@ pub const FLAGS: &[Flag] = &[
          memory. If unset, the limit is lower for a small store and higher for a large one.",
     ),
     own(
+        "value-cache-bytes",
+        "0",
+        Form::Count,
+        "Memory for caching the values that are on disk. If unset, up to a quarter of the memory that\n\
+         the keys leave.",
+    ),
+    own(
         "io",
         "auto",
         Form::OneOf(&["auto", "uring", "threads", "epoll+uring"]),

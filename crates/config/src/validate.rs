@@ -186,6 +186,8 @@ pub(super) fn config(
         lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
         checkpoint_wal_bytes,
         scales_wal_limit: !values.is_set("checkpoint-wal-bytes"),
+        value_cache_bytes: Some(within(values, "value-cache-bytes", 0, u64::MAX >> 1)?)
+            .filter(|_| values.is_set("value-cache-bytes")),
         io: match values.text("io") {
             "uring" => Io::Uring,
             "threads" => Io::Threads,

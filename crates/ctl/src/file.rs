@@ -3,14 +3,12 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::ops::Deref;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
+use bytes::Bytes;
 use cored_engine::checkpoint_format::Snapshot;
 use cored_net::client::snapshot::{SHA256_BYTES, has_checksum};
-use cored_store::mvcc::base::{Image, MappedBlocks};
 use memmap2::Mmap;
 use sha2::{Digest as _, Sha256};
 
@@ -30,41 +28,24 @@ pub enum Kind {
 #[derive(Debug)]
 pub struct BackupFile {
     path: PathBuf,
-    mapped: Arc<Map>,
+    mapped: Bytes,
     kind: Kind,
-}
-
-#[derive(Debug)]
-struct Map(Mmap);
-
-impl Deref for Map {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Image for Map {
-    fn bytes(&self) -> &[u8] {
-        self
-    }
 }
 
 impl BackupFile {
     /// Maps the file and detects its kind from the first bytes. Fails with [`Failure::NotABackup`]
     /// if it is not a backup.
     pub fn open(path: &Path) -> Result<BackupFile, Failure> {
-        let map = || -> io::Result<Map> {
+        let map = || -> io::Result<Bytes> {
             let file = File::open(path)?;
             if !file.metadata()?.is_file() {
                 return Err(io::Error::other("it is not a file"));
             }
             // SAFETY: complete backup files are immutable. If another process truncates the file
             // anyway, this one dies from a signal, with no other effect.
-            unsafe { Mmap::map(&file) }.map(Map)
+            unsafe { Mmap::map(&file) }.map(Bytes::from_owner)
         };
-        let mapped = Arc::new(map().map_err(Failure::file(path))?);
+        let mapped = map().map_err(Failure::file(path))?;
         let path = path.to_owned();
         let kind = if Snapshot::has_magic(&mapped) {
             Kind::Own
@@ -100,11 +81,11 @@ impl BackupFile {
         has_checksum(self.mapped.len() as u64)
     }
 
-    /// Opens a cored backup, reading everything but the keys. Fails with [`Failure::Newer`] if a
+    /// Opens a cored backup, reading everything but the values. Fails with [`Failure::Newer`] if a
     /// newer release wrote it.
     pub fn own(&self) -> Result<native::Snapshot, Failure> {
-        let file = Arc::clone(&self.mapped) as MappedBlocks;
-        native::Snapshot::open(file, self.bytes().len()).map_err(Failure::own(&self.path))
+        native::Snapshot::open(self.mapped.slice_ref(self.bytes()))
+            .map_err(Failure::own(&self.path))
     }
 
     /// Verifies the checksum, if the file has one. Reads the whole file.

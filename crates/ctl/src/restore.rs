@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
-use cored_store::mvcc::base::BlockRef;
-use cored_store::mvcc::build::{Builder, Sink as _};
+use cored_store::mvcc::base::Image;
+use cored_store::mvcc::build::Builder;
 use cored_store::types::Revision;
 
 use super::archive::{LaterChanges, MergedKeys};
@@ -71,7 +71,10 @@ pub fn restore(
             let snapshot = file.own()?;
             let backup = changed(snapshot.backup.clone(), &later, options)?;
             make(config, beginning(&backup), |blocks| match later.is_empty() {
-                true => from_own(file, &snapshot, config, blocks),
+                true => snapshot.copy_to(blocks).map_err(|error| match error {
+                    native::Error::Io(error) => Failure::file(&config.data_dir)(error),
+                    error => Failure::own(file.path())(error),
+                }),
                 false => build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks),
             })
         }
@@ -119,25 +122,10 @@ fn build(
     backup: &Backup,
     config: &Config,
     blocks: &mut Blocks,
-) -> Result<Vec<BlockRef>, Failure> {
+) -> Result<Image, Failure> {
     let mut builder = Builder::new(blocks, backup.control.compacted);
     while let versions @ [first, ..] = keys.next_key()? {
         builder.add(first.key, versions).map_err(Failure::file(&config.data_dir))?;
     }
     builder.finish().map_err(Failure::file(&config.data_dir))
-}
-
-fn from_own(
-    file: &BackupFile,
-    snapshot: &native::Snapshot,
-    config: &Config,
-    blocks: &mut Blocks,
-) -> Result<Vec<BlockRef>, Failure> {
-    let mut rows = Vec::new();
-    for block in snapshot.blocks() {
-        let (mut row, bytes) = block.map_err(Failure::own(file.path()))?;
-        (row.file, row.offset) = blocks.block(bytes).map_err(Failure::file(&config.data_dir))?;
-        rows.push(row);
-    }
-    Ok(rows)
 }

@@ -35,7 +35,7 @@ pub fn status(path: &Path) -> Result<Status, Failure> {
         Kind::Etcd => of_etcd(&file).map_err(Failure::etcd(path)),
         Kind::Own => {
             let snapshot = file.own()?;
-            let hash = snapshot.check().and_then(|()| snapshot.hash_kv());
+            let hash = snapshot.check().and_then(|()| Ok(snapshot.hash_kv()?));
             Ok(Status {
                 hash: hash.map_err(Failure::own(path))?,
                 revision: snapshot.backup.revision,

@@ -1,16 +1,18 @@
 //! Tests for converting, restoring and verifying backups.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cored_config::Config;
+use cored_disk::checkpoints::PartStream;
 use cored_disk::restore::RestoredIds;
 use cored_engine::checkpoint_format::{Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
-use cored_store::mvcc::base::Base;
-use cored_store::mvcc::build::{Builder, MemorySink};
+use cored_store::format_version::Release;
+use cored_store::mvcc::Layer;
+use cored_store::mvcc::base::{Base, BaseLoader, FileId, Source, ValueSettings};
+use cored_store::mvcc::build::{Build, Builder, MemorySink};
 use cored_store::redo::Auth;
 use cored_store::types::{KeyRange, Revision};
 use sha2::{Digest as _, Sha256};
@@ -58,7 +60,7 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     while let Some(key) = by_key.next_into(&mut versions) {
         builder.add(key, &versions).expect("memory");
     }
-    let blocks = builder.finish().expect("memory");
+    let image = builder.finish().expect("memory");
     let mut backup = snapshot.backup.clone();
     change(&mut backup);
     let manifest = Manifest {
@@ -70,16 +72,24 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
         compacted: COMPACTED,
         cuts: Vec::new(),
         control: backup.records(),
-        blocks,
+        image,
     };
-    let placed = Snapshot::of(&manifest);
-    let mut stream = placed.head();
-    for (from, to) in manifest.blocks.iter().zip(&placed.manifest.blocks) {
-        stream.resize(to.offset as usize, 0);
-        stream.extend_from_slice(&memory.bytes[from.offset as usize..][..from.len as usize]);
-    }
-    stream.resize(placed.bytes as usize, 0);
-    stream
+    stream_of(&manifest, load(&manifest, |_| memory.bytes.clone()))
+}
+
+/// Loads a checkpoint, given the content of each file.
+fn load(manifest: &Manifest, read: impl Fn(FileId) -> Vec<u8>) -> Base {
+    let open = |file| Ok(Arc::new(read(file)) as Arc<dyn Source>);
+    let settings = ValueSettings::default();
+    let loader = BaseLoader::new(manifest.at, manifest.image.clone(), (&settings, None), &open);
+    loader.and_then(BaseLoader::finish).expect("valid")
+}
+
+/// A checkpoint as a cored backup, without the checksum.
+fn stream_of(manifest: &Manifest, base: Base) -> Vec<u8> {
+    let mut parts = PartStream::new(Arc::new(base), |_| true);
+    let chunks = std::iter::from_fn(|| parts.next_chunk().expect("valid"));
+    Snapshot::of(manifest).head().into_iter().chain(chunks.flatten()).collect()
 }
 
 /// Converts a cored backup to etcd's format, as a member does with its checkpoint.
@@ -87,7 +97,8 @@ fn convert(from: &Path, to: &Path) {
     let snapshot = BackupFile::open(from).and_then(|file| file.own()).expect("a backup");
     let fill = |file: &mut bbolt::Writer<'_>| {
         let versions = snapshot.base().history(&[KeyRange::all()], Revision::ZERO, REVISION);
-        etcd::write(file, &snapshot.backup, versions.map(|version| Ok(version.expect("valid"))))
+        let versions = versions.map(|version| Ok(version.expect("valid")));
+        etcd::write(file, &snapshot.backup, versions, Some(snapshot.base().reader()))
     };
     let mut bytes = Vec::new();
     bbolt::Layout::of(fill).and_then(|layout| layout.write(&mut bytes, fill)).expect("memory");
@@ -114,9 +125,7 @@ fn found(data_dir: &Path) -> (Manifest, Base) {
     let directory = data_dir.join("member/checkpoint");
     let manifest = fs::read(directory.join("000000000001.manifest")).expect("a manifest");
     let manifest = Manifest::decode(&manifest).expect("valid");
-    let blocks = fs::read(directory.join("000000000001.blocks")).expect("blocks");
-    let files = BTreeMap::from([(1, Arc::new(blocks) as cored_store::mvcc::base::MappedBlocks)]);
-    let base = Base::open(manifest.at, manifest.blocks.clone(), files).expect("valid");
+    let base = load(&manifest, |file| fs::read(directory.join(file.to_string())).expect("a file"));
     base.touch(&KeyRange::all()).expect("valid");
     (manifest, base)
 }
@@ -163,6 +172,37 @@ fn a_cored_backup_is_summarized_converted_and_restored() {
         members.push(restored);
     }
     assert!(members[0] != members[1] && members[1] != members[2]);
+}
+
+#[test]
+fn a_backup_with_segments_is_restored_with_the_same_hash() {
+    let directory = temporary();
+    let (path, data_dir) = (directory.path().join("b"), directory.path().join("d"));
+    let stream = cored_backup();
+    let manifest = Snapshot::decode(&stream).expect("valid").manifest;
+    let (base, mut memory) = (load(&manifest, |_| stream.clone()), MemorySink::new(1));
+    let settings = ValueSettings::default();
+    let build = Build::<Layer>::new(Some(&base), &[], COMPACTED, &settings);
+    let manifest = Manifest { image: build.run(&mut memory).expect("memory"), ..manifest };
+    let hash_of = |manifest: &Manifest, base| {
+        assert!(!manifest.image.segments().is_empty());
+        fs::write(&path, with_checksum(stream_of(manifest, base))).expect("written");
+        status(&path).expect("valid").hash
+    };
+    assert_eq!(hash_of(&manifest, load(&manifest, |_| memory.bytes.clone())), HASH_KV);
+
+    let file = BackupFile::open(&path).expect("a backup");
+    restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
+    drop(file);
+    verify(&data_dir, None).expect("valid");
+    let (manifest, base) = found(&data_dir);
+    let version = CheckpointState::of(&manifest).expect("valid").control.version;
+    assert_eq!(version.release, Release::SEGMENTS);
+    assert_eq!(hash_of(&manifest, base), HASH_KV);
+
+    let segment = data_dir.join("member/checkpoint/000000000001.1.values");
+    fs::write(&segment, vec![0; fs::read(&segment).expect("a segment").len()]).expect("written");
+    assert_eq!(verify(&data_dir, None).expect_err("corrupt").code(), 19);
 }
 
 #[test]

@@ -1,66 +1,66 @@
 //! Manages a data directory's checkpoint files. A new checkpoint is written while the member runs,
-//! read back and verified, renamed into place, and mapped. Obsolete files are then removed.
+//! read back and verified, and renamed into place. Obsolete files are then removed.
 //!
 //! ```text
-//! NNNNNNNNNNNN.manifest       checkpoint N; the highest N is used; gets this name once its blocks are durable
+//! NNNNNNNNNNNN.manifest       checkpoint N; the highest N is used; gets this name once its files are durable
 //! NNNNNNNNNNNN.blocks         blocks that checkpoint N wrote; later manifests may refer to them, too
-//! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced block files
+//! NNNNNNNNNNNN.S.values       the segment with ID S, which checkpoint N wrote; likewise
+//! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced files
 //! ```
 //!
-//! A checkpoint's *image* (`Base`) is its key-value data, read from the mapped blocks. Readers may
-//! keep using an older image after a new checkpoint is built. A block file is immutable once a
-//! manifest refers to it, except that holes are punched for blocks that no image needs. A file that
-//! the latest manifest does not refer to is removed once it is unmapped.
+//! A checkpoint's *base* is its key-value data. Readers may keep using an older base after a new
+//! checkpoint is built. A file is immutable once a manifest refers to it. A file that the latest
+//! manifest does not refer to is removed once no base has it open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::thread;
 
 use cored_engine::CheckpointBuild;
-use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest, ManifestError};
+use cored_engine::checkpoint_format::{Manifest, ManifestError};
 use cored_engine::replay::CheckpointState;
-use cored_store::mvcc::base::{Base, BlockRef, CorruptBlock, Image, MappedBlocks};
-use cored_store::mvcc::build::{self, Sink};
+use cored_store::mvcc::base::{
+    Base, BaseLoader, Corruption, FileId, ReadError, Source, ValueSettings,
+};
 use cored_store::probe::probe;
 use cored_store::redo::DecodeError;
-use cored_wal::Buffer;
 use cored_wal::disk::is_full;
 
 use super::data_dir::{self, Identity};
-use super::file_system::{Access, Advice, File, FileSystem};
+use super::file_system::{Access, File, FileSystem};
 use crate::Error;
 
-mod block_file;
 pub mod latest;
+mod parts;
 mod reclaim;
 mod repair;
 pub mod transfer;
+mod writer;
 
-pub use block_file::ThrottleOverride;
-use block_file::{BlockFile, Throttle};
 use latest::LatestCheckpoint;
+use parts::DirectFile;
+pub use parts::{Part, PartStream};
+pub(crate) use writer::CheckpointWriter;
+pub use writer::{Throttle, ThrottleOverride};
 
 pub const DIRECTORY: &str = "checkpoint";
 
 const MANIFEST: &str = "manifest";
 const BLOCKS: &str = "blocks";
+const VALUES: &str = ".values";
 const NEW: &str = "manifest.new";
 
-/// Size of one write. Kept small, because a WAL write may have to wait behind it.
-const WRITE_BYTES: usize = 128 << 10;
+/// At startup, one thread loads the index for this many blocks, up to `LOADERS_MAX`. Their reads
+/// overlap, and verifying a block takes about as long as reading it.
+const BLOCKS_PER_LOADER: usize = 16;
+const LOADERS_MAX: usize = 8;
 
-/// Throttling factor: after each unit of work the thread sleeps this many times as long as the work
-/// took. When the cores are busy, both the work and the pauses get longer.
-const PAUSE_FACTOR: u32 = 2;
-
-/// Above this many block files, those with the fewest live bytes are merged into the new file.
-const FILES_MAX: usize = 32;
-
-/// A checkpoint whose blocks are mapped.
+/// A checkpoint whose index is in memory, and whose files are open.
 #[derive(Clone, Debug)]
-pub struct MappedCheckpoint {
+pub struct Checkpoint {
     pub manifest: Arc<Manifest>,
     pub base: Arc<Base>,
 }
@@ -70,12 +70,11 @@ pub struct MappedCheckpoint {
 pub enum BuildError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    /// A block of the previous image that the new one needs is corrupt.
+    /// Data of the previous checkpoint that the new one needs is corrupt.
     #[error(transparent)]
-    Corrupt(#[from] CorruptBlock),
-    /// A block read back differently from how it was written.
-    #[error("{path}: the block at {offset} reads back differently from what was written")]
-    ReadBack { path: PathBuf, offset: u64 },
+    Corrupt(Corruption),
+    #[error("the new checkpoint reads back differently from what was written: {0}")]
+    ReadBack(Corruption),
     #[error("the member is about to restart from another member's checkpoint")]
     Replaced,
 }
@@ -86,8 +85,16 @@ impl BuildError {
     }
 }
 
-/// A published manifest, its mapped files, and the image.
-type PublishedCheckpoint = (Manifest, BTreeMap<u64, MappedBlocks>, Base);
+impl From<ReadError> for BuildError {
+    fn from(error: ReadError) -> BuildError {
+        match error {
+            ReadError::Corrupt(corruption) => BuildError::Corrupt(corruption),
+            ReadError::Io { file, source } => {
+                BuildError::Io { path: file.to_string().into(), source }
+            }
+        }
+    }
+}
 
 /// The checkpoints of one data directory.
 pub struct Checkpoints {
@@ -97,19 +104,18 @@ pub struct Checkpoints {
     opened: Box<dyn File>,
     path: PathBuf,
     identity: Identity,
-    latest: Option<MappedCheckpoint>,
+    latest: Option<Checkpoint>,
     /// `latest`, for other threads.
     shared: LatestCheckpoint,
     /// Whether a peer's checkpoint has superseded `latest`. A build would start from the old,
     /// possibly corrupt image, and supersede the peer's in turn.
     is_replaced: bool,
     next: u64,
-    /// The latest image's block files.
-    files: BTreeMap<u64, MappedBlocks>,
-    /// Earlier images that may still be in use.
-    older: Vec<Weak<Base>>,
-    /// Block files used only by earlier images. They must not be truncated while mapped.
-    retired: BTreeMap<u64, Weak<dyn Image>>,
+    settings: ValueSettings,
+    /// Files that only earlier bases use. They must not be truncated while those exist.
+    retired: BTreeMap<FileId, Weak<dyn Source>>,
+    /// The segments that an interrupted copy has completed.
+    copied: transfer::CopiedSegments,
     hurry: ThrottleOverride,
 }
 
@@ -126,6 +132,7 @@ impl Checkpoints {
         fs: Arc<dyn FileSystem>,
         data_dir: &Path,
         identity: &Identity,
+        settings: &ValueSettings,
     ) -> Result<Checkpoints, Error> {
         let path = data_dir.join(DIRECTORY);
         let directory = |source| Error::Directory { path: path.clone(), source };
@@ -138,7 +145,7 @@ impl Checkpoints {
         // The previous process may have crashed right after renaming the manifest. Make the rename
         // durable before removing the files that it supersedes.
         fs.sync_directory(&path).map_err(directory)?;
-        Checkpoints::read(fs, data_dir, identity)
+        Checkpoints::read(fs, data_dir, identity, settings)
     }
 
     /// Like [`Checkpoints::open`], but changes nothing on disk.
@@ -146,6 +153,7 @@ impl Checkpoints {
         fs: Arc<dyn FileSystem>,
         data_dir: &Path,
         identity: &Identity,
+        settings: &ValueSettings,
     ) -> Result<Checkpoints, Error> {
         let path = data_dir.join(DIRECTORY);
         let names = match list(&*fs, &path) {
@@ -164,8 +172,8 @@ impl Checkpoints {
             shared: LatestCheckpoint::default(),
             is_replaced: false,
             next: names.iter().map(|(number, _)| number + 1).max().unwrap_or(1),
-            files: BTreeMap::new(),
-            older: Vec::new(),
+            settings: settings.clone(),
+            copied: Default::default(),
             retired: BTreeMap::new(),
             hurry: ThrottleOverride::default(),
         };
@@ -185,7 +193,7 @@ impl Checkpoints {
 
     /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
     pub fn state(&self) -> Result<CheckpointState, Error> {
-        let Some(MappedCheckpoint { manifest, .. }) = &self.latest else {
+        let Some(Checkpoint { manifest, .. }) = &self.latest else {
             return Ok(CheckpointState::default());
         };
         CheckpointState::of(manifest).map_err(|error| {
@@ -199,8 +207,12 @@ impl Checkpoints {
         })
     }
 
-    pub fn latest(&self) -> Option<&MappedCheckpoint> {
+    pub fn latest(&self) -> Option<&Checkpoint> {
         self.latest.as_ref()
+    }
+
+    pub fn settings(&self) -> &ValueSettings {
+        &self.settings
     }
 
     /// A handle from which other threads get the latest checkpoint.
@@ -208,7 +220,21 @@ impl Checkpoints {
         self.shared.clone()
     }
 
-    fn load(&mut self, number: u64) -> Result<MappedCheckpoint, Error> {
+    /// Has the next checkpoint replace the files that were removed from the directory. They stay
+    /// readable while they are open, but the next startup would fail.
+    pub fn report_missing_files(&self) {
+        let (Some(Checkpoint { base, .. }), Ok(names)) = (&self.latest, self.fs.list(&self.path))
+        else {
+            return;
+        };
+        let names: BTreeSet<_> = names.into_iter().collect();
+        for file in base.files().keys().filter(|file| !names.contains(&file.to_string())) {
+            tracing::error!(path = %self.file(*file).display(), "a checkpoint file is missing");
+            base.report_faulty(*file);
+        }
+    }
+
+    fn load(&self, number: u64) -> Result<Checkpoint, Error> {
         let path = self.name(number, MANIFEST);
         let corrupt = |why: String| Error::Checkpoint { path: path.clone(), why };
         let manifest = read_manifest(&*self.fs, &path)?;
@@ -224,50 +250,74 @@ impl Checkpoints {
         if manifest.cuts.len() != usize::from(self.identity.lanes) {
             return Err(corrupt(format!("it has {} lanes", manifest.cuts.len())));
         }
-        let files = self.map(&manifest.blocks).map_err(|error| corrupt(error.to_string()))?;
-        let base = Base::open(manifest.at, manifest.blocks.clone(), files.clone());
-        let base = Arc::new(base.map_err(|error| corrupt(error.to_string()))?);
-        self.files = files;
-        Ok(MappedCheckpoint { manifest: Arc::new(manifest), base })
+        let loader = self.loader(&manifest, None).map_err(|error| corrupt(error.to_string()))?;
+        let (blocks, next) = (loader.unloaded().len(), AtomicUsize::new(0));
+        thread::scope(|scope| {
+            // `finish` loads what these leave, and reports the errors.
+            let load = || {
+                let numbers = std::iter::repeat_with(|| next.fetch_add(1, Relaxed));
+                numbers.take_while(|number| *number < blocks).for_each(|it| _ = loader.load(it));
+            };
+            for _ in 0..(blocks / BLOCKS_PER_LOADER).min(LOADERS_MAX) {
+                let _ = thread::Builder::new().name("load-index".into()).spawn_scoped(scope, load);
+            }
+        });
+        let base = loader.finish().map_err(|error| corrupt(error.to_string()))?;
+        Ok(Checkpoint { manifest: Arc::new(manifest), base: Arc::new(base) })
+    }
+
+    fn loader<'a>(
+        &'a self,
+        manifest: &Manifest,
+        previous: Option<&'a Base>,
+    ) -> Result<BaseLoader<'a>, ReadError> {
+        let open = |file| DirectFile::open(&*self.fs, &self.file(file));
+        BaseLoader::new(manifest.at, manifest.image.clone(), (&self.settings, previous), &open)
     }
 
     /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
     /// and any leftovers of a failed attempt, stay until [`Checkpoints::tidy_up`].
-    pub fn build(&mut self, build: &CheckpointBuild) -> Result<MappedCheckpoint, BuildError> {
+    pub fn build(&mut self, build: &CheckpointBuild) -> Result<Checkpoint, BuildError> {
         let built = self.build_next(build);
         // Also after a failure, so that a waiting peer requests another build.
         self.shared.set(self.latest.clone());
         built
     }
 
-    fn build_next(&mut self, build: &CheckpointBuild) -> Result<MappedCheckpoint, BuildError> {
+    fn build_next(&mut self, build: &CheckpointBuild) -> Result<Checkpoint, BuildError> {
         if self.is_replaced {
             probe("a build follows a copied checkpoint");
             return Err(BuildError::Replaced);
         }
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
-        // Never reuse a number: a failed attempt may have left its manifest behind.
-        let number = self.next;
-        self.next += 1;
-        let result = self.make(number, build);
-        if result.is_err()
-            && let Err(error) = self.discard(number)
-        {
-            tracing::warn!(%error, number, "cannot remove an incomplete checkpoint");
-        }
-        let (manifest, files, base) = result?;
-        for (file, mapped) in std::mem::replace(&mut self.files, files) {
-            if !self.files.contains_key(&file) {
-                self.retired.insert(file, Arc::downgrade(&mapped));
-            }
-        }
-        let found = MappedCheckpoint { manifest: Arc::new(manifest), base: Arc::new(base) };
+        self.copied = Default::default();
+        let found = match self.try_build(build, true) {
+            // Cleaning needs space before it frees any. Segments without a live value go anyway.
+            Err(error) if error.is_full() => self.try_build(build, false),
+            built => built,
+        }?;
         if let Some(before) = self.latest.replace(found.clone()) {
-            self.older.push(Arc::downgrade(&before.base));
+            let unused = before
+                .base
+                .files()
+                .iter()
+                .filter(|(file, _)| !found.base.files().contains_key(file));
+            self.retired.extend(unused.map(|(file, source)| (*file, Arc::downgrade(source))));
         }
         // The checkpoint is published even if this fails, so cleanup must already know it.
         self.record_in_identity()?;
         Ok(found)
+    }
+
+    fn try_build(
+        &mut self,
+        build: &CheckpointBuild,
+        cleans: bool,
+    ) -> Result<Checkpoint, BuildError> {
+        // Never reuse a number: a failed attempt may have left its manifest behind.
+        let number = self.next;
+        self.next += 1;
+        self.make(number, build, cleans).inspect_err(|_| self.discard_or_warn(number))
     }
 
     /// Fails if an operator has moved the `member` directory. Its path may now hold another
@@ -297,170 +347,61 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Writes checkpoint `number`, publishes its manifest, and maps its blocks.
+    /// Writes checkpoint `number`, reads it back, and publishes its manifest.
     fn make(
         &self,
         number: u64,
         build: &CheckpointBuild,
-    ) -> Result<PublishedCheckpoint, BuildError> {
-        let written = self.write(number, &self.name(number, BLOCKS), build)?;
+        cleans: bool,
+    ) -> Result<Checkpoint, BuildError> {
+        let new_bytes: usize = build.layers.iter().map(|layer| layer.logical_bytes()).sum();
+        let expected_bytes =
+            build.base.as_ref().map_or(0, |base| base.block_bytes()) + new_bytes as u64;
+        let mut writer =
+            CheckpointWriter::new(&*self.fs, (&self.path, number), self.pace(), expected_bytes);
+        let image = build.image(&mut writer, &self.settings, cleans)?;
+        writer.finish()?;
         let Identity { cluster, member, .. } = self.identity;
-        let manifest = build.manifest(number, cluster, member, written);
+        let manifest = build.manifest(number, cluster, member, image);
         // Everything that can fail comes before the manifest is published.
-        let files = self.map(&manifest.blocks).map_err(failed_in(&self.path))?;
-        let mut base = Base::open(manifest.at, manifest.blocks.clone(), files.clone())?;
-        if let Some(before) = &build.base {
-            base.inherit_checks(before);
-        }
-        self.read_back(number, &base)?;
+        let base =
+            self.read_back(&manifest, build.base.as_deref()).map_err(|error| match error {
+                ReadError::Corrupt(corruption) => BuildError::ReadBack(corruption),
+                error => error.into(),
+            })?;
         self.publish(&manifest)?;
-        Ok((manifest, files, base))
+        Ok(Checkpoint { manifest: Arc::new(manifest), base: Arc::new(base) })
     }
 
-    /// Writes the new blocks, and returns the references to all blocks of the image.
-    fn write(
-        &self,
-        number: u64,
-        path: &Path,
-        build: &CheckpointBuild,
-    ) -> Result<Vec<BlockRef>, BuildError> {
-        let base_bytes = build.base.as_ref().map_or(0, |base| base.file_bytes());
-        let mut file =
-            BlockFile::create(&*self.fs, number, path.to_owned(), self.pace(), base_bytes)?;
-        let mut rows = build.image(&mut file).map_err(|error| match error {
-            build::Error::Sink(error) => error,
-            build::Error::Corrupt(corrupt) => corrupt.into(),
-        })?;
-        if let Some(base) = &build.base {
-            self.merge_small_files(&mut rows, base, &mut file)?;
+    /// Loads the new blocks and verifies the new segments. They were written with `O_DIRECT`, so this
+    /// reads from the disk.
+    fn read_back(&self, manifest: &Manifest, previous: Option<&Base>) -> Result<Base, ReadError> {
+        let (loader, mut pace) = (self.loader(manifest, previous)?, self.pace());
+        let new = loader.unloaded();
+        for (done, number) in new.iter().enumerate() {
+            loader.load(*number)?;
+            pace.pause((50 + 25 * done / new.len()) as u8);
         }
-        let any = file.finish()?;
-        if !any {
-            self.fs.remove(path).map_err(failed_in(path))?;
+        let base = loader.finish()?;
+        if let Some(bad) = base.bad_block().filter(|_| previous.and_then(Base::bad_block).is_none())
+        {
+            return Err(bad.into());
         }
-        Ok(rows)
+        let new: Vec<_> =
+            manifest.image.segments().iter().filter(|row| row.file == manifest.number).collect();
+        for (done, row) in new.iter().enumerate() {
+            Part::segment(row)
+                .check(&base, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;
+        }
+        Ok(base)
     }
 
-    /// Reads back and validates the blocks of the new file `number`, so that the cores need not
-    /// validate them on first use. The file was written with `O_DIRECT`, so this reads from the
-    /// disk.
-    ///
-    /// This also warms the page cache, so that reads do not slow down when the cores switch to the
-    /// new image. If the image exceeds memory, only the part of each block that key lookups need is
-    /// cached.
-    fn read_back(&self, number: u64, base: &Base) -> Result<(), BuildError> {
-        let is_new = |(_, row): &(usize, &BlockRef)| row.file == number;
-        let mut new = base.blocks().iter().enumerate().filter(is_new).peekable();
-        if new.peek().is_none() {
-            return Ok(());
-        }
-        let path = self.name(number, BLOCKS);
-        let file = self.fs.open(&path, Access::Read).map_err(failed_in(&path))?;
-        // In case the file system has ignored `O_DIRECT`.
-        file.advise(Advice::ReadFromDisk);
-        let lacks_memory = base.file_bytes() > self.fs.cache_bytes();
-        if lacks_memory {
-            file.advise(Advice::Direct);
-        }
-        let mut pace = self.pace();
-        for (block, row) in new {
-            let bytes = read_block(&*file, &path, row)?;
-            let entries_end = base.verify_bytes(block, &bytes[..row.len as usize])?;
-            if lacks_memory {
-                base.will_read(block, entries_end);
-            }
-            pace.pause((50 + 50 * block / base.blocks().len()) as u8);
-        }
-        Ok(())
-    }
-
-    /// Reads and verifies block `number` of the latest image, bypassing the page cache. Returns
-    /// `false` if there is no such block. A corrupt block is reported to the image even if the page
-    /// cache still holds a good copy, because that copy may be gone after a restart.
-    pub fn scrub(&self, number: usize) -> Result<bool, BuildError> {
-        let Some(MappedCheckpoint { manifest, base }) = &self.latest else { return Ok(false) };
-        let Some(row) = manifest.blocks.get(number) else { return Ok(false) };
-        let path = self.name(row.file, BLOCKS);
-        let file = self.fs.open(&path, Access::Read).map_err(failed_in(&path));
-        let file = file.inspect(|file| file.advise(Advice::Direct));
-        file.and_then(|file| read_block(&*file, &path, row)).inspect_err(|error| {
-            let is_corrupt = match error {
-                BuildError::Io { source, .. } => is_corruption(source),
-                BuildError::Corrupt(_) | BuildError::ReadBack { .. } => true,
-                BuildError::Replaced => false,
-            };
-            if is_corrupt {
-                base.report_corrupt(number);
-            }
-        })?;
-        Ok(true)
-    }
-
-    /// If there are more than [`FILES_MAX`] files, moves the blocks of those with the fewest live
-    /// bytes to `into`.
-    fn merge_small_files(
-        &self,
-        rows: &mut [BlockRef],
-        base: &Base,
-        into: &mut BlockFile,
-    ) -> Result<(), BuildError> {
-        let mut live: BTreeMap<u64, u64> = BTreeMap::new();
-        for row in rows.iter().filter(|row| row.file != into.number) {
-            *live.entry(row.file).or_default() += u64::from(row.len);
-        }
-        let mut by_size: Vec<(u64, u64)> =
-            live.into_iter().map(|(file, len)| (len, file)).collect();
-        by_size.sort_unstable();
-        let too_many = by_size.len().saturating_sub(FILES_MAX);
-        for (_, file) in by_size.into_iter().take(too_many) {
-            let bytes = &self.files[&file];
-            for row in rows.iter_mut().filter(|row| row.file == file) {
-                bytes.will_read(row.part());
-                let block = &bytes.bytes()[row.part()];
-                if crc32c::crc32c(block) != row.crc {
-                    // Checking the image's block records the fault.
-                    let is_same = |old: &BlockRef| (old.file, old.offset) == (file, row.offset);
-                    let number = base.blocks().iter().position(is_same);
-                    number.map_or(Ok(()), |number| base.check_block(number))?;
-                    return Err(BuildError::ReadBack {
-                        path: self.name(file, BLOCKS),
-                        offset: row.offset,
-                    });
-                }
-                (row.file, row.offset) = into.block(block)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes the manifest and renames it into place. All its blocks must be durable.
+    /// Writes the manifest and renames it into place. All its files must be durable.
     fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
-        // Syncing the block file has not made its name durable.
+        // Syncing a file has not made its name durable.
         self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;
         let (new, path) = (self.name(manifest.number, NEW), self.name(manifest.number, MANIFEST));
         self.fs.replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
-    }
-
-    /// Maps the files that hold these blocks, reusing existing mappings.
-    fn map(&self, rows: &[BlockRef]) -> io::Result<BTreeMap<u64, MappedBlocks>> {
-        let mut files = BTreeMap::new();
-        for row in rows {
-            if files.contains_key(&row.file) {
-                continue;
-            }
-            let mapped = match self.files.get(&row.file) {
-                Some(mapped) => Arc::clone(mapped),
-                None => {
-                    let path = self.name(row.file, BLOCKS);
-                    let named = |error: io::Error| {
-                        io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-                    };
-                    self.fs.map(&path).map_err(named)?
-                }
-            };
-            files.insert(row.file, mapped);
-        }
-        Ok(files)
     }
 
     pub fn hurry(&self) -> ThrottleOverride {
@@ -468,11 +409,15 @@ impl Checkpoints {
     }
 
     fn pace(&self) -> Throttle {
-        Throttle { began: Instant::now(), hurry: self.hurry.clone() }
+        Throttle::new(self.hurry.clone())
     }
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub fn file(&self, file: FileId) -> PathBuf {
+        self.path.join(file.to_string())
     }
 
     fn name(&self, number: u64, kind: &str) -> PathBuf {
@@ -482,10 +427,6 @@ impl Checkpoints {
 
 fn named(path: &Path, number: u64, kind: &str) -> PathBuf {
     path.join(format!("{number:012}.{kind}"))
-}
-
-pub fn block_file(path: &Path, number: u64) -> PathBuf {
-    named(path, number, BLOCKS)
 }
 
 pub(crate) fn manifest_file(path: &Path, number: u64) -> PathBuf {
@@ -520,7 +461,7 @@ fn list(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<(u64, String)>> {
     for name in fs.list(path)? {
         if let Some((number, kind)) = name.split_once('.')
             && let Ok(number) = number.parse()
-            && [MANIFEST, BLOCKS, NEW].contains(&kind)
+            && ([MANIFEST, NEW].contains(&kind) || file_id(number, kind).is_some())
         {
             found.push((number, kind.to_owned()));
         }
@@ -528,32 +469,16 @@ fn list(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<(u64, String)>> {
     Ok(found)
 }
 
+/// Parses the name of a file of blocks or of a segment.
+fn file_id(checkpoint: u64, kind: &str) -> Option<FileId> {
+    let segment =
+        if kind == BLOCKS { None } else { Some(kind.strip_suffix(VALUES)?.parse().ok()?) };
+    Some(FileId { checkpoint, segment })
+}
+
 fn failed_in(path: &Path) -> impl FnOnce(io::Error) -> BuildError + use<> {
     let path = path.to_owned();
     move |source| BuildError::Io { path, source }
-}
-
-/// Returns whether a read error indicates corruption. Other errors, such as too many open files,
-/// say nothing about the data.
-fn is_corruption(error: &io::Error) -> bool {
-    use io::ErrorKind::{NotFound, UnexpectedEof};
-    // With direct I/O a bad sector yields `ENODATA`. File systems use various codes for checksum
-    // mismatches.
-    let of_disk =
-        [libc::EIO, libc::ENODATA, libc::EREMOTEIO, libc::EILSEQ, libc::EBADMSG, libc::EUCLEAN];
-    matches!(error.kind(), NotFound | UnexpectedEof)
-        || error.raw_os_error().is_some_and(|code| of_disk.contains(&code))
-}
-
-/// Reads a block, including its padding, and verifies its checksum.
-fn read_block(file: &dyn File, path: &Path, row: &BlockRef) -> Result<Buffer, BuildError> {
-    let len = row.len as usize;
-    let mut buffer = Buffer::zeroed(len.next_multiple_of(ALIGN_BYTES as usize));
-    file.read_at(&mut buffer, row.offset).map_err(failed_in(path))?;
-    if crc32c::crc32c(&buffer[..len]) != row.crc {
-        return Err(BuildError::ReadBack { path: path.to_owned(), offset: row.offset });
-    }
-    Ok(buffer)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use cored_store::types::{LaneId, Revision};
 use cored_wal::disk::direct::IoBackend;
 use cored_wal::{Error as LogError, Owner};
 
-use super::checkpoints::{DIRECTORY, block_file, manifest_file, published, read_manifest};
+use super::checkpoints::{DIRECTORY, manifest_file, published, read_manifest};
 use super::data_dir::{self, Identity};
 use super::file_system::OsFileSystem;
 use super::logs::{LogDirectory as _, WalDirectory};
@@ -150,7 +150,8 @@ impl<W: Write> Dump<W> {
     }
 
     fn manifest(&mut self, directory: &Path, manifest: &Manifest) {
-        let Manifest { number, at, compacted, cuts, control, blocks, .. } = manifest;
+        let Manifest { number, at, compacted, cuts, control, image, .. } = manifest;
+        let blocks = &image.blocks;
         let live: u64 = blocks.iter().map(|block| u64::from(block.live)).sum();
         let compacted = match *compacted {
             Revision::NEVER => "never compacted".to_owned(),
@@ -166,17 +167,22 @@ impl<W: Write> Dump<W> {
                 "checkpoint {number}: lane {lane} up to entry {index} term {term}"
             ));
         }
-        let mut files: BTreeMap<u64, (usize, u64)> = BTreeMap::new();
+        let mut files: BTreeMap<_, (usize, u64)> = BTreeMap::new();
         for block in blocks {
-            let (count, bytes) = files.entry(block.file).or_default();
+            let (count, bytes) = files.entry(block.file_id()).or_default();
             (*count, *bytes) = (*count + 1, *bytes + u64::from(block.len));
         }
-        for (file, (count, bytes)) in files {
-            let path = block_file(directory, file);
+        let blocks = files
+            .into_iter()
+            .map(|(file, (count, bytes))| (file, format!("{count} blocks"), bytes));
+        let segments =
+            image.segments().iter().map(|row| (row.file_id(), "values".to_owned(), row.len.into()));
+        for (file, what, bytes) in blocks.chain(segments) {
+            let path = directory.join(file.to_string());
             let missing = if path.exists() { "" } else { ", MISSING" };
             let path = path.display();
             self.line(format_args!(
-                "checkpoint {number}: {count} blocks, {bytes} bytes in {path}{missing}"
+                "checkpoint {number}: {what}, {bytes} bytes in {path}{missing}"
             ));
         }
         let mut reader = Reader::new(control);

@@ -9,24 +9,12 @@ use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::Arc;
-
-use cored_store::mvcc::base::MappedBlocks;
-use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
-use rustix::io::Errno;
 
 use crate::files::{self, DIRECTORY_MODE, FILE_MODE, step};
-use crate::mapped::MappedFile;
 
 pub trait FileSystem: Debug + Send + Sync {
     /// Opens a file, or a directory with [`Access::Read`].
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>>;
-
-    /// Maps a whole file.
-    ///
-    /// While it is mapped, the file must not be truncated, and the parts that are read must not
-    /// change.
-    fn map(&self, path: &Path) -> io::Result<MappedBlocks>;
 
     /// Fails with `AlreadyExists` if the directory exists.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
@@ -39,9 +27,6 @@ pub trait FileSystem: Debug + Send + Sync {
     fn remove(&self, path: &Path) -> io::Result<()>;
 
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
-
-    /// How much the page cache can hold at most.
-    fn cache_bytes(&self) -> u64;
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path, Access::Read)?;
@@ -77,7 +62,7 @@ pub enum Access {
     Create,
 }
 
-pub trait File: Send {
+pub trait File: Send + Sync {
     /// The device and inode numbers.
     fn id(&self) -> io::Result<(u64, u64)>;
 
@@ -91,12 +76,6 @@ pub trait File: Send {
     fn sync(&self) -> io::Result<()>;
 
     fn truncate(&self, len_bytes: u64) -> io::Result<()>;
-
-    /// Frees a range, which then reads as zeros. Fails with `Unsupported` on some file systems.
-    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()>;
-
-    /// The first offset at or after `from` that is not in a hole.
-    fn next_data(&self, from: u64) -> io::Result<Option<u64>>;
 
     fn advise(&self, advice: Advice);
 }
@@ -130,13 +109,6 @@ impl FileSystem for OsFileSystem {
         Ok(Box::new(options.open(path)?))
     }
 
-    fn map(&self, path: &Path) -> io::Result<MappedBlocks> {
-        step()?;
-        // SAFETY: this process has locked the data directory. It changes only those parts of a
-        // published block file that no image in use refers to.
-        Ok(Arc::new(unsafe { MappedFile::open(path) }?))
-    }
-
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         DirBuilder::new().mode(DIRECTORY_MODE).create(path)
     }
@@ -159,10 +131,6 @@ impl FileSystem for OsFileSystem {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         step()?;
         files::sync_directory(path)
-    }
-
-    fn cache_bytes(&self) -> u64 {
-        cored_os::memory_bytes()
     }
 }
 
@@ -191,21 +159,6 @@ impl File for fs::File {
 
     fn truncate(&self, len_bytes: u64) -> io::Result<()> {
         self.set_len(len_bytes)
-    }
-
-    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
-        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        match fallocate(self, mode, offset, len_bytes) {
-            Err(Errno::OPNOTSUPP) => Err(io::ErrorKind::Unsupported.into()),
-            punched => Ok(punched?),
-        }
-    }
-
-    fn next_data(&self, from: u64) -> io::Result<Option<u64>> {
-        match seek(self, SeekFrom::Data(from)) {
-            Err(Errno::NXIO) => Ok(None),
-            at => Ok(Some(at?)),
-        }
     }
 
     fn advise(&self, advice: Advice) {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
@@ -55,7 +55,7 @@ pub fn disk_bytes(path: &Path) -> u64 {
 
 /// Disables kernel readahead for a file. On some machines readahead issues 8 MiB reads, which would
 /// delay WAL writes.
-pub fn disable_readahead(file: &impl AsFd) {
+pub(crate) fn disable_readahead(file: &File) {
     // If this fails, reads are only slower.
     let _ = fadvise(file, 0, None, Advice::Random);
 }

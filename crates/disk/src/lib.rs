@@ -11,7 +11,7 @@
 //! data_dir         creates and locks it; the member's identity
 //! initial_cluster  the first membership, from the flags
 //! logs             opens and replays the logs      checkpoints  checkpoint files
-//! disk_reserve     space for a full disk           mapped       memory-mapped files
+//! disk_reserve     space for a full disk           survivor     the last of a lost cluster
 //! files            directories, page cache hints   backup       our format and etcd's (bbolt)
 //! restore          creates it from a backup        convert      converts etcd's in place
 //! verify, dump     check and print the directory of a stopped member
@@ -29,7 +29,6 @@ pub mod file_system;
 pub mod files;
 pub mod initial_cluster;
 pub mod logs;
-pub mod mapped;
 pub mod restore;
 pub mod survivor;
 pub mod verify;

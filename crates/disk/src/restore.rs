@@ -1,27 +1,30 @@
 //! Creates a new member's data directory from a backup: a checkpoint and an identity file. The logs
 //! are created on first startup.
 //!
-//! The caller writes the checkpoint's blocks. The identity file is written last, so no member can
+//! The caller writes the checkpoint's blocks and segments. The identity file is written last, so no member can
 //! start on an incomplete directory.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use cored_config::Config;
-use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest};
+use cored_engine::checkpoint_format::Manifest;
 use cored_engine::lane::Cut;
 use cored_store::cluster::Members;
-use cored_store::format_version::Release;
-use cored_store::mvcc::base::BlockRef;
+use cored_store::format_version::{ClusterVersion, Release};
+use cored_store::mvcc::base::Image;
 use cored_store::mvcc::build::Sink;
 use cored_store::redo::{self, Control, Epoch};
 use cored_store::types::Revision;
 use sha2::{Digest as _, Sha256};
 
-use super::checkpoints::{DIRECTORY, block_file, manifest_file};
+use super::checkpoints::{
+    BuildError, CheckpointWriter, DIRECTORY, Throttle, ThrottleOverride, manifest_file,
+};
 use super::data_dir::{DataDirectory, IDENTITY};
+use super::file_system::OsFileSystem;
 use super::files::{DIRECTORY_MODE, FILE_MODE, make_directory, sync_directory};
 use crate::Error;
 
@@ -65,11 +68,11 @@ pub struct RestoredIds {
 }
 
 /// Creates the `member` directory in `config.data_dir`, which must not contain member data. `fill`
-/// writes all blocks and returns their references. On failure, the new files are removed.
+/// writes all keys and returns their image. On failure, the new files are removed.
 pub fn restore<E: From<Error>>(
     config: &Config,
     initial: InitialState,
-    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Image, E>,
 ) -> Result<RestoredIds, E> {
     let mut of_backup = config.clone();
     if let Some(hash) = initial.hash() {
@@ -89,7 +92,7 @@ pub(super) fn restore_as<E: From<Error>>(
     config: &Config,
     members: Members,
     initial: InitialState,
-    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Image, E>,
 ) -> Result<RestoredIds, E> {
     let existed = config.data_dir.is_dir();
     let mut data_dir = DataDirectory::create(config, members)?;
@@ -119,20 +122,23 @@ fn write<E: From<Error>>(
     data_dir: &mut DataDirectory,
     directory: &Path,
     initial: InitialState,
-    fill: impl FnOnce(&mut Blocks) -> Result<Vec<BlockRef>, E>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Image, E>,
 ) -> Result<RestoredIds, E> {
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |source| Error::Directory { path, source }
     };
     DirBuilder::new().mode(DIRECTORY_MODE).create(directory).map_err(failed(directory))?;
-    let path = block_file(directory, CHECKPOINT_NUMBER);
-    let mut blocks = Blocks::create(&path).map_err(failed(&path))?;
-    let rows = fill(&mut blocks)?;
-    let bytes = blocks.finish().map_err(failed(&path))?;
-    if bytes == 0 {
-        fs::remove_file(&path).map_err(failed(&path))?;
-    }
+    let hurry = ThrottleOverride::default();
+    hurry.disable_permanently();
+    let mut blocks = Blocks(CheckpointWriter::new(
+        &OsFileSystem,
+        (directory, CHECKPOINT_NUMBER),
+        Throttle::new(hurry),
+        0,
+    ));
+    let image = fill(&mut blocks)?;
+    blocks.0.finish().map_err(io_error).map_err(failed(directory))?;
     let identity = data_dir.identity().clone();
     let InitialState { at, compacted, mut control, .. } = initial;
     let lanes = usize::from(identity.lanes);
@@ -141,6 +147,11 @@ fn write<E: From<Error>>(
     let epoch = Epoch { number: CUT.term, resume: at.into(), barriers: vec![CUT.index; lanes] };
     let position = epoch.resume.next_control();
     redo::encode_control(&mut control, position, &Control::Epoch(epoch), Release::OLDEST);
+    if image.segments.is_some() {
+        // Otherwise the cluster would start at the oldest version, and convert the checkpoint back.
+        let version = ClusterVersion { release: Release::SEGMENTS, ..ClusterVersion::default() };
+        redo::encode_control(&mut control, position, &Control::Version(version), Release::OLDEST);
+    }
     let manifest = Manifest {
         number: CHECKPOINT_NUMBER,
         cluster: identity.cluster,
@@ -150,7 +161,7 @@ fn write<E: From<Error>>(
         compacted,
         cuts: vec![CUT; lanes],
         control,
-        blocks: rows,
+        image,
     };
     let path = manifest_file(directory, CHECKPOINT_NUMBER);
     let publish = || -> io::Result<()> {
@@ -169,36 +180,28 @@ fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(path)
 }
 
-/// The block file that is being written.
-#[derive(Debug)]
-pub struct Blocks {
-    file: BufWriter<File>,
-    at: u64,
-}
+/// The files that are being written.
+pub struct Blocks<'a>(CheckpointWriter<'a>);
 
-impl Blocks {
-    fn create(path: &Path) -> io::Result<Blocks> {
-        Ok(Blocks { file: BufWriter::with_capacity(1 << 20, create(path)?), at: 0 })
-    }
-
-    /// Syncs the file and returns its length.
-    fn finish(mut self) -> io::Result<u64> {
-        self.file.flush()?;
-        self.file.get_ref().sync_all()?;
-        Ok(self.at)
-    }
-}
-
-impl Sink for Blocks {
+impl Sink for Blocks<'_> {
     type Error = io::Error;
 
     fn block(&mut self, bytes: &[u8]) -> io::Result<(u64, u64)> {
-        let offset = self.at;
-        self.file.write_all(bytes)?;
-        let end = offset + bytes.len() as u64;
-        self.at = end.next_multiple_of(ALIGN_BYTES);
-        let zeros = [0; ALIGN_BYTES as usize];
-        self.file.write_all(&zeros[..(self.at - end) as usize])?;
-        Ok((CHECKPOINT_NUMBER, offset))
+        self.0.block(bytes).map_err(io_error)
+    }
+
+    fn append(&mut self, segment: u32, bytes: &[u8]) -> io::Result<()> {
+        self.0.append(segment, bytes).map_err(io_error)
+    }
+
+    fn end_segment(&mut self) -> io::Result<(u64, u64)> {
+        self.0.end_segment().map_err(io_error)
+    }
+}
+
+fn io_error(error: BuildError) -> io::Error {
+    match error {
+        BuildError::Io { source, .. } => source,
+        other => io::Error::other(other),
     }
 }

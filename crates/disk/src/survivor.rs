@@ -34,8 +34,12 @@ impl Survivor {
         let mut data_dir = DataDirectory::existing(&config.data_dir)?;
         // Another number of cores would rewrite the logs.
         config.cores = data_dir.identity().logs.len().max(1) as u16;
-        let checkpoints =
-            Checkpoints::read(Arc::new(OsFileSystem), data_dir.path(), data_dir.identity())?;
+        let checkpoints = Checkpoints::read(
+            Arc::new(OsFileSystem),
+            data_dir.path(),
+            data_dir.identity(),
+            &Default::default(),
+        )?;
         let checkpoint = checkpoints.state()?;
         let directory = WalDirectory::open(&config.wal_dir, IoBackend::Threads)?;
         let base = checkpoints.latest().map(|found| &found.base);

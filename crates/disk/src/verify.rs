@@ -1,5 +1,5 @@
-//! Verifies a stopped member's data directory: the identity file, every checkpoint block, and all
-//! logs. Unlike startup, it also finds corruption in blocks that are only read on demand.
+//! Verifies a stopped member's data directory: the identity file, every checkpoint file, and all
+//! logs. Unlike startup, it also finds corruption in values, which are only read on demand.
 //!
 //! It locks the directory so that no member can start, but does not modify it.
 
@@ -8,9 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cored_config::WAL_DIR;
+use cored_store::mvcc::base::{ReadError, ValueSettings};
 use cored_store::types::Revision;
 
-use super::checkpoints::{Checkpoints, DIRECTORY, block_file};
+use super::checkpoints::{Checkpoints, Part};
 use super::data_dir::DataDirectory;
 use super::file_system::OsFileSystem;
 use super::logs;
@@ -62,16 +63,27 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
         records: 0,
         bytes: 0,
     };
-    let checkpoints = Checkpoints::read(Arc::new(OsFileSystem), opened.path(), identity)?;
+    let checkpoints = Checkpoints::read(
+        Arc::new(OsFileSystem),
+        opened.path(),
+        identity,
+        &ValueSettings::default(),
+    )?;
     checkpoints.state()?;
     if let Some(found) = checkpoints.latest() {
-        let (base, directory) = (&found.base, opened.path().join(DIRECTORY));
-        for number in 0..base.blocks().len() {
-            base.check_block(number).map_err(|corrupt| Error::Checkpoint {
-                path: block_file(&directory, corrupt.file),
-                why: corrupt.to_string(),
-            })?;
-        }
+        let base = &found.base;
+        let checked = match base.bad_block() {
+            Some(corruption) => Err(corruption.into()),
+            None => Part::all(base.image()).try_for_each(|part| part.check(base, &mut || ())),
+        };
+        checked.map_err(|error| match error {
+            ReadError::Corrupt(it) => {
+                Error::Checkpoint { path: checkpoints.file(it.file), why: it.to_string() }
+            }
+            ReadError::Io { file, source } => {
+                Error::Directory { path: checkpoints.file(file), source }
+            }
+        })?;
         verified.checkpoint = Some(base.at());
         (verified.blocks, verified.keys) = (base.blocks().len(), base.live());
     }

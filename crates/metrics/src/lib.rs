@@ -29,7 +29,7 @@ use cored_proto::{CODE_NAMES, Method};
 pub use clients::Clients;
 pub use histogram::{Buckets, Histogram};
 pub use hot_keys::HotKeys;
-pub use page::{Facts, LimitUse, page};
+pub use page::{Facts, LimitUse, StorageUse, page};
 pub use peer::Peer;
 pub use process::{Process, count_descriptors};
 pub use progress::Progress;
@@ -133,6 +133,8 @@ pub struct Durations {
     pub wal_fsync: Histogram,
     /// Like `wal_fsync`, in buckets starting at 1 µs.
     pub wal_fsync_fine: Histogram,
+    /// Reads of values from the disk, until the core has them.
+    pub value_read: Histogram,
 }
 
 impl Default for Durations {
@@ -144,6 +146,7 @@ impl Default for Durations {
             hash_kv: Histogram::new(&histogram::HASH),
             wal_fsync: Histogram::new(&histogram::DISK),
             wal_fsync_fine: Histogram::new(&histogram::FINE),
+            value_read: Histogram::new(&histogram::FINE),
         }
     }
 }
@@ -192,6 +195,9 @@ pub struct Core {
     pub put_bytes: Number,
     /// Memory and checkpoint bytes of this core's part of the store.
     pub allocated_bytes: Number,
+    /// Values of the checkpoint that were found in the cache, and that were read from the disk.
+    pub cache_hits: Number,
+    pub cache_misses: Number,
     /// Key and value bytes in this core's part of the store, including garbage.
     pub db_bytes: Number,
     /// The part of `db_bytes` that is in use.
@@ -206,7 +212,7 @@ pub struct Core {
     pub is_learner: Number,
     /// Core 0 only.
     pub is_disk_full: Number,
-    /// Core 0 only: whether the checkpoint has a corrupt block.
+    /// Core 0 only: whether the checkpoint has corrupt data.
     pub is_corrupt: Number,
     /// Entries committed in this core's lanes.
     pub raft_committed: Number,

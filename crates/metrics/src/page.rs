@@ -51,7 +51,19 @@ pub struct Facts {
     pub standby_state: Option<(State, u64)>,
     /// Each certificate file, with the Unix time in seconds at which it expires.
     pub certificates: Vec<(String, i64)>,
+    pub storage: StorageUse,
     pub process: Process,
+}
+
+/// The sizes of the latest checkpoint's parts.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StorageUse {
+    pub index_bytes: u64,
+    pub index_bytes_max: u64,
+    /// Includes `garbage_bytes`.
+    pub segment_bytes: u64,
+    pub garbage_bytes: u64,
+    pub cache_bytes: u64,
 }
 
 pub fn page(cores: &[Arc<Core>], facts: &Facts) -> String {
@@ -82,7 +94,7 @@ impl Page<'_> {
         for (file, expiry_s) in &facts.certificates {
             self.text.sample(name, &[("file", file)], *expiry_s as f64);
         }
-        let help = "1 while this member's checkpoint has a corrupt block.";
+        let help = "1 while this member's checkpoint has corrupt data.";
         self.summed_gauge("cored_checkpoint_corrupt", help, |core| &core.is_corrupt);
         let longest = self.cores.iter().map(|core| core.turn_longest.get()).max().unwrap_or(0);
         self.total("cored_core_slow_turns_total", "Turns longer than 1 ms.", |c| &c.slow_turns);
@@ -104,6 +116,11 @@ impl Page<'_> {
         );
         let handshakes = self.cores.first().map_or(0, |core| core.foreign_handshakes.get());
         self.text.sample(name, &[], handshakes as f64);
+        let used = facts.storage;
+        let help = "Memory of the checkpoint's keys and small values.";
+        self.gauge("cored_index_bytes", help, used.index_bytes as f64);
+        let help = "The index size at which puts are rejected.";
+        self.gauge("cored_index_limit_bytes", help, used.index_bytes_max as f64);
         let (name, (sockets, logs)) = ("cored_io_info", facts.io);
         self.text.family(name, Type::Gauge, "The I/O backends, as labels.");
         self.text.sample(name, &[("logs", logs), ("sockets", sockets)], 1.0);
@@ -112,9 +129,12 @@ impl Page<'_> {
         self.responses();
         let name = "cored_requests_in_flight";
         self.summed_gauge(name, "Requests awaiting a response.", |core| &core.in_flight);
+        let help = "Size of the files with large values.";
+        self.gauge("cored_segment_bytes", help, used.segment_bytes as f64);
+        let help = "The part of those that is garbage.";
+        self.gauge("cored_segment_garbage_bytes", help, used.garbage_bytes as f64);
         self.standby(facts);
-        let name = "cored_store_allocated_bytes";
-        self.summed_gauge(name, "Memory and checkpoint of the store.", |c| &c.allocated_bytes);
+        self.storage(used);
         self.histogram(
             "cored_wal_commit_duration_seconds",
             "Durable group writes, fine buckets.",
@@ -130,6 +150,27 @@ impl Page<'_> {
             "cored_wal_unfinished_write_seconds",
             "Age of the oldest unfinished WAL write.",
             unfinished_write_ms(self.cores, facts.now_ms) as f64 / 1e3,
+        );
+    }
+
+    fn storage(&mut self, used: StorageUse) {
+        let name = "cored_store_allocated_bytes";
+        self.summed_gauge(name, "The store's index and its newer versions.", |c| {
+            &c.allocated_bytes
+        });
+        self.gauge(
+            "cored_value_cache_bytes",
+            "Memory of the cached values.",
+            used.cache_bytes as f64,
+        );
+        self.total("cored_value_cache_hits_total", "Values found in the cache.", |c| &c.cache_hits);
+        self.total("cored_value_cache_misses_total", "Values read from the disk.", |c| {
+            &c.cache_misses
+        });
+        self.histogram(
+            "cored_value_read_duration_seconds",
+            "Reads of values from the disk.",
+            |core| &core.durations.value_read,
         );
     }
 

@@ -64,15 +64,17 @@ impl CheckpointClient {
     }
 
     /// Connects to `member` at `urls`. Fails if it is unreachable or not a member of this cluster.
-    pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<CheckpointStream> {
+    /// Also returns its release.
+    pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<(CheckpointStream, Release)> {
         let own = self.greeter.hello(member, CHECKPOINT);
         let (connection, theirs) =
             connect(urls, &own, &self.tls, self.timeouts, &|_| ()).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
+        let release = Release::from_number(theirs.latest);
         self.greeter
             .conclude(own, theirs)
             .and_then(|greeting| greeting.checked)
             .map_err(io::Error::other)?;
-        CheckpointStream::new(connection)
+        Ok((CheckpointStream::new(connection)?, release))
     }
 }

@@ -65,9 +65,13 @@ impl DataDirectory {
         read.expect("the identity file is intact").expect("the identity file exists")
     }
 
-    pub(super) fn checkpoints(&self) -> Result<Checkpoints, Error> {
-        let checkpoints =
-            Checkpoints::open(Arc::new(self.fs.clone()), Path::new(MEMBER_DIR), &self.identity())?;
+    pub(super) fn checkpoints(&self, sizes: Sizes) -> Result<Checkpoints, Error> {
+        let checkpoints = Checkpoints::open(
+            Arc::new(self.fs.clone()),
+            Path::new(MEMBER_DIR),
+            &self.identity(),
+            &sizes.value_settings(),
+        )?;
         // Throttling would sleep in real time.
         checkpoints.hurry().disable_permanently();
         Ok(checkpoints)

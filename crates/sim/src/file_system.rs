@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cored_disk::file_system::{Access, Advice, File, FileSystem};
-use cored_store::mvcc::base::{Image, MappedBlocks};
 use cored_wal::disk::memory::Crash;
 
 use super::Random;
@@ -46,6 +45,7 @@ struct State {
     planned: Option<(u64, Fault)>,
     /// The number of syncs that succeed before the power fails.
     syncs_left: Option<u64>,
+    calls: u64,
 }
 
 /// Atomically removes one name and adds another, in the same directory.
@@ -84,7 +84,13 @@ impl MemoryFileSystem {
             inodes: vec![Inode::default()],
             planned: None,
             syncs_left: None,
+            calls: 0,
         })))
+    }
+
+    /// The number of calls so far.
+    pub(super) fn calls(&self) -> u64 {
+        self.state().calls
     }
 
     /// Schedules a fault after `calls` more calls.
@@ -117,7 +123,7 @@ impl MemoryFileSystem {
         MemoryFileSystem(Arc::new(Mutex::new(state)))
     }
 
-    /// Flips a bit of a file on the disk. Existing mappings keep the old content.
+    /// Flips a bit of a file on the disk.
     pub(super) fn flip_bit(&self, path: &Path, offset: usize) {
         let mut state = self.state();
         let number = state.find(path).expect("the file exists");
@@ -142,6 +148,7 @@ impl MemoryFileSystem {
     /// Starts a call, which fails if a fault is due.
     fn call(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.state();
+        state.calls += 1;
         match &mut state.planned {
             None => {}
             Some((calls @ 1.., _)) => *calls -= 1,
@@ -248,12 +255,6 @@ impl Content {
     }
 }
 
-impl Image for Content {
-    fn bytes(&self) -> &[u8] {
-        &self.0
-    }
-}
-
 impl FileSystem for MemoryFileSystem {
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>> {
         let mut state = self.call()?;
@@ -266,11 +267,6 @@ impl FileSystem for MemoryFileSystem {
             found => found?,
         };
         Ok(Box::new(MemoryFile { fs: self.clone(), number }))
-    }
-
-    fn map(&self, path: &Path) -> io::Result<MappedBlocks> {
-        let state = self.call()?;
-        Ok(Arc::new(state.inodes[state.find(path)?].content.clone()))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -312,10 +308,6 @@ impl FileSystem for MemoryFileSystem {
             change.apply(durable_names);
         }
         Ok(())
-    }
-
-    fn cache_bytes(&self) -> u64 {
-        u64::MAX
     }
 }
 
@@ -360,20 +352,6 @@ impl File for MemoryFile {
 
     fn truncate(&self, len_bytes: u64) -> io::Result<()> {
         self.call(|inode| inode.change(Change::Truncate(len_bytes as usize)))
-    }
-
-    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
-        self.write_at(&vec![0; len_bytes as usize], offset)
-    }
-
-    /// Treats every page of zeros as a hole.
-    fn next_data(&self, from: u64) -> io::Result<Option<u64>> {
-        const HOLE: [u8; 4096] = [0; 4096];
-        self.call(|inode| {
-            let mut pages = inode.content.0.get(from as usize..)?.chunks(HOLE.len());
-            let found = pages.position(|page| *page != HOLE[..page.len()])?;
-            Some(from + (found * HOLE.len()) as u64)
-        })
     }
 
     fn advise(&self, _: Advice) {}

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
+use cored_store::mvcc::base::ValueSettings;
 use cored_store::types::{Retention, Revision};
 use cored_store::watch::HubConfig;
 use pb::request_op::Request as Op;
@@ -49,6 +50,10 @@ pub(super) struct Sizes {
     pub(super) memory_bytes: u64,
     pub(super) segment_bytes: usize,
     pub(super) group_bytes: usize,
+    /// The size of the cache, and the sizes in `ValueSettings`.
+    cache_bytes: u64,
+    inline_bytes: usize,
+    value_segment_bytes: u32,
 }
 
 impl Sizes {
@@ -87,6 +92,10 @@ impl Sizes {
             memory_bytes: log_bytes / 16,
             segment_bytes,
             group_bytes: segment_bytes / 4,
+            cache_bytes: limit(draws, "cache_bytes", [0, 600, 1 << 20]) as u64,
+            // Most values have one to three bytes.
+            inline_bytes: limit(draws, "inline_bytes", [0, 2, ValueSettings::INLINE_BYTES]),
+            value_segment_bytes: limit(draws, "value_segment_bytes", [16, 100, 64 << 20]) as u32,
         }
     }
 
@@ -116,6 +125,9 @@ impl Sizes {
             memory_bytes,
             segment_bytes: 1 << 20,
             group_bytes: 64 << 10,
+            cache_bytes: 1 << 20,
+            inline_bytes: ValueSettings::INLINE_BYTES,
+            value_segment_bytes: 1 << 20,
         }
     }
 
@@ -132,7 +144,16 @@ impl Sizes {
             memory_bytes: 1 << 30,
             segment_bytes: 128 << 10,
             group_bytes: 32 << 10,
+            cache_bytes: 1 << 20,
+            inline_bytes: ValueSettings::INLINE_BYTES,
+            value_segment_bytes: 1 << 20,
         }
+    }
+
+    /// Includes a new, empty cache.
+    pub(super) fn value_settings(self) -> ValueSettings {
+        let (inline_bytes, segment_bytes) = (self.inline_bytes, self.value_segment_bytes);
+        ValueSettings { inline_bytes, segment_bytes, ..ValueSettings::new(self.cache_bytes) }
     }
 
     pub(super) fn draw_cores(self, random: &mut Random) -> u16 {
@@ -186,6 +207,8 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         raft_in_flight: 2, 8;
         raft_committed_bytes: 1, 2000;
         digest_versions: tiny.digest_versions, 16;
+        value_reads: 1, 3;
+        index_bytes: 1 << 20, 1000;
         turn_deliveries: 2, 12;
         turn_work_keys: 2, 12;
     }

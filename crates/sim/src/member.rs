@@ -11,9 +11,10 @@ use cored_disk::logs::{CoreLog, EngineSettings, Logs};
 use cored_engine::lane::LogRecord;
 use cored_engine::order::Order;
 use cored_engine::request::{Request, RequestId};
-use cored_engine::{CoreMessage, Effects, Engine, Input};
+use cored_engine::{CoreMessage, Effects, Engine, Input, LoadId};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
+use cored_store::mvcc::ValueRead;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
 use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
@@ -46,6 +47,8 @@ pub(super) struct Core {
     pub(super) phase: Phase,
     pub(super) inputs: VecDeque<Input>,
     pub(super) inbox: VecDeque<(CoreId, CoreMessage)>,
+    /// The reads of values that its disk has yet to carry out.
+    pub(super) reads: Vec<(LoadId, ValueRead)>,
     pub(super) woken: bool,
     /// The IDs of the requests to this core. As in the server, its engine knows them by numbers that
     /// restart with the process: request `n` is at index `n - 1`.
@@ -75,6 +78,7 @@ impl Core {
         self.phase == Phase::Resting
             && !self.wants_turn()
             && !self.is_at_barrier()
+            && self.reads.is_empty()
             && !self.log.pending()
             && self.log.unpersisted_turns() == 0
     }
@@ -238,8 +242,8 @@ impl Member {
             former_addresses: 0,
             joins: false,
             configuration,
-            release: Release::default(),
-            binary: Release::default(),
+            release: Release::OWN,
+            binary: Release::OWN,
             is_too_early: false,
             is_removed: false,
             is_replaced: false,
@@ -250,7 +254,7 @@ impl Member {
             lanes,
             order: Arc::new(Order::new(lanes, 1, Position::START)),
             cores: Vec::new(),
-            checkpoints: directory.checkpoints().expect("the directory is empty"),
+            checkpoints: directory.checkpoints(sizes).expect("the directory is empty"),
             jobs: VecDeque::new(),
             senders: Senders::default(),
             directory,
@@ -276,7 +280,7 @@ impl Member {
         random: &mut Random,
     ) -> Result<Option<Configuration>, Error> {
         self.release = self.binary;
-        self.is_too_early &= self.release < Release::NEXT;
+        self.is_too_early &= self.release < Release::OWN;
         self.release.run(|| self.begin(plan, random))
     }
 
@@ -332,6 +336,7 @@ impl Member {
                 phase: Phase::Resting,
                 inputs: VecDeque::new(),
                 inbox: VecDeque::new(),
+                reads: Vec::new(),
                 woken: true,
                 requests: Vec::new(),
                 is_open: false,
@@ -359,7 +364,8 @@ impl Member {
                 same @ 1.. if random.coin() => same,
                 _ => sizes.draw_cores(random),
             };
-            self.checkpoints = self.directory.checkpoints().expect("the checkpoint is valid");
+            self.checkpoints =
+                self.directory.checkpoints(self.sizes).expect("the checkpoint is valid");
             let checkpoint = &self.checkpoints.state().expect("the checkpoint is valid");
             let base = self.checkpoints.latest().map(|found| &found.base);
             let input = StartupInput { checkpoint, base, cores, sizes, is_forced };
@@ -446,7 +452,7 @@ impl Member {
     pub(super) fn can_start(&self) -> bool {
         let directory = self.directory.crash(Crash::Kill);
         let started = self.binary.run(|| {
-            let checkpoints = directory.checkpoints()?;
+            let checkpoints = directory.checkpoints(self.sizes)?;
             let base = checkpoints.latest().map(|found| &found.base);
             let (checkpoint, cores, sizes) =
                 (&checkpoints.state()?, self.disks.len() as u16, self.sizes);

@@ -13,7 +13,7 @@ pub struct Plan {
     pub changes: bool,
     /// Whether the cluster starts as a standby and then takes over.
     pub follows: bool,
-    /// Whether members are upgraded to the next release and downgraded again in every seed, instead
+    /// Whether members are upgraded from the previous release and downgraded again in every seed, instead
     /// of in a fifth of them. No member is then removed.
     pub releases: bool,
     pub clients: usize,

@@ -131,6 +131,8 @@ pub(super) struct Settings {
     pub(super) background_period: u64,
     /// One in this many of its jobs has a fault.
     pub(super) job_fault_period: u64,
+    /// One in this many reads of values fails.
+    pub(super) failed_read_period: u64,
     pub(super) has_serializable_reads: bool,
     pub(super) fault_period: u64,
     /// The number of faults that can be active at the same time.
@@ -191,6 +193,7 @@ impl Settings {
             member_change_period: draws.period("member_change_period", 70, 100, 2000),
             background_period: draws.period("background_period", 0, 5, 1000),
             job_fault_period: draws.period("job_fault_period", 40, 2, 16),
+            failed_read_period: draws.period("failed_read_period", 80, 4, 100),
             has_serializable_reads: draws.flag("serializable_reads", 50),
             fault_period: draws.period("fault_period", 0, 150 * scale, 3000 * scale),
             faults_max: draws.one_of("faults_max", &[1, 2, 2, 3, 5]) as usize,

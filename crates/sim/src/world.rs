@@ -19,7 +19,7 @@ use prost::Message as _;
 use super::checker::{Checker, Violation};
 use super::client::Workload;
 use super::limits::WriteVolume;
-use super::member::{Member, Phase};
+use super::member::{Core, Member, Phase};
 use super::network::Network;
 use super::restarts::Restarts;
 use super::settings::Settings;
@@ -102,6 +102,8 @@ pub struct World {
     unreceived: Vec<(CoreIndex, StreamId, usize)>,
     /// Whether a checkpoint is corrupt, which permits `Corrupt` errors.
     is_corrupt: bool,
+    /// Whether a read of values has failed, which permits them too.
+    has_failed_read: bool,
     /// Whether a disk has been full, which permits `NoSpace` errors.
     was_full: bool,
     /// Number of writes rejected for lack of space.
@@ -130,7 +132,9 @@ impl World {
         let configuration = Configuration { members: all.collect(), ..Configuration::default() };
         let members = configuration.members.iter().map(|pb::Member { id, .. }| {
             let sizes = if plan.load { sizes } else { sizes.vary(&mut random) };
-            Member::new(*id, &configuration, lanes, sizes, &mut random)
+            let mut member = Member::new(*id, &configuration, lanes, sizes, &mut random);
+            member.binary = if plan.releases { Release::OLDEST } else { Release::OWN };
+            member
         });
         let members = members.collect();
         let workload = Workload::any(&mut random);
@@ -162,6 +166,7 @@ impl World {
             streams: BTreeMap::new(),
             unreceived: Vec::new(),
             is_corrupt: false,
+            has_failed_read: false,
             was_full: false,
             rejected: 0,
             digests: Vec::new(),
@@ -176,9 +181,7 @@ impl World {
     /// the first violation.
     pub fn run(mut self) -> Result<Outcome, Violation> {
         (0..self.members.len()).for_each(|member| self.start(member));
-        // Each member runs as its own release. Code outside the members, such as the trace, runs as
-        // the latest, so that it can read all formats.
-        if let Err(EarlyStop::Broken(violation)) = Release::NEXT.run(|| self.run_to_end()) {
+        if let Err(EarlyStop::Broken(violation)) = self.run_to_end() {
             return Err(violation);
         }
         let latest = self.checker.highest_seen().max(self.written.latest());
@@ -348,13 +351,17 @@ impl World {
             return Ok(());
         }
         let trace = self.trace();
-        let Member { cores, order, release, clock, .. } = &mut self.members[member];
+        let Member { cores, order, release, clock, directory, .. } = &mut self.members[member];
         let at = &mut cores[core];
         if at.phase == Phase::Acting {
             return self.act((member, core));
         }
         let (who, watermark) = (at.who, order.watermark());
+        let calls = directory.fs.calls();
         let ran = release.run(|| at.run(clock.now_ms(trace.now_ms), trace));
+        if directory.fs.calls() != calls {
+            return Err(Violation::new(format!("{who} waits for the disk (R17)")));
+        }
         if order.watermark() != watermark {
             trace.line(who, format_args!("watermark {watermark} → {}", order.watermark()));
         }
@@ -388,6 +395,12 @@ impl World {
             self.check_durability(place)?;
         }
         self.queue_jobs(place);
+        let Core { fx, reads, .. } = &mut self.members[member].cores[at];
+        reads.append(&mut fx.reads);
+        for stream in std::mem::take(&mut fx.corrupt_watches) {
+            assert!(self.is_corrupt || self.has_failed_read, "{who} cannot read intact history");
+            self.checker.watch_cancel_requested(stream.0);
+        }
         let Member { cores, transport, .. } = &mut self.members[member];
         transport.greeter.set_version(cores[at].engine.version().release);
         transport.greeter.note_durable(cores[at].engine.durable_members_version().unwrap_or(0));
@@ -552,7 +565,7 @@ impl World {
             self.users.known(serving.map(|core| &**core.engine.auth()))?;
         }
         let is_rejected = match reply {
-            Err(Error::Corrupt) => self.is_corrupt,
+            Err(Error::Corrupt) => self.is_corrupt || self.has_failed_read,
             Err(Error::NoSpace) => self.was_full,
             // A standby also rejects an import while another is running.
             Err(Error::TooManyRequests) => {

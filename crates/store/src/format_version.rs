@@ -17,7 +17,6 @@ pub struct Release(u16);
 const V0_1: Release = Release::new(0, 1);
 const V0_2: Release = Release::new(0, 2);
 const V0_3: Release = Release::new(0, 3);
-/// The next release, for tests.
 const V0_4: Release = Release::new(0, 4);
 
 /// The history of one kind of format: each release that extended it, paired with the highest tag or
@@ -25,15 +24,10 @@ const V0_4: Release = Release::new(0, 4);
 pub type Formats = &'static [(Release, u8)];
 
 /// Redo record tags (`redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_4, 22)];
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21)];
 
 /// Peer message tags (`peer::codec`).
-pub const MESSAGES: Formats = &[
-    (V0_2, 12),
-    (V0_3, 13),
-    #[cfg(feature = "next-release")]
-    (V0_4, 14),
-];
+pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13)];
 
 pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25)];
 
@@ -43,6 +37,7 @@ pub const REPLIES: Formats = &[(V0_2, 13)];
 /// Error codes in peer replies.
 pub const ERRORS: Formats = &[(V0_3, 40)];
 
+/// Versions of the checkpoint manifest. From 3 on, large values are in segments.
 pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
@@ -50,7 +45,7 @@ pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3)];
 pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 5)];
 
 impl Release {
-    pub const OWN: Release = if cfg!(feature = "next-release") { V0_4 } else { V0_3 };
+    pub const OWN: Release = V0_4;
 
     /// The oldest release that can share a cluster with this one. For the 0.1 and 0.2 previews,
     /// only backups are supported.
@@ -59,9 +54,8 @@ impl Release {
     /// All releases that can be in a cluster, oldest first.
     const ALL: &'static [Release] = &[V0_3, V0_4];
 
-    /// A made-up successor whose grant record and manifest have one more field, for testing
-    /// upgrades. A member accepts these formats only if [`Release::own`] is this release.
-    pub const NEXT: Release = V0_4;
+    /// The first release that stores values in segments.
+    pub const SEGMENTS: Release = V0_4;
 
     /// The release whose formats this thread accepts: [`Release::OWN`], except inside
     /// [`Release::run`].
@@ -160,7 +154,6 @@ mod tests {
     #[test]
     fn this_binarys_release_is_in_the_table() {
         let own = Release::OWN;
-        #[cfg(not(feature = "next-release"))]
         assert!(env!("CARGO_PKG_VERSION").starts_with(&format!("{own}.")), "{own}");
         assert_eq!(Release::from_number(own.number()), own);
         assert!(Release::ALL.is_sorted() && Release::ALL.contains(&Release::OLDEST));

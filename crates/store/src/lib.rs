@@ -3,10 +3,10 @@
 //!
 //! **Invariants.** Everything here is synchronous and deterministic: the same calls in the same
 //! order give the same bytes on every member. Each value belongs to one thread; only frozen layers
-//! and checkpoint blocks are shared, and they are immutable.
+//! and checkpoints are shared, which are immutable, and the cache, on which no result depends.
 //!
 //! **It must not know** about files, sockets, clocks, threads or Raft. Time is an argument, and a
-//! checkpoint is a slice of bytes that someone else has mapped.
+//! checkpoint's files are behind a trait that only other threads call.
 //!
 //! ```text
 //! types           revisions, IDs, key ranges         limits   bounds on the work of one turn

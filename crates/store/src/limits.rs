@@ -21,8 +21,8 @@ pub struct Limits {
     /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
     /// because a sorted range may gather rows that a later shard's rows push out of the result.
     pub txn_read_bytes: usize,
-    /// Bytes of keys that one request may delete. They are in memory about twice until it is
-    /// applied, so a member derives this from its memory limit.
+    /// Bytes of keys that one request may delete, less half of the index. They are in memory about
+    /// twice until it is applied, so a member derives this from its memory limit.
     pub deleted_key_bytes: usize,
     /// Events in one read of a watcher's history, which takes about a millisecond. A revision is
     /// split only if it alone has that many.
@@ -58,6 +58,11 @@ pub struct Limits {
     pub raft_committed_bytes: u64,
     /// Versions that a shard adds to a HashKV digest in one step.
     pub digest_versions: usize,
+    /// Reads of values from the disk that a core has in flight (R17).
+    pub value_reads: usize,
+    /// The memory that the index of a checkpoint may use. Above it, puts are rejected. A member
+    /// derives this from its memory limit.
+    pub index_bytes: u64,
     /// Soft limit on watchers × events that a core's shards queue in one turn; see
     /// [`Limits::exceeds_deliveries`].
     pub turn_deliveries: usize,
@@ -92,7 +97,9 @@ impl Limits {
         raft_message_bytes: 1 << 20,
         raft_in_flight: 256,
         raft_committed_bytes: 1 << 20,
-        digest_versions: 64,
+        digest_versions: 256,
+        value_reads: 16,
+        index_bytes: u64::MAX,
         turn_deliveries: 1 << 18,
         one_core_operations: 14_000,
         turn_messages: u64::MAX,
@@ -115,6 +122,7 @@ impl Limits {
         election_entries_bytes: 4 << 10,
         log_backlog_bytes: 1 << 10,
         digest_versions: 8,
+        value_reads: 2,
         turn_messages: 1 << 20,
         ..Limits::SERVER
     };

@@ -38,6 +38,10 @@ const LOADGEN: Need = Need {
     name: "loadgen-build",
     steps: &["nice -n 19 cargo build --locked --release -p cored-loadgen"],
 };
+const PREVIOUS_RELEASE: Need = Need {
+    name: "previous-release",
+    steps: &["release_from_git 0.3.0 444f34e04dc0291677a579183dc592dd66e081e8"],
+};
 const STORAGE_TESTS: Need =
     Need { name: "storage-tests-build", steps: &["nice -n 19 tests/kubernetes/storage/run"] };
 /// etcd, its tools, and the tests with its Go client. Go has its own cache outside the clone.
@@ -139,16 +143,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        about: "a rolling upgrade and downgrade under load",
+        about: "a rolling upgrade from 0.3.0 and a downgrade under load",
         mode: Mode::Foreground,
-        needs: &[DEBUG],
+        needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
-            // Optimizing would take far longer than the test. There are no examples, but the flag
-            // selects the same features of the dependencies as `cargo test`.
-            "cargo build --locked --workspace --features next-release --bin cored-next --examples \
-             --config=profile.dev.package.cored-{store,engine,api,frontend,disk,peer,handshake,\
-             metrics,net}.opt-level=0",
-            "tests --test integration upgrade:: -- --ignored --nocapture",
+            "CORED_PREVIOUS=$CACHED/cored-0.3.0 tests --test integration upgrade:: -- --ignored --nocapture",
         ],
     },
     Suite {

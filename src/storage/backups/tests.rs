@@ -1,11 +1,9 @@
-use std::collections::BTreeMap;
-
 use cored_disk::backup::etcd::Snapshot as EtcdSnapshot;
 use cored_engine::checkpoint_format::Manifest;
 use cored_net::testing::wait::wait_until;
-use cored_store::mvcc::VersionRef;
-use cored_store::mvcc::base::{Base, MappedBlocks, ReadAhead};
+use cored_store::mvcc::base::{self, BaseLoader, ValueSettings};
 use cored_store::mvcc::build::{Builder, MemorySink};
+use cored_store::mvcc::{Value, VersionRef};
 use cored_store::types::{LeaseId, Revision};
 use futures_lite::future::{block_on, poll_once};
 
@@ -20,33 +18,25 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
     for n in 0..KEYS {
         let (key, value) = (n.to_be_bytes(), vec![n as u8; n as usize]);
         let create = Revision(2 + n * 7919 % KEYS);
-        let (key, value, lease) = (&key[..], &value[..], LeaseId::NONE);
-        let first = VersionRef {
-            key,
-            value,
-            create,
-            modified: create,
-            sub: 0,
-            version: 1,
-            lease,
-            checksum: cored_store::mvcc::Checksum::NONE,
-        };
+        let (key, value, lease) = (&key[..], Value::Loaded(&value), LeaseId::NONE);
+        let first = VersionRef { key, value, create, modified: create, sub: 0, version: 1, lease };
         let second = VersionRef { modified: Revision(create.0 + KEYS), version: 2, ..first };
         builder.add(key, &[first, second]).expect("memory");
     }
-    let blocks = builder.finish().expect("memory");
+    let image = builder.finish().expect("memory");
     change(&mut memory.bytes);
-    let files = BTreeMap::from([(0, Arc::new(memory.bytes) as MappedBlocks)]);
-    let at = Revision(1 + 2 * KEYS);
-    let base = Arc::new(Base::open(at, blocks.clone(), files).expect("valid rows"));
+    let file: Arc<dyn base::Source> = Arc::new(memory.bytes);
+    let (at, settings) = (Revision(1 + 2 * KEYS), ValueSettings::default());
+    let loader = BaseLoader::new(at, image.clone(), (&settings, None), &|_| Ok(file.clone()));
+    let base = Arc::new(loader.and_then(BaseLoader::finish).expect("valid rows"));
     let latest = LatestCheckpoint::default();
-    let manifest = Arc::new(Manifest { at, blocks, ..Manifest::default() });
-    latest.set(Some(MappedCheckpoint { manifest, base }));
+    let manifest = Arc::new(Manifest { at, image, ..Manifest::default() });
+    latest.set(Some(Checkpoint { manifest, base }));
     latest
 }
 
 fn backups(latest: &LatestCheckpoint) -> Backups {
-    Backups::new(PathBuf::new(), latest.clone())
+    Backups::new(latest.clone())
 }
 
 #[test]
@@ -61,7 +51,11 @@ fn etcd_format_has_all_versions_in_revision_order() {
     let found: Vec<_> = snapshot.versions().map(|version| version.expect("valid")).collect();
     assert!(found.iter().map(|version| version.modified.0).eq(2..2 + 2 * KEYS));
     let base = latest.get().expect("a checkpoint").base;
-    assert!(ReadAhead::new(&base).map(|version| version.expect("valid")).eq(found));
+    let (mut reader, versions) =
+        (base.reader(), base.history(&[KeyRange::all()], Revision::ZERO, base.at()));
+    for (version, found) in versions.zip(found) {
+        reader.read_loaded(version.expect("valid"), |it| assert_eq!(it, found)).expect("intact");
+    }
 }
 
 #[test]
@@ -94,5 +88,5 @@ fn concurrent_backups_are_limited() {
         assert_eq!(rejection.to_string(), "etcdserver: too many requests");
     }
     drop(open.pop());
-    assert!(block_on(cores[0].open(Format::Etcd)).is_ok());
+    wait_until("its thread exits", || block_on(cores[0].open(Format::Etcd)).is_ok());
 }

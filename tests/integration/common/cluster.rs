@@ -1,7 +1,9 @@
 //! A cluster under test: several members, each a process with its own directory and ports.
 
+use std::path::Path;
 use std::process::Command;
 
+use cored_store::format_version::Release;
 use serde_json::{Value, json};
 
 use super::http::number;
@@ -50,7 +52,17 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with this peer URL scheme and extra flags for each member.
     pub fn start_with(scheme: &str, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
-        let places: Vec<ServerSetup> = (0..3).map(|_| ServerSetup::new()).collect();
+        Cluster::start_three(&super::binary(), scheme, flags)
+    }
+
+    /// The same, with this server.
+    pub fn start_three(
+        binary: &Path,
+        scheme: &str,
+        flags: impl Fn(usize) -> Vec<String>,
+    ) -> Cluster {
+        let place = |_| ServerSetup { binary: binary.to_owned(), ..ServerSetup::new() };
+        let places: Vec<ServerSetup> = (0..3).map(place).collect();
         let peers = places.iter().map(|place| place.peer).collect();
         let flags = |at| [vec![LONG_ELECTION_TIMEOUT.to_owned()], flags(at)].concat();
         Cluster::launch(places, peers, scheme, flags, |_| ())
@@ -189,6 +201,13 @@ impl Cluster {
         let (status, response) = self.call(at, "/v3/maintenance/status", &json!({}));
         assert_eq!(status, 200, "{response}");
         response
+    }
+
+    /// Waits until the cluster version allows the latest formats.
+    pub fn wait_for_latest_version(&self) {
+        let latest = Release::OWN.to_string();
+        let is_latest = |at| self.status(at)["coredClusterVersion"] == latest;
+        wait_until("the cluster version is the latest", || (0..self.members.len()).all(is_latest));
     }
 
     pub fn id(&self, at: usize) -> u64 {

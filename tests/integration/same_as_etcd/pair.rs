@@ -418,7 +418,7 @@ fn divide(command: &Command) {
     redo::encode(&mut control, &map, Release::OLDEST);
     let (at, compacted) = (Revision::FIRST, Revision::NEVER);
     let beginning = InitialState { at, compacted, control, fingerprint: None };
-    restore(&config, beginning, |_| Ok::<_, Failure>(Vec::new())).expect("a new directory");
+    restore(&config, beginning, |_| Ok::<_, Failure>(Default::default())).expect("a new directory");
 }
 
 fn hash_revision(message: &[u8]) -> i64 {

@@ -49,7 +49,9 @@ impl<'a> MergedKeys<'a> {
         let mut cursor = snapshot.base().cursor(&KeyRange::all());
         let read: KeyReader<'a> = Box::new(move |versions| {
             if let Some(key) = cursor.peek().map_err(Failure::own(file.path()))? {
-                versions.extend(key.versions());
+                for version in key.versions() {
+                    versions.push(snapshot.load(version).map_err(Failure::own(file.path()))?);
+                }
                 cursor.advance();
             }
             Ok(())

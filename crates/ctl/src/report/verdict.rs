@@ -65,6 +65,37 @@ impl Facts {
     }
 }
 
+/// Findings about the index, the cache and the garbage.
+fn storage_warnings(member: &Facts) -> Vec<String> {
+    let (name, mut found) = (&member.name, Vec::new());
+    let percent = |part: f64, all: f64| 100.0 * part / all.max(1.0);
+    let index = percent(member.get("cored_index_bytes"), member.get("cored_index_limit_bytes"));
+    if index > 80.0 {
+        found.push(format!(
+            "{name}'s keys use {index:.0}% of the memory that they may; at 100%, puts are rejected. Compact, delete keys, or add memory."
+        ));
+    }
+    let (hits, misses) =
+        (member.get("cored_value_cache_hits_total"), member.get("cored_value_cache_misses_total"));
+    if misses > 10_000.0 && hits < 9.0 * misses {
+        let [sum, count] = ["sum", "count"]
+            .map(|it| member.get(&format!("cored_value_read_duration_seconds_{it}")));
+        found.push(format!(
+            "{name} has found {:.0}% of the values in its cache, and a read from the disk takes {} on average.",
+            percent(hits, hits + misses),
+            time(1000.0 * sum / count.max(1.0))
+        ));
+    }
+    let garbage_bytes = member.get("cored_segment_garbage_bytes");
+    let garbage = percent(garbage_bytes, member.get("cored_segment_bytes"));
+    if garbage_bytes > 1e9 && garbage > 50.0 {
+        found.push(format!(
+            "{garbage:.0}% of {name}'s values on disk are garbage. Cleaning needs free disk space."
+        ));
+    }
+    found
+}
+
 /// Returns one sentence per finding. `alarms` holds (member, alarm type) pairs, `slow` is sorted
 /// slowest first, and `now` is in Unix seconds.
 pub fn verdict(
@@ -80,7 +111,7 @@ pub fn verdict(
             1 => "Restore a backup",
             _ => "It repairs itself from another member; check its disk",
         };
-        found.push(format!("{name} has a corrupt block in its checkpoint. {step}."));
+        found.push(format!("{name} has corrupt data in its checkpoint. {step}."));
     }
     found.extend(links.copies());
     found.extend(silent(members));
@@ -105,6 +136,7 @@ pub fn verdict(
         if member.get("cored_disk_full") > 0.0 {
             found.push(format!("{name}'s disk is full."));
         }
+        found.extend(storage_warnings(member));
         let stalled_s = member.get("cored_wal_unfinished_write_seconds");
         if stalled_s > 1.0 {
             found.push(format!(

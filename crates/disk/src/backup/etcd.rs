@@ -45,7 +45,7 @@ use bytes::Bytes;
 use cored_engine::control_state::{Alarms, ControlState};
 use cored_proto::etcdserverpb::{AlarmMember, Member};
 use cored_store::lease::{self, LoggedLease};
-use cored_store::mvcc::{TOMBSTONE, VersionId, VersionRef};
+use cored_store::mvcc::{TOMBSTONE, Value, VersionId, VersionRef};
 use cored_store::redo::{Auth, Changes, Control, Reader, Record, RecordRef};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message;
@@ -310,7 +310,7 @@ fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
 /// Normalizes a tombstone to the store's form, which keeps only the key and position.
 fn tombstone<'a>(version: &VersionRef<'a>) -> VersionRef<'a> {
     let (create, lease) = (Revision::ZERO, LeaseId::NONE);
-    VersionRef { value: &[], create, version: 0, lease, ..*version }
+    VersionRef { value: Value::EMPTY, create, version: 0, lease, ..*version }
 }
 
 /// `leasepb.Lease`, which is not part of the API.

@@ -1,6 +1,6 @@
 //! A zero-copy decoder for `mvccpb.KeyValue`.
 
-use cored_store::mvcc::VersionRef;
+use cored_store::mvcc::{Value, VersionRef};
 use cored_store::types::{LeaseId, Revision};
 
 /// Tag of the key, which is the first field.
@@ -15,23 +15,15 @@ pub fn key(mut message: &[u8]) -> &[u8] {
 /// Decodes a message, or returns `None` if it is malformed. `sub` is not encoded and is left at 0.
 pub fn decode(mut message: &[u8]) -> Option<VersionRef<'_>> {
     let (create, modified, lease) = (Revision::ZERO, Revision::ZERO, LeaseId::NONE);
-    let mut found = VersionRef {
-        key: &[],
-        value: &[],
-        create,
-        modified,
-        sub: 0,
-        version: 0,
-        lease,
-        checksum: cored_store::mvcc::Checksum::NONE,
-    };
+    let mut found =
+        VersionRef { key: &[], value: Value::EMPTY, create, modified, sub: 0, version: 0, lease };
     while !message.is_empty() {
         match take_varint(&mut message)? {
             KEY => found.key = take_bytes(&mut message)?,
             0x10 => found.create = Revision(take_varint(&mut message)? as i64),
             0x18 => found.modified = Revision(take_varint(&mut message)? as i64),
             0x20 => found.version = take_varint(&mut message)? as i64,
-            0x2a => found.value = take_bytes(&mut message)?,
+            0x2a => found.value = Value::Loaded(take_bytes(&mut message)?),
             0x30 => found.lease = LeaseId(take_varint(&mut message)? as i64),
             // Unknown fields from a later release.
             tag if tag >> 3 > 6 => skip(tag & 7, &mut message)?,

@@ -1,22 +1,29 @@
 //! Reads cored backups. A backup is a checkpoint in the stream format that members send to each
 //! other; see [`cored_engine::checkpoint_format`] and [`mvcc`](cored_store::mvcc).
 
-use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
-use cored_store::mvcc::base::{Base, BlockRef, CorruptBlock, MappedBlocks};
-use cored_store::mvcc::{Digest, push_record};
+use cored_store::mvcc::base::{
+    Base, BaseLoader, Corruption, CorruptionKind, Image, ReadError, Source, ValueSettings,
+};
+use cored_store::mvcc::build::Sink;
+use cored_store::mvcc::{Digest, VersionRef, push_record};
 use cored_store::redo::DecodeError;
 use cored_store::types::{KeyRange, Revision};
 
 use super::Backup;
+use crate::checkpoints::Part;
 
-/// An open cored backup. Keys are read on demand.
+/// An open cored backup. Its keys are in memory, and its values are read on demand.
 #[derive(Debug)]
 pub struct Snapshot {
     pub backup: Backup,
     base: Base,
-    bytes: u64,
+    /// The file without its checksum.
+    file: Bytes,
 }
 
 /// An error reading a cored backup.
@@ -28,7 +35,9 @@ pub enum Error {
     #[error("control state: {0}")]
     Control(#[from] DecodeError),
     #[error(transparent)]
-    Corrupt(#[from] CorruptBlock),
+    Corrupt(#[from] Corruption),
+    #[error(transparent)]
+    Io(#[from] io::Error),
     /// The file is truncated or has trailing data.
     #[error("the file has {found} bytes, {expected} were written")]
     Length {
@@ -39,22 +48,31 @@ pub enum Error {
     },
 }
 
+impl From<ReadError> for Error {
+    fn from(error: ReadError) -> Error {
+        match error {
+            ReadError::Corrupt(corruption) => corruption.into(),
+            ReadError::Io { source, .. } => source.into(),
+        }
+    }
+}
+
 impl Snapshot {
-    /// Reads everything except the keys. The backup is the first `len_bytes` of the file; a
-    /// checksum may follow.
-    pub fn open(file: MappedBlocks, len_bytes: usize) -> Result<Snapshot, Error> {
-        let decoded =
-            cored_engine::checkpoint_format::Snapshot::decode(&file.bytes()[..len_bytes])?;
+    /// Reads the keys and the control state of `file`, which must not include the checksum.
+    pub fn open(file: Bytes) -> Result<Snapshot, Error> {
+        let decoded = cored_engine::checkpoint_format::Snapshot::decode(&file)?;
         let cored_engine::checkpoint_format::Snapshot { manifest, bytes } = decoded;
-        let found = len_bytes as u64;
+        let found = file.len() as u64;
         if found != bytes {
             return Err(Error::Length { found, expected: bytes });
         }
-        let Manifest { control, at, compacted, blocks, .. } = manifest;
+        let Manifest { control, at, compacted, image, .. } = manifest;
         let backup = Backup::of_control(&control, at, compacted)?;
-        let files = BTreeMap::from([(0, file)]);
-        let base = Base::open(at, blocks, files)?;
-        Ok(Snapshot { backup, base, bytes })
+        let source: Arc<dyn Source> = Arc::new(file.clone());
+        let settings = ValueSettings::default();
+        let base =
+            BaseLoader::new(at, image, (&settings, None), &|_| Ok(source.clone()))?.finish()?;
+        Ok(Snapshot { backup, base, file })
     }
 
     pub fn base(&self) -> &Base {
@@ -63,23 +81,47 @@ impl Snapshot {
 
     /// The size of the backup, excluding its checksum.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.file.len() as u64
     }
 
-    pub fn check(&self) -> Result<(), CorruptBlock> {
-        (0..self.base.blocks().len()).try_for_each(|number| self.base.check_block(number))
+    /// Verifies all blocks and segments.
+    pub fn check(&self) -> Result<(), Error> {
+        self.base.bad_block().map_or(Ok(()), Err)?;
+        Ok(Part::all(self.base.image()).try_for_each(|part| part.check(&self.base, &mut || ()))?)
     }
 
-    /// Iterates over the blocks and their bytes, validating each.
-    pub fn blocks(&self) -> impl Iterator<Item = Result<(BlockRef, &[u8]), CorruptBlock>> {
-        self.base.blocks().iter().enumerate().map(|(number, row)| {
-            self.base.check_block(number)?;
-            Ok((row.clone(), self.base.bytes_of(number)))
-        })
+    /// Returns a version of this backup with its value.
+    pub fn load<'a>(&'a self, version: VersionRef<'a>) -> Result<VersionRef<'a>, Corruption> {
+        let Some(value) = version.stored() else { return Ok(version) };
+        let (file, part) = self.base.locate(value.place);
+        match self.file.get(part.start as usize..part.end as usize) {
+            Some(bytes) if value.place.matches(bytes) => Ok(version.with_value(bytes)),
+            _ => Err(Corruption { file, offset: part.start, why: CorruptionKind::Checksum }),
+        }
+    }
+
+    /// Verifies the segments and blocks, and copies them to `sink`. Returns their image there. Only
+    /// the sink causes [`Error::Io`].
+    pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Image, Error> {
+        self.base.bad_block().map_or(Ok(()), Err)?;
+        let mut image = self.base.image().clone();
+        for row in image.segments.iter_mut().flatten() {
+            let mut part = Part::segment(row);
+            sink.append(row.id, &[])?;
+            while let Some(chunk) = part.next(&self.base)? {
+                sink.append(row.id, &chunk)?;
+            }
+            (row.file, row.offset) = sink.end_segment()?;
+        }
+        for row in &mut image.blocks {
+            let block = Part::block(row).next(&self.base)?.unwrap_or_default();
+            (row.file, row.offset) = sink.block(&block)?;
+        }
+        Ok(image)
     }
 
     /// Computes the HashKV that the member would have returned at the backup's revision.
-    pub fn hash_kv(&self) -> Result<u32, CorruptBlock> {
+    pub fn hash_kv(&self) -> Result<u32, Corruption> {
         let (revision, compacted) = (self.backup.revision, self.backup.control.compacted);
         // Decide which compacted versions count in the same way as `Store::hash_records`, which
         // imitates a quirk of etcd.
@@ -96,7 +138,7 @@ impl Snapshot {
                 }
             }
             record.clear();
-            push_record(&version, &mut record);
+            push_record(&self.load(version)?, &mut record);
             digest.add(&record);
         }
         Ok(digest.value())

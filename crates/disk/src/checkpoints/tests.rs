@@ -2,32 +2,39 @@
 //! behind.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 
 use cored_engine::lane::Cut;
+use cored_store::format_version::{ClusterVersion, Release};
 use cored_store::mvcc::Store;
-use cored_store::redo::Configuration;
+use cored_store::redo::{self, Configuration, Control};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 
 use super::*;
 use crate::file_system::OsFileSystem;
 use crate::files::FILE_MODE;
 
+mod segments;
 mod steps;
 
 const LANES: u16 = 2;
 /// Four keys take about a kilobyte, and a thousand fill a block.
 const VALUE_BYTES: usize = 256;
+/// The size of 64 values.
+pub(super) const SEGMENT_BYTES: usize = 16 << 10;
+/// The number of block files above which a build merges the smallest.
+const FILES_MAX: usize = 32;
 
 /// A data directory next to the test binary, because `/tmp` may be a tmpfs.
 pub(super) struct TestDirectory {
     directory: tempfile::TempDir,
     identity: Identity,
+    settings: ValueSettings,
 }
 
 impl TestDirectory {
-    fn new() -> TestDirectory {
+    /// An empty directory whose checkpoints keep the values in their blocks.
+    pub(super) fn new() -> TestDirectory {
         let binary = std::env::current_exe().expect("the test binary");
         let beside = binary.parent().expect("it is in a directory");
         TestDirectory {
@@ -42,11 +49,20 @@ impl TestDirectory {
                 configuration: Configuration::default(),
                 name: "n".to_owned(),
             },
+            settings: ValueSettings { inline_bytes: VALUE_BYTES, ..ValueSettings::default() },
         }
     }
 
     fn try_open(&self) -> Result<Checkpoints, Error> {
-        Checkpoints::open(Arc::new(OsFileSystem), self.directory.path(), &self.identity)
+        let path = self.directory.path();
+        Checkpoints::open(Arc::new(OsFileSystem), path, &self.identity, &self.settings)
+    }
+
+    /// Opens the directory without changing it.
+    fn read(&self) -> Checkpoints {
+        let path = self.directory.path();
+        Checkpoints::read(Arc::new(OsFileSystem), path, &self.identity, &self.settings)
+            .expect("a directory that can be used")
     }
 
     pub(super) fn open(&self) -> Checkpoints {
@@ -55,10 +71,27 @@ impl TestDirectory {
 
     /// A directory with one checkpoint of keys 0 to `keys`.
     pub(super) fn with(keys: usize) -> (TestDirectory, Checkpoints) {
-        let disk = TestDirectory::new();
-        let mut checkpoints = disk.open();
-        write(&mut checkpoints, 0..keys, 1).expect("a checkpoint");
+        TestDirectory::new().fill(keys)
+    }
+
+    /// Like [`TestDirectory::with`], with the values in segments. There is no cache.
+    pub(super) fn with_segments(keys: usize) -> (TestDirectory, Checkpoints) {
+        let settings = ValueSettings { segment_bytes: SEGMENT_BYTES as u32, ..Default::default() };
+        TestDirectory { settings, ..TestDirectory::new() }.fill(keys)
+    }
+
+    /// Like [`TestDirectory::with`], but the first block was corrupt at startup.
+    pub(super) fn with_corrupt_block(keys: usize) -> (TestDirectory, Checkpoints) {
+        let (disk, _) = TestDirectory::with(keys);
+        disk.change(BLOCKS_1, |bytes| bytes[1_000] ^= 1);
+        let checkpoints = disk.open();
         (disk, checkpoints)
+    }
+
+    fn fill(self, keys: usize) -> (TestDirectory, Checkpoints) {
+        let mut checkpoints = self.open();
+        write(&mut checkpoints, 0..keys, 1).expect("a checkpoint");
+        (self, checkpoints)
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
@@ -74,7 +107,7 @@ impl TestDirectory {
         names
     }
 
-    fn change(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    pub(super) fn change(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = fs::read(self.file(name)).expect("readable");
         change(&mut bytes);
         fs::write(self.file(name), bytes).expect("written");
@@ -108,6 +141,7 @@ impl TestDirectory {
 
 const MANIFEST_1: &str = "000000000001.manifest";
 const BLOCKS_1: &str = "000000000001.blocks";
+pub(super) const SEGMENT_1: &str = "000000000001.1.values";
 
 fn key(number: usize) -> String {
     format!("key-{number:08}")
@@ -128,11 +162,14 @@ fn changes(
         store.put((at, 0), key(number).as_bytes(), &[value; VALUE_BYTES], LeaseId::NONE);
     }
     store.freeze(at);
+    let (mut control, version) =
+        (Vec::new(), ClusterVersion { release: Release::OWN, ..Default::default() });
+    redo::encode_control(&mut control, at.into(), &Control::Version(version), Release::OLDEST);
     CheckpointBuild {
         at: at.into(),
         compacted: if compact { at } else { Revision::ZERO },
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
-        control: Vec::new(),
+        control,
         layers: store.frozen().cloned().into_iter().collect(),
         base: latest.map(|found| Arc::clone(&found.base)),
     }
@@ -140,11 +177,11 @@ fn changes(
 
 /// Builds the next checkpoint as the background thread would, setting these keys to `value` with no
 /// history.
-fn write(
+pub(super) fn write(
     checkpoints: &mut Checkpoints,
     keys: impl IntoIterator<Item = usize>,
     value: u8,
-) -> Result<MappedCheckpoint, BuildError> {
+) -> Result<Checkpoint, BuildError> {
     let build = changes(checkpoints, keys, value, true);
     let found = checkpoints.build(&build);
     drop(build);
@@ -152,12 +189,19 @@ fn write(
     found
 }
 
-fn value(found: &MappedCheckpoint, number: usize) -> Option<u8> {
+pub(super) fn value(found: &Checkpoint, number: usize) -> Option<u8> {
     let latest = found.base.latest(key(number).as_bytes()).expect("a whole block");
-    latest.map(|version| version.value[0])
+    let first = found.base.reader().read_loaded(latest?, |version| version.value.bytes()[0]);
+    Some(first.expect("an intact value"))
 }
 
-fn latest(checkpoints: &Checkpoints) -> &MappedCheckpoint {
+/// Verifies all blocks and segments of the latest checkpoint.
+pub(super) fn scrub(checkpoints: &Checkpoints) -> Result<(), ReadError> {
+    let base = &latest(checkpoints).base;
+    Part::all(base.image()).try_for_each(|part| part.check(base, &mut || ()))
+}
+
+pub(super) fn latest(checkpoints: &Checkpoints) -> &Checkpoint {
     checkpoints.latest().expect("a checkpoint")
 }
 
@@ -226,7 +270,7 @@ fn a_foreign_or_newer_manifest_is_rejected() {
         let crc = crc32c::crc32c(&bytes[12..]);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
     });
-    disk.assert_open_fails(16, &[MANIFEST_1, "has format 9", "reads up to 2"]);
+    disk.assert_open_fails(16, &[MANIFEST_1, "has format 9", "reads up to 3"]);
     back();
     disk.rewrite(|manifest| manifest.cluster = 0xabc);
     disk.assert_open_fails(15, &["member 0000000000000009 of cluster 0000000000000abc"]);
@@ -251,7 +295,7 @@ fn a_missing_or_truncated_block_file_fails_on_open() {
     let (disk, _) = TestDirectory::with(5_000);
     let whole = fs::read(disk.file(BLOCKS_1)).expect("readable");
     disk.change(BLOCKS_1, |bytes| bytes.truncate(bytes.len() / 2));
-    disk.assert_open_fails(19, &[MANIFEST_1, "of file 1: it extends past the end of the file"]);
+    disk.assert_open_fails(19, &[MANIFEST_1, BLOCKS_1, "extends past the end of the file"]);
     fs::write(disk.file(BLOCKS_1), []).expect("written");
     disk.assert_open_fails(19, &[MANIFEST_1]);
     fs::remove_file(disk.file(BLOCKS_1)).expect("removed");
@@ -262,13 +306,11 @@ fn a_missing_or_truncated_block_file_fails_on_open() {
 
 #[test]
 fn a_corrupt_block_fails_reads_and_builds_that_need_it() {
-    let (disk, _) = TestDirectory::with(5_000);
-    disk.change(BLOCKS_1, |bytes| bytes[1_000] ^= 1);
-    let mut checkpoints = disk.open();
+    let (_disk, mut checkpoints) = TestDirectory::with_corrupt_block(5_000);
     let base = Arc::clone(&latest(&checkpoints).base);
     assert_eq!(value(latest(&checkpoints), 4_999), Some(1));
     let corrupt = base.latest(key(0).as_bytes()).expect_err("a flipped bit");
-    assert_eq!((corrupt.file, corrupt.block, corrupt.offset), (1, 0, 0));
+    assert_eq!((corrupt.file.to_string(), corrupt.offset), (BLOCKS_1.to_owned(), 0));
     let error = write(&mut checkpoints, [0], 2).expect_err("it has to be read");
     assert!(matches!(&error, BuildError::Corrupt(found) if *found == corrupt), "{error}");
     // Unchanged blocks are not read.
@@ -287,8 +329,7 @@ fn leftovers_of_an_interrupted_build_are_removed_at_startup() {
     fs::write(disk.file("000000000002.manifest.new"), &whole[..50]).expect("written");
     fs::write(disk.file("000000000000.manifest"), "older, and not read").expect("written");
     fs::write(disk.file("notes.txt"), "somebody's").expect("written");
-    let reading = Checkpoints::read(Arc::new(OsFileSystem), disk.directory.path(), &disk.identity)
-        .expect("no error");
+    let reading = disk.read();
     assert_eq!((latest(&reading).manifest.clone(), disk.names().len()), (before.clone(), 6));
 
     let mut again = disk.open();
@@ -305,9 +346,10 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     let (disk, mut checkpoints) = TestDirectory::with(10_000);
     let first = latest(&checkpoints).manifest.clone();
     let found = write(&mut checkpoints, [5_000], 2).expect("a checkpoint");
-    let reused = found.manifest.blocks.iter().filter(|row| first.blocks.contains(row)).count();
-    let new = found.manifest.blocks.iter().filter(|row| row.file == 2).count();
-    assert!(reused >= first.blocks.len() - 2 && (1..=2).contains(&new), "{reused} and {new}");
+    let reused =
+        found.manifest.image.blocks.iter().filter(|row| first.image.blocks.contains(row)).count();
+    let new = found.manifest.image.blocks.iter().filter(|row| row.file == 2).count();
+    assert!(reused >= first.image.blocks.len() - 2 && (1..=2).contains(&new), "{reused} and {new}");
     let written = fs::metadata(disk.file("000000000002.blocks")).expect("a file").len();
     assert!(written <= 2 << 20, "{written} bytes for one key");
     assert_eq!(
@@ -323,7 +365,7 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     let mut checkpoints = again;
     let reader = Arc::clone(&latest(&checkpoints).base);
     write(&mut checkpoints, 0..10_000, 3).expect("a checkpoint");
-    assert_eq!(reader.touch(&KeyRange::all()), Ok(()), "a file in use is not truncated");
+    Part::block(&first.image.blocks[5]).check(&reader, &mut || ()).expect("it is not truncated");
     drop(reader);
     checkpoints.tidy_up();
     assert_eq!(disk.names(), ["000000000003.blocks", "000000000003.manifest"]);
@@ -336,7 +378,7 @@ fn a_verified_block_stays_verified_in_the_next_checkpoint() {
     assert_eq!(before.base.touch(&KeyRange::all()), Ok(()));
     // Corrupt a byte of a value in a verified block. It is noticed only if the block is verified
     // again.
-    let last = before.manifest.blocks.last().expect("some").offset as usize;
+    let last = before.manifest.image.blocks.last().expect("some").offset as usize;
     disk.change(BLOCKS_1, |bytes| bytes[last + 100] ^= 1);
     let found = write(&mut checkpoints, [0], 2).expect("the last block is reused");
     assert_eq!(found.base.touch(&KeyRange::all()), Ok(()));
@@ -357,9 +399,7 @@ fn assert_survives(kind: &str) {
         let message = error.to_string();
         assert!(message.contains(&format!("{number:012}.")), "the file is not in: {message}");
         assert_eq!(latest(&checkpoints).manifest, before);
-        let found =
-            Checkpoints::read(Arc::new(OsFileSystem), disk.directory.path(), &disk.identity)
-                .expect("the old one");
+        let found = disk.read();
         assert_eq!(latest(&found).manifest, before);
         assert_eq!(latest(&found).base.touch(&KeyRange::all()), Ok(()));
         fs::remove_dir(disk.file(&name)).expect("empty");
@@ -390,43 +430,15 @@ fn builds_succeed_even_if_leftovers_cannot_be_removed() {
     assert_eq!(latest(&disk.open()).manifest, found.manifest);
 }
 
-/// Allocated disk space of a file.
-fn allocated_bytes(disk: &TestDirectory, name: &str) -> u64 {
-    fs::metadata(disk.file(name)).expect("a file").blocks() * 512
-}
-
 #[test]
-fn dead_blocks_become_holes_once_no_reader_uses_them() {
-    let (disk, mut checkpoints) = TestDirectory::with(20_000);
-    let len = fs::metadata(disk.file(BLOCKS_1)).expect("a file").len();
-    let whole = allocated_bytes(&disk, BLOCKS_1);
-    assert!(whole >= len / 2, "{whole} of {len}");
-    let reader = Arc::clone(&latest(&checkpoints).base);
-    write(&mut checkpoints, 0..10_000, 2).expect("a checkpoint");
-    assert_eq!(allocated_bytes(&disk, BLOCKS_1), whole, "the older image is still in use");
-    assert_eq!(reader.touch(&KeyRange::all()), Ok(()));
-
-    drop(reader);
+fn a_mostly_dead_block_file_is_replaced() {
+    let (disk, mut checkpoints) = TestDirectory::with(5_000);
+    write(&mut checkpoints, 0..3_500, 2).expect("a checkpoint");
+    assert!(disk.file(BLOCKS_1).exists());
     write(&mut checkpoints, [1], 3).expect("a checkpoint");
-    let left = allocated_bytes(&disk, BLOCKS_1);
-    assert!(left < whole * 2 / 3, "{left} of {whole} bytes are left");
-    assert_eq!(fs::metadata(disk.file(BLOCKS_1)).expect("a file").len(), len);
-    drop(checkpoints);
+    assert!(!disk.file(BLOCKS_1).exists());
     let again = disk.open();
-    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
-    assert_eq!((value(latest(&again), 1), value(latest(&again), 2)), (Some(3), Some(2)));
-    assert_eq!(value(latest(&again), 19_999), Some(1));
-}
-
-#[test]
-fn startup_punches_the_holes_that_a_reader_prevented() {
-    let (disk, mut checkpoints) = TestDirectory::with(20_000);
-    let whole = allocated_bytes(&disk, BLOCKS_1);
-    let reader = Arc::clone(&latest(&checkpoints).base);
-    write(&mut checkpoints, 0..10_000, 2).expect("a checkpoint");
-    drop((checkpoints, reader));
-    disk.open().tidy_up();
-    assert!(allocated_bytes(&disk, BLOCKS_1) < whole * 2 / 3);
+    assert_eq!([1, 2, 4_999].map(|number| value(latest(&again), number)), [3, 2, 1].map(Some));
 }
 
 #[test]
@@ -450,60 +462,45 @@ fn the_number_of_block_files_is_bounded() {
 }
 
 #[test]
-fn merging_files_detects_a_corrupt_block() {
-    let (disk, mut checkpoints) = TestDirectory::with(60_000);
-    for round in 0..FILES_MAX {
-        write(&mut checkpoints, [round * 1_400], 2).expect("a checkpoint");
-    }
-    drop(checkpoints);
-    // Corrupt every block file but the first. These include the smallest, whose blocks the next
-    // merge copies.
-    let files: Vec<_> = disk.names().into_iter().filter(|name| name.ends_with(BLOCKS)).collect();
-    for name in &files[1..] {
-        disk.change(name, |bytes| bytes[100] ^= 1);
-    }
-    let mut checkpoints = disk.open();
-    let before = latest(&checkpoints).manifest.clone();
-    let failed = (0..8).find_map(|n| write(&mut checkpoints, [45_000 + n * 1_400], 2).err());
-    assert!(matches!(failed, Some(BuildError::Corrupt(_))), "{failed:?} after {}", before.number);
-    assert!(latest(&disk.open()).manifest.number >= before.number);
+fn scrubbing_detects_bit_rot() {
+    let (disk, mut checkpoints) = TestDirectory::with(3_000);
+    scrub(&checkpoints).expect("intact");
+    assert!(!latest(&checkpoints).base.needs_repair());
+
+    let offset = latest(&checkpoints).base.blocks()[1].offset;
+    disk.change(BLOCKS_1, |bytes| bytes[offset as usize + 100] ^= 4);
+    let error = scrub(&checkpoints).expect_err("a bit has flipped").to_string();
+    assert!(error.contains(BLOCKS_1) && error.contains(&offset.to_string()), "{error}");
+    let base = &latest(&checkpoints).base;
+    assert!(base.needs_repair() && base.fault().is_none(), "the block is intact in memory");
+
+    let found = write(&mut checkpoints, [], 0).expect("a checkpoint");
+    assert!(!found.base.needs_repair() && !disk.file(BLOCKS_1).exists());
+    scrub(&disk.open()).expect("the file was replaced");
 }
 
 #[test]
-fn scrubbing_detects_bit_rot() {
-    let (disk, checkpoints) = TestDirectory::with(3_000);
-    let blocks = latest(&checkpoints).manifest.blocks.clone();
-    for number in 0..blocks.len() {
-        assert!(checkpoints.scrub(number).expect("no error"));
-    }
-    assert!(!checkpoints.scrub(blocks.len()).expect("no such block"));
-    assert_eq!(latest(&checkpoints).base.fault(), None);
-
-    let at = blocks[1].offset as usize + 100;
-    let mut bytes = fs::read(disk.file(BLOCKS_1)).expect("readable");
-    bytes[at] ^= 4;
-    fs::write(disk.file(BLOCKS_1), bytes).expect("writable");
-    assert!(checkpoints.scrub(0).expect("no error"));
-    let error = checkpoints.scrub(1).expect_err("a bit has flipped").to_string();
-    assert!(error.contains(BLOCKS_1) && error.contains(&blocks[1].offset.to_string()), "{error}");
-    assert!(latest(&checkpoints).base.fault().is_some());
-    assert_eq!(latest(&checkpoints).base.bad_reads(), 1);
-
-    fs::remove_file(disk.file(BLOCKS_1)).expect("it was there");
-    checkpoints.scrub(0).expect_err("the file is missing");
-    assert_eq!(latest(&checkpoints).base.bad_reads(), 2);
-    for (code, expected) in [(libc::EIO, true), (libc::ENODATA, true), (libc::EMFILE, false)] {
-        assert_eq!(is_corruption(&io::Error::from_raw_os_error(code)), expected, "{code}");
+fn a_file_that_was_removed_while_open_is_replaced() {
+    for name in [BLOCKS_1, SEGMENT_1] {
+        let (disk, mut checkpoints) = TestDirectory::with_segments(100);
+        checkpoints.report_missing_files();
+        assert!(!latest(&checkpoints).base.needs_repair());
+        fs::remove_file(disk.file(name)).expect("it was there");
+        checkpoints.report_missing_files();
+        assert!(latest(&checkpoints).base.needs_repair());
+        write(&mut checkpoints, [], 0).expect("a checkpoint");
+        assert_eq!(value(latest(&disk.open()), 0), Some(1));
     }
 }
 
 #[test]
 fn a_read_back_mismatch_is_an_error() {
-    let (disk, checkpoints) = TestDirectory::with(3_000);
-    let MappedCheckpoint { manifest, base } = latest(&checkpoints);
-    checkpoints.read_back(manifest.number, base).expect("as it was written");
-    let last = manifest.blocks.last().expect("some");
-    disk.change(BLOCKS_1, |bytes| bytes[last.offset as usize] ^= 1);
-    let error = checkpoints.read_back(manifest.number, base).expect_err("a bit has flipped");
-    assert!(matches!(error, BuildError::ReadBack { offset, .. } if offset == last.offset));
+    for name in [BLOCKS_1, SEGMENT_1] {
+        let (disk, checkpoints) = TestDirectory::with_segments(100);
+        let manifest = &latest(&checkpoints).manifest;
+        checkpoints.read_back(manifest, None).expect("as it was written");
+        disk.change(name, |bytes| bytes[0] ^= 1);
+        let error = checkpoints.read_back(manifest, None).expect_err("a bit has flipped");
+        assert!(matches!(error, ReadError::Corrupt(it) if it.file.to_string() == name), "{error}");
+    }
 }

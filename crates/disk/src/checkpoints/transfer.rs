@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! receiver   Request ─▶                                           Checkpoints::receive ─▶ restarts
-//! sender                Upload: waits for a build ─▶ 1, manifest, blocks ─┘
+//! sender                Upload: waits for a build ─▶ 1, manifest, blocks, segments
 //!                               or, if none is ready in time ─▶ 0
 //! ```
 //!
@@ -12,24 +12,40 @@
 //! two checkpoints therefore contains the other, and replaces it whole. The receiver keeps its
 //! terms and votes, and its entries after the cuts.
 //!
+//! The sender omits the segments that the receiver has already: those of its own checkpoint, and
+//! those that an interrupted copy has completed. So a copy resumes, and a member that has fallen
+//! behind again during a long copy needs only what is new.
+//!
+//! A member that has lost only values asks for these, and keeps running. The response is 1, then for
+//! each value its length (4, little-endian; 0 if the peer lacks it) and its bytes.
+//!
 //! This module knows only byte streams. The caller connects, and authenticates the peer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::path::Path;
 
 use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
-use cored_store::probe::probe_if;
-use cored_store::types::{LaneId, Position, Revision};
+use cored_store::mvcc::base::{Base, FileId};
+use cored_store::probe::{probe, probe_if};
+use cored_store::types::Revision;
 
-use super::{BLOCKS, BuildError, Checkpoints, failed_in};
-use crate::file_system::{Access, Advice};
+use super::reclaim::remove_in_steps;
+use super::{BuildError, Checkpoints, failed_in, file_id, list};
+use crate::file_system::{Access, Advice, File};
 
+mod request;
 #[cfg(test)]
 mod tests;
 mod upload;
 
+use request::{LOST_BYTES_MAX, SegmentContent};
+pub use request::{Purpose, Request};
 pub use upload::{BUILD_TIMEOUT_MS, Source, Upload, UploadStep};
+
+/// How much of a segment is received and written in one step.
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Maximum accepted manifest size. A manifest has about 100 bytes per 256 KiB block, so this covers
 /// terabytes.
@@ -39,15 +55,23 @@ const MANIFEST_BYTES_MAX: usize = 1 << 30;
 const NO_CHECKPOINT: u8 = 0;
 const CHECKPOINT_FOLLOWS: u8 = 1;
 
-/// Why a member needs a peer's checkpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// It is new. With `must_lead`, only the leader may send.
-    Join { must_lead: bool },
-    /// It is missing entries of `lane`, which the peer has evicted up to `index`.
-    CatchUp { lane: LaneId, index: u64 },
-    /// Its own checkpoint is corrupt.
-    Repair,
+/// The complete and durable segments of interrupted copies, and their files.
+#[derive(Debug, Default)]
+pub(super) struct CopiedSegments {
+    files: BTreeMap<SegmentContent, FileId>,
+    /// How many were ever added.
+    count: usize,
+    /// Whether those of an earlier process were added.
+    has_searched: bool,
+}
+
+impl CopiedSegments {
+    pub(super) fn has(&self, file: FileId) -> bool {
+        let Some(id) = file.segment else { return false };
+        let with_id =
+            self.files.range(SegmentContent(id, 0, 0)..=SegmentContent(id, u32::MAX, u32::MAX));
+        with_id.into_iter().any(|(_, copied)| *copied == file)
+    }
 }
 
 /// Chooses the peer to copy from. The peers that offer a checkpoint take turns, because the one
@@ -73,84 +97,80 @@ impl Senders {
     }
 }
 
-/// A request for a checkpoint.
-///
-/// ```text
-/// offset  size  field, little-endian
-///      0     1  purpose  0: join; 1: join, only from the leader; 2: catch up; 3: repair
-///      1     2  lane     to catch up, else 0
-///      3     8  index    likewise
-///     11    16  own      position of the requester's checkpoint: revision, other records
-///     27     4  crc32c   over all preceding bytes
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Request {
-    purpose: Purpose,
-    own: Position,
-}
-
-impl Request {
-    pub fn encode(&self) -> Vec<u8> {
-        let (purpose, lane, index) = match self.purpose {
-            Purpose::Join { must_lead } => (must_lead.into(), 0, 0),
-            Purpose::CatchUp { lane, index } => (2, lane.0, index),
-            Purpose::Repair => (3, 0, 0),
-        };
-        let mut out = vec![purpose];
-        out.extend(lane.to_le_bytes());
-        let numbers = [index, self.own.revision.0 as u64, self.own.others];
-        out.extend(numbers.map(u64::to_le_bytes).as_flattened());
-        out.extend(crc32c::crc32c(&out).to_le_bytes());
-        out
-    }
-
-    pub fn read(from: &mut impl Read) -> io::Result<Request> {
-        let mut bytes = [0; 31];
-        from.read_exact(&mut bytes)?;
-        let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("in range"));
-        let lane = LaneId(u16::from_le_bytes([bytes[1], bytes[2]]));
-        let purpose = match bytes[0] {
-            0 | 1 => Purpose::Join { must_lead: bytes[0] == 1 },
-            2 => Purpose::CatchUp { lane, index: number(3) },
-            _ => Purpose::Repair,
-        };
-        let own = Position { revision: Revision(number(11) as i64), others: number(19) };
-        let request = Request { purpose, own };
-        // This also verifies the checksum.
-        if request.encode() == bytes { Ok(request) } else { Err(io::ErrorKind::InvalidData.into()) }
-    }
-
-    /// Whether the requester can use this checkpoint. It must not be older than its own, because its
-    /// logs may hold nothing before that.
-    fn is_met_by(&self, manifest: &Manifest) -> bool {
-        let has_entries = match self.purpose {
-            Purpose::CatchUp { lane, index } => {
-                manifest.cuts.get(usize::from(lane.0)).is_some_and(|cut| cut.index >= index)
-            }
-            Purpose::Join { .. } | Purpose::Repair => true,
-        };
-        probe_if(
-            "a peer has only an older checkpoint",
-            has_entries && manifest.position() < self.own,
-        );
-        has_entries && manifest.position() >= self.own
-    }
-}
-
 impl Checkpoints {
     /// Returns the request to send to a peer, or `None` if this member needs no checkpoint.
-    pub fn request(&self, purpose: Purpose) -> Option<Request> {
+    pub fn request(&mut self, purpose: Purpose) -> Option<Request> {
+        if matches!(purpose, Purpose::Join { .. })
+            && !std::mem::replace(&mut self.copied.has_searched, true)
+        {
+            self.find_copied_segments();
+        }
         let own = self.latest().map(|found| &*found.manifest);
-        let request = Request { purpose, own: own.map(Manifest::position).unwrap_or_default() };
+        let mut request = Request::new(purpose, own.map(Manifest::position).unwrap_or_default());
         // A late message can report entries as missing that the member's own checkpoint contains.
         let is_late = matches!(purpose, Purpose::CatchUp { .. })
             && own.is_some_and(|own| request.is_met_by(own));
         probe_if("an offer of a checkpoint is outdated", is_late);
-        (!self.is_replaced && !is_late).then_some(request)
+        if self.is_replaced || is_late {
+            return None;
+        }
+        request.segments = self.reusable_segments(purpose).into_keys().collect();
+        if let Some(base) = self.latest().map(|found| &found.base)
+            && purpose == Purpose::Repair
+            && base.bad_block().is_none()
+        {
+            let lost = base.lost_values(LOST_BYTES_MAX).into_iter();
+            request.values = lost.map(|(key, value)| (value.version, key)).collect();
+            if request.values.is_empty() {
+                // The peers have supplied everything, or the error was transient.
+                base.fault().inspect(|_| base.request_repair());
+                return None;
+            }
+        }
+        Some(request)
+    }
+
+    /// The number of segments that copies have completed. While it grows, a retry makes progress.
+    pub fn copied_segments(&self) -> usize {
+        self.copied.count
+    }
+
+    /// The segments that a copied checkpoint can share.
+    fn reusable_segments(&self, purpose: Purpose) -> BTreeMap<SegmentContent, FileId> {
+        let mut files = self.copied.files.clone();
+        // A disk that has lost something may have lost more.
+        if let Some(base) =
+            self.latest().map(|found| &found.base).filter(|_| purpose != Purpose::Repair)
+        {
+            let faulty = base.faulty_files();
+            let intact =
+                base.image().segments().iter().filter(|row| !faulty.contains(&row.file_id()));
+            files.extend(intact.map(|row| (SegmentContent::of(row), row.file_id())));
+        }
+        files
+    }
+
+    /// Adds the segments that an earlier process has copied. An incomplete one matches none of a
+    /// peer's, and one that cannot be read is copied again.
+    fn find_copied_segments(&mut self) {
+        let names = list(&*self.fs, &self.path).unwrap_or_default();
+        for file in names.iter().filter_map(|(number, kind)| file_id(*number, kind)) {
+            let content = |id| -> io::Result<SegmentContent> {
+                let path = self.file(file);
+                self.fs.open(&path, Access::Update)?.sync()?;
+                let bytes = self.fs.read(&path)?;
+                Ok(SegmentContent(id, bytes.len() as u32, crc32c::crc32c(&bytes)))
+            };
+            if self.latest.is_none()
+                && let Some(Ok(content)) = file.segment.map(content)
+            {
+                self.copied.files.insert(content, file);
+            }
+        }
     }
 
     /// Reads a peer's response to `request`, and publishes its checkpoint. Returns the revision, or
-    /// `None` if the peer had none to send. There must have been no build since the request.
+    /// `None` if the peer had none to send, or has sent values. There must have been no build since the request.
     ///
     /// The new checkpoint is loaded when the directory is next opened. Until then, builds fail.
     pub fn receive(
@@ -163,6 +183,11 @@ impl Checkpoints {
         if status != [CHECKPOINT_FOLLOWS] {
             return Ok(None);
         }
+        if let Some(found) = self.latest().filter(|_| !request.values.is_empty()) {
+            return receive_values(&found.base, request, from)
+                .map(|()| None)
+                .map_err(failed_in(&self.path));
+        }
         let why = match request.purpose {
             Purpose::Join { .. } => "this member is new",
             Purpose::CatchUp { .. } => "this member is missing old entries",
@@ -174,11 +199,8 @@ impl Checkpoints {
         self.hurry.until(100);
         let number = self.next;
         self.next += 1;
-        let manifest = self.receive_as(number, request, from).inspect_err(|_| {
-            if let Err(error) = self.discard(number) {
-                tracing::warn!(%error, number, "cannot remove an incomplete checkpoint");
-            }
-        })?;
+        let manifest =
+            self.receive_as(number, request, from).inspect_err(|_| self.discard_or_warn(number))?;
         self.is_replaced = true;
         if let Err(error) = self.record_in_identity() {
             // The checkpoint is published, so the member must restart. Its next build retries this.
@@ -191,12 +213,12 @@ impl Checkpoints {
     }
 
     fn receive_as(
-        &self,
+        &mut self,
         number: u64,
         request: &Request,
         from: &mut impl Read,
     ) -> Result<Manifest, BuildError> {
-        let path = self.name(number, BLOCKS);
+        let path = self.file(FileId { checkpoint: number, segment: None });
         let corrupt =
             |what: String| failed_in(&path)(io::Error::new(io::ErrorKind::InvalidData, what));
         let mut head = vec![0; HEAD];
@@ -220,26 +242,115 @@ impl Checkpoints {
         // The next startup would fail on a control state that does not decode.
         CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
         let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
-        // Store the whole stream as the block file, because the manifest's offsets refer to the
-        // stream.
-        let file = self.fs.open(&path, Access::Create).map_err(failed_in(&path))?;
-        file.write_at(&head, 0).map_err(failed_in(&path))?;
-        let (mut block, mut written) = (Vec::new(), head.len() as u64);
-        for row in &mut manifest.blocks {
-            row.file = number;
-            block.resize((row.len as usize).next_multiple_of(ALIGN_BYTES as usize), 0);
-            from.read_exact(&mut block).map_err(failed_in(&path))?;
-            if crc32c::crc32c(&block[..row.len as usize]) != row.crc {
-                return Err(corrupt(format!("the block at {} is corrupt", row.offset)));
-            }
-            file.write_at(&block, written).map_err(failed_in(&path))?;
-            file.advise(Advice::WriteBack { offset: written, len_bytes: block.len() });
-            written += block.len() as u64;
+        let mut file = Download::create(self, &path)?;
+        for row in &mut manifest.image.blocks {
+            (row.file, row.offset) = (number, file.receive(from, row.len, row.crc)?);
         }
-        // Skip the read-back: it would double the transfer time, and a corrupt block can be
-        // repaired from a peer.
-        file.sync().map_err(failed_in(&path))?;
+        // Skip the read-back: it would double the transfer time, and corrupt data can be repaired
+        // from a peer.
+        file.sync()?;
+        self.receive_segments(&mut manifest, request, from)?;
         self.publish(&manifest)?;
         Ok(manifest)
+    }
+
+    /// Receives the segments of `manifest` that the request has not offered, and points all to their
+    /// local files.
+    fn receive_segments(
+        &mut self,
+        manifest: &mut Manifest,
+        request: &Request,
+        from: &mut impl Read,
+    ) -> Result<(), BuildError> {
+        let (number, mut reusable) = (manifest.number, self.reusable_segments(request.purpose));
+        reusable.retain(|content, _| request.segments.contains(content));
+        let wanted: BTreeSet<_> =
+            manifest.image.segments().iter().map(SegmentContent::of).collect();
+        let outdated: Vec<_> =
+            self.copied.files.extract_if(.., |content, _| !wanted.contains(content)).collect();
+        for (_, file) in outdated {
+            let path = self.file(file);
+            remove_in_steps(&*self.fs, &path, &mut self.pace()).map_err(failed_in(&path))?;
+        }
+        for row in manifest.image.segments.iter_mut().flatten() {
+            let content = SegmentContent::of(row);
+            (row.file, row.offset) = (number, 0);
+            if request.segments.contains(&content) {
+                probe("a copy reuses a segment");
+                let gone =
+                    || failed_in(&self.path)(io::Error::other("an offered segment is corrupt"));
+                row.file = reusable.get(&content).ok_or_else(gone)?.checkpoint;
+                continue;
+            }
+            let path = self.file(row.file_id());
+            let mut file = Download::create(self, &path)?;
+            file.receive(from, row.len, row.crc)?;
+            file.sync()?;
+            self.copied.files.insert(content, row.file_id());
+            self.copied.count += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Supplies `base` with the values that a peer sends for `request`.
+fn receive_values(base: &Base, request: &Request, from: &mut impl Read) -> io::Result<()> {
+    let mut supplied = 0;
+    for (id, key) in &request.values {
+        let (mut len, mut bytes) = ([0; 4], Vec::new());
+        from.read_exact(&mut len)?;
+        from.take(u32::from_le_bytes(len).into()).read_to_end(&mut bytes)?;
+        let value = base.version_at(key, *id).ok().flatten().and_then(|version| version.stored());
+        supplied += usize::from(value.is_some_and(|value| base.supply(&value, bytes.into())));
+    }
+    probe_if("a peer supplies a lost value", supplied > 0);
+    tracing::info!(lost = request.values.len(), supplied, "fetched values from another member");
+    // What the peer has compacted, the next checkpoint drops too.
+    base.request_repair();
+    Ok(())
+}
+
+/// A file that is being received.
+struct Download<'a> {
+    path: &'a Path,
+    file: Box<dyn File>,
+    len_bytes: u64,
+    chunk: Vec<u8>,
+}
+
+impl<'a> Download<'a> {
+    fn create(checkpoints: &Checkpoints, path: &'a Path) -> Result<Download<'a>, BuildError> {
+        let file = checkpoints.fs.open(path, Access::Create).map_err(failed_in(path))?;
+        Ok(Download { path, file, len_bytes: 0, chunk: Vec::new() })
+    }
+
+    /// Appends a block or a segment with its padding, and returns its offset.
+    fn receive(
+        &mut self,
+        from: &mut impl Read,
+        len: u32,
+        expected_crc: u32,
+    ) -> Result<u64, BuildError> {
+        let (start, mut left, mut crc) = (self.len_bytes, len as usize, 0);
+        while left > 0 {
+            let (own, offset) = (left.min(CHUNK_BYTES), self.len_bytes);
+            self.chunk.resize(own.next_multiple_of(ALIGN_BYTES as usize), 0);
+            from.read_exact(&mut self.chunk).map_err(failed_in(self.path))?;
+            crc = crc32c::crc32c_append(crc, &self.chunk[..own]);
+            self.file.write_at(&self.chunk, offset).map_err(failed_in(self.path))?;
+            self.file.advise(Advice::WriteBack { offset, len_bytes: self.chunk.len() });
+            (self.len_bytes, left) = (offset + self.chunk.len() as u64, left - own);
+        }
+        let what = || {
+            io::Error::new(io::ErrorKind::InvalidData, format!("the data at {start} is corrupt"))
+        };
+        if crc == expected_crc { Ok(start) } else { Err(failed_in(self.path)(what())) }
+    }
+
+    fn sync(self) -> Result<(), BuildError> {
+        self.file.sync().map_err(failed_in(self.path))?;
+        // The member reads the file without the page cache.
+        self.file.advise(Advice::ReadFromDisk);
+        Ok(())
     }
 }

@@ -156,7 +156,7 @@ fn restored_cluster_id(of_etcd: u64, snapshot: &Snapshot<'_>) -> Result<u64, etc
         let numbers = [it.modified.0, it.sub.into(), it.create.0, it.version, it.lease.0];
         lengths.iter().chain(&numbers).for_each(|number| hash.update(number.to_be_bytes()));
         hash.update(it.key);
-        hash.update(it.value);
+        hash.update(it.value.bytes());
     }
     Ok(u64::from_be_bytes(*hash.finalize().first_chunk().expect("32 bytes")))
 }

@@ -1,10 +1,10 @@
-//! The checkpoint manifest: revision, per-lane cuts, control state and block list.
+//! The checkpoint manifest: revision, per-lane cuts, control state, blocks and segments.
 //!
 //! ```text
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     2
+//!     12     4  version     3, or 2 for release 0.3
 //!     16     8  bytes       of the whole manifest
 //!     24     8  number      of the checkpoint, consecutive
 //!     32     8  cluster
@@ -15,16 +15,19 @@
 //!      .     …  control     length (4), then redo records: epoch, range map, leases and all other control state
 //!      .     …  blocks      count (4), then each as below, in key order
 //!      .     8  others      the number of control records up to the checkpoint's position; not in version 1
+//!      .     …  segments    count (4), then each as below; only from version 3 on
 //! ```
 //!
 //! Each block entry: file (8), offset (8), length (4), crc32c (4), keys (4), live keys (4),
 //! versions (4), leased keys (4), key and value bytes (8), oldest revision (8), latest revision
 //! (8), lowest compaction revision that would remove anything (8), first key (4-byte length, then
 //! the key). For a key that is stored only in its block: 0xffffffff, its length (4) and crc32c (4).
+//!
+//! Each segment entry: ID (4), file (8), offset (8), length (4), crc32c (4).
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
-use cored_store::mvcc::base::{BlockRef, LongKey};
+use cored_store::mvcc::base::{BlockRef, Image, LongKey, SegmentRef};
 use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::{Position, Revision};
 
@@ -38,10 +41,11 @@ const BYTES_AT: usize = 16;
 const HEAD_BYTES: usize = 24;
 /// Encoded size of a block entry, excluding the bytes of its first key.
 const BLOCK_BYTES: usize = 76;
+const SEGMENT_BYTES: usize = 28;
 /// Takes the place of a first key's length if a [`LongKey`] follows.
 const LONG_KEY: u32 = u32::MAX;
 
-/// Everything in a checkpoint except the keys, which are in the blocks.
+/// Everything in a checkpoint except the keys and values.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Manifest {
     /// Increases by one with each checkpoint of this member.
@@ -59,8 +63,7 @@ pub struct Manifest {
     pub cuts: Vec<Cut>,
     /// Redo records that rebuild the control state at that position from empty.
     pub control: Vec<u8>,
-    /// The blocks, in key order.
-    pub blocks: Vec<BlockRef>,
+    pub image: Image,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,26 +92,19 @@ impl Manifest {
 
     /// The oldest release that can read this checkpoint: the cluster version when it was taken.
     pub fn release(&self) -> Release {
-        let mut reader = Reader::new(&self.control);
-        let records = std::iter::from_fn(|| reader.record().ok()?);
-        let versions = records.filter_map(|record| match record {
-            RecordRef::Other(Record::Control { control: Control::Version(version), .. }) => {
-                Some(version)
-            }
-            _ => None,
-        });
-        match versions.last().unwrap_or_default() {
-            // The log after the checkpoint may still hold records in the newer format.
-            ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
-            version => version.release,
-        }
+        release_of(&self.control).max(self.format_release())
+    }
+
+    fn format_release(&self) -> Release {
+        if self.image.segments.is_some() { Release::SEGMENTS } else { Release::OLDEST }
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEAD_BYTES + 256 + self.blocks.len() * 2 * BLOCK_BYTES);
+        let mut out =
+            Vec::with_capacity(HEAD_BYTES + 256 + self.image.blocks.len() * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
-        let format = self.release().latest(MANIFESTS);
+        let format = self.format_release().latest(MANIFESTS);
         out.put_u32_le(format.into());
         out.put_u64_le(0);
         out.put_u64_le(self.number);
@@ -122,14 +118,14 @@ impl Manifest {
             out.put_u64_le(cut.term);
         }
         put_string(&mut out, &self.control);
-        out.put_u32_le(count(self.blocks.len()));
-        for block in &self.blocks {
+        out.put_u32_le(count(self.image.blocks.len()));
+        for block in &self.image.blocks {
             put_block(&mut out, block);
         }
         out.put_u64_le(self.others);
-        if format > 2 {
-            // A dummy field, to test format upgrades.
-            out.put_u64_le(0);
+        if let Some(segments) = &self.image.segments {
+            out.put_u32_le(count(segments.len()));
+            segments.iter().for_each(|segment| put_segment(&mut out, segment));
         }
         let bytes = out.len() as u64;
         out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
@@ -160,7 +156,7 @@ impl Manifest {
             return Err(ManifestError::Corrupt("its length is wrong"));
         }
         let mut reader = coding::Reader::new(&bytes[HEAD_BYTES..]);
-        let manifest = Manifest {
+        let mut manifest = Manifest {
             number: reader.u64()?,
             cluster: reader.u64()?,
             member: reader.u64()?,
@@ -168,15 +164,50 @@ impl Manifest {
             compacted: Revision(reader.i64()?),
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
             control: reader.string()?.to_vec(),
-            blocks: reader.many(BLOCK_BYTES, block)?,
+            image: Image { blocks: reader.many(BLOCK_BYTES, block)?, segments: None },
             others: if version > 1 { reader.u64()? } else { 0 },
         };
         if version > 2 {
-            reader.u64()?;
+            manifest.image.segments = Some(reader.many(SEGMENT_BYTES, segment)?);
         }
         reader.end()?;
         Ok(manifest)
     }
+}
+
+/// The release whose formats a checkpoint with this control state uses.
+pub(crate) fn release_of(control: &[u8]) -> Release {
+    let mut reader = Reader::new(control);
+    let records = std::iter::from_fn(|| reader.record().ok()?);
+    let versions = records.filter_map(|record| match record {
+        RecordRef::Other(Record::Control { control: Control::Version(version), .. }) => {
+            Some(version)
+        }
+        _ => None,
+    });
+    match versions.last().unwrap_or_default() {
+        // The log after the checkpoint may still hold records in the newer format.
+        ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
+        version => version.release,
+    }
+}
+
+fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef) {
+    out.put_u32_le(segment.id);
+    out.put_u64_le(segment.file);
+    out.put_u64_le(segment.offset);
+    out.put_u32_le(segment.len);
+    out.put_u32_le(segment.crc);
+}
+
+fn segment(reader: &mut coding::Reader<'_>) -> Result<SegmentRef, DecodeError> {
+    Ok(SegmentRef {
+        id: reader.u32()?,
+        file: reader.u64()?,
+        offset: reader.u64()?,
+        len: reader.u32()?,
+        crc: reader.u32()?,
+    })
 }
 
 fn count(len: usize) -> u32 {

@@ -10,5 +10,6 @@ mod snapshot;
 mod tests;
 
 pub use coding::DecodeError;
+pub(crate) use manifest::release_of;
 pub use manifest::{Manifest, ManifestError};
 pub use snapshot::{ALIGN_BYTES, HEAD, Snapshot};

@@ -1,5 +1,5 @@
 //! The backup format: a checkpoint as a single byte stream, with the manifest followed by its
-//! blocks.
+//! blocks and segments.
 //!
 //! ```text
 //! offset  size  field, little-endian
@@ -9,8 +9,9 @@
 //!     16     8  manifest  length of the manifest in bytes
 //!     24     8  bytes     of the whole stream, without the digest that the API appends
 //!     32  4064  zero
-//!   4096     …  the manifest, zeros up to the next multiple of 4096; its blocks are in file 0, which is this one
+//!   4096     …  the manifest, zeros up to the next multiple of 4096; it refers to file 0, which is this one
 //!      .     …  blocks, each at the offset given in the manifest (a multiple of 4096), zeros between them
+//!      .     …  segments, likewise
 //! ```
 //!
 //! Such a file can be mapped and read in place. The API appends the SHA-256 of the stream, as etcd
@@ -35,7 +36,7 @@ pub const HEAD: usize = HEAD_BYTES;
 /// The layout of a backup stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
-    /// The manifest, with block offsets relative to the stream.
+    /// The manifest, with offsets relative to the stream.
     pub manifest: Manifest,
     pub bytes: u64,
 }
@@ -47,9 +48,13 @@ impl Snapshot {
         // Offsets have a fixed size, so the length of the manifest does not depend on them.
         let manifest_bytes = manifest.encode().len() as u64;
         let mut at = (HEAD_BYTES as u64 + manifest_bytes).next_multiple_of(ALIGN_BYTES);
-        for block in &mut manifest.blocks {
+        for block in &mut manifest.image.blocks {
             (block.file, block.offset) = (0, at);
             at = (at + u64::from(block.len)).next_multiple_of(ALIGN_BYTES);
+        }
+        for segment in manifest.image.segments.iter_mut().flatten() {
+            (segment.file, segment.offset) = (0, at);
+            at = (at + u64::from(segment.len)).next_multiple_of(ALIGN_BYTES);
         }
         Snapshot { manifest, bytes: at }
     }

@@ -45,11 +45,6 @@ variants! { PeerMessage {
     13 Reads(load),
 } }
 
-/// The tag of `PeerMessage::Frontier`, and the tag of a second encoding of it that appends a dummy
-/// field. The latter exists only to test upgrades.
-#[cfg(feature = "next-release")]
-const FRONTIERS: [u8; 2] = [4, 14];
-
 // `Slice` is never forwarded: each member reads slices for its own clients, at a locally pinned
 // revision. `PeerHash` is sent as `HashKv`.
 variants! { Request {
@@ -170,11 +165,6 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     }
     let from = out.len();
     message.put(out);
-    #[cfg(feature = "next-release")]
-    if out[from] == FRONTIERS[0] && release.knows(MESSAGES, FRONTIERS[1]) {
-        out[from] = FRONTIERS[1];
-        0_u64.put(out);
-    }
     release.check(MESSAGES, out[from]);
     match message {
         PeerMessage::Forward { request, .. } => release.check(REQUESTS, request.tag()),
@@ -196,7 +186,7 @@ pub fn decode<E: From<DecodeError>>(
 ) -> Result<(), E> {
     let mut reader = Reader::new(frame);
     while !reader.is_at_end() {
-        visit(match decode_one(&mut reader)? {
+        visit(match PeerMessage::get(&mut reader)? {
             PeerMessage::Raft(lane, message) => {
                 PeerMessage::Raft(lane, RaftMessage { from, to, ..message })
             }
@@ -207,17 +197,6 @@ pub fn decode<E: From<DecodeError>>(
         })?;
     }
     Ok(())
-}
-
-fn decode_one(reader: &mut Reader<'_>) -> Result<PeerMessage, DecodeError> {
-    #[cfg(feature = "next-release")]
-    if reader.clone().byte()? == FRONTIERS[1] {
-        reader.byte()?;
-        let frontier = PeerMessage::get_fields(FRONTIERS[0], reader)?;
-        reader.number()?;
-        return Ok(frontier);
-    }
-    PeerMessage::get(reader)
 }
 
 /// Whether the request would pass the API's validation, which the engine relies on.

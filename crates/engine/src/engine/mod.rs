@@ -95,7 +95,7 @@ pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
 pub use stats::CoreStats;
 pub use turn::{
-    CheckpointBuild, Decision, Effects, Input, LogEvent, MembershipChange, Setup, Step,
+    CheckpointBuild, Decision, Effects, Input, LoadId, LogEvent, MembershipChange, Setup, Step,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -164,8 +164,11 @@ impl Engine {
         let members_version = core.members.configuration.version;
         let coordinator = is_coordinator.then(|| {
             let compaction = Compaction::new(setup.cores, setup.auto_compaction);
-            let due =
-                Growth { log_bytes: setup.checkpoint_bytes, memory_bytes: setup.memory_bytes_max };
+            let due = Growth {
+                log_bytes: setup.checkpoint_bytes,
+                memory_bytes: setup.memory_bytes_max,
+                index_bytes: 0,
+            };
             let checkpoint = CheckpointDirector::new(base, due, setup.scales_wal_limit);
             let leases = Leases::new(are_keys_known);
             let (member_id, follower) =
@@ -222,6 +225,7 @@ impl Engine {
                 core.releases.insert(member, release);
             }
             Input::Persisted(turn) => self.log.persisted(core, turn, fx),
+            Input::Read(id, values) => core.loads.read_done(id, values),
             Input::Tick { logged_bytes } => {
                 self.growth.logged(logged_bytes);
                 self.tick(fx);
@@ -257,13 +261,15 @@ impl Engine {
         if self.core.is_stopping() && self.is_finished() {
             self.log.end(&mut self.core, fx);
         }
+        self.core.loads.schedule(self.core.limits.value_reads, fx);
         self.core.events_sent(fx);
         self.reports.usage(&mut self.core);
         self.core.lanes.deactivate_settled();
         // `Watches::advance` may have changed the revision that watchers wait for, and the
         // watermark may already have reached it. Reads of keys that just moved here may also be
         // pending.
-        let is_settled = self.update_awaited() && self.requests.is_empty();
+        let is_settled =
+            self.update_awaited() && self.requests.is_empty() && !self.core.loads.has_ready();
         let has_entries = self.coordinator.as_ref().is_some_and(|it| it.follower.has_new_entries);
         if !is_settled || self.has_batch() || has_entries || self.core.replies.has_drained() {
             self.core.want_turn();
@@ -379,6 +385,7 @@ impl Engine {
             && self.log.is_idle()
             && self.backpressure.is_empty()
             && self.requests.is_empty()
+            && self.core.loads.is_empty()
             && self.forwarding.can_exit(&self.core)
             && self.coordinator.as_ref().is_none_or(|it| it.is_quiet(&self.core))
     }
@@ -490,6 +497,8 @@ impl Engine {
     /// Advances long-running work by one bounded step, so that turns stay short.
     fn continue_incremental_work(&mut self, fx: &mut Effects) {
         self.core.send_chunk(self.chunk_bytes, fx);
+        self.requests.renew_budget();
+        self.resume_loaded(fx);
         self.requests.process_waiting(&mut self.core, fx);
         checkpoint::steps::evict_entries(&mut self.core);
         checkpoint::steps::share_leased_keys(&mut self.core);
@@ -539,6 +548,9 @@ impl Engine {
         };
         for state in &self.core.lanes {
             stats.keys += state.shard.store().keys();
+            let (hits, misses) = state.shard.store().cache_lookups();
+            stats.cache_hits += hits;
+            stats.cache_misses += misses;
             stats.put_bytes += state.shard.store().put_bytes();
             stats.allocated_bytes += state.shard.store().bytes();
             stats.bytes += state.shard.store().logical_bytes();

@@ -5,7 +5,7 @@ use cored_store::types::Revision;
 /// One core's statistics. Counters start at 0 on every startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreStats {
-    /// Memory for versions plus this core's share of the checkpoint, including indexes and other
+    /// Memory for versions plus this core's share of the checkpoint's blocks, including indexes and other
     /// overhead.
     pub allocated_bytes: usize,
     /// `dbSize`: bytes of keys and values, the unit of the quota. Overhead is excluded, because
@@ -20,6 +20,9 @@ pub struct CoreStats {
     pub collected: u64,
     /// Bytes of keys and values put.
     pub put_bytes: u64,
+    /// Values of the checkpoint that were found in the cache, and that were read from the disk.
+    pub cache_hits: u64,
+    pub cache_misses: u64,
     /// Events sent to watchers.
     pub events: u64,
     pub leases_expired: u64,
@@ -29,7 +32,7 @@ pub struct CoreStats {
     pub raft_applied: u64,
     /// Set only on lane 0's core.
     pub is_disk_full: bool,
-    /// Whether a corrupt block was found since startup. Set only on lane 0's core.
+    /// Whether the checkpoint has a corrupt block or value. Set only on lane 0's core.
     pub is_corrupt: bool,
     /// During a downgrade, whether this member still has data that the older release cannot read.
     /// Set only on lane 0's core.

@@ -22,12 +22,14 @@ mod imports;
 mod large_ranges;
 mod large_revisions;
 mod leases;
+mod loads;
 mod members;
 mod pages;
 mod roles;
 mod tenants;
 
-use cored_store::mvcc::base::{Base, BlockRef, MappedBlocks};
+use cored_store::mvcc::ValueRead;
+use cored_store::mvcc::base::{Base, BaseLoader, BlockRef, Source, ValueSettings};
 use cored_store::mvcc::build::MemorySink;
 use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId};
@@ -49,6 +51,8 @@ struct Node {
     log: Vec<Vec<(u8, Bytes)>>,
     /// For each core, the turns whose records are written but not yet reported as durable.
     written: Vec<VecDeque<u64>>,
+    /// The reads of values that each core has requested. The harness runs none by itself.
+    reads: VecDeque<(usize, LoadId, ValueRead)>,
     replies: BTreeMap<(u16, u64), Result<Reply, Error>>,
     /// The values of [`Effects::failed`].
     failed: Vec<(RequestId, Error)>,
@@ -127,6 +131,7 @@ impl Node {
             effects: (0..cores).map(|_| Effects::default()).collect(),
             log,
             written: vec![VecDeque::new(); usize::from(cores)],
+            reads: VecDeque::new(),
             replies: BTreeMap::new(),
             failed: Vec::new(),
             watch: Vec::new(),
@@ -189,6 +194,7 @@ impl Node {
             self.log[usize::from(lane.0)].push((stored.kind as u8, bytes.into()));
         }
         self.written[core].extend(fx.turn);
+        self.reads.extend(fx.reads.into_iter().map(|(id, read)| (core, id, read)));
         self.failed.extend(fx.failed);
         self.log_events.extend(fx.log_events);
         self.builds += usize::from(fx.build.is_some());
@@ -300,6 +306,13 @@ impl Node {
         self.turn(0, vec![Input::Move { range, to: LaneId(to) }]);
     }
 
+    /// Completes the requested checkpoint.
+    fn finish_build(&mut self) {
+        let build = self.build.take().expect("a requested build");
+        self.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
+        self.settle();
+    }
+
     fn tick(&mut self, ms: u64) {
         self.now_ms += ms;
         for core in 0..self.engines.len() {
@@ -319,16 +332,20 @@ fn put_op(key: &str, lease: i64) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
-/// Builds the requested checkpoint. `corrupt_file` may corrupt its file.
+/// Builds the requested checkpoint, without a cache. `corrupt_file` may corrupt its file.
 fn build_checkpoint(
     build: &CheckpointBuild,
     corrupt_file: impl FnOnce(&mut [u8], &[BlockRef]),
 ) -> Arc<Base> {
-    let mut file = MemorySink::new(1);
-    let rows = build.image(&mut file).expect("memory has no errors");
-    corrupt_file(&mut file.bytes, &rows);
-    let files = BTreeMap::from([(1, Arc::new(file.bytes) as MappedBlocks)]);
-    Arc::new(Base::open(build.at.revision, rows, files).expect("valid rows"))
+    let (settings, previous) = (ValueSettings::default(), build.base.as_deref());
+    let last = previous.and_then(|base| base.files().keys().last());
+    let mut file = MemorySink::new(last.map_or(1, |last| last.checkpoint + 1));
+    let image = build.image(&mut file, &settings, true).expect("memory has no errors");
+    corrupt_file(&mut file.bytes, &image.blocks);
+    let file: Arc<dyn Source> = Arc::new(file.bytes);
+    let loader =
+        BaseLoader::new(build.at.revision, image, (&settings, previous), &|_| Ok(file.clone()));
+    Arc::new(loader.and_then(BaseLoader::finish).expect("valid rows"))
 }
 
 fn two() -> Node {

@@ -53,8 +53,10 @@ impl Watches {
                 *event = Event::overflow(event.revision);
             }
         }
-        let large = events.iter().filter(|matched| matched.event.is_placeholder());
-        let pins = large.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
+        // These watchers will read the history, although they have not fallen behind.
+        let partial =
+            events.iter().filter(|it| it.event.is_placeholder() || it.event.lacks_previous);
+        let pins = partial.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
         pins.for_each(|pin| self.hub.pin(pin));
         self.hub.matched(events);
     }

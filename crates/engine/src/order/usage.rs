@@ -2,7 +2,7 @@
 //! changes at the end of a turn.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 
 use cored_store::tenants::MeterTable;
 
@@ -16,6 +16,7 @@ pub struct Usage {
     bytes: AtomicI64,
     /// Negative if there is no quota.
     quota_bytes: AtomicI64,
+    is_index_full: AtomicBool,
     /// The use of the limits per user and prefix.
     pub meters: MeterTable,
     pub(super) pins: Arc<Pins>,
@@ -24,7 +25,13 @@ pub struct Usage {
 impl Default for Usage {
     fn default() -> Usage {
         let (meters, pins) = Default::default();
-        Usage { bytes: 0.into(), quota_bytes: (-1).into(), meters, pins }
+        Usage {
+            bytes: 0.into(),
+            quota_bytes: (-1).into(),
+            is_index_full: false.into(),
+            meters,
+            pins,
+        }
     }
 }
 
@@ -42,6 +49,16 @@ impl Usage {
     pub fn make_space(&self, bytes: i64) -> bool {
         let wanted = self.bytes_in_use().saturating_add(bytes);
         self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
+    }
+
+    /// Whether this member's keys have outgrown its memory.
+    pub fn is_index_full(&self) -> bool {
+        self.is_index_full.load(Relaxed)
+    }
+
+    /// Returns the previous value.
+    pub fn set_index_full(&self, is_full: bool) -> bool {
+        self.is_index_full.swap(is_full, Relaxed)
     }
 
     pub fn is_half_full(&self) -> bool {

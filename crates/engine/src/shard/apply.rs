@@ -135,22 +135,44 @@ impl Shard {
         // Each watcher's range was compared with the key.
         outgoing.deliveries += matching.len() * (1 + key.len() / DELIVERY_KEY_BYTES);
         let wants_previous = matching.iter().any(|(_, previous)| *previous);
-        let bad_reads = self.store.bad_reads();
         // Do not use the key's latest version: a transaction can write a key and then delete it.
         let version = self.store.version_at(key, at).expect("just applied");
-        let mut event = self.event(version, wants_previous);
-        event.lacks_previous = wants_previous && self.store.bad_reads() != bad_reads;
+        let bad_reads = self.store.bad_reads();
+        let before = if wants_previous { self.store.before(key, at) } else { None };
+        // A change cannot wait for the disk. Watchers that need the value read it from the history.
+        let complete = match before {
+            Some(before) => self.store.read_cached(before, |before| event(&version, Some(&before))),
+            None => Some(event(&version, None)).filter(|_| self.store.bad_reads() == bad_reads),
+        };
+        let event = complete.unwrap_or_else(|| {
+            let mut event = event(&version, None);
+            event.lacks_previous = wants_previous;
+            event
+        });
         outgoing.push(&event);
     }
 
-    /// Builds a version's event, including the previous version if `previous` is set.
-    pub(super) fn event(&self, version: VersionRef<'_>, previous: bool) -> Event {
-        let (key, at) = (version.key, version.id());
-        let before = if previous { self.store.before(key, at) } else { None };
-        if version.is_tombstone() {
-            Event::delete(key, at.0, at.1, before.as_ref())
-        } else {
-            Event::put(&version, before.as_ref())
-        }
+    /// Builds a version's event, including the previous version if `previous` is set. Returns `None`
+    /// if a value is missing. Also returns the size of the keys and values.
+    pub(super) fn past_event(
+        &self,
+        version: VersionRef<'_>,
+        previous: bool,
+    ) -> (Option<Event>, usize) {
+        let before = if previous { self.store.before(version.key, version.id()) } else { None };
+        let bytes = version.kv_len() + before.map_or(0, |before| before.kv_len());
+        let before = before.map(|before| self.store.load(before));
+        let built = self.store.read_loaded(version, |version| match before {
+            Some(before) => Some(event(&version, Some(&before?))),
+            None => Some(event(&version, None)),
+        });
+        (built.flatten(), bytes)
+    }
+}
+
+fn event(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
+    match version.is_tombstone() {
+        true => Event::delete(version.key, version.modified, version.sub, before),
+        false => Event::put(version, before),
     }
 }

@@ -41,7 +41,8 @@ pub struct Outcome {
 
 impl Shard {
     /// Writes one key. Calls `take` to allocate the position, and appends the redo record to
-    /// `batch`. On error, nothing has changed and no revision was taken.
+    /// `batch`. On error, and with `None` for a [missing](cored_store::mvcc::Store::load) value,
+    /// nothing has changed and no revision was taken.
     pub fn put(
         &mut self,
         put: &pb::PutRequest,
@@ -49,7 +50,7 @@ impl Shard {
         take: &mut dyn FnMut() -> Position,
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
-    ) -> Result<Outcome, TxnError> {
+    ) -> Result<Option<Outcome>, TxnError> {
         self.sampler.record(&put.key);
         if put.lease != 0 || put.ignore_value || put.ignore_lease {
             txn::check_put(&ShardState::new(self, context), put)?;
@@ -65,8 +66,13 @@ impl Shard {
         let mut lease = LeaseId(put.lease);
         if put.prev_kv || put.ignore_value || put.ignore_lease {
             let before = self.store.latest(&put.key);
-            reply.prev_kv = before.filter(|_| put.prev_kv).map(|version| version.to_kv());
-            kept = before.filter(|_| put.ignore_value).map(|v| Bytes::copy_from_slice(v.value));
+            if let Some(before) = before.filter(|_| put.prev_kv || put.ignore_value) {
+                let Some(kv) = self.store.read_loaded(before, |it| it.to_kv()) else {
+                    return Ok(None);
+                };
+                kept = put.ignore_value.then(|| kv.value.clone());
+                reply.prev_kv = put.prev_kv.then_some(kv);
+            }
             if let Some(before) = before.filter(|_| put.ignore_lease) {
                 lease = before.lease;
             }
@@ -77,7 +83,7 @@ impl Shard {
         redo::begin_write(batch, at, 1);
         redo::put(batch, &put.key, value, create, version, lease);
         self.changed((at.revision, 0), &put.key, lease, outgoing);
-        Ok(Outcome { body: ReplyBody::Put(reply), at: Some(at), kept_bytes })
+        Ok(Some(Outcome { body: ReplyBody::Put(reply), at: Some(at), kept_bytes }))
     }
 
     /// Whether a request may delete more keys, counting all branches, than one turn can process
@@ -105,11 +111,14 @@ impl Shard {
         take: &mut dyn FnMut() -> Position,
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<Option<Outcome>, Error> {
         let bad_reads = self.store.bad_reads();
         let plan = txn::plan(&ShardState::new(self, context), request);
         if self.store.bad_reads() != bad_reads {
             return Err(Error::Corrupt);
+        }
+        if self.store.has_missed() {
+            return Ok(None);
         }
         let plan = plan?;
         let mut growth = Growth::default();
@@ -126,7 +135,11 @@ impl Shard {
         let Some(at) = taken else {
             let gate = context.current.max(self.highest());
             txn::fill_headers(&mut executed.response, gate);
-            return Ok(Outcome { body: ReplyBody::Txn(executed.response), at: None, kept_bytes });
+            return Ok(Some(Outcome {
+                body: ReplyBody::Txn(executed.response),
+                at: None,
+                kept_bytes,
+            }));
         };
         txn::fill_headers(&mut executed.response, at.revision.prev());
         redo::begin_write(batch, at, changed.len());
@@ -141,7 +154,7 @@ impl Shard {
             let lease = change.put.as_ref().map_or(LeaseId::NONE, |put| put.lease);
             self.changed((at.revision, sub), &change.key, lease, outgoing);
         }
-        Ok(Outcome { body: ReplyBody::Txn(executed.response), at: Some(at), kept_bytes })
+        Ok(Some(Outcome { body: ReplyBody::Txn(executed.response), at: Some(at), kept_bytes }))
     }
 
     /// Reports an executed transaction's reads to the load sampler, so that the balancer also sees
@@ -196,6 +209,10 @@ impl State for ShardState<'_, '_> {
 
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         self.shard.store.latest(key)
+    }
+
+    fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>> {
+        self.shard.store.load(row)
     }
 
     fn scan<'a>(

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use cored_store::lease;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, CorruptBlock};
-use cored_store::mvcc::{KeyChunk, ReplacedLayers, Store};
+use cored_store::mvcc::base::{Base, Corruption};
+use cored_store::mvcc::{HeldValues, KeyChunk, MissingValues, ReplacedLayers, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use cored_store::watch::{Registry, WatcherRange};
@@ -62,6 +62,17 @@ impl Shard {
 
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// See [`Store::hold`].
+    pub fn hold(&mut self, values: HeldValues) {
+        self.store.hold(values);
+    }
+
+    /// See [`Store::end_attempt`].
+    #[inline]
+    pub fn end_attempt(&mut self) -> Option<MissingValues> {
+        self.store.end_attempt()
     }
 
     /// Compacts the history below `at`; see [`Store::compact`].
@@ -164,10 +175,10 @@ impl Shard {
     /// Loads the leases of the owned keys from the checkpoint.
     ///
     /// # Errors
-    /// [`CorruptBlock`] for the first corrupt block with leased keys. Revoking a lease could then
+    /// [`Corruption`] for the first corrupt block with leased keys. Revoking a lease could then
     /// leave some of its keys behind, so none may be revoked until a restart can read all blocks,
     /// even if the `CORRUPT` alarm is cleared.
-    pub fn load_leases(&mut self) -> Result<(), CorruptBlock> {
+    pub fn load_leases(&mut self) -> Result<(), Corruption> {
         self.store.leased(&mut |key, lease| {
             let base = self.store.base().filter(|_| key.len() > self.limits.copied_key_bytes);
             match base.and_then(|base| base.held_key(key)) {

@@ -1,5 +1,6 @@
 //! Reads from one shard at one revision: ranges, history, and rows for cross-shard transactions.
-//! Range rows are encoded directly into the response.
+//! Range rows are encoded directly into the response. If a value is [missing](cored_store::mvcc::Store::load),
+//! a read continues to find the others that it needs, and its result is incomplete.
 
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
@@ -132,15 +133,16 @@ impl Shard {
         limits: ReadLimits,
         rows: &mut Rows,
     ) -> (bool, Option<Vec<u8>>) {
-        let mut fits = true;
+        let (mut fits, mut bytes) = (true, 0);
         let mut add = |version: VersionRef<'_>| {
             let version = txn::visible_row(request, version);
             let len = version.kv_len();
-            fits = rows.kvs.len() + len <= limits.bytes;
+            fits = bytes + len <= limits.bytes;
             if !fits {
                 return false;
             }
-            version.put_field(KVS_TAG, len, &mut rows.kvs);
+            bytes += field_bytes(len) as usize;
+            self.store.read_loaded(version, |it| it.put_field(KVS_TAG, len, &mut rows.kvs));
             rows.rows += 1;
             if rows.rows == 1 {
                 // Reserve assuming the other rows are the same size, to avoid repeated
@@ -167,16 +169,18 @@ impl Shard {
         rows: &mut Rows,
     ) -> bool {
         let mut response = pb::RangeResponse::default();
-        let most = txn::read_max(request);
-        let mut bytes = 0;
+        let (most, needs_values) = (txn::read_max(request), RowOrder::of(request).needs_values());
+        let (mut bytes, mut found) = (0, 0);
         let next = self.store.scan_some(keys, at, 2 * limits.keys, &mut |version| {
             if txn::passes_filters(request, version.create, version.modified) {
-                bytes += version.kv_len();
-                response.kvs.push(version.to_kv());
+                let version =
+                    if needs_values { version } else { txn::visible_row(request, version) };
+                (bytes, found) = (bytes + version.kv_len(), found + 1);
+                response.kvs.extend(self.store.read_loaded(version, |it| it.to_kv()));
             }
-            bytes <= limits.bytes && response.kvs.len() < most
+            bytes <= limits.bytes && found < most
         });
-        if bytes > limits.bytes || next.is_some() && response.kvs.len() < most {
+        if bytes > limits.bytes || next.is_some() && found < most {
             return false;
         }
         if coverage == Coverage::Whole {
@@ -221,11 +225,12 @@ impl Shard {
                             sliced.has_large_row = true;
                             return false;
                         }
-                        version.put_field(KVS_TAG, len, &mut sliced.kvs);
+                        self.store
+                            .read_loaded(version, |it| it.put_field(KVS_TAG, len, &mut sliced.kvs));
                     }
                 }
             }
-            !encodes || sliced.rows < slice.rows_max && sliced.kvs.len() < SLICE_BYTES
+            !encodes || sliced.rows < slice.rows_max && sliced.bytes < SLICE_BYTES as u64
         });
         SliceReply { next, cost_bytes: sliced.kvs.len(), ..sliced }
     }
@@ -242,14 +247,17 @@ impl Shard {
             }
             let shown = txn::visible_row(&slice.request, version);
             let row = if order.needs_values() { version } else { shown };
-            if after.is_none_or(|after| order.compare(&after, &row).is_lt()) {
+            sliced.cost_bytes += row.key.len() + row.value.len();
+            let row = if order.needs_values() { self.store.load(row) } else { Some(row) };
+            if let Some(row) = row
+                && after.is_none_or(|after| order.compare(&after, &row).is_lt())
+            {
                 sliced.rows += 1;
                 sliced.bytes += field_bytes(shown.kv_len());
                 if before.is_none_or(|before| order.compare(&row, &before).is_lt()) {
                     rows.push(row);
                 }
             }
-            sliced.cost_bytes += row.key.len() + row.value.len();
             sliced.cost_bytes < limits.bytes
         });
         if rows.len() > slice.rows_max {
@@ -259,7 +267,8 @@ impl Shard {
         if !slice.allows_large_rows && rows.iter().any(|row| row.kv_len() > LARGE_ROW_BYTES) {
             return SliceReply { has_large_row: true, ..sliced };
         }
-        SliceReply { next, sorted: rows.iter().map(VersionRef::to_kv).collect(), ..sliced }
+        let sorted = rows.iter().filter_map(|row| self.store.read_loaded(*row, |it| it.to_kv()));
+        SliceReply { next, sorted: sorted.collect(), ..sliced }
     }
 
     /// Returns the events in `range` from version `from` through revision `through`, up to about
@@ -273,19 +282,20 @@ impl Shard {
         limits: ReadLimits,
     ) -> HistoryReply {
         let mut events: Vec<Event> = Vec::new();
-        let (mut bytes, mut of_revision) = (0, 0);
+        let (mut count, mut bytes, mut of_revision, mut revision) = (0, 0, 0, from.0);
         let next = self.store.history_some(range, from, through, SKIPPED_MAX, &mut |version| {
-            if events.last().is_some_and(|last| last.revision != version.modified) {
+            if std::mem::replace(&mut revision, version.modified) != revision {
                 of_revision = 0;
             }
             let is_large = of_revision >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
-            let is_full = events.len() >= limits.keys || bytes > limits.bytes;
+            let is_full = count >= limits.keys || bytes > limits.bytes;
             if is_large || is_full && of_revision == 0 {
                 return false;
             }
-            let event = self.event(version, previous);
-            (bytes, of_revision) = (bytes + event.bytes(), of_revision + 1);
-            events.push(event);
+            let (event, event_bytes) = self.past_event(version, previous);
+            (count, of_revision) = (count + 1, of_revision + 1);
+            bytes += event.as_ref().map_or(event_bytes + size_of::<Event>(), Event::bytes);
+            events.extend(event);
             true
         });
         HistoryReply { events, next: next.unwrap_or((through.next(), 0)) }

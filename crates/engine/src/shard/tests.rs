@@ -1,4 +1,3 @@
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -6,8 +5,8 @@ use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::lease::Table;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, MappedBlocks};
-use cored_store::mvcc::build::{MemorySink, image};
+use cored_store::mvcc::base::{Base, BaseLoader, Source, ValueSettings};
+use cored_store::mvcc::build::{Build, MemorySink};
 use cored_store::redo::{ChangeRef, Reader, RecordRef};
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint, TxnError};
@@ -32,7 +31,10 @@ fn txn(shard: &mut Shard, ops: [Op; 2]) {
     };
     let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
     let outcome = shard.txn(&txn, context, &mut || Revision(2).into(), &mut batch, &mut outgoing);
-    assert_eq!(outcome.expect("etcd accepts this too").at, Some(Revision(2).into()));
+    assert_eq!(
+        outcome.expect("etcd accepts this too").expect("no value is missing").at,
+        Some(Revision(2).into())
+    );
 }
 
 fn put_leased() -> Op {
@@ -105,7 +107,8 @@ fn repeated_reads_in_a_transaction_are_limited() {
             let take = &mut || Revision(1002).into();
             let outcome = shard.txn(&of(count), context, take, &mut batch, &mut outgoing);
             assert_eq!(
-                outcome.map(|outcome| outcome.at.map(|at| at.revision)),
+                outcome
+                    .map(|outcome| outcome.expect("no value is missing").at.map(|at| at.revision)),
                 expected.map_err(Into::into)
             );
         }
@@ -232,7 +235,8 @@ fn a_transaction_in_several_turns_has_the_same_writes_and_response_as_in_one() {
 
         let (mut batch, mut outgoing) = (Vec::new(), OutgoingEvents::default());
         let outcome = shard.txn(&request, context, &mut || at.into(), &mut batch, &mut outgoing);
-        let ReplyBody::Txn(response) = outcome.expect("valid").body else {
+        let ReplyBody::Txn(response) = outcome.expect("valid").expect("no value is missing").body
+        else {
             panic!("a transaction")
         };
         assert_eq!(chunked.response, response, "seed {seed}");
@@ -274,9 +278,14 @@ fn take_checkpoint(shard: &mut Shard, at: i64) -> Arc<Base> {
     let frozen = shard.store().frozen().expect("just frozen").clone();
     let mut file = MemorySink::new(1);
     let base = shard.store().base().map(|base| &**base);
-    let blocks = image(&mut file, base, &[&*frozen], Revision::ZERO).expect("one block");
-    let files: BTreeMap<u64, MappedBlocks> = [(1, Arc::new(file.bytes) as MappedBlocks)].into();
-    let base = Arc::new(Base::open(Revision(at), blocks, files).expect("what was just built"));
+    let settings = ValueSettings::default();
+    let image = Build::new(base, &[&*frozen], Revision::ZERO, &settings).run(&mut file);
+    let file: Arc<dyn Source> = Arc::new(file.bytes);
+    let loader =
+        BaseLoader::new(Revision(at), image.expect("one block"), (&settings, None), &|_| {
+            Ok(file.clone())
+        });
+    let base = Arc::new(loader.and_then(BaseLoader::finish).expect("what was just built"));
     shard.swap(base.clone());
     base
 }
@@ -315,8 +324,9 @@ fn long_leased_keys_use_the_bytes_of_the_latest_checkpoint() {
     shard.begin(vec![KeyRange::all()], Some(&old));
     shard.load_leases().expect("not corrupt");
     let shared = |shard: &Shard, base: &Base| {
-        let block = base.bytes_of(0).as_ptr_range();
-        shard.keys_of(LeaseId(9)).iter().filter(|key| block.contains(&key.as_ptr())).count()
+        let is_held =
+            |key: &&Bytes| base.held_key(key).is_some_and(|it| it.as_ptr() == key.as_ptr());
+        shard.keys_of(LeaseId(9)).iter().filter(is_held).count()
     };
     (8..58).for_each(|at| put(&mut shard, at, &format!("k{at}"), 1, 9));
     assert_eq!(shared(&shard, &old), 3);

@@ -235,7 +235,7 @@ impl Cluster {
                 let owned: Vec<KeyRange> = first.engine.control().map.of_lane(lane).collect();
                 for range in &owned {
                     shard.store().scan(range, None, &mut |it| {
-                        keys.push(notation::key_value(it.key, it.value));
+                        keys.push(notation::key_value(it.key, it.value.bytes()));
                         true
                     });
                 }

@@ -9,7 +9,7 @@ use cored_engine::order::{Order, Role};
 use cored_engine::replay::{CheckpointState, Recovery};
 use cored_engine::{CheckpointBuild, CoreMessage, Effects, Engine, Input, Setup};
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, Image, MappedBlocks};
+use cored_store::mvcc::base::{Base, BaseLoader, FileId, Source, ValueSettings};
 use cored_store::mvcc::build::MemorySink;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
@@ -37,30 +37,25 @@ pub struct Core {
 #[derive(Clone, Default)]
 pub struct Checkpoint {
     pub manifest: Option<Manifest>,
-    files: BTreeMap<u64, MappedBlocks>,
-}
-
-struct File(Vec<u8>);
-
-impl Image for File {
-    fn bytes(&self) -> &[u8] {
-        &self.0
-    }
+    files: BTreeMap<u64, Arc<dyn Source>>,
 }
 
 impl Checkpoint {
     fn base(&self) -> Option<Arc<Base>> {
-        let Manifest { at, blocks, .. } = self.manifest.clone()?;
-        let files = self.files.clone().into_iter().collect();
-        Some(Arc::new(Base::open(at, blocks, files).expect("all files are there")))
+        let Manifest { at, image, .. } = self.manifest.clone()?;
+        let open = |file: FileId| Ok(Arc::clone(&self.files[&file.checkpoint]));
+        let settings = ValueSettings::default();
+        let loader = BaseLoader::new(at, image, (&settings, None), &open);
+        Some(Arc::new(loader.and_then(BaseLoader::finish).expect("all files are there")))
     }
 
     pub fn build(&mut self, build: &CheckpointBuild) -> Option<Arc<Base>> {
         let number = self.manifest.as_ref().map_or(1, |last| last.number + 1);
         let mut sink = MemorySink::new(number);
-        let blocks = build.image(&mut sink).expect("no errors in memory");
-        self.files.insert(number, Arc::new(File(sink.bytes)));
-        self.manifest = Some(build.manifest(number, 1, 1, blocks));
+        let image =
+            build.image(&mut sink, &ValueSettings::default(), true).expect("no errors in memory");
+        self.files.insert(number, Arc::new(sink.bytes));
+        self.manifest = Some(build.manifest(number, 1, 1, image));
         self.base()
     }
 }

@@ -1,27 +1,19 @@
 //! The epoll executor: a single-threaded tokio runtime.
 
-use std::fs;
 use std::future::Future;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, Interest, ReadBuf};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::task;
 use tokio::time::{Instant, Sleep};
-
-/// File-reading threads per executor. Only backups read files.
-const READERS_MAX: usize = 2;
 
 /// Runs `main` on a new runtime, exempt from tokio's cooperative budget. When that budget is used
 /// up, even a ready future returns `Pending`. [`Timer::set`] polls its timer only once, so it could
@@ -35,7 +27,6 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Outpu
     let runtime = Builder::new_current_thread()
         .enable_io()
         .enable_time()
-        .max_blocking_threads(READERS_MAX)
         .build_local(LocalOptions::default())?;
     Ok(runtime.block_on(task::unconstrained(main)))
 }
@@ -124,28 +115,5 @@ impl EventFd {
         let mut event = ready!(self.0.poll_read_ready(cx)).expect("the runtime is running");
         event.clear_ready();
         Poll::Ready(())
-    }
-}
-
-pub(super) struct File(Arc<fs::File>);
-
-impl File {
-    pub(super) fn open(path: &Path) -> io::Result<File> {
-        fs::File::open(path).map(|file| File(Arc::new(file)))
-    }
-
-    pub(super) async fn read_at(&self, offset: u64, len: usize) -> io::Result<BytesMut> {
-        let file = Arc::clone(&self.0);
-        let read = task::spawn_blocking(move || {
-            let mut bytes = BytesMut::zeroed(len);
-            file.read_exact_at(&mut bytes, offset).map(|()| bytes)
-        });
-        read.await.expect("reading does not panic")
-    }
-}
-
-impl AsFd for File {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
     }
 }

@@ -18,11 +18,8 @@ use std::future::Future;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::path::Path;
 use std::task::{Context, Poll};
 use std::time::Duration;
-
-use bytes::BytesMut;
 
 pub use glommio::{MEMLOCK_BYTES, prepare};
 
@@ -192,40 +189,6 @@ impl EventFd {
         match &mut self.0 {
             EventFdOf::Uring(event) => event.poll_event(cx),
             EventFdOf::Epoll(event) => event.poll_event(cx),
-        }
-    }
-}
-
-/// A file that is read without blocking the other tasks of the core.
-pub struct File(FileOf);
-
-enum FileOf {
-    Uring(ring::File),
-    Epoll(epoll::File),
-}
-
-impl File {
-    pub async fn open(path: &Path) -> io::Result<File> {
-        Ok(File(match current() {
-            Driver::Uring => FileOf::Uring(ring::File::open(glommio::ring(), path)?),
-            Driver::Epoll => FileOf::Epoll(epoll::File::open(path)?),
-        }))
-    }
-
-    /// Reads exactly `len` bytes at `offset`, or fails with [`io::ErrorKind::UnexpectedEof`].
-    pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<BytesMut> {
-        match &self.0 {
-            FileOf::Uring(file) => file.read_at(offset, len).await,
-            FileOf::Epoll(file) => file.read_at(offset, len).await,
-        }
-    }
-}
-
-impl AsFd for File {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        match &self.0 {
-            FileOf::Uring(file) => file.as_fd(),
-            FileOf::Epoll(file) => file.as_fd(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The io_uring instance in which a core waits for sockets, eventfds and files. It knows nothing
+//! The io_uring instance in which a core waits for sockets and eventfds. It knows nothing
 //! about tasks beyond their wakers.
 //!
 //! An operation is only queued when it starts. [`Ring::poll`] submits the queue, sleeps and
@@ -6,16 +6,13 @@
 //! only reports their readiness, so an idle connection holds no buffer.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
-use std::path::Path;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
-use std::{fs, io, mem};
+use std::{io, mem};
 
-use bytes::{Bytes, BytesMut};
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode, squeue};
 use rustix::event::PollFlags;
@@ -32,7 +29,7 @@ const CANCELLATION: u64 = u64::MAX;
 
 pub(super) struct Ring {
     ring: RefCell<IoUring>,
-    /// At most two per descriptor, plus the reads of files.
+    /// At most two per descriptor.
     operations: RefCell<Slab<Slot>>,
 }
 
@@ -124,9 +121,9 @@ impl Ring {
         self.start(Vec::new(), |_| poll.build())
     }
 
-    fn start_read(self: &Rc<Ring>, fd: BorrowedFd, offset: u64, len: u32) -> Operation {
+    fn start_read(self: &Rc<Ring>, fd: BorrowedFd, len: u32) -> Operation {
         self.start(vec![0; len as usize], |buffer| {
-            opcode::Read::new(Fd(fd.as_raw_fd()), buffer.as_mut_ptr(), len).offset(offset).build()
+            opcode::Read::new(Fd(fd.as_raw_fd()), buffer.as_mut_ptr(), len).build()
         })
     }
 }
@@ -255,7 +252,7 @@ pub(super) struct EventFd {
 
 impl EventFd {
     pub(super) fn new(ring: &Rc<Ring>, fd: OwnedFd) -> EventFd {
-        EventFd { read: ring.start_read(fd.as_fd(), 0, u64::BITS / 8), fd }
+        EventFd { read: ring.start_read(fd.as_fd(), u64::BITS / 8), fd }
     }
 
     /// Panics if the read fails, which requires an invalid descriptor.
@@ -263,40 +260,7 @@ impl EventFd {
         if let Err(error) = ready!(self.read.poll(cx)) {
             assert_eq!(error.kind(), io::ErrorKind::Interrupted, "reading an eventfd: {error}");
         }
-        self.read = self.read.ring.start_read(self.fd.as_fd(), 0, u64::BITS / 8);
+        self.read = self.read.ring.start_read(self.fd.as_fd(), u64::BITS / 8);
         Poll::Ready(())
-    }
-}
-
-pub(super) struct File {
-    file: fs::File,
-    ring: Rc<Ring>,
-}
-
-impl File {
-    pub(super) fn open(ring: Rc<Ring>, path: &Path) -> io::Result<File> {
-        Ok(File { file: fs::File::open(path)?, ring })
-    }
-
-    pub(super) async fn read_at(&self, offset: u64, len: usize) -> io::Result<BytesMut> {
-        let mut bytes = BytesMut::new();
-        while bytes.len() < len {
-            let rest = u32::try_from(len - bytes.len()).unwrap_or(u32::MAX);
-            let read = self.ring.start_read(self.as_fd(), offset + bytes.len() as u64, rest);
-            let count = poll_fn(|cx| read.poll(cx)).await?;
-            if count == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            let mut part = mem::take(&mut self.ring.operations.borrow_mut()[read.id].buffer);
-            part.truncate(count);
-            bytes.unsplit(Bytes::from(part).into());
-        }
-        Ok(bytes)
-    }
-}
-
-impl AsFd for File {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
     }
 }

@@ -216,20 +216,6 @@ fn more_sockets_than_the_ring_holds_can_wait_and_close() {
 }
 
 #[test]
-fn a_file_is_read_in_parts_and_not_beyond_its_end() {
-    on_each(|| async {
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        file.as_file().write_all(b"0123456789").expect("written");
-        let opened = File::open(file.path()).await.expect("opened");
-        assert_eq!(&opened.read_at(3, 4).await.expect("read")[..], b"3456");
-        let beyond = opened.read_at(8, 4).await.expect_err("past the end");
-        assert_eq!(beyond.kind(), io::ErrorKind::UnexpectedEof);
-        let missing = File::open(Path::new("/nowhere")).await.err().expect("nothing is there");
-        assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-    });
-}
-
-#[test]
 fn pending_tasks_are_dropped_with_their_executor() {
     on_each(|| async {
         let (client, mut stream) = sockets();

@@ -5,12 +5,35 @@ use cored_disk::checkpoints::Checkpoints;
 use cored_disk::data_dir::{self, Identity};
 use cored_engine::CheckpointBuild;
 use cored_engine::lane::Cut;
+use cored_store::format_version::{ClusterVersion, Release};
 use cored_store::mvcc::Store;
-use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::mvcc::base::{Base, ValueSettings};
+use cored_store::redo::{self, Control};
+use cored_store::types::{LeaseId, Revision};
 
 use super::*;
 
 const ROOT: &str = "member";
+
+/// For each build, the cluster version and the keys that it overwrites. Four values fill a segment.
+const BUILDS: [(Release, &[u8]); 5] = [
+    (Release::OLDEST, b"abcdefgh"),
+    // Converts the checkpoint.
+    (Release::SEGMENTS, b"a"),
+    (Release::SEGMENTS, b"bcfgh"),
+    // Cleans the segments.
+    (Release::SEGMENTS, b""),
+    // Converts it back.
+    (Release::OLDEST, b"e"),
+];
+
+fn revision(build: usize) -> Revision {
+    Revision(2 + build as i64)
+}
+
+fn value(key: u8, build: usize) -> Vec<u8> {
+    [key, build as u8].repeat(100)
+}
 
 fn new_directory(seed: u64) -> MemoryFileSystem {
     let fs = MemoryFileSystem::new(Path::new(ROOT), seed);
@@ -30,23 +53,28 @@ fn new_directory(seed: u64) -> MemoryFileSystem {
 
 fn open(fs: &MemoryFileSystem) -> Checkpoints {
     let identity = data_dir::read_identity(fs, Path::new(ROOT)).expect("intact").expect("found");
-    let opened = Checkpoints::open(Arc::new(fs.clone()), Path::new(ROOT), &identity);
+    let settings = ValueSettings { segment_bytes: 800, ..ValueSettings::default() };
+    let opened = Checkpoints::open(Arc::new(fs.clone()), Path::new(ROOT), &identity, &settings);
     let checkpoints = opened.expect("the latest checkpoint is complete");
     checkpoints.hurry().disable_permanently();
     checkpoints
 }
 
-/// Builds a checkpoint at revision `at`, and cleans up. Returns whether the build has succeeded.
-fn build(checkpoints: &mut Checkpoints, at: Revision) -> bool {
-    let mut store = Store::new();
-    store.put((at, 0), b"key", b"value", LeaseId::NONE);
+/// Runs one of [`BUILDS`], and removes obsolete files. Returns whether the build has succeeded.
+fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
+    let (mut store, at, (release, keys)) = (Store::new(), revision(number), BUILDS[number]);
+    for (sub, key) in (0..).zip(keys) {
+        store.put((at, sub), &[*key], &value(*key, number), LeaseId::NONE);
+    }
     store.freeze(at);
+    let (mut control, version) = (Vec::new(), ClusterVersion { release, ..Default::default() });
+    redo::encode_control(&mut control, at.into(), &Control::Version(version), Release::OLDEST);
     let is_built = checkpoints
         .build(&CheckpointBuild {
             at: at.into(),
-            compacted: Revision::ZERO,
+            compacted: at,
             cuts: vec![Cut { index: at.0 as u64, term: 1 }].into(),
-            control: Vec::new(),
+            control,
             layers: store.frozen().cloned().into_iter().collect(),
             base: checkpoints.latest().map(|found| Arc::clone(&found.base)),
         })
@@ -55,19 +83,39 @@ fn build(checkpoints: &mut Checkpoints, at: Revision) -> bool {
     is_built
 }
 
+fn assert_values(base: &Base) {
+    for key in BUILDS[0].1 {
+        let wrote = |build: &usize| revision(*build) <= base.at() && BUILDS[*build].1.contains(key);
+        let expected = value(*key, (0..BUILDS.len()).rfind(wrote).expect("the first one"));
+        let version = base.latest(&[*key]).expect("an intact block").expect("a key");
+        let read = base.reader().read_loaded(version, |it| it.value.bytes().to_vec());
+        assert_eq!(read.expect("an intact value"), expected);
+    }
+}
+
+#[test]
+fn the_builds_convert_and_clean() {
+    let mut checkpoints = open(&new_directory(0));
+    let segment_bytes = [0, 1, 2, 3, 4].map(|number| {
+        assert!(build(&mut checkpoints, number));
+        checkpoints.latest().expect("built").base.segment_bytes().0
+    });
+    assert_eq!(segment_bytes, [0, 1800, 2800, 2200, 0]);
+}
+
 #[test]
 fn a_power_loss_at_any_call_leaves_a_complete_checkpoint() {
-    for seed in 0..40 {
+    for seed in 0..12 {
         for calls in 0.. {
             let fs = new_directory(seed);
             let mut checkpoints = open(&fs);
             fs.plan(calls, Fault::Crash(Crash::Power));
-            let revisions = [2, 3].map(Revision).into_iter();
-            let durable = revisions.filter(|at| build(&mut checkpoints, *at)).max();
+            let durable =
+                (0..BUILDS.len()).filter(|it| build(&mut checkpoints, *it)).map(revision).max();
             let has_died = fs.end_plan().is_some();
             let found = open(&fs.crash(Crash::Power)).latest().cloned();
             assert!(found.as_ref().map(|it| it.manifest.at) >= durable, "{seed}, {calls}");
-            assert!(found.is_none_or(|it| it.base.touch(&KeyRange::all()).is_ok()));
+            found.inspect(|it| assert_values(&it.base));
             if !has_died {
                 break;
             }

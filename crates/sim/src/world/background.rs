@@ -8,7 +8,7 @@
 use std::io::ErrorKind::UnexpectedEof;
 
 use cored_disk::checkpoints::transfer::{Purpose, Request, Upload, UploadStep};
-use cored_disk::checkpoints::{BuildError, block_file};
+use cored_disk::checkpoints::{BuildError, Part};
 use cored_engine::{CheckpointBuild, Input, NeedsCheckpoint};
 use cored_handshake::CHECKPOINT;
 use cored_wal::disk::memory::Crash;
@@ -25,8 +25,8 @@ const IO_TIMEOUT_MS: u64 = 20_000;
 
 /// The number of file system calls of a member's first build, and of the syncs among them. Most
 /// jobs have fewer.
-const CALLS_MAX: u64 = 18;
-const SYNCS_MAX: u64 = 6;
+const CALLS_MAX: u64 = 26;
+const SYNCS_MAX: u64 = 8;
 
 /// Jobs run one at a time, in order.
 pub(crate) enum Job {
@@ -43,8 +43,9 @@ pub(crate) struct Download {
     /// The sender's side, until the stream ends.
     upload: Option<Upload>,
     received: Vec<u8>,
-    /// The time that each chunk takes at most.
-    chunk_ms: u64,
+    /// The longest pause, of which there is one whenever `received` has doubled. A pause after each
+    /// chunk would make a copy of hundreds of tiny segments take minutes.
+    pause_ms: u64,
     /// When the next chunk can arrive.
     next_ms: u64,
     timeout_ms: u64,
@@ -100,7 +101,7 @@ impl World {
                 _ if crash.is_some() => JobOutcome::Crashed,
                 Ok(outcome) => outcome,
                 Err(BuildError::Io { .. }) if has_fault => JobOutcome::Failed,
-                Err(BuildError::Corrupt(_) | BuildError::ReadBack { .. }) if self.is_corrupt => {
+                Err(BuildError::Corrupt(_) | BuildError::ReadBack(_)) if self.is_corrupt => {
                     JobOutcome::Failed
                 }
                 Err(BuildError::Replaced) => JobOutcome::Failed,
@@ -170,7 +171,10 @@ impl World {
         self.log(Actor::Member(self.members[at].id), what);
         dialed.ok()?;
         let sender = &self.members[peer as usize - 1];
-        let received = Request::read(&mut &request.encode()[..]).expect("a request round-trips");
+        let common = self.members[at].release.min(sender.release);
+        let request = request.for_peer(common);
+        let received =
+            Request::read(&mut &request.encode()[..], common).expect("a request round-trips");
         let source = sender.checkpoints.source(sender.order.clone());
         let (release, now_ms) = (self.members[at].release, sender.clock.now_ms(self.now_ms));
         Some(Download {
@@ -178,7 +182,7 @@ impl World {
             request,
             upload: Some(source.upload(received, release, now_ms)),
             received: Vec::new(),
-            chunk_ms: [1, 1, 50, 700][self.random.index(4)],
+            pause_ms: [1, 1, 50, 700][self.random.index(4)],
             next_ms: self.now_ms,
             timeout_ms: self.now_ms + IO_TIMEOUT_MS,
         })
@@ -199,8 +203,11 @@ impl World {
             match sender.release.run(|| upload.step(sender.clock.now_ms(self.now_ms))) {
                 Ok(UploadStep::Wait { .. }) => return sender.cores[0].woken = true,
                 Ok(UploadStep::Send(bytes)) => {
+                    let before = download.received.len().next_power_of_two();
                     download.received.extend(bytes);
-                    download.next_ms = self.now_ms + self.random.below(download.chunk_ms);
+                    if download.received.len() > before {
+                        download.next_ms = self.now_ms + self.random.below(download.pause_ms);
+                    }
                     download.timeout_ms = self.now_ms + IO_TIMEOUT_MS;
                 }
                 Ok(UploadStep::Done) => download.upload = None,
@@ -278,13 +285,25 @@ impl Member {
         }
     }
 
-    /// Flips a bit in a block of the latest checkpoint, which the next process then finds. Returns
-    /// false if there is no block.
+    /// Flips a bit in a block or a segment of the latest checkpoint. Returns false if there is none.
     pub(super) fn corrupt_checkpoint(&self, random: &mut Random) -> bool {
-        let blocks = self.checkpoints.latest().map_or(&[][..], |found| &found.manifest.blocks);
-        let Some(block) = blocks.get(random.index(blocks.len().max(1))) else { return false };
-        let path = block_file(self.checkpoints.path(), block.file);
-        self.directory.fs.flip_bit(&path, block.offset as usize + random.index(block.len as usize));
+        let Some(image) = self.checkpoints.latest().map(|found| &found.manifest.image) else {
+            return false;
+        };
+        let blocks = image.blocks.iter().map(|row| (row.file_id(), row.part()));
+        let parts: Vec<_> =
+            blocks.chain(image.segments().iter().map(|row| (row.file_id(), row.part()))).collect();
+        let Some((file, part)) = parts.get(random.index(parts.len().max(1))) else { return false };
+        let offset = part.start + random.below(part.end - part.start);
+        self.directory.fs.flip_bit(&self.checkpoints.file(*file), offset as usize);
         true
+    }
+
+    /// Verifies the latest checkpoint's files, as the server does periodically. Returns whether
+    /// they are intact.
+    pub(super) fn scrub(&self) -> bool {
+        let Some(base) = self.checkpoints.latest().map(|found| &found.base) else { return true };
+        Part::all(base.image()).all(|part| part.check(base, &mut || ()).is_ok())
+            && base.fault().is_none()
     }
 }

@@ -63,7 +63,7 @@ impl World {
                     Actor::Member(self.members[member].id),
                     format_args!("exits with code 16"),
                 );
-                self.members[member].binary = Release::NEXT;
+                self.members[member].binary = Release::OWN;
             }
             self.start(member);
         }

@@ -155,6 +155,9 @@ impl World {
             disk.set_odds(FaultRates::default());
             if !self.members[member].disks_stalled {
                 disk.finish_all();
+                if !self.members[member].cores[core].reads.is_empty() {
+                    self.finish_read((member, core));
+                }
             }
             self.run_core((member, core))?;
         }

@@ -417,7 +417,7 @@ fn compare_manifest(
     history: &History,
     early_compactions: &mut BTreeSet<Revision>,
 ) -> Result<(), Violation> {
-    let (at, manifest) = (build.at, build.manifest(0, 0, 0, Vec::new()));
+    let (at, manifest) = (build.at, build.manifest(0, 0, 0, Default::default()));
     let CheckpointState { control, members, .. } =
         CheckpointState::of(&manifest).expect("just encoded");
     if members.map(|it| it.version) < history.membership_version_at(manifest.cuts[0]) {
@@ -463,6 +463,13 @@ fn compare_blocks(base: &Base, rows: &Rows) -> Result<(), Violation> {
     let at = base.at();
     let found: Vec<_> = rows.keys().filter_map(|key| base.latest(key).ok()?).collect();
     compare_keys(format_args!("the checkpoint at {at}"), &found, rows.iter())?;
+    let mut reader = base.reader();
+    for version in base.history(&[KeyRange::all()], Revision::ZERO, at).flatten() {
+        let read = reader.read_loaded(version, |_| ());
+        read.map_err(|error| {
+            Violation::new(format!("the checkpoint at {at} lacks a value: {error}"))
+        })?;
+    }
     if base.live() != rows.len() as u64 || base.blocks().iter().any(|block| block.latest > at) {
         return Err(Violation::new(format!("the checkpoint at {at} has extra keys or versions")));
     }
@@ -474,10 +481,15 @@ fn compare_keys<'a>(
     found: &[VersionRef<'_>],
     expected: impl Iterator<Item = (&'a Bytes, &'a OwnedRow)> + Clone,
 ) -> Result<(), Violation> {
-    let found =
-        found.iter().map(|it| (it.key, it.modified, it.create, it.version, it.lease, it.value));
-    let expected = expected
-        .map(|(key, it)| (&key[..], it.modified, it.create, it.version, it.lease, &it.value[..]));
+    let summary = |value: &[u8]| (value.len(), crc32c::crc32c(value));
+    let found = found.iter().map(|it| {
+        let stored = it.stored().map(|value| (value.place.len as usize, value.place.crc));
+        let value = stored.unwrap_or_else(|| summary(it.value.bytes()));
+        (it.key, it.modified, it.create, it.version, it.lease, value)
+    });
+    let expected = expected.map(|(key, it)| {
+        (&key[..], it.modified, it.create, it.version, it.lease, summary(&it.value))
+    });
     if found.clone().eq(expected.clone()) {
         return Ok(());
     }

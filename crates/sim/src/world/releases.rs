@@ -1,4 +1,4 @@
-//! A simulated operator who does a rolling upgrade to the next release and then a downgrade, as in
+//! A simulated operator who does a rolling upgrade from the previous release and then a downgrade, as in
 //! the "Upgrades" section of `docs/operations/upgrades.md`. Sometimes a member is downgraded too
 //! early.
 
@@ -26,7 +26,7 @@ impl Member {
     /// The release this member would run if the operator made no mistake. New members get the
     /// latest of these.
     pub(super) fn intended_binary(&self) -> Release {
-        if self.is_too_early { Release::NEXT } else { self.binary }
+        if self.is_too_early { Release::OWN } else { self.binary }
     }
 
     /// The cluster version, if this member is serving and can report it.
@@ -57,31 +57,31 @@ impl World {
             return;
         }
         let (newer, older): (Vec<usize>, Vec<usize>) =
-            members.iter().partition(|at| self.members[**at].release == Release::NEXT);
+            members.iter().partition(|at| self.members[**at].release == Release::OWN);
         let all = |is: &dyn Fn(&Member) -> bool| members.iter().all(|at| is(&self.members[*at]));
-        let is_newer = all(&|member| member.has_version(Release::NEXT));
+        let is_newer = all(&|member| member.has_version(Release::OWN));
         let is_converted = all(&Member::is_converted);
         let makes_mistake = makes_mistake && self.random.one_in(4);
         let Operator { is_downgrading, has_enabled } = self.operator;
         if older.is_empty() && (is_newer || has_enabled && !is_converted) && makes_mistake {
             let member = self.any_of(&newer);
             self.members[member].is_too_early = true;
-            self.replace(member, Release::default());
+            self.replace(member, Release::OLDEST);
         } else if older.is_empty() && is_newer {
             if let Some(client) = self.clients.iter().position(Option::is_none) {
                 self.operator = Operator { is_downgrading: true, has_enabled: true };
-                self.send_request(client, Request::Downgrade { to: Some(Release::default()) });
+                self.send_request(client, Request::Downgrade { to: Some(Release::OLDEST) });
             }
         } else if !is_downgrading && !older.is_empty() {
             if makes_mistake && !newer.is_empty() {
                 self.operator.is_downgrading = true;
             } else {
                 let member = self.any_of(&older);
-                self.replace(member, Release::NEXT);
+                self.replace(member, Release::OWN);
             }
         } else if is_downgrading
             && (newer.is_empty() || has_enabled)
-            && all(&|member| member.has_version(Release::default()))
+            && all(&|member| member.has_version(Release::OLDEST))
         {
             // The downgrade is also over if the only member was downgraded too early, and others
             // have joined since.
@@ -89,7 +89,7 @@ impl World {
         } else if is_downgrading && !newer.is_empty() && (is_converted || !older.is_empty()) {
             let member = self.any_of(&newer);
             if !has_enabled || self.members[member].is_converted() {
-                self.replace(member, Release::default());
+                self.replace(member, Release::OLDEST);
             }
         }
     }
@@ -108,13 +108,13 @@ impl World {
     /// Upgrades a member that was downgraded too early. Returns whether there is one.
     pub(super) fn correct_mistakes(&mut self) -> bool {
         let early = self.present().find(|at| self.members[*at].is_too_early);
-        if let Some(early) = early.filter(|at| self.members[*at].binary < Release::NEXT) {
-            self.replace(early, Release::NEXT);
+        if let Some(early) = early.filter(|at| self.members[*at].binary < Release::OWN) {
+            self.replace(early, Release::OWN);
         }
         early.is_some()
     }
 
-    /// Upgrades the cluster to the next release, and downgrades it again.
+    /// Upgrades the cluster to this release, and downgrades it again.
     pub(super) fn change_release(&mut self) -> Result<(), EarlyStop> {
         let mut was_newer = false;
         for _ in 0..STEPS_MAX {
@@ -122,8 +122,8 @@ impl World {
                 let mut members = self.present().map(|at| &self.members[at]);
                 members.all(|member| member.has_version(release) && member.release == release)
             };
-            was_newer |= has(Release::NEXT);
-            if was_newer && has(Release::default()) {
+            was_newer |= has(Release::OWN);
+            if was_newer && has(Release::OLDEST) {
                 return self.downgrade_lagging_member();
             }
             self.operate(false);
@@ -140,11 +140,11 @@ impl World {
         let Some(leader) = self.leader() else { return Ok(()) };
         let Some((lagging, _)) = self.two_followers(leader) else { return Ok(()) };
         for member in self.present().filter(|at| *at != lagging) {
-            self.replace(member, Release::NEXT);
+            self.replace(member, Release::OWN);
             self.run_until_idle()?;
         }
         let Some(leader) = self.leader().filter(|it| *it != lagging) else { return Ok(()) };
-        self.members[lagging].binary = Release::NEXT;
+        self.members[lagging].binary = Release::OWN;
         self.crash(lagging, Crash::Kill);
         let id = self.members[lagging].id;
         let is_known = |world: &World| {
@@ -157,13 +157,13 @@ impl World {
         } else {
             self.isolate(lagging);
         }
-        let is_upgraded = |world: &World| world.members[leader].has_version(Release::NEXT);
+        let is_upgraded = |world: &World| world.members[leader].has_version(Release::OWN);
         // The leader does not upgrade the cluster if it has already lost contact with a member.
         if !self.work_a_while(is_upgraded)? {
             return Ok(());
         }
         let grant = Request::LeaseGrant { id: LeaseId(1), ttl_s: 30, user: None };
-        for request in [grant, Request::Downgrade { to: Some(Release::default()) }] {
+        for request in [grant, Request::Downgrade { to: Some(Release::OLDEST) }] {
             self.send_request_to((leader, 0), 0, request);
             self.work_until("a request gets no response", |world| world.clients[0].is_none())?;
         }
@@ -173,7 +173,7 @@ impl World {
         };
         if self.work_a_while(is_ready)? && self.leader() == Some(leader) {
             self.isolate(lagging);
-            self.members[lagging].binary = Release::default();
+            self.members[lagging].binary = Release::OLDEST;
             self.crash(lagging, Crash::Kill);
             // The member misses an entry, so the leader resumes after its last acknowledgement.
             self.send_request_to(

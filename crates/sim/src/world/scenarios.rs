@@ -190,7 +190,7 @@ impl World {
         self.paused.push((old, 1));
         for _ in 0..2 {
             let is_replaced = |world: &World| world.leaders().any(|it| it != old);
-            self.work_until("a leader with a stalled core is not replaced", is_replaced)?;
+            self.work_until("a leader with a stalled core is not repaired", is_replaced)?;
             let new = self.leaders().find(|it| *it != old).expect("just seen");
             self.write_at(new)?;
             self.members[new].order.leader().hand_to(Some(id));
@@ -515,8 +515,8 @@ impl World {
         Ok(())
     }
 
-    /// Corrupts a block in a member's latest checkpoint. The member may then reject requests, but
-    /// must not return wrong data, and must copy another member's checkpoint.
+    /// Corrupts a block or a value in a member's latest checkpoint. The member may then reject requests, but
+    /// must not return wrong data, and must repair the checkpoint.
     pub(super) fn corrupt_checkpoint(&mut self) -> Result<(), EarlyStop> {
         let member = self.any_member();
         if !self.members[member].corrupt_checkpoint(&mut self.random) {
@@ -525,13 +525,15 @@ impl World {
         let who = Actor::Member(self.members[member].id);
         self.log(who, format_args!("has a corrupt checkpoint"));
         self.is_corrupt = true;
-        self.crash(member, Crash::Kill);
-        self.digests.clear();
+        if self.random.coin() {
+            self.crash(member, Crash::Kill);
+        }
         for _ in 0..REPAIR_TRIES {
+            self.digests.clear();
             self.run_until_idle()?;
             self.send_to_member(member, 0, Request::HashKv { revision: 0 });
             self.run_until_idle()?;
-            if !self.digests.is_empty() {
+            if self.members[member].scrub() && !self.digests.is_empty() {
                 let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Corrupt as i32);
                 self.send_request(
                     0,

@@ -137,7 +137,7 @@ impl World {
         let task = self.choose_task();
         match task {
             Some(Task::Core(place)) => self.run_turn(place)?,
-            Some(Task::Disk(place)) => self.finish_write(place),
+            Some(Task::Disk(place)) => self.finish_io(place),
             // Messages come in bursts, and delivering one is much less work than a turn.
             Some(Task::Network) => {
                 (0..=self.network.len().min(64) / 4).for_each(|_| self.deliver_packet());
@@ -200,7 +200,8 @@ impl World {
         let member = &self.members[place.0];
         let disk = &member.disks[place.1];
         let is_stalled = member.disks_stalled || self.faults.stalled_disks.contains(&place);
-        disk.is_busy() && !is_stalled && !disk.in_flight().is_empty()
+        let has_reads = !member.cores[place.1].reads.is_empty();
+        !is_stalled && (has_reads || disk.is_busy() && !disk.in_flight().is_empty())
     }
 
     /// Runs a core to the end of its turn, unless it is preempted.
@@ -242,11 +243,30 @@ impl World {
     }
 
     /// Completes one of a disk's operations, in any order.
-    fn finish_write(&mut self, (member, disk): CoreIndex) {
+    fn finish_io(&mut self, place @ (member, disk): CoreIndex) {
+        let reads = self.members[member].cores[disk].reads.len();
+        let writes = self.members[member].disks[disk].in_flight().len();
+        if reads > 0 && self.random.index(reads + writes) < reads {
+            return self.finish_read(place);
+        }
         let (trace, member) = (self.trace(), &self.members[member]);
         let operation = self.random.index(member.disks[disk].in_flight().len());
         trace.disk_write(Actor::Disk(member.id, disk), &member.disks[disk], operation);
         member.disks[disk].finish(operation);
+    }
+
+    pub(super) fn finish_read(&mut self, (member, core): CoreIndex) {
+        let may_fail = self.faults.is_injecting && self.plan.disk_faults;
+        let fails = may_fail && self.is_due(self.settings.failed_read_period);
+        self.has_failed_read |= fails;
+        let (trace, core) = (self.trace(), &mut self.members[member].cores[core]);
+        let (id, read) = core.reads.swap_remove(self.random.index(core.reads.len()));
+        let bytes = read.bytes();
+        let values = read.run().inspect_err(|error| assert!(self.is_corrupt, "{error}"));
+        let values = values.ok().filter(|_| !fails);
+        let outcome = if values.is_some() { "reads" } else { "fails to read" };
+        trace.line(core.who, format_args!("{outcome} {bytes} bytes of values for {id:?}"));
+        core.inputs.push_back(Input::Read(id, values));
     }
 
     fn fire_timers(&mut self) {

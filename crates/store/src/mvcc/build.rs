@@ -6,44 +6,42 @@
 
 mod memory;
 mod merge;
+mod segments;
 #[cfg(test)]
 mod tests;
 
 pub use memory::MemorySink;
-#[cfg(test)]
-pub(super) use merge::feed;
-pub use merge::{Error, SortedVersions, image};
-
-use rkyv::rancor::Failure;
+pub use merge::{Build, SortedVersions};
 
 use bytes::Bytes;
 
 use super::base::{
-    Block, BlockRef, BlockStats, LongKey, VERSION_COST, VersionPlace, push_key, push_version,
-    split_key, tops,
+    Block, BlockRef, BlockStats, Image, LongKey, ReadError, VERSION_COST, ValueReader,
+    VersionPlace, push_key, push_version, split_key, tops,
 };
 use super::index::{common_prefix_len, hint};
+use super::value::{PLACE_BYTES, Value};
 use super::version::VersionRef;
 use crate::types::Revision;
 
-/// Target block size: small enough to verify in about 50 µs on first access, and large enough that
+/// Target block size: small enough that a checkpoint can reuse many blocks, and large enough that
 /// the descriptors need little memory.
 const BLOCK_BYTES: usize = 256 << 10;
 /// A key whose versions exceed this size is split across blocks, because block offsets are 32-bit.
 const PART_BYTES: usize = 64 << 20;
 
-/// Stores finished blocks.
+/// Stores finished blocks and segments. A build writes all its segments before its first block.
 pub trait Sink {
-    type Error: std::error::Error + 'static;
+    type Error: From<ReadError>;
 
-    /// Stores the next block in key order. Returns its file ID and offset.
+    /// Stores the next block in key order. Returns its file number and offset.
     fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Self::Error>;
 
-    /// Whether the old image is larger than memory. If so, its blocks are evicted after being
-    /// copied, so that they do not displace the readers' working set.
-    fn lacks_memory(&self) -> bool {
-        false
-    }
+    /// Appends to the segment with this ID, and starts it if necessary.
+    fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), Self::Error>;
+
+    /// Completes that segment. Returns its file number and offset.
+    fn end_segment(&mut self) -> Result<(u64, u64), Self::Error>;
 }
 
 /// Builds blocks from keys in ascending order.
@@ -52,6 +50,8 @@ pub trait Sink {
 /// and larger if a single key is. A key's versions share one block unless they exceed 64 MiB.
 pub struct Builder<'s, S> {
     sink: &'s mut S,
+    /// Reads the stored values, if the blocks must contain them.
+    reader: Option<ValueReader<'s>>,
     compacted: Revision,
     sizes: BlockSizes,
     open: OpenBlock,
@@ -61,10 +61,17 @@ pub struct Builder<'s, S> {
     scratch: Vec<u8>,
 }
 
-#[derive(Clone, Copy)]
-pub(super) struct BlockSizes {
-    pub(super) block: usize,
-    pub(super) part: usize,
+/// The target size of a block, and the size above which one key's versions are split.
+#[derive(Clone, Copy, Debug)]
+pub struct BlockSizes {
+    pub block: usize,
+    pub part: usize,
+}
+
+impl Default for BlockSizes {
+    fn default() -> BlockSizes {
+        BlockSizes { block: BLOCK_BYTES, part: PART_BYTES }
+    }
 }
 
 /// Buffered keys and versions that have not been written to a block yet.
@@ -95,7 +102,7 @@ struct Continuation {
 impl<'s, S: Sink> Builder<'s, S> {
     /// A builder that drops the versions made garbage by a compaction at `compacted`.
     pub fn new(sink: &'s mut S, compacted: Revision) -> Builder<'s, S> {
-        Builder::with_sizes(sink, compacted, BlockSizes { block: BLOCK_BYTES, part: PART_BYTES })
+        Builder::with_sizes(sink, compacted, BlockSizes::default())
     }
 
     pub(super) fn with_sizes(
@@ -104,7 +111,16 @@ impl<'s, S: Sink> Builder<'s, S> {
         sizes: BlockSizes,
     ) -> Builder<'s, S> {
         let (open, rows) = (OpenBlock::default(), Vec::new());
-        Builder { sink, compacted, sizes, open, rows, last: None, scratch: Vec::new() }
+        Builder {
+            sink,
+            reader: None,
+            compacted,
+            sizes,
+            open,
+            rows,
+            last: None,
+            scratch: Vec::new(),
+        }
     }
 
     /// Adds a key with its versions, oldest first. If the last reused block holds older versions of
@@ -125,11 +141,11 @@ impl<'s, S: Sink> Builder<'s, S> {
         if versions.is_empty() {
             return Ok(());
         }
-        let bytes: usize = versions.iter().map(bytes_at_most).sum();
+        let bytes: usize = versions.iter().map(|version| self.bytes_at_most(version)).sum();
         if continues || bytes > self.sizes.part && versions.len() > 1 {
             return self.add_parts(key, versions);
         }
-        self.open.push(key, versions);
+        self.open.push(key, versions, self.reader.as_mut())?;
         while self.open.size >= 2 * self.sizes.block {
             self.emit(
                 self.open.keys_for_block(self.sizes.block, self.sizes.block / 4),
@@ -148,7 +164,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         if !self.has_next_part() {
             self.step_to(&block.first_key);
         }
-        // The descriptor must not keep the older image's mapping alive.
+        // The descriptor must not keep the block in memory.
         let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
         self.rows.push(BlockRef { first_key, ..block });
         Ok(())
@@ -159,10 +175,17 @@ impl<'s, S: Sink> Builder<'s, S> {
         self.open.size > 0 && self.open.size < self.sizes.block / 4
     }
 
-    /// Writes the last block and returns all block descriptors, in key order.
-    pub fn finish(mut self) -> Result<Vec<BlockRef>, S::Error> {
+    /// Writes the last block. The image has no segments: it is in the format of release 0.3, which
+    /// every cluster version allows.
+    pub fn finish(mut self) -> Result<Image, S::Error> {
         self.flush()?;
-        Ok(self.rows)
+        Ok(Image { blocks: self.rows, segments: None })
+    }
+
+    /// Upper bound on a version's encoded size, excluding its key.
+    fn bytes_at_most(&self, version: &VersionRef<'_>) -> usize {
+        let has_place = matches!(version.value, Value::Stored(_)) && self.reader.is_none();
+        VERSION_COST + if has_place { PLACE_BYTES } else { version.value.len() }
     }
 
     /// Whether newer versions of the last key must follow.
@@ -201,13 +224,13 @@ impl<'s, S: Sink> Builder<'s, S> {
         while !left.is_empty() {
             let mut bytes = 0;
             let fits = left.iter().take_while(|version| {
-                bytes += bytes_at_most(version);
+                bytes += self.bytes_at_most(version);
                 bytes <= self.sizes.part
             });
             let (part, rest) = left.split_at(fits.count().max(1));
             let continuation =
                 Continuation { continues: self.has_next_part(), has_next_part: !rest.is_empty() };
-            self.open.push(key, part);
+            self.open.push(key, part, self.reader.as_mut())?;
             let tally = &mut self.open.keys[0].tally;
             *tally = if continuation.has_next_part { tally.part() } else { *tally };
             tally.garbage_from = garbage_from;
@@ -229,9 +252,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         };
         self.open.drain(count);
         self.scratch.clear();
-        let bytes =
-            rkyv::api::high::to_bytes_in::<_, Failure>(&block, std::mem::take(&mut self.scratch))
-                .expect("a block is far below the 2 GiB archive limit");
+        let bytes = block.encode(std::mem::take(&mut self.scratch));
         let (file, offset) = self.sink.block(&bytes)?;
         self.rows.push(BlockRef {
             file,
@@ -266,13 +287,22 @@ fn kept<'v, 'a>(versions: &'v [VersionRef<'a>], compacted: Revision) -> &'v [Ver
     }
 }
 
-/// Upper bound on a version's encoded size, excluding its key.
-fn bytes_at_most(version: &VersionRef<'_>) -> usize {
-    VERSION_COST + version.value.len()
+/// Whether [`kept`] drops a version that is not a tombstone, given the key's `next` one.
+fn is_garbage(
+    version: &VersionRef<'_>,
+    next: Option<&VersionRef<'_>>,
+    compacted: Revision,
+) -> bool {
+    version.modified < compacted && next.is_some_and(|next| next.modified <= compacted)
 }
 
 impl OpenBlock {
-    fn push(&mut self, key: &[u8], versions: &[VersionRef<'_>]) {
+    fn push(
+        &mut self,
+        key: &[u8],
+        versions: &[VersionRef<'_>],
+        mut reader: Option<&mut ValueReader<'_>>,
+    ) -> Result<(), ReadError> {
         let (start, first) = (self.heap.len(), self.versions.len());
         for (number, version) in versions.iter().enumerate() {
             let at = u32::try_from(self.heap.len()).expect("the buffer holds about two blocks");
@@ -280,13 +310,19 @@ impl OpenBlock {
             if number == 0 {
                 push_key(key, &mut self.heap);
             }
-            push_version(version, &mut self.heap);
+            match &mut reader {
+                Some(reader) => {
+                    reader.read_loaded(*version, |it| push_version(&it, &mut self.heap))?
+                }
+                None => push_version(version, &mut self.heap),
+            }
         }
         // The key's hint, each version's `places` and `order` elements, and the heap bytes.
         let size = 4 + versions.len() * (size_of::<VersionPlace>() + 4) + self.heap.len() - start;
         let tally = BlockStats::of(key, versions.iter().copied());
         self.keys.push(OpenKey { first, size, live: tally.live == 1, tally });
         self.size += size;
+        Ok(())
     }
 
     fn key(&self, k: usize) -> &[u8] {

@@ -1,11 +1,11 @@
 //! Encodes a version as an `mvccpb.KeyValue` straight from the store, so that the value is copied
-//! only once.
+//! only once. Except for the lengths, the value must be loaded.
 
 use bytes::BufMut;
 use cored_proto::mvccpb::KeyValue;
 use prost::encoding::encoded_len_varint;
 
-use super::{Checksum, VersionRef};
+use super::VersionRef;
 use crate::types::Revision;
 
 /// Field tags of `mvccpb.KeyValue`. As usual in protobuf, zero and empty fields are omitted.
@@ -18,13 +18,12 @@ const LEASE: u8 = 6 << 3;
 
 impl VersionRef<'_> {
     pub fn to_kv(&self) -> KeyValue {
-        self.verify();
         KeyValue {
             key: self.key.to_vec().into(),
             create_revision: self.create.0,
             mod_revision: self.modified.0,
             version: self.version,
-            value: self.value.to_vec().into(),
+            value: self.value.bytes().to_vec().into(),
             lease: self.lease.0,
         }
     }
@@ -32,15 +31,15 @@ impl VersionRef<'_> {
     #[inline]
     pub fn kv_len(&self) -> usize {
         let number = |n: i64| if n == 0 { 0 } else { 1 + encoded_len_varint(n as u64) };
-        let field = |bytes: &[u8]| match bytes.len() {
+        let field = |len: usize| match len {
             0 => 0,
             len => 1 + encoded_len_varint(len as u64) + len,
         };
-        field(self.key)
+        field(self.key.len())
             + number(self.create.0)
             + number(self.modified.0)
             + number(self.version)
-            + field(self.value)
+            + field(self.value.len())
             + number(self.lease.0)
     }
 
@@ -59,12 +58,11 @@ impl VersionRef<'_> {
 
     #[inline]
     fn put_after(&self, mut fields: FieldBuffer, out: &mut impl BufMut) {
-        self.verify();
         fields.put_bytes(KEY, self.key, out);
         fields.number(CREATE, self.create.0);
         fields.number(MODIFIED, self.modified.0);
         fields.number(VERSION, self.version);
-        fields.put_bytes(VALUE, self.value, out);
+        fields.put_bytes(VALUE, self.value.bytes(), out);
         fields.number(LEASE, self.lease.0);
         fields.put(out);
     }
@@ -72,7 +70,6 @@ impl VersionRef<'_> {
     /// Writes the `KeyValue` that etcd's backend stores for this version. For a tombstone, it
     /// contains only the key.
     pub fn put_value(&self, out: &mut impl BufMut) {
-        self.verify();
         self.as_stored().put_kv(out);
     }
 
@@ -82,7 +79,7 @@ impl VersionRef<'_> {
 
     fn as_stored(&self) -> Self {
         let modified = if self.is_tombstone() { Revision::ZERO } else { self.modified };
-        VersionRef { modified, checksum: Checksum::NONE, ..*self }
+        VersionRef { modified, ..*self }
     }
 }
 
@@ -167,13 +164,12 @@ mod tests {
                 let lease = LeaseId(n);
                 let version = VersionRef {
                     key,
-                    value,
+                    value: crate::mvcc::Value::Loaded(value),
                     create,
                     modified,
                     sub: 0,
                     version: n,
                     lease,
-                    checksum: Checksum::NONE,
                 };
                 let message = cored_proto::mvccpb::KeyValue {
                     key: Bytes::from_static(key),

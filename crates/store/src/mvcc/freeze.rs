@@ -1,5 +1,5 @@
 //! A store's side of checkpointing: freezing the active layer, swapping in the new checkpoint, and
-//! verifying the blocks of the base.
+//! checking the blocks of the base.
 //!
 //! ```text
 //! freeze at R   active          →  frozen up to R, active above
@@ -9,13 +9,12 @@
 use std::sync::Arc;
 
 use super::Store;
-use super::base::{Base, CorruptBlock};
+use super::base::{Base, Corruption};
 use super::frozen::FrozenView;
 use super::layer::Layer;
 use crate::types::{KeyRange, LeaseId, Revision};
 
-/// The data that a new checkpoint replaced. Dropping the last reference is slow: about 30 µs per
-/// MiB for a large checkpoint.
+/// The data that a new checkpoint replaced. Dropping the last reference is slow.
 #[derive(Debug)]
 pub struct ReplacedLayers {
     pub layer: Arc<Layer>,
@@ -96,36 +95,21 @@ impl Store {
 
     /// Visits every key whose latest version in the base has a lease. Reads only blocks that
     /// contain such keys.
-    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), CorruptBlock> {
+    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
         self.base.leased(visit)
     }
 
-    /// Verifies every base block that an operation on the latest versions in `range` could read, so
+    /// Whether the base has a corrupt block. Its keys are missing from all results.
+    pub fn has_bad_block(&self) -> bool {
+        self.base.get().is_some_and(|base| base.bad_block().is_some())
+    }
+
+    /// Checks every base block that an operation on the latest versions in `range` could read, so
     /// that the operation itself cannot fail.
-    pub fn touch(&self, range: &KeyRange) -> Result<(), CorruptBlock> {
+    pub fn touch(&self, range: &KeyRange) -> Result<(), Corruption> {
         match range.as_single() {
             Some(key) if self.active.find(key).is_some() => Ok(()),
-            Some(key) => self.touch_key(key, false).and_then(|()| self.base.touch(range)),
-            None => self.base.touch(range),
-        }
-    }
-
-    /// The [work](crate::work) of [`Store::touch`], in keys.
-    pub fn touch_work(&self, range: &KeyRange) -> usize {
-        self.base.get().map_or(0, |base| base.touch_steps(range))
-    }
-
-    /// The first corrupt block that any of the member's stores has read. Its keys are missing from
-    /// all later results.
-    pub fn fault(&self) -> Option<CorruptBlock> {
-        self.base.get()?.fault()
-    }
-
-    /// Checks that the latest version of `key` is intact. Its value is read only `with_value`.
-    pub fn touch_key(&self, key: &[u8], with_value: bool) -> Result<(), CorruptBlock> {
-        match self.base.get() {
-            Some(base) if self.active.find(key).is_none() => base.touch_key(key, with_value),
-            _ => Ok(()),
+            _ => self.base.touch(range),
         }
     }
 

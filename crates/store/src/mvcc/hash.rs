@@ -20,6 +20,9 @@ pub const REVISION_KEY_BYTES: usize = 17;
 /// The suffix that marks a tombstone's key.
 pub const TOMBSTONE: u8 = b't';
 
+/// This many bytes of a value count as another version.
+const BYTES_PER_VERSION: usize = 2 << 10;
+
 /// CRC-32C over all shards' [`Store::hash_records`], in version ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Digest(u32);
@@ -54,6 +57,8 @@ pub struct HashWalk {
     compacted: Revision,
     /// The iterator state in the base, once reading it has started.
     base: Option<HistoryMerge>,
+    /// The versions before `from` whose values were missing, with their keys.
+    unloaded: Vec<(VersionId, Vec<u8>)>,
 }
 
 impl HashWalk {
@@ -67,12 +72,17 @@ impl HashWalk {
     /// versions that survive compaction are included. The caller must then pass `compacted` as
     /// `kept_at`.
     pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
-        HashWalk { from: (Revision::FIRST, 0), through, kept_at, compacted, base: None }
+        let from = (Revision::FIRST, 0);
+        HashWalk { from, through, kept_at, compacted, base: None, unloaded: Vec::new() }
     }
 
     /// All records before this version ID have been returned.
     pub fn next(&self) -> VersionId {
-        self.from
+        self.unloaded.first().map_or(self.from, |(id, _)| *id)
+    }
+
+    pub fn lacks_values(&self) -> bool {
+        !self.unloaded.is_empty()
     }
 
     /// Must be called when the store's base or owned ranges change.
@@ -82,7 +92,8 @@ impl HashWalk {
 }
 
 impl Store {
-    /// Reads up to `versions_max` more versions, and passes their records to `each` in order.
+    /// Reads up to `versions_max` more versions, and passes their records to `each` in order. The
+    /// exception are records whose values are [missing](Store::load). The next call passes those.
     pub fn hash_records(
         &self,
         walk: &mut HashWalk,
@@ -91,18 +102,27 @@ impl Store {
     ) {
         let HashWalk { from, through, kept_at, compacted, .. } = *walk;
         let (mut seen, mut next) = (0, None);
-        let mut record = Vec::new();
+        let (mut record, unloaded) = (Vec::new(), std::mem::take(&mut walk.unloaded));
+        let mut add = |version: VersionRef<'_>| {
+            record.clear();
+            match self.read_loaded(version, |loaded| push_record(&loaded, &mut record)) {
+                Some(()) => each(version.id(), &record),
+                None => walk.unloaded.push((version.id(), version.key.to_vec())),
+            }
+        };
+        if !unloaded.is_empty() {
+            // A version can only vanish by a compaction or a range move, which restart the digest.
+            return unloaded.iter().filter_map(|(id, key)| self.version_at(key, *id)).for_each(add);
+        }
         let mut take = |version: VersionRef<'_>| {
-            if seen == versions_max {
+            if seen >= versions_max {
                 next = Some(version.id());
                 return false;
             }
-            seen += 1;
+            seen += 1 + version.value.len() / BYTES_PER_VERSION;
             let kept = || self.get_at(version.key, kept_at).map(|kept| kept.id());
             if version.modified > compacted || kept() == Some(version.id()) {
-                record.clear();
-                push_record(&version, &mut record);
-                each(version.id(), &record);
+                add(version);
             }
             true
         };

@@ -80,7 +80,7 @@ impl<'a> LayerMerge<'a> {
         };
         if in_base {
             debug_assert_eq!(self.base.peek().map(|key| key.key()), Some(first.key()));
-            self.base.pass();
+            self.base.advance();
         }
         Some(version.is_live().then(|| version.view(first.key())))
     }

@@ -6,7 +6,7 @@
 //! ```text
 //! active   in memory, takes writes              revisions above R          ┐
 //! frozen   in memory, immutable                 above B, up to R           ├─ read top down
-//! base     a mapped checkpoint, immutable       up to B                    ┘
+//! base     a checkpoint, immutable              up to B                    ┘
 //! ```
 //!
 //! B is the revision of the latest checkpoint. The frozen layer exists only while a new checkpoint
@@ -14,6 +14,8 @@
 //! the key at or below that revision. All of a member's stores share one base, and each reads only
 //! the keys it owns. After a range move, the new owner reads the range's frozen versions in the old
 //! owner's frozen layer.
+//!
+//! All keys are in memory. The base's large values are on disk, and must be [loaded](Store::load).
 //!
 //! A version's *ID* is its revision and its index within that revision. A deletion adds a
 //! *tombstone* version, and a key is *live* if its visible version is not a tombstone. *Garbage* is
@@ -23,6 +25,7 @@ mod layer;
 
 pub mod base;
 pub mod build;
+mod cache;
 mod compact;
 mod count;
 mod encode;
@@ -34,6 +37,7 @@ mod history;
 mod index;
 mod key_chunk;
 mod known_counts;
+mod loads;
 mod merge;
 mod owned_base;
 mod revisions;
@@ -43,14 +47,17 @@ mod tallies;
 mod tests;
 #[allow(unsafe_code)]
 mod thin_bytes;
+mod value;
 mod version;
 
-pub use base::Checksum;
+pub use cache::ValueCache;
 pub use freeze::ReplacedLayers;
 pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, revision_key};
 pub use key_chunk::KeyChunk;
 pub use known_counts::KeySetRevision;
 pub use layer::Layer;
+pub use loads::{HeldValues, MissingValues, ValueRead};
+pub use value::{Place, StoredValue, Value};
 pub use version::{VersionId, VersionRef};
 
 use std::fmt;
@@ -63,6 +70,7 @@ use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
 use known_counts::KnownCounts;
 use layer::LowerVersion;
+use loads::Attempt;
 use merge::LayerMerge;
 use owned_base::OwnedBase;
 use slots::{KeyEntry, SlotId};
@@ -98,8 +106,10 @@ pub struct Store {
     counts: KnownCounts,
     key_set: KeySetRevision,
     tallies: Tallies,
+    attempt: Attempt,
     put_bytes: u64,
     grown_bytes: u64,
+    grown_index_bytes: u64,
 }
 
 impl Default for Store {
@@ -131,8 +141,10 @@ impl Store {
             counts: KnownCounts::default(),
             key_set: KeySetRevision::default(),
             tallies: Tallies::default(),
+            attempt: Attempt::default(),
             put_bytes: 0,
             grown_bytes: 0,
+            grown_index_bytes: 0,
         }
     }
 
@@ -146,7 +158,7 @@ impl Store {
         value: &[u8],
         lease: LeaseId,
     ) -> (Revision, i64) {
-        self.tally(key, Some(value));
+        self.tally(key, Some(value.len()));
         let found = self.active.locate(key);
         let (before, lower) = match found {
             Ok(slot) => (self.active.slots.get(slot).live(), LowerVersion::NOTHING),
@@ -198,7 +210,7 @@ impl Store {
         version: i64,
         lease: LeaseId,
     ) {
-        self.tally(key, Some(value));
+        self.tally(key, Some(value.len()));
         let found = self.active.locate(key);
         // A version number above 1 implies that the key was live, so the base need not be read.
         let lower = match found {
@@ -270,7 +282,7 @@ impl Store {
     }
 
     /// Like [`Store::scan`], but charges every key that it examines, live or not. In a range,
-    /// values count too, because their blocks are prefetched. If it pauses because the turn of
+    /// values count too, because the caller may load them. If it pauses because the turn of
     /// `meter` is over, it returns the rest of the range.
     pub fn scan_metered<'a>(
         &'a self,
@@ -366,12 +378,12 @@ impl Store {
         self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
     }
 
-    /// The store's memory, including glibc's allocation rounding, plus its share of the base files.
+    /// The store's memory, including glibc's allocation rounding, plus its share of the base's blocks.
     /// O(1).
     pub fn bytes(&self) -> usize {
         self.active.bytes()
             + self.frozen().map_or(0, |layer| layer.bytes())
-            + self.base.file_bytes()
+            + self.base.block_bytes()
     }
 
     /// Total key and value bytes put since startup.
@@ -382,6 +394,11 @@ impl Store {
     /// Approximate total memory of all versions ever added. Never decreases.
     pub fn grown_bytes(&self) -> u64 {
         self.grown_bytes
+    }
+
+    /// What those versions add to the index of a checkpoint, at most.
+    pub fn grown_index_bytes(&self) -> u64 {
+        self.grown_index_bytes
     }
 
     /// Key and value bytes of all versions, including garbage that only a checkpoint removes. O(1).
@@ -423,8 +440,11 @@ impl Store {
         lower: LowerVersion,
     ) {
         assert!(at.0 > self.floor(), "{at:?} is not above the frozen layer");
-        self.grown_bytes +=
-            (VERSION_BYTES + key.len()) as u64 + u64::from(version.stats().value_bytes);
+        let value_bytes = version.stats().value_bytes as usize;
+        self.grown_bytes += (VERSION_BYTES + key.len() + value_bytes) as u64;
+        let is_inline = value_bytes <= base::ValueSettings::INLINE_BYTES;
+        let in_block = if is_inline { value_bytes } else { value::PLACE_BYTES };
+        self.grown_index_bytes += (base::VERSION_COST + key.len() + in_block) as u64;
         let (_, changes_key_set) = self.active.push(at, key, found, version, lower);
         if changes_key_set {
             self.key_set.raise(at.0);

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::base::{self, Base, BlockRef, CorruptBlock, History, HistoryMerge, KeyRef};
+use super::base::{self, Base, BlockRef, Corruption, History, HistoryMerge, KeyRef};
 use super::layer::LowerVersion;
 use super::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -22,7 +22,7 @@ pub(super) struct OwnedBase {
 /// counted once.
 #[derive(Clone, Copy, Default)]
 struct OwnedSizes {
-    file_bytes: u64,
+    block_bytes: u64,
     logical_bytes: u64,
     bytes_in_use: u64,
     /// Average key and value bytes per version, over the whole base.
@@ -66,8 +66,8 @@ impl OwnedBase {
     }
 
     /// Size of the owned blocks, including garbage.
-    pub(super) fn file_bytes(&self) -> usize {
-        self.sizes.file_bytes as usize
+    pub(super) fn block_bytes(&self) -> usize {
+        self.sizes.block_bytes as usize
     }
 
     /// Key and value bytes, including garbage.
@@ -86,7 +86,7 @@ impl OwnedBase {
         LowerVersion { live: self.base.is_some(), bytes }
     }
 
-    pub(super) fn touch(&self, range: &KeyRange) -> Result<(), CorruptBlock> {
+    pub(super) fn touch(&self, range: &KeyRange) -> Result<(), Corruption> {
         let Some(base) = &self.base else { return Ok(()) };
         self.parts(range).iter().try_for_each(|part| base.touch(part))
     }
@@ -161,7 +161,7 @@ impl OwnedBase {
     }
 
     /// Visits every owned key whose latest version has a lease.
-    pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), CorruptBlock> {
+    pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
         let Some(base) = &self.base else { return Ok(()) };
         base.leased(&mut |key, lease| {
             if self.of(key).is_some() {
@@ -192,7 +192,7 @@ impl OwnedBase {
             let own =
                 |row: &&BlockRef| range.end.as_deref().is_none_or(|end| &row.first_key[..] < end);
             for row in blocks[first..].iter().take_while(own) {
-                sizes.file_bytes += u64::from(row.len);
+                sizes.block_bytes += u64::from(row.len);
                 sizes.logical_bytes += row.bytes;
                 sizes.bytes_in_use += row.bytes - garbage_bytes(row, collected);
             }
@@ -237,14 +237,9 @@ impl<'a> OwnedKeys<'a> {
         self.query(|cursor, whole| cursor.compare(key, is_ahead && whole))
     }
 
+    #[inline]
     pub(super) fn advance(&mut self) {
         self.cursor.iter_mut().for_each(base::Cursor::advance);
-    }
-
-    /// Like [`OwnedKeys::advance`], for a key that was not read.
-    #[inline]
-    pub(super) fn pass(&mut self) {
-        self.cursor.iter_mut().for_each(base::Cursor::skip);
     }
 
     /// Runs a query on the cursor at the next key, moving on to later ranges and past corrupt
@@ -252,7 +247,7 @@ impl<'a> OwnedKeys<'a> {
     #[inline]
     fn query<T>(
         &mut self,
-        request: impl Fn(&mut base::Cursor<'a>, bool) -> Result<Option<T>, CorruptBlock>,
+        request: impl Fn(&mut base::Cursor<'a>, bool) -> Result<Option<T>, Corruption>,
     ) -> Option<T> {
         loop {
             let cursor = self.cursor.as_mut()?;

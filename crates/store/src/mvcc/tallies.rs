@@ -113,17 +113,17 @@ impl Store {
         }
     }
 
-    /// Must be called before a version is added. `value` is `None` for a tombstone.
+    /// Must be called before a version is added. `value_bytes` is `None` for a tombstone.
     #[inline]
-    pub(super) fn tally(&self, key: &[u8], value: Option<&[u8]>) {
+    pub(super) fn tally(&self, key: &[u8], value_bytes: Option<usize>) {
         if !self.has_limited_prefixes() {
             return;
         }
-        let counts =
-            |value: Option<&[u8]>| value.map_or([0; 2], |it| [(key.len() + it.len()) as i64, 1]);
+        let counts = |bytes: Option<usize>| bytes.map_or([0; 2], |it| [(key.len() + it) as i64, 1]);
         for (_, tally) in prefixes_of(&self.tallies.by_prefix, key) {
             if tally.next.as_deref().is_none_or(|next| key < next) {
-                let (old, new) = (counts(self.latest(key).map(|it| it.value)), counts(value));
+                let (old, new) =
+                    (counts(self.latest(key).map(|it| it.value.len())), counts(value_bytes));
                 tally.add([new[0] - old[0], new[1] - old[1]]);
             }
         }

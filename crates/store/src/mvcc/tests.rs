@@ -4,11 +4,13 @@ mod layers;
 mod memory;
 mod model;
 mod transcripts;
+mod values;
 mod walks;
 
 pub(super) use memory::Images;
 
-use super::{VersionId, VersionRef};
+use super::base::Base;
+use super::{Store, VersionId, VersionRef};
 use crate::types::{LeaseId, Revision};
 
 /// An owned copy of a version.
@@ -28,7 +30,29 @@ impl Row {
     }
 }
 
-pub(super) fn row(v: VersionRef<'_>) -> Row {
-    let (key, value) = (v.key.to_vec(), v.value.to_vec());
-    Row { key, value, create: v.create, at: v.id(), version: v.version, lease: v.lease }
+/// Copies `v`, and reads its value from `base` if necessary.
+pub(super) fn row(base: Option<&Base>, v: VersionRef<'_>) -> Row {
+    let value = match v.stored() {
+        Some(value) => base.expect("a base").reader().read(&value).expect("intact").to_vec(),
+        None => v.value.bytes().to_vec(),
+    };
+    Row {
+        key: v.key.to_vec(),
+        value,
+        create: v.create,
+        at: v.id(),
+        version: v.version,
+        lease: v.lease,
+    }
+}
+
+/// Ends an attempt, and provides the values that it lacked. Returns the number of reads.
+fn read_missing(store: &mut Store) -> usize {
+    let Some(mut missing) = store.end_attempt() else { return 0 };
+    let reads = missing.reads.len();
+    for read in missing.reads {
+        missing.held.add(read.run().expect("intact"));
+    }
+    store.hold(missing.held);
+    reads
 }

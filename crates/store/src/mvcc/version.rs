@@ -1,7 +1,7 @@
 //! A single version of a key: its packed in-memory form, and the [`VersionRef`] that readers get.
 
-use super::base::Checksum;
 use super::thin_bytes::{LENGTH_BYTES, ThinBytes};
+use super::value::Value;
 use crate::types::{LeaseId, Revision};
 
 /// A version's place in the global write order: revision and sub-revision.
@@ -169,17 +169,8 @@ impl<'a> PackedVersion<'a> {
             FIRST => (modified, 1),
             _ => (Revision::ZERO, 0),
         };
-        let value = &self.0[self.value_at()..];
-        VersionRef {
-            key,
-            value,
-            create,
-            modified,
-            sub,
-            version,
-            lease: self.lease(),
-            checksum: Checksum::NONE,
-        }
+        let value = Value::Loaded(&self.0[self.value_at()..]);
+        VersionRef { key, value, create, modified, sub, version, lease: self.lease() }
     }
 
     fn value_at(&self) -> usize {
@@ -205,7 +196,7 @@ pub(super) fn block_bytes(len: usize) -> usize {
 pub struct VersionRef<'a> {
     pub key: &'a [u8],
     /// Empty for a tombstone, but a live version's value can be empty too.
-    pub value: &'a [u8],
+    pub value: Value<'a>,
     /// Revision at which the key was created; zero for a tombstone.
     pub create: Revision,
     pub modified: Revision,
@@ -213,8 +204,6 @@ pub struct VersionRef<'a> {
     /// Number of puts since the key was created, including this one; zero for a tombstone.
     pub version: i64,
     pub lease: LeaseId,
-    /// For [`VersionRef::verify`], which whoever copies the version must call.
-    pub checksum: Checksum<'a>,
 }
 
 impl VersionRef<'_> {

@@ -209,13 +209,6 @@ impl<'a> Reader<'a> {
     }
 
     fn control(&mut self, tag: u8) -> Result<Control, DecodeError> {
-        if let [grant, next] = super::GRANTS
-            && tag == next
-        {
-            let grant = self.control(grant)?;
-            self.number()?;
-            return Ok(grant);
-        }
         if tag == OLD_EPOCH {
             // A restore needs neither the resume revision nor the barriers.
             return <(Revision, Vec<(u64, u64)>)>::get(self).map(|_| Control::NoOp);

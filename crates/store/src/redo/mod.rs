@@ -247,9 +247,6 @@ const MEMBERS_WITH_IDS: u8 = 13;
 const PART: u8 = 15;
 /// Precedes a record, with the [`Position::others`] of its position unless that is 0.
 const OTHERS: u8 = 16;
-/// The two tags of a lease grant: the real one, and the one used by `Release::NEXT`, a made-up
-/// release for upgrade tests whose grant has an extra dummy field.
-const GRANTS: [u8; 2] = [3, 22];
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
@@ -348,13 +345,9 @@ pub fn encode_control(out: &mut Vec<u8>, at: Position, control: &Control, releas
     if let Control::Source(source) = control {
         return encode_control(out, at, &Control::Member(source.to_member()), release);
     }
-    let is_next_grant = control.tag() == GRANTS[0] && release.knows(RECORDS, GRANTS[1]);
     release.check(RECORDS, control.tag());
-    begin(out, if is_next_grant { GRANTS[1] } else { control.tag() }, at);
+    begin(out, control.tag(), at);
     control.put_fields(out);
-    if is_next_grant {
-        number(out, 0);
-    }
 }
 
 #[cfg(test)]

@@ -35,8 +35,7 @@ impl Verdict {
         row: &VersionRef<'_>,
         meter: &Meter,
     ) -> bool {
-        let reads_value = compare.target == CompareTarget::Value as i32;
-        meter.bytes(if reads_value { row.value.len() } else { 0 });
+        meter.bytes(if reads_value(compare) { row.value.len() } else { 0 });
         self.add(compare, row)
     }
 
@@ -68,6 +67,11 @@ impl Verdicts {
     }
 }
 
+/// Whether the rows of a compare must be loaded.
+pub(super) fn reads_value(compare: &pb::Compare) -> bool {
+    compare.target == CompareTarget::Value as i32
+}
+
 /// Whether a key (`None` if missing) satisfies a compare. As in etcd, an unknown target compares
 /// equal to everything, and an unknown operator is always satisfied.
 fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
@@ -75,15 +79,12 @@ fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
     let number = |field: fn(&VersionRef<'_>) -> i64, operand: Option<i64>| {
         row.map_or(0, field).cmp(&operand.unwrap_or(0))
     };
-    if let Some(row) = row.filter(|_| compare.target == CompareTarget::Value as i32) {
-        row.verify();
-    }
     let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Value) => match (row, union) {
             (None, _) => return false,
-            (Some(row), Some(TargetUnion::Value(value))) => row.value.cmp(value.as_ref()),
+            (Some(row), Some(TargetUnion::Value(value))) => row.value.bytes().cmp(value.as_ref()),
             // A missing operand is the empty value, just as a missing integer is 0.
-            (Some(row), _) => row.value.cmp(&[]),
+            (Some(row), _) => row.value.bytes().cmp(&[]),
         },
         Ok(CompareTarget::Version) => number(
             |row| row.version,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::State;
 use crate::limits::Limits;
-use crate::mvcc::VersionRef;
+use crate::mvcc::{Value, VersionRef};
 use crate::redo::{Change, Chunk, Chunks, Write};
 use crate::types::{KeyRange, LeaseId, Revision};
 use crate::work::Meter;
@@ -103,14 +103,13 @@ impl GatheredState {
 pub(super) fn version<'a>((key, row): (&'a Bytes, &'a OwnedRow)) -> VersionRef<'a> {
     VersionRef {
         key,
-        value: &row.value,
+        value: Value::Loaded(&row.value),
         create: row.create,
         modified: row.modified,
         // Transactions do not use the sub-revision.
         sub: 0,
         version: row.version,
         lease: row.lease,
-        checksum: crate::mvcc::Checksum::NONE,
     }
 }
 
@@ -121,6 +120,10 @@ impl State for GatheredState {
 
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         self.latest.get_key_value(key).map(version)
+    }
+
+    fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>> {
+        Some(row)
     }
 
     fn scan<'a>(

@@ -57,7 +57,7 @@ impl Growth {
                     for unwritten in written.outside(&keys) {
                         for part in within(&unwritten, owned) {
                             store.scan_within(&part, Revision::MAX, &mut keys_left, &mut |row| {
-                                self.change(store, row.key, [-size(row.key, row.value), -1]);
+                                self.change(store, row.key, [-size(row.key, row.value.len()), -1]);
                                 true
                             });
                         }
@@ -96,7 +96,7 @@ impl Growth {
             Some(old) => {
                 self.change(store, &put.key, [put.value.len() as i64 - old.value.len() as i64, 0])
             }
-            None => self.change(store, &put.key, [size(&put.key, &put.value), 1]),
+            None => self.change(store, &put.key, [size(&put.key, put.value.len()), 1]),
         }
     }
 
@@ -109,6 +109,6 @@ impl Growth {
     }
 }
 
-fn size(key: &[u8], value: &[u8]) -> i64 {
-    (key.len() + value.len()) as i64
+fn size(key: &[u8], value_bytes: usize) -> i64 {
+    (key.len() + value_bytes) as i64
 }

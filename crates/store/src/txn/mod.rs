@@ -3,7 +3,8 @@
 //! [`plan`] does everything that can fail before anything is modified. It chooses the branches,
 //! evaluating all compares (nested ones too) against the state before the transaction, and
 //! validates their operations. [`execute`] cannot fail. Both run on a [`State`]: a single shard, or
-//! rows gathered from several. Planning [meters](crate::work) every read that execution repeats.
+//! rows gathered from several. Planning [meters](crate::work) every read that execution repeats,
+//! and [loads](State::load) every value that it needs.
 
 mod compare;
 pub mod cost;
@@ -29,6 +30,7 @@ use std::ops::Bound;
 use crate::limits::Limits;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::KeyValue;
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use pb::response_op::Response;
@@ -55,6 +57,9 @@ pub trait State {
 
     /// The key's latest version, if it is live.
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>>;
+    /// Returns `row` with its value, or `None` if that must be read from the disk first. The result
+    /// of [`plan`] is then meaningless. Once a value was loaded, this succeeds for it again.
+    fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>>;
     /// Visits the keys in `range` that are live at `at` (`None` means latest), in order, until
     /// `visit` returns false or `meter` is exhausted.
     fn scan<'a>(
@@ -226,13 +231,23 @@ fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
 
 fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) -> bool {
     let mut verdict = Verdict::default();
+    let range = LazyCell::new(|| KeyRange::from_request(&compare.key, &compare.range_end));
+    let mut has_missed = false;
+    let mut add =
+        |row| match if compare::reads_value(compare) { state.load(row) } else { Some(row) } {
+            Some(row) => verdict.add_metered(compare, &row, meter),
+            None => {
+                has_missed = true;
+                meter.bytes(row.value.len())
+            }
+        };
     if !compare.range_end.is_empty() {
-        let range = KeyRange::from_request(&compare.key, &compare.range_end);
-        state.scan(&range, None, meter, &mut |row| verdict.add_metered(compare, &row, meter));
+        state.scan(&range, None, meter, &mut add);
     } else if let Some(row) = state.get(&compare.key).filter(|_| !meter.is_exhausted()) {
-        verdict.add_metered(compare, &row, meter);
+        add(row);
     }
-    verdict.holds(compare)
+    // The later compares then request their values in the same attempt.
+    has_missed || verdict.holds(compare)
 }
 
 /// Checks that the put's lease exists, and that its key exists if `ignore_value` or `ignore_lease`
@@ -283,6 +298,7 @@ fn check_operations(
                 if kept_bytes - largest_bytes > KEPT_BYTES_MAX {
                     return Err(TxnError::RecordTooLarge);
                 }
+                state.get(&put.key).map(|row| state.load(row));
             }
             // As in etcd, the duplicate check ignores a delete whose `range_end` is "\0". A put can
             // therefore follow a delete of its key, and then has no value or lease to preserve.
@@ -332,7 +348,11 @@ fn check_response(
     for_each_operation(txn, &mut path.iter(), &mut |request| {
         let mut add = |row: VersionRef<'_>| {
             bytes += row_bytes(&row);
-            bytes <= RESPONSE_BYTES_MAX
+            let fits = bytes <= RESPONSE_BYTES_MAX;
+            if fits {
+                state.load(row);
+            }
+            fits
         };
         match request {
             Request::RequestRange(range) => {
@@ -342,7 +362,7 @@ fn check_response(
                     let mut selection = Selection::new(range, RESPONSE_BYTES_MAX, meter);
                     let is_written = written.filter(&keys, at, meter);
                     state.scan(&keys, at, meter, &mut |row| {
-                        is_written(row.key) || selection.add(row)
+                        is_written(row.key) || select(state, &mut selection, row).unwrap_or(true)
                     });
                     selection.into_response().0.into_iter().for_each(|row| _ = add(row));
                 }
@@ -377,6 +397,18 @@ fn check_response(
         if bytes > RESPONSE_BYTES_MAX { Err(TxnError::ResponseTooLarge) } else { check_work(meter) }
     })
 }
+
+/// Like [`Selection::add`], but returns `None` if the selection needs a value that is missing.
+fn select<'a>(
+    state: &'a impl State,
+    selection: &mut Selection<'_, 'a>,
+    row: VersionRef<'a>,
+) -> Option<bool> {
+    let row = if selection.compares_value_of(&row) { state.load(row)? } else { row };
+    Some(selection.add(row))
+}
+
+const LOADED: &str = "planning has loaded the value";
 
 /// The rows that a transaction writes and can read back. They must count toward the response size,
 /// or a small request could produce a huge response.
@@ -448,6 +480,10 @@ impl<S: State> Run<'_, S> {
         pb::TxnResponse { header, succeeded, responses }
     }
 
+    fn kv(&self, row: VersionRef<'_>) -> KeyValue {
+        self.state.load(row).expect(LOADED).to_kv()
+    }
+
     fn header(&self) -> Option<pb::ResponseHeader> {
         let revision = self.revision.map_or(0, |revision| revision.0);
         Some(pb::ResponseHeader { revision, ..Default::default() })
@@ -459,13 +495,13 @@ impl<S: State> Run<'_, S> {
         let mut lease = LeaseId(put.lease);
         if put.prev_kv || put.ignore_value || put.ignore_lease {
             let previous = self.state.get(&put.key);
-            if let (Some(row), true) = (&previous, put.ignore_value) {
-                value = row.value.to_vec().into();
+            if let (Some(row), true) = (previous, put.ignore_value) {
+                value = self.kv(row).value;
             }
             if let (Some(row), true) = (&previous, put.ignore_lease) {
                 lease = row.lease;
             }
-            response.prev_kv = previous.filter(|_| put.prev_kv).map(|row| row.to_kv());
+            response.prev_kv = previous.filter(|_| put.prev_kv).map(|row| self.kv(row));
         }
         let at = *self.revision.get_or_insert_with(&mut *self.take);
         self.state.put(at, &put.key, &value, lease);
@@ -478,7 +514,7 @@ impl<S: State> Run<'_, S> {
         let mut prev_kvs = Vec::new();
         if delete.prev_kv {
             self.state.scan(&range, None, &Meter::unlimited(), &mut |row| {
-                prev_kvs.push(row.to_kv());
+                prev_kvs.push(self.kv(row));
                 true
             });
         }
@@ -492,10 +528,12 @@ impl<S: State> Run<'_, S> {
         let meter = Meter::unlimited();
         let mut selection = Selection::new(request, usize::MAX, &meter);
         if !request.count_only {
-            self.state.scan(&keys, at, &meter, &mut |row| selection.add(row));
+            self.state.scan(&keys, at, &meter, &mut |row| {
+                select(self.state, &mut selection, row).expect(LOADED)
+            });
         }
         let (rows, more) = selection.into_response();
-        let kvs = rows.iter().map(|row| row.to_kv()).collect();
+        let kvs = rows.iter().map(|row| self.kv(*row)).collect();
         let count = self.state.count(&keys, at);
         pb::RangeResponse { header: self.header(), kvs, more, count }
     }

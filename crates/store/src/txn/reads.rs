@@ -9,7 +9,8 @@
 //! Each shard receives the rows collected so far, so it knows how many more a limit allows and
 //! copies only rows that can end up in the response. For a range deleted without `prev_kv`, a shard
 //! only *lists* the keys, one chunk per turn (R12). A visit pauses when it has done a turn's
-//! [work](crate::work), and continues in the next turn.
+//! [work](crate::work), and continues in the next turn. It also pauses at a row whose value is
+//! [missing](Store::load).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,11 +23,15 @@ use pb::request_op::Request;
 
 use super::gathered_state::{GatheredState, OwnedRow, version};
 use super::{Footprint, Growth, Plan, Selection, State as _, TxnError, Verdicts, WriteSet};
-use crate::mvcc::{Store, VersionRef};
+use crate::mvcc::{Store, VERSION_BYTES, Value, VersionRef};
 use crate::probe::probe_if;
 use crate::redo::{CHUNK_BYTES, Chunk};
 use crate::types::{KeyRange, Revision};
 use crate::work::Meter;
+
+/// How far a scan looks ahead of a missing value.
+const PREFETCHED_KEYS_MAX: usize = 2048;
+const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 
 /// A transaction's reads from the shards visited so far.
 #[derive(Clone, Default, Debug)]
@@ -51,7 +56,9 @@ pub struct TxnReads {
     paused: Option<Visit>,
     /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
     unlisted: VecDeque<(usize, KeyRange)>,
+    /// Half of the memory that their deletion needs, and of the index, which a checkpoint doubles.
     listed_bytes: usize,
+    index_bytes: usize,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
     pub growth: Growth,
@@ -170,7 +177,8 @@ impl TxnReads {
         let turn_keys = turn_work_keys.max(self.rows).saturating_sub(self.turn_keys);
         let meter = Meter::for_turn(turn_keys, txn_work_keys.saturating_sub(self.work_keys));
         let mut is_done = false;
-        while !is_done && !meter.is_turn_over() && self.rejection().is_none() {
+        while !is_done && !meter.is_turn_over() && !store.has_missed() && self.rejection().is_none()
+        {
             is_done = match self.plan {
                 None => self.compare(store, &mut visit, &meter),
                 Some(_) => self.read(store, &mut visit, &meter),
@@ -208,7 +216,9 @@ impl TxnReads {
         let compare = &self.compares[visit.begun - 1];
         let verdict = self.verdicts.of(compare);
         let mut add = |row| verdict.add_metered(compare, &row, meter);
-        visit.unread.extend(store.scan_metered(&part, None, meter, &mut add));
+        let loads =
+            Loads { needs_value: &|_| super::compare::reads_value(compare), rows_max: usize::MAX };
+        visit.unread.extend(loads.scan(store, (&part, None), meter, &mut add));
         false
     }
 
@@ -282,7 +292,8 @@ impl TxnReads {
         while let Some((index, range)) = self.unlisted.pop_front() {
             let mut chunk = Chunk::default();
             let next = budget.list(store, &range, &mut |key| chunk.delete(key));
-            self.listed_bytes += chunk.bytes().len();
+            self.listed_bytes += chunk.bytes().len() + chunk.count() * VERSION_BYTES / 2;
+            self.index_bytes = store.base().map_or(0, |base| base.index_bytes() as usize / 2);
             if chunk.count() > 0 {
                 self.reads[index].listed.get_or_insert_default().push(chunk);
             }
@@ -302,7 +313,7 @@ impl TxnReads {
         if self.work_keys > self.state.limits.txn_work_keys {
             return Some(TxnError::TooMuchWork);
         }
-        if self.listed_bytes > self.state.limits.deleted_key_bytes {
+        if self.listed_bytes + self.index_bytes > self.state.limits.deleted_key_bytes {
             return Some(TxnError::RecordTooLarge);
         }
         // Each operation reads at most one row beyond its limit.
@@ -391,8 +402,14 @@ impl OperationRead {
         let mut selection = Selection::new(&self.request, bytes_max - self.bytes, meter);
         let mut wants_more = before.iter().all(|(key, row)| selection.add(version((key, row))));
         let (mut rest, mut scanned) = (None, 0);
-        while wants_more && scanned < parts.len() && (scanned == 0 || !meter.is_turn_over()) {
-            rest = store.scan_metered(&parts[scanned], self.revision(), meter, &mut |row| {
+        let request = &self.request;
+        let needs_value = |row: &VersionRef<'_>| {
+            !request.keys_only && super::passes_filters(request, row.create, row.modified)
+        };
+        let loads = Loads { needs_value: &needs_value, rows_max: super::read_max(request) };
+        let can_continue = || !meter.is_turn_over() && !store.has_missed();
+        while wants_more && scanned < parts.len() && (scanned == 0 || can_continue()) {
+            rest = loads.scan(store, (&parts[scanned], self.revision()), meter, &mut |row| {
                 wants_more = selection.add(row);
                 wants_more
             });
@@ -400,7 +417,7 @@ impl OperationRead {
         }
         let mut rows = selection.into_rows();
         if self.request.keys_only {
-            rows.iter_mut().for_each(|row| row.value = b"");
+            rows.iter_mut().for_each(|row| row.value = Value::EMPTY);
         }
         let bytes = rows.iter().map(super::row_bytes).sum();
         self.bytes += if self.is_counted() { bytes } else { 0 };
@@ -409,6 +426,45 @@ impl OperationRead {
         }
         parts.drain(..if wants_more { scanned } else { parts.len() });
         rest.into_iter().for_each(|rest| parts.push_front(rest));
+    }
+}
+
+/// Which values a scan loads.
+struct Loads<'f> {
+    needs_value: &'f dyn Fn(&VersionRef<'_>) -> bool,
+    /// How many rows the caller can use at most.
+    rows_max: usize,
+}
+
+impl Loads<'_> {
+    /// Like [`Store::scan_metered`], but also pauses at the first row whose value is missing. It
+    /// then requests the values of the next rows too, so that they are read together.
+    fn scan<'a>(
+        &self,
+        store: &'a Store,
+        (range, at): (&'a KeyRange, Option<Revision>),
+        meter: &Meter,
+        each: &mut dyn FnMut(VersionRef<'a>) -> bool,
+    ) -> Option<KeyRange> {
+        let load = |row| if (self.needs_value)(&row) { store.load(row) } else { Some(row) };
+        let mut missing = None;
+        let rest = store.scan_metered(range, at, meter, &mut |row| {
+            let loaded = load(row);
+            missing = loaded.is_none().then_some(row.key);
+            loaded.is_some_and(&mut *each)
+        });
+        let Some(key) = missing else { return rest };
+        let rest = KeyRange { start: key.to_vec(), end: range.end.clone() };
+        // This is not charged, so that the disk does not decide whether a transaction is too large.
+        let (at, mut bytes) = (at.unwrap_or(Revision::MAX), 0);
+        store.scan_some(&rest, at, self.rows_max.min(PREFETCHED_KEYS_MAX), &mut |row| {
+            if (self.needs_value)(&row) {
+                bytes += row.value.len();
+                store.load(row);
+            }
+            bytes < PREFETCHED_BYTES_MAX
+        });
+        Some(rest)
     }
 }
 
@@ -433,9 +489,8 @@ pub(crate) fn within<'a>(
 }
 
 fn owned_row(row: &VersionRef<'_>) -> (Bytes, OwnedRow) {
-    row.verify();
     let owned = OwnedRow {
-        value: Bytes::copy_from_slice(row.value),
+        value: Bytes::copy_from_slice(row.value.bytes()),
         create: row.create,
         modified: row.modified,
         version: row.version,

@@ -8,7 +8,7 @@ use cored_proto::mvccpb::KeyValue;
 use pb::range_request::{SortOrder, SortTarget};
 
 use super::{ROW_BYTES, is_sorted, passes_filters};
-use crate::mvcc::VersionRef;
+use crate::mvcc::{Value, VersionRef};
 use crate::types::{LeaseId, Revision};
 use crate::work::{COMPARISON_BYTES, Meter};
 
@@ -38,6 +38,12 @@ impl<'r, 'a> Selection<'r, 'a> {
         let rows_max = rows_max.min(bytes_max / ROW_BYTES + 2);
         let replaces = limit > 0 && is_sorted(request);
         Selection { request, meter, rows: Vec::new(), rows_max, replaces, bytes: 0, bytes_max }
+    }
+
+    /// Whether `row` must be loaded before it is added, because the order depends on its value.
+    pub fn compares_value_of(&self, row: &VersionRef<'_>) -> bool {
+        RowOrder::of(self.request).needs_values()
+            && passes_filters(self.request, row.create, row.modified)
     }
 
     /// Adds the next row in key order. Returns whether more rows may be needed.
@@ -112,20 +118,19 @@ pub fn row_bytes(row: &VersionRef<'_>) -> usize {
 
 /// Strips the value if the request is `keys_only`.
 pub fn visible_row<'a>(request: &pb::RangeRequest, row: VersionRef<'a>) -> VersionRef<'a> {
-    if request.keys_only { VersionRef { value: b"", ..row } } else { row }
+    if request.keys_only { VersionRef { value: Value::EMPTY, ..row } } else { row }
 }
 
 pub fn version_of(kv: &KeyValue) -> VersionRef<'_> {
     VersionRef {
         key: &kv.key,
-        value: &kv.value,
+        value: Value::Loaded(&kv.value),
         create: Revision(kv.create_revision),
         modified: Revision(kv.mod_revision),
         // Sorting and filtering do not use the sub-revision.
         sub: 0,
         version: kv.version,
         lease: LeaseId(kv.lease),
-        checksum: crate::mvcc::Checksum::NONE,
     }
 }
 
@@ -162,7 +167,7 @@ impl RowOrder {
             SortTarget::Version => a.version.cmp(&b.version),
             SortTarget::Create => a.create.cmp(&b.create),
             SortTarget::Mod => a.modified.cmp(&b.modified),
-            SortTarget::Value => compare_bytes(a.value, b.value),
+            SortTarget::Value => compare_bytes(a.value.bytes(), b.value.bytes()),
         };
         let by_target = if self.descends { ascending.reverse() } else { ascending };
         by_target.then_with(|| compare_bytes(a.key, b.key))

@@ -182,7 +182,7 @@ fn nested_compares_see_the_state_before_the_transaction() {
     let success = vec![put("n", "1"), op(Request::RequestTxn(nested))];
     let txn = pb::TxnRequest { success, ..Default::default() };
     run(&mut state, &txn).expect("runs");
-    assert_eq!(state.get(b"seen").map(|row| row.value.to_vec()), Some(b"absent".to_vec()));
+    assert_eq!(state.get(b"seen").map(|row| row.value.bytes().to_vec()), Some(b"absent".to_vec()));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use crate::mvcc::{VersionId, VersionRef};
+use crate::mvcc::{Value, VersionId, VersionRef};
 use crate::types::Revision;
 
 /// `WatchResponse.events`: field 11, length-delimited.
@@ -20,7 +20,7 @@ pub struct Event {
     pub revision: Revision,
     pub sub: u32,
     pub delete: bool,
-    /// Whether a requested `prev_kv` may be missing because a checkpoint block is corrupt.
+    /// Whether a requested `prev_kv` is missing, because it is on the disk or in a corrupt block.
     pub lacks_previous: bool,
     /// An encoded `mvccpb.Event`. The first `plain_bytes` hold the type and `kv`, and the rest
     /// holds `prev_kv`, if any. The event without `prev_kv` is therefore a prefix.
@@ -46,13 +46,12 @@ impl Event {
         // In etcd's delete event, `kv` has only the key and the mod revision.
         let tombstone = VersionRef {
             key,
-            value: b"",
+            value: Value::EMPTY,
             create: Revision::ZERO,
             modified: revision,
             sub,
             version: 0,
             lease: crate::types::LeaseId::NONE,
-            checksum: crate::mvcc::Checksum::NONE,
         };
         Event::new(&tombstone, true, before)
     }
@@ -150,13 +149,12 @@ mod tests {
     fn version<'a>(value: &'a [u8], modified: i64, count: i64, lease: i64) -> VersionRef<'a> {
         VersionRef {
             key: b"key",
-            value,
+            value: Value::Loaded(value),
             create: Revision(modified - count + 1),
             modified: Revision(modified),
             sub: 3,
             version: count,
             lease: LeaseId(lease),
-            checksum: crate::mvcc::Checksum::NONE,
         }
     }
 

@@ -7,7 +7,7 @@ fn of_etcd() -> &'static [u8] {
 }
 
 fn copied(snapshot: &Snapshot<'_>) -> Vec<u8> {
-    file_of(|file| write(file, &snapshot.backup, versions(snapshot).into_iter().map(Ok)))
+    file_of(|file| write(file, &snapshot.backup, versions(snapshot).into_iter().map(Ok), None))
 }
 
 fn versions<'a>(snapshot: &Snapshot<'a>) -> Vec<VersionRef<'a>> {
@@ -66,7 +66,7 @@ fn reads_an_etcd_snapshot() {
     let latest = |key: &str| {
         *versions.iter().rev().find(|version| version.key == key.as_bytes()).expect("a key")
     };
-    assert_eq!(latest("key-3").value, b"again");
+    assert_eq!(latest("key-3").value.bytes(), b"again");
     assert_eq!((latest("key-3").version, latest("key-3").create), (2, Revision(4)));
     assert_eq!(latest("key-7").version, 1);
     assert_eq!(latest("tx/b").id(), (latest("tx/a").modified, 1));
@@ -120,7 +120,7 @@ fn sorts_by_key() {
 
 #[test]
 fn round_trips_an_empty_store() {
-    let bytes = file_of(|file| write(file, &Backup::default(), std::iter::empty()));
+    let bytes = file_of(|file| write(file, &Backup::default(), std::iter::empty(), None));
     let snapshot = Snapshot::open(&bytes).expect("valid");
     assert_eq!(snapshot.backup, Backup { revision: Revision::FIRST, ..Backup::default() });
     assert!(snapshot.by_key().expect("valid").next_into(&mut Vec::new()).is_none());

@@ -4,6 +4,7 @@ use std::io;
 
 use cored_store::format_version::Release;
 use cored_store::lease::LoggedLease;
+use cored_store::mvcc::base::ValueReader;
 use cored_store::mvcc::{VersionRef, revision_key};
 use cored_store::redo::{self, Control};
 use cored_store::types::{LeaseId, Revision};
@@ -14,13 +15,14 @@ use crate::backup::Backup;
 use crate::backup::bbolt::Writer;
 
 /// Writes all of etcd's buckets to `file`. Fails with [`io::ErrorKind::InvalidInput`] unless
-/// `versions` is in revision order.
+/// `versions` is in revision order. `reader` reads their values, unless all are loaded.
 pub fn write<'v>(
     file: &mut Writer<'_>,
     backup: &Backup,
     versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
+    reader: Option<ValueReader<'_>>,
 ) -> io::Result<()> {
-    keys(file, versions)?;
+    keys(file, versions, reader)?;
     let control = &backup.control;
     meta(file, control.compacted)?;
     let mut sorted: Vec<_> = control.leases.iter().collect();
@@ -70,6 +72,7 @@ fn extra_records(backup: &Backup) -> Vec<u8> {
 fn keys<'v>(
     file: &mut Writer<'_>,
     versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
+    mut reader: Option<ValueReader<'_>>,
 ) -> io::Result<()> {
     let (mut keys, mut value) = (file.bucket("key"), Vec::new());
     for version in versions {
@@ -79,7 +82,10 @@ fn keys<'v>(
             value.resize(version.value_len(), 0);
         } else {
             value.clear();
-            version.put_value(&mut value);
+            match &mut reader {
+                Some(reader) => reader.read_loaded(version, |it| it.put_value(&mut value))?,
+                None => version.put_value(&mut value),
+            }
         }
         let (key, len) = revision_key(version.id(), version.is_tombstone());
         keys.put(&key[..len], &value)?;

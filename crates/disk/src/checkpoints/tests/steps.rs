@@ -19,9 +19,8 @@ fn second(checkpoints: &Checkpoints) -> CheckpointBuild {
 /// Verifies the checkpoint that startup would find, either the first or the second, and returns its
 /// number.
 fn assert_intact(disk: &TestDirectory) -> u64 {
-    let found = Checkpoints::read(Arc::new(OsFileSystem), disk.directory.path(), &disk.identity)
-        .expect("a checkpoint");
-    let MappedCheckpoint { manifest, base } = latest(&found);
+    let found = disk.read();
+    let Checkpoint { manifest, base } = latest(&found);
     assert_eq!(base.touch(&KeyRange::all()), Ok(()));
     let is_second = manifest.at > Revision(KEYS as i64 + 1);
     let expected = if is_second { [Some(2), Some(1), Some(2)] } else { [Some(1), Some(1), None] };
@@ -47,17 +46,16 @@ fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
             let built = checkpoints.build(&build);
             let taken = steps::taken();
             steps::plan(None);
+            failed += usize::from(taken > step);
+            // The fault affects one step, so a build fails only if that step is not retried.
             if let Err(error) = &built {
-                assert!(error.is_full(), "step {step}: {error}");
-                failed += 1;
+                assert!(error.is_full() && first, "step {step}: {error}");
                 let left = disk.names();
-                // If only the identity could not be written, the published checkpoint stays.
-                let named = left.iter().any(|name| name == MANIFEST_1) || !first;
-                assert_eq!(left.len(), if named { 2 } else { 0 }, "step {step}: {left:?}");
-                if !first {
-                    assert_eq!(assert_intact(&disk), 1, "step {step}");
-                }
+                assert_eq!(left, [BLOCKS_1, MANIFEST_1], "only the identity was not written");
                 checkpoints.build(&build).unwrap_or_else(|error| panic!("step {step}: {error}"));
+            } else {
+                let left = disk.names();
+                assert_eq!(left.len(), if first { 2 } else { 4 }, "step {step}: {left:?}");
             }
             if first {
                 assert_eq!(latest(&disk.open()).base.keys(), KEYS as u64);
@@ -78,9 +76,10 @@ fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
 fn child_that_is_killed_at_a_step() {
     let Ok(argument) = std::env::var(CHILD) else { return };
     let (step, path) = argument.split_once(' ').expect("a step and a directory");
-    let identity = TestDirectory::new().identity;
+    let TestDirectory { identity, settings, .. } = TestDirectory::new();
     let mut checkpoints =
-        Checkpoints::open(Arc::new(OsFileSystem), Path::new(path), &identity).expect("a directory");
+        Checkpoints::open(Arc::new(OsFileSystem), Path::new(path), &identity, &settings)
+            .expect("a directory");
     let build = match checkpoints.latest() {
         Some(_) => second(&checkpoints),
         None => changes(&checkpoints, 0..KEYS, 1, true),

@@ -4,15 +4,23 @@ use std::sync::Arc;
 
 use cored_engine::order::Order;
 use cored_store::format_version::Release;
+use cored_store::types::{LaneId, Position};
 
 use super::*;
-use crate::checkpoints::tests::TestDirectory;
+use crate::checkpoints::tests::{
+    SEGMENT_1, SEGMENT_BYTES, TestDirectory, latest, scrub, value, write,
+};
 
 const JOIN: Purpose = Purpose::Join { must_lead: false };
 
+fn source_of(checkpoints: &Checkpoints) -> Source {
+    checkpoints.source(Arc::new(Order::new(2, 1, Position::START)))
+}
+
 /// The whole response, if no build completes in time.
-fn response(source: &Source, request: Request) -> Vec<u8> {
-    let (mut upload, mut now_ms) = (source.upload(request, Release::OWN, 0), 0);
+fn response(source: &Source, request: &Request) -> Vec<u8> {
+    let release = if request.is_extended { Release::OWN } else { Release::OLDEST };
+    let (mut upload, mut now_ms) = (source.upload(request.clone(), release, 0), 0);
     let mut sent = Vec::new();
     loop {
         match upload.step(now_ms).expect("it is all there") {
@@ -25,34 +33,40 @@ fn response(source: &Source, request: Request) -> Vec<u8> {
 
 #[test]
 fn a_request_round_trips_and_corruption_is_detected() {
-    let (_disk, checkpoints) = TestDirectory::with(10);
+    let (disk, mut checkpoints) = TestDirectory::with_segments(100);
+    disk.change(SEGMENT_1, |bytes| bytes[0] ^= 1);
+    scrub(&checkpoints).expect_err("a bit has flipped");
     let catch_up = Purpose::CatchUp { lane: LaneId(1), index: u64::MAX };
-    for purpose in [JOIN, Purpose::Join { must_lead: true }, catch_up, Purpose::Repair] {
-        let request = checkpoints.request(purpose).expect("needed");
+    let purposes = [JOIN, Purpose::Join { must_lead: true }, catch_up, Purpose::Repair];
+    for (purpose, release) in
+        purposes.into_iter().flat_map(|it| [(it, Release::OLDEST), (it, Release::OWN)])
+    {
+        let request = checkpoints.request(purpose).expect("needed").for_peer(release);
         let bytes = request.encode();
-        assert_eq!(Request::read(&mut &bytes[..]).ok(), Some(request));
+        assert_eq!(Request::read(&mut &bytes[..], release).ok(), Some(request));
         for at in 0..bytes.len() {
             let mut corrupt = bytes.clone();
             corrupt[at] ^= 4;
-            assert!(Request::read(&mut &corrupt[..]).is_err(), "byte {at}");
-            assert!(Request::read(&mut &bytes[..at]).is_err(), "{at} bytes");
+            assert!(Request::read(&mut &corrupt[..], release).is_err(), "byte {at}");
+            assert!(Request::read(&mut &bytes[..at], release).is_err(), "{at} bytes");
         }
     }
 }
 
 #[test]
 fn a_checkpoint_is_sent_only_if_it_is_useful() {
-    let (_from, checkpoints) = TestDirectory::with(10);
+    let (_from, mut checkpoints) = TestDirectory::with(10);
+    let hurry = checkpoints.hurry();
     let order = Arc::new(Order::new(2, 1, Position::START));
     let source = checkpoints.source(Arc::clone(&order));
-    let sends = |purpose| {
+    let mut sends = |purpose| {
         let request = checkpoints.request(purpose).expect("needed");
-        response(&source, request) != [NO_CHECKPOINT]
+        response(&source, &request) != [NO_CHECKPOINT]
     };
     assert!(!sends(Purpose::Join { must_lead: true }));
     let further = Purpose::CatchUp { lane: LaneId(1), index: u64::MAX };
     assert!(!sends(further) && !order.take_checkpoint_request());
-    let _other = checkpoints.hurry().await_checkpoint();
+    let _other = hurry.await_checkpoint();
     assert!(!sends(further));
     assert!(order.take_checkpoint_request(), "a newer one is requested for a waiting peer");
     order.set_evicted(LaneId(1), u64::MAX);
@@ -65,9 +79,9 @@ fn a_checkpoint_is_sent_only_if_it_is_useful() {
 #[test]
 fn a_member_resumes_from_a_peers_checkpoint() {
     let (_from, checkpoints) = TestDirectory::with(3000);
-    let (to, mut own) = TestDirectory::with(10);
+    let (to, mut own) = TestDirectory::with_corrupt_block(10);
     let request = own.request(Purpose::Repair).expect("needed");
-    let bytes = response(&checkpoints.source(Arc::new(Order::new(2, 1, Position::START))), request);
+    let bytes = response(&source_of(&checkpoints), &request);
     let before = own.latest().expect("made").manifest.number;
     assert!(matches!(own.receive(&request, &mut &[NO_CHECKPOINT][..]), Ok(None)));
     for torn in [0, 10, HEAD + 10, bytes.len() - 1] {
@@ -90,18 +104,99 @@ fn a_member_resumes_from_a_peers_checkpoint() {
 
 #[test]
 fn a_checkpoint_is_never_replaced_by_an_older_one() {
-    let (_from, older) = TestDirectory::with(10);
-    let (_to, mut own) = TestDirectory::with(20);
-    let source = older.source(Arc::new(Order::new(2, 1, Position::START)));
+    let (_from, mut older) = TestDirectory::with(10);
+    let (_to, mut own) = TestDirectory::with_corrupt_block(20);
+    let source = source_of(&older);
     let request = own.request(Purpose::Repair).expect("needed");
-    assert_eq!(response(&source, request), [NO_CHECKPOINT]);
-    let unrequested = response(&source, older.request(Purpose::Repair).expect("needed"));
+    assert_eq!(response(&source, &request), [NO_CHECKPOINT]);
+    let unrequested = response(&source, &older.request(JOIN).expect("needed"));
     let error = own.receive(&request, &mut &unrequested[..]).expect_err("it is older");
     assert!(error.to_string().contains("older than requested"), "{error}");
 
     let cut = own.latest().expect("made").manifest.cuts[1].index;
-    let needs = |index| own.request(Purpose::CatchUp { lane: LaneId(1), index }).is_some();
+    let mut needs = |index| own.request(Purpose::CatchUp { lane: LaneId(1), index }).is_some();
     assert!(!needs(cut) && needs(cut + 1));
+}
+
+#[test]
+fn a_peer_of_release_0_3_gets_the_old_request_and_no_segments() {
+    let (_disk, mut checkpoints) = TestDirectory::with_segments(100);
+    let request = checkpoints.request(JOIN).expect("needed").for_peer(Release::OLDEST);
+    let fields = [&[0; 11][..], &101_i64.to_le_bytes(), &[0; 8]].concat();
+    assert_eq!(request.encode(), [&fields[..], &crc32c::crc32c(&fields).to_le_bytes()].concat());
+    assert_eq!(response(&source_of(&checkpoints), &request), [NO_CHECKPOINT]);
+}
+
+/// Copies the latest checkpoint of `from`, and returns the size of the segments that were omitted.
+fn copy(from: &Checkpoints, to: &mut Checkpoints, purpose: Purpose) -> usize {
+    let request = to.request(purpose).expect("needed");
+    let bytes = response(&source_of(from), &request);
+    let mut rest = &bytes[..];
+    to.receive(&request, &mut rest).expect("valid").expect("a checkpoint");
+    assert!(rest.is_empty());
+    1 + Snapshot::of(&latest(from).manifest).bytes as usize - bytes.len()
+}
+
+#[test]
+fn an_interrupted_copy_resumes_after_the_completed_segments() {
+    let (_from, checkpoints) = TestDirectory::with_segments(256);
+    for restarts in [false, true] {
+        let to = TestDirectory::new();
+        let mut own = to.open();
+        let request = own.request(JOIN).expect("needed");
+        let bytes = response(&source_of(&checkpoints), &request);
+        let torn = bytes.len() - SEGMENT_BYTES - 100;
+        own.receive(&request, &mut &bytes[..torn]).expect_err("cut short in the third segment");
+        own.tidy_up();
+        assert_eq!(own.copied_segments(), 2);
+        if restarts {
+            own = to.open();
+        }
+        assert_eq!(copy(&checkpoints, &mut own, JOIN), 2 * SEGMENT_BYTES);
+        to.open().tidy_up();
+        let own = to.open();
+        assert!((0..256).all(|number| value(latest(&own), number) == Some(1)));
+    }
+}
+
+#[test]
+fn a_second_copy_omits_the_segments_that_the_receiver_has() {
+    // The last segment has padding.
+    let (_from, mut checkpoints) = TestDirectory::with_segments(191);
+    let to = TestDirectory::new();
+    assert_eq!(copy(&checkpoints, &mut to.open(), JOIN), 0);
+    let index = write(&mut checkpoints, 0..64, 2).expect("a checkpoint").manifest.cuts[0].index;
+    let catch_up = Purpose::CatchUp { lane: LaneId(0), index };
+    assert_eq!(copy(&checkpoints, &mut to.open(), catch_up), 2 * SEGMENT_BYTES);
+    to.open().tidy_up();
+    assert!(!to.file(SEGMENT_1).exists());
+    let own = to.open();
+    scrub(&own).expect("intact");
+    assert_eq!([0, 64, 190].map(|number| value(latest(&own), number)), [2, 1, 1].map(Some));
+}
+
+#[test]
+fn a_lost_value_is_fetched_from_a_peer() {
+    let (_from, checkpoints) = TestDirectory::with_segments(100);
+    let (to, mut own) = TestDirectory::with_segments(100);
+    assert!(own.request(Purpose::Repair).is_none());
+    to.change(SEGMENT_1, |bytes| bytes[1_000] ^= 1);
+    scrub(&own).expect_err("a bit has flipped");
+    write(&mut own, [], 0).expect("the other values move");
+    assert!(latest(&own).base.fault().is_some() && !latest(&own).base.needs_repair());
+
+    let request = own.request(Purpose::Repair).expect("needed");
+    assert_eq!(request.values, [((Revision(5), 0), "key-00000003".into())]);
+    let bytes = response(&source_of(&checkpoints), &request);
+    assert!(matches!(own.receive(&request, &mut &bytes[..]), Ok(None)), "no restart is needed");
+    assert_eq!(value(latest(&own), 3), Some(1));
+    assert!(latest(&own).base.needs_repair());
+
+    assert_eq!(write(&mut own, [], 0).expect("a checkpoint").base.fault(), None);
+    assert!(!to.file(SEGMENT_1).exists());
+    let own = to.open();
+    scrub(&own).expect("intact");
+    assert!((0..100).all(|number| value(latest(&own), number) == Some(1)));
 }
 
 #[test]

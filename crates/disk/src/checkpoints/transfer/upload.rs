@@ -1,35 +1,32 @@
 //! The sending side of a transfer, as a state machine that neither waits nor reads the clock.
 
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cored_engine::checkpoint_format::Snapshot;
 use cored_engine::order::Order;
 use cored_os::Clock;
 use cored_store::format_version::Release;
+use cored_store::mvcc::base::Base;
 
+use super::request::SegmentContent;
 use super::{CHECKPOINT_FOLLOWS, NO_CHECKPOINT, Purpose, Request};
-use crate::checkpoints::block_file::WaiterGuard;
 use crate::checkpoints::latest::LatestCheckpoint;
-use crate::checkpoints::{
-    BuildError, Checkpoints, MappedCheckpoint, ThrottleOverride, block_file, read_block,
-};
-use crate::file_system::{Access, FileSystem};
+use crate::checkpoints::writer::WaiterGuard;
+use crate::checkpoints::{Checkpoint, Checkpoints, PartStream, ThrottleOverride};
 
 /// How long a peer's request waits for a new checkpoint before the peer has to retry.
 pub const BUILD_TIMEOUT_MS: u64 = 10_000;
 
-/// How long the log entries that follow the checkpoint are retained after each block is sent. This
-/// gives the peer time to receive the next block, or to restart from the checkpoint.
+/// How long the log entries that follow the checkpoint are retained after each chunk is sent. This
+/// gives the peer time to receive the next one, or to restart from the checkpoint.
 const ENTRY_RETENTION_MS: u64 = 30_000;
 
 /// What a member needs to send its checkpoints while another thread builds new ones.
 #[derive(Clone)]
 pub struct Source {
-    fs: Arc<dyn FileSystem>,
-    path: PathBuf,
     latest: LatestCheckpoint,
     hurry: ThrottleOverride,
     order: Arc<Order>,
@@ -37,8 +34,7 @@ pub struct Source {
 
 impl Checkpoints {
     pub fn source(&self, order: Arc<Order>) -> Source {
-        let (fs, path) = (Arc::clone(&self.fs), self.path.clone());
-        Source { fs, path, latest: self.shared(), hurry: self.hurry(), order }
+        Source { latest: self.shared(), hurry: self.hurry(), order }
     }
 }
 
@@ -52,7 +48,7 @@ impl Source {
         clock: Clock,
         ring: impl Fn(),
     ) -> io::Result<()> {
-        let mut upload = self.upload(Request::read(peer)?, release, clock.now_ms());
+        let mut upload = self.upload(Request::read(peer, release)?, release, clock.now_ms());
         loop {
             let (builds, now_ms) = (self.latest.builds(), clock.now_ms());
             match upload.step(now_ms)? {
@@ -94,11 +90,10 @@ enum Stage {
         _unthrottled: WaiterGuard,
     },
     Declining,
-    /// Holding the image keeps its blocks on the disk.
-    Sending {
-        found: MappedCheckpoint,
-        next_block: usize,
-    },
+    /// Holding the base keeps its files on the disk.
+    Sending(PartStream),
+    /// The number of requested values that were sent.
+    SendingValues(Arc<Base>, usize),
     Done,
 }
 
@@ -110,14 +105,14 @@ pub enum UploadStep {
         until_ms: u64,
     },
     /// Take the next step once the connection has accepted these bytes.
-    Send(Vec<u8>),
+    Send(Bytes),
     Done,
 }
 
 impl Upload {
-    /// Fails if a block cannot be read or is corrupt. The caller then closes the connection.
+    /// Fails if a file cannot be read or is corrupt. The caller then closes the connection.
     pub fn step(&mut self, now_ms: u64) -> io::Result<UploadStep> {
-        let Source { fs, path, order, .. } = &self.source;
+        let order = &self.source.order;
         match &mut self.stage {
             Stage::Waiting { until_ms, .. } => {
                 let until_ms = *until_ms;
@@ -126,21 +121,23 @@ impl Upload {
             }
             Stage::Declining => {
                 self.stage = Stage::Done;
-                Ok(UploadStep::Send(vec![NO_CHECKPOINT]))
+                Ok(UploadStep::Send(vec![NO_CHECKPOINT].into()))
             }
-            Stage::Sending { found, next_block } => {
+            Stage::Sending(parts) => {
                 order.keep_for_copy(now_ms + ENTRY_RETENTION_MS);
-                let Some(row) = found.manifest.blocks.get(*next_block) else {
-                    self.stage = Stage::Done;
+                Ok(parts.next_chunk()?.map_or(UploadStep::Done, UploadStep::Send))
+            }
+            Stage::SendingValues(base, sent) => {
+                let Some((id, key)) = self.request.values.get(*sent) else {
                     return Ok(UploadStep::Done);
                 };
-                *next_block += 1;
-                let path = block_file(path, row.file);
-                let block = read_block(&*fs.open(&path, Access::Read)?, &path, row);
-                if let Err(BuildError::ReadBack { .. }) = block {
-                    found.base.report_corrupt(*next_block - 1);
-                }
-                Ok(UploadStep::Send(block.map_err(io::Error::other)?.to_vec()))
+                *sent += 1;
+                let encode = |value: &[u8]| [&(value.len() as u32).to_le_bytes(), value].concat();
+                let found = base.version_at(key, *id).ok().flatten();
+                let read = found.and_then(|it| {
+                    base.reader().read_loaded(it, |it| encode(it.value.bytes())).ok()
+                });
+                Ok(UploadStep::Send(read.unwrap_or_else(|| encode(&[])).into()))
             }
             Stage::Done => Ok(UploadStep::Done),
         }
@@ -150,11 +147,15 @@ impl Upload {
     fn choose(&mut self, now_ms: u64, until_ms: u64) -> UploadStep {
         let Source { latest, order, hurry, .. } = &self.source;
         let (stage, bytes) = match latest.get().filter(|found| self.is_enough(found)) {
+            Some(found) if !self.request.values.is_empty() => {
+                (Stage::SendingValues(found.base, 0), vec![CHECKPOINT_FOLLOWS])
+            }
             Some(found) => {
                 let revision = found.manifest.at.0;
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
-                (Stage::Sending { found, next_block: 0 }, bytes.concat())
+                let is_wanted = |row: &_| !self.request.segments.contains(&SegmentContent::of(row));
+                (Stage::Sending(PartStream::new(found.base, is_wanted)), bytes.concat())
             }
             None if now_ms < until_ms => {
                 order.request_checkpoint();
@@ -167,12 +168,15 @@ impl Upload {
             // No peer is waiting any more, so withdraw the request for another checkpoint.
             let _ = order.take_checkpoint_request();
         }
-        UploadStep::Send(bytes)
+        UploadStep::Send(bytes.into())
     }
 
     /// Whether a checkpoint satisfies the request, the peer can read it, and this member still has
     /// all log entries after it.
-    fn is_enough(&self, MappedCheckpoint { manifest, .. }: &MappedCheckpoint) -> bool {
+    fn is_enough(&self, Checkpoint { manifest, .. }: &Checkpoint) -> bool {
+        if let Some((latest, _)) = self.request.values.iter().map(|(id, _)| *id).max() {
+            return manifest.at >= latest;
+        }
         self.request.is_met_by(manifest)
             && manifest.release() <= self.release
             && self.source.order.has_all_after(manifest.cuts.iter().map(|cut| cut.index))

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cored_store::format_version::{Downgrade, Release};
-use cored_store::mvcc::base::{Base, CorruptBlock};
+use cored_store::mvcc::base::{Base, Corruption};
 use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::probe::probe;
 use cored_store::redo::{self, Record};
@@ -21,11 +21,14 @@ use crate::request::{Reply, ReplyBody};
 
 const RETRY_MS: u64 = 5_000;
 
+/// The pause before a checkpoint that only frees space or memory, and may fail to.
+const SHRINK_INTERVAL_MS: u64 = 2_000;
+
 /// Minimum log size for a final checkpoint at shutdown, which saves the next startup from replaying
 /// the logs.
 const STOP_MIN_BYTES: u64 = 1 << 20;
 
-/// The shutdown checkpoint is skipped if the previous checkpoint plus the logs exceed this size.
+/// The shutdown checkpoint is skipped if the previous one's blocks plus the logs exceed this size.
 /// Writing it would take longer than operators want to wait, and longer than replaying the logs.
 const QUICK_MAX_BYTES: u64 = 1 << 30;
 
@@ -75,6 +78,10 @@ pub struct CheckpointDirector {
     base: Option<Arc<Base>>,
     /// The number of reads that had hit a corrupt block in `base`, as of the last check.
     bad_reads: u64,
+    /// The earliest time for a checkpoint whose only purpose is to shrink the segments or the index.
+    shrink_at_ms: u64,
+    /// Whether the waiting clients have had one checkpoint, and wait for a second that cleans.
+    is_cleaning: bool,
     /// The latest checkpoint has no history below this revision.
     compacted: Revision,
     /// Whether the latest or in-progress checkpoint keeps compacted versions for pinned reads.
@@ -157,7 +164,7 @@ impl CheckpointDirector {
     }
 
     fn base_bytes(&self) -> u64 {
-        self.base.as_ref().map_or(0, |base| base.file_bytes())
+        self.base.as_ref().map_or(0, |base| base.block_bytes())
     }
 
     /// The progress, in percent, up to which the build runs unthrottled. 100 if clients are waiting
@@ -181,14 +188,31 @@ impl CheckpointDirector {
             && self.writing_since_ms.is_some_and(is_cheap)
     }
 
-    /// Returns the error if a read has hit a corrupt checkpoint block since the last call.
-    pub fn new_fault(&mut self, core: &Core) -> Option<CorruptBlock> {
-        let bad_reads = core.bad_reads();
-        let before = std::mem::replace(&mut self.bad_reads, bad_reads);
-        if bad_reads == before || bad_reads == 0 {
-            return None;
-        }
-        core.lanes.first().and_then(|state| state.shard.store().fault())
+    /// What is corrupt in the latest checkpoint.
+    pub fn fault(&self) -> Option<Corruption> {
+        self.base.as_ref()?.fault()
+    }
+
+    pub fn has_bad_block(&self) -> bool {
+        self.base.as_ref().is_some_and(|base| base.bad_block().is_some())
+    }
+
+    /// Returns whether a read has hit a corrupt block since the last call.
+    pub fn take_bad_reads(&mut self) -> bool {
+        let bad_reads = self.base.as_ref().map_or(0, |base| base.bad_reads());
+        std::mem::replace(&mut self.bad_reads, bad_reads) != bad_reads
+    }
+
+    fn needs_cleaning(&self) -> bool {
+        self.base.as_ref().is_some_and(|base| base.needs_cleaning())
+    }
+
+    /// Whether the keys have outgrown the memory. The next checkpoint may drop many of the newer
+    /// versions, so those count only beyond half of the limit.
+    fn is_index_full(&self, core: &Core) -> bool {
+        let (limit, now) =
+            (core.limits.index_bytes, self.base.as_ref().map_or(0, |it| it.index_bytes()));
+        now + (self.frozen.index_bytes + self.grown.index_bytes).saturating_sub(limit / 2) > limit
     }
 
     /// Starts a checkpoint to free log space on a full disk. `is_new` is set if the disk has just
@@ -246,10 +270,12 @@ impl CheckpointDirector {
         core.order.usage().make_space(0);
         let compacted = core.order.pins().limit_collection(core.control.compacted);
         let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
-        let is_memory_due = self.grown.memory_bytes >= self.due.memory_bytes;
+        let is_memory_due = self.grown.memory_bytes >= self.due().memory_bytes;
         let due = is_memory_due || self.grown.log_bytes >= self.due().log_bytes;
         let build_percent = self.build_percent();
         let has_newer_formats = self.has_newer_formats(core);
+        let (may_shrink, is_index_full) =
+            (core.now_ms() >= self.shrink_at_ms, self.is_index_full(core));
         match &mut self.stage {
             Stage::Idle => {
                 // At least half of the checkpoint is garbage, and a new compaction lets us remove
@@ -267,7 +293,16 @@ impl CheckpointDirector {
                     ),
                     (is_memory_due, "new versions use a lot of memory"),
                     (due, "the logs are large"),
+                    (
+                        self.base.as_ref().is_some_and(|base| base.needs_repair()),
+                        "a file is corrupt",
+                    ),
                     (garbage, "half of the last one is garbage"),
+                    (may_shrink && self.needs_cleaning(), "the segments have much garbage"),
+                    (
+                        may_shrink && is_index_full && (more || self.grown.index_bytes > 0),
+                        "the index is full",
+                    ),
                     (
                         has_newer_formats && core.control.version.downgrade == Downgrade::Written,
                         "the cluster is being downgraded",
@@ -320,7 +355,7 @@ impl CheckpointDirector {
     }
 
     fn decide(&mut self, reason: &'static str, core: &mut Core, fx: &mut Effects) {
-        let Growth { log_bytes, memory_bytes } = self.grown;
+        let Growth { log_bytes, memory_bytes, .. } = self.grown;
         let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
         fx.log_events.push(LogEvent::Decision(decision));
         (self.is_early, self.stage) = (false, Stage::Wanted);
@@ -403,7 +438,9 @@ impl CheckpointDirector {
             self.stop_ms = None;
             return self.limit_writes(core, fx);
         };
-        (self.frozen, self.compacted) = (Growth::default(), build.compacted);
+        // The versions count toward the index until it is swapped in.
+        self.frozen = Growth { index_bytes: self.frozen.index_bytes, ..Growth::default() };
+        self.compacted = build.compacted;
         self.stage = Stage::Built { base, cuts: Arc::clone(&build.cuts) };
         self.limit_writes(core, fx);
     }
@@ -413,6 +450,7 @@ impl CheckpointDirector {
         let Stage::Built { base, cuts } = &self.stage else { return };
         let (base, cuts) = (Arc::clone(base), Arc::clone(cuts));
         (self.bad_reads, self.base) = (0, Some(Arc::clone(&base)));
+        self.frozen.index_bytes = 0;
         self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
         let is_early = self.is_early;
         let swap = || Message::Swap { base: Arc::clone(&base), cuts: Arc::clone(&cuts), is_early };
@@ -437,7 +475,14 @@ impl CheckpointDirector {
         }
         fx.dropped.append(dropped);
         self.stage = Stage::Idle;
+        self.shrink_at_ms = core.now_ms() + SHRINK_INTERVAL_MS;
         core.want_turn();
+        // A build cleans by what was live before it, and `Defragment` should free the space.
+        self.is_cleaning = !self.is_cleaning && !self.waiting.is_empty() && self.needs_cleaning();
+        if self.is_cleaning {
+            self.waiting.append(&mut self.next);
+            return self.begin_for_clients(core, fx);
+        }
         let done = std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next));
         let revision = core.revision();
         for origin in done {
@@ -464,12 +509,20 @@ impl CheckpointDirector {
 
     /// The growth at which the next checkpoint is due.
     fn due(&self) -> Growth {
-        let scaled_bytes = if self.scales_wal_limit { self.base_bytes() / 2 } else { 0 };
-        Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), ..self.due }
+        let scaled_bytes = if self.scales_wal_limit { self.base_bytes() } else { 0 };
+        // The versions get their eighth of what the index leaves, which exists twice during a build.
+        let index_bytes = self.base.as_ref().map_or(0, |base| base.index_bytes());
+        let memory_bytes = self.due.memory_bytes - (index_bytes / 4).min(self.due.memory_bytes / 2);
+        Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), memory_bytes, ..self.due }
     }
 
-    /// Updates the write limit (see [`backpressure`](crate::engine::requests::backpressure)).
+    /// Updates the write limit (see [`backpressure`](crate::engine::requests::backpressure)), and
+    /// whether puts are rejected.
     fn limit_writes(&mut self, core: &mut Core, fx: &mut Effects) {
+        let is_full = self.is_index_full(core);
+        if core.order.usage().set_index_full(is_full) != is_full {
+            fx.log_events.push(LogEvent::IndexFull { is_full });
+        }
         let is_building = matches!(self.stage, Stage::Building { retry_at_ms: None, .. });
         let limit = write_limit::bytes_per_s(self.due(), self.frozen, self.grown, core.core_count);
         let limit = limit.filter(|_| is_building);

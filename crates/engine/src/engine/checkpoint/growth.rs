@@ -2,6 +2,7 @@
 //! one due: small values need far more memory than log space, while a lone small write fills a
 //! whole 4 KiB log block.
 
+use cored_store::mvcc::Store;
 use cored_store::types::CoreId;
 
 use crate::engine::message::checkpoint::{Growth, Message};
@@ -22,7 +23,7 @@ pub struct GrowthMeter {
 impl GrowthMeter {
     /// `found_bytes` is the size of the logs that no checkpoint covered at startup.
     pub fn new(found_bytes: u64) -> GrowthMeter {
-        let total = Growth { log_bytes: found_bytes, memory_bytes: 0 };
+        let total = Growth { log_bytes: found_bytes, ..Growth::default() };
         GrowthMeter { total, reported: Growth::default() }
     }
 
@@ -59,11 +60,16 @@ impl GrowthMeter {
         Growth {
             log_bytes: now.log_bytes - before.log_bytes,
             memory_bytes: now.memory_bytes - before.memory_bytes,
+            index_bytes: now.index_bytes - before.index_bytes,
         }
     }
 
     fn now(&self, core: &Core) -> Growth {
-        let grown = core.lanes.iter().map(|state| state.shard.store().grown_bytes());
-        Growth { memory_bytes: grown.sum(), ..self.total }
+        let stores = || core.lanes.iter().map(|state| state.shard.store());
+        Growth {
+            log_bytes: self.total.log_bytes,
+            memory_bytes: stores().map(Store::grown_bytes).sum(),
+            index_bytes: stores().map(Store::grown_index_bytes).sum(),
+        }
     }
 }

@@ -1,14 +1,16 @@
-//! The coordinator's reaction to reading a corrupt checkpoint block.
+//! The coordinator's reaction to a corrupt checkpoint.
 //!
 //! ```text
-//! if there are peers     the drive loop copies a peer's checkpoint and restarts this member
-//! on the leader          transfer the leadership, so that an intact member serves the block
-//! if nobody takes it     raise the `CORRUPT` alarm for this member
+//! if there are peers     the drive loop gets the lost values from one, for the next checkpoint to store.
+//!                        If a block is lost, it copies the peer's checkpoint and restarts this member
+//! on the leader          transfer the leadership, so that an intact member serves the data
+//! if nobody takes it     for a lost block, raise the `CORRUPT` alarm for this member. Its keys are unknown,
+//!                        whereas a lost value concerns only the requests that read it
 //! ```
 //!
-//! Until that restart, the engine rejects requests that need the block, and the API retries them at
-//! the leader. The logs are left untouched, so the member loses neither acknowledged entries nor
-//! its votes (R16).
+//! Meanwhile the engine rejects the requests that need the data, and the API retries them at the
+//! leader. The logs are left untouched, so the member loses neither acknowledged entries nor its
+//! votes (R16).
 
 use cored_proto::etcdserverpb as pb;
 use pb::AlarmType;
@@ -40,8 +42,7 @@ pub struct CorruptionHandler {
     /// The number of attempts to transfer the leadership, and when the next one is due.
     transfers: usize,
     transfer_due_ms: u64,
-    /// Whether the checkpoint is corrupt. Stays set until a restart, because the next checkpoint
-    /// may reuse the same block.
+    /// Whether the checkpoint is corrupt.
     pub is_corrupt: bool,
     /// The number of checkpoint requests sent to peers, and when the next one is due.
     repair_requests: usize,
@@ -52,14 +53,14 @@ impl Coordinator {
     /// Applies the policy in the module documentation. Called on every tick. If the alarm is
     /// cleared, another corrupt read raises it again.
     pub fn check_corruption(&mut self, core: &mut Core, fx: &mut Effects) {
-        if let Some(fault) = self.checkpoint.new_fault(core) {
-            self.corruption.needs_alarm = true;
-            if !std::mem::replace(&mut self.corruption.is_corrupt, true) {
-                fx.log_events.push(LogEvent::Corrupt { fault });
-            }
-        }
-        if !self.corruption.is_corrupt {
-            return;
+        let Some(fault) = self.checkpoint.fault() else {
+            let before = std::mem::take(&mut self.corruption);
+            return fx.log_events.extend(before.is_corrupt.then_some(LogEvent::Repaired));
+        };
+        self.corruption.needs_alarm |= self.checkpoint.take_bad_reads();
+        if !std::mem::replace(&mut self.corruption.is_corrupt, true) {
+            self.corruption.needs_alarm |= self.checkpoint.has_bad_block();
+            fx.log_events.push(LogEvent::Corrupt { fault });
         }
         if core.is_leading() {
             self.give_way(core);

@@ -4,6 +4,7 @@
 pub mod lane;
 pub mod lane_election;
 mod lanes;
+pub mod loads;
 pub mod membership;
 pub mod pending;
 pub mod proposals;
@@ -28,6 +29,7 @@ use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
 use crate::timeouts::Timeouts;
 use lanes::Lanes;
+use loads::Loads;
 use replies::Replies;
 use wait_queue::WaitQueue;
 
@@ -88,6 +90,7 @@ pub(super) struct Core {
     pub(super) lanes: Lanes,
     pub(super) replies: Replies,
     pub(super) waiting: WaitQueue,
+    pub(super) loads: Loads,
     mailbox: Mailbox,
     /// This turn's events, for the cores whose clients watch the keys.
     pub(super) outgoing: OutgoingEvents,
@@ -137,6 +140,7 @@ impl Core {
             lanes: Lanes::new(lanes),
             replies: Replies::new(),
             waiting: WaitQueue::default(),
+            loads: Loads::default(),
             mailbox: Mailbox::default(),
             outgoing: OutgoingEvents::default(),
             tenants: Arc::default(),
@@ -536,18 +540,5 @@ impl Core {
             state.propose();
             self.want_turn();
         }
-    }
-
-    /// The number of reads on this member that have hit a corrupt checkpoint block.
-    pub(super) fn bad_reads(&self) -> u64 {
-        self.lanes.first().map_or(0, |lane| lane.shard.store().bad_reads())
-    }
-
-    /// Calls `read` and returns its result, or `None` if a corrupt block was read meanwhile. The
-    /// counter is shared, so a read on another core can also cause `None`.
-    pub(super) fn unless_corrupt<T>(&mut self, read: impl FnOnce(&mut Core) -> T) -> Option<T> {
-        let before = self.bad_reads();
-        let found = read(self);
-        (self.bad_reads() == before).then_some(found)
     }
 }

@@ -4,6 +4,7 @@
 mod commits;
 mod control_records;
 mod epoch_steps;
+mod loads;
 mod peers;
 mod role_change;
 mod routing;

@@ -69,6 +69,7 @@ impl Engine {
         probe_if("a lane is lost before its epoch starts", !is_new);
         if is_new {
             self.requests.leave();
+            self.core.loads.leave();
             self.reads.leave();
         }
         let mut kept = Vec::new();

@@ -87,7 +87,7 @@ pub enum ShardReadReply {
     Rows(Result<Rows, RangeTooLarge>, KeySetRevision),
     /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
-    /// For [`ShardRead::Register`]: the existing events do not fit in one reply, so the watcher was
+    /// For [`ShardRead::Register`]: the existing events do not fit in one reply or need the disk, so the watcher was
     /// not registered.
     TooFar,
     /// The requested revision is compacted. Contains the compaction revision.

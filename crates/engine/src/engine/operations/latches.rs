@@ -8,6 +8,7 @@ use cored_store::limits::Limits;
 use cored_store::types::{LaneId, LeaseId};
 
 use crate::engine::core::lane::LatchWaiter;
+use crate::engine::core::loads::{Attempt, LoadWaiter};
 use crate::engine::message::operations::{ClaimResult, Message, RecordToApply, Want};
 use crate::engine::requests::writes::{KeyLocation, ranges_of};
 use crate::engine::{core::Core, turn::Effects};
@@ -38,7 +39,14 @@ impl Core {
     }
 
     /// Reads what a granted claim wants and sends it to the operation's core.
-    fn grant(&mut self, op: ClaimId, lane: LaneId, claim: &Claim, want: Want, fx: &mut Effects) {
+    pub fn grant(
+        &mut self,
+        op: ClaimId,
+        lane: LaneId,
+        claim: &Claim,
+        want: Want,
+        fx: &mut Effects,
+    ) {
         let index = self.lane_index(lane);
         let result = if self.locate(index, &claim.ranges) != KeyLocation::Here {
             ClaimResult::WrongOwner
@@ -47,7 +55,7 @@ impl Core {
                 Want::Latches => ClaimResult::Latches,
                 Want::KeysOf(leases) => ClaimResult::Keys(self.keys_of(index, &leases, claim)),
                 Want::Reads(mut reads) => {
-                    let whole = self.unless_corrupt(|core| {
+                    let attempt = self.attempt(index, |core| {
                         let (shard, control) = (&core.lanes[index].shard, &core.control);
                         let context =
                             Core::context(control, &core.order, core.position(), shard.highest());
@@ -55,7 +63,14 @@ impl Core {
                         let reads = Arc::make_mut(&mut reads);
                         shard.read_for_txn(reads, &claim.ranges, context);
                     });
-                    whole.map_or(ClaimResult::Corrupt, |()| ClaimResult::Reads(reads))
+                    match attempt {
+                        Attempt::Missing((), missing) if reads.rejection().is_none() => {
+                            let waiter = LoadWaiter::Claim(op, Want::Reads(reads));
+                            return self.loads.park(lane, waiter, missing);
+                        }
+                        Attempt::Done(()) | Attempt::Missing(..) => ClaimResult::Reads(reads),
+                        Attempt::Corrupt => ClaimResult::Corrupt,
+                    }
                 }
             }
         };

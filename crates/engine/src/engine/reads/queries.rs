@@ -4,20 +4,28 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use cored_store::mvcc::HashWalk;
+use cored_store::mvcc::{HashWalk, VersionId};
 use cored_store::types::{CoreId, Revision};
 
 use super::all_shards::digest_basis;
+use crate::engine::core::loads::{Attempt, LoadWaiter};
 use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, turn::Effects};
 
 /// This core's share of the digests in progress.
 #[derive(Default)]
 pub struct ShardsQueries {
-    /// Each local shard's progress, by the coordinator's operation ID.
-    digests: BTreeMap<u64, Vec<HashWalk>>,
+    /// The progress of each, by the coordinator's operation ID.
+    digests: BTreeMap<u64, DigestProgress>,
     /// Queued digest queries in arrival order, each with its sender and operation ID.
     waiting: VecDeque<(CoreId, u64, ShardsQuery)>,
+}
+
+struct DigestProgress {
+    /// One for each local shard.
+    walks: Vec<HashWalk>,
+    /// The records that were not sent yet, because others of the same reply wait for the disk.
+    records: Vec<(VersionId, Bytes)>,
 }
 
 impl ShardsQueries {
@@ -48,10 +56,10 @@ impl ShardsQueries {
     }
 
     pub fn base_changed(&mut self) {
-        self.digests.values_mut().flatten().for_each(HashWalk::base_changed);
+        self.digests.values_mut().flat_map(|it| &mut it.walks).for_each(HashWalk::base_changed);
     }
 
-    fn reply(
+    pub fn reply(
         &mut self,
         core: &mut Core,
         from: CoreId,
@@ -74,51 +82,72 @@ impl ShardsQueries {
                 }))
             }
             ShardsQuery::Records { at, kept_at, began } => {
-                self.next_records(core, op, at, kept_at, began)
+                let Some(found) = self.next_records(core, (from, op), at, kept_at, began) else {
+                    return;
+                };
+                found
             }
         };
         core.send(from, Message::All { op, found }, fx);
     }
 
     /// Returns the next digest records, reading only from the local shards that are furthest
-    /// behind.
+    /// behind. Returns `None` if the query waits for values.
     fn next_records(
         &mut self,
         core: &mut Core,
-        op: u64,
+        (from, op): (CoreId, u64),
         at: Revision,
         kept_at: Revision,
         began @ (compacted, _): (Revision, u64),
-    ) -> ShardsReply {
+    ) -> Option<ShardsReply> {
         if began != digest_basis(core) {
-            return ShardsReply::Overtaken;
+            return Some(ShardsReply::Overtaken);
         }
-        let begin = || core.lanes.iter().map(|_| HashWalk::new(at, kept_at, compacted)).collect();
-        let mut walks: Vec<HashWalk> = self.digests.remove(&op).unwrap_or_else(begin);
+        let begin = || DigestProgress {
+            walks: core.lanes.iter().map(|_| HashWalk::new(at, kept_at, compacted)).collect(),
+            records: Vec::new(),
+        };
+        let DigestProgress { mut walks, mut records } =
+            self.digests.remove(&op).unwrap_or_else(begin);
         let end = (at.next(), 0);
         let reached = |walks: &[HashWalk]| walks.iter().map(HashWalk::next).min().unwrap_or(end);
         let before = reached(&walks);
-        let records = core.unless_corrupt(|core| {
-            let mut records = Vec::new();
-            for (state, walk) in core.lanes.iter().zip(&mut walks) {
-                if walk.next() == before {
-                    let mut each = |position, bytes: &[u8]| {
-                        records.push((position, Bytes::copy_from_slice(bytes)));
-                    };
-                    state.shard.store().hash_records(walk, core.limits.digest_versions, &mut each);
-                }
+        // A walk that has waited for its values continues alone, while its shard holds them.
+        let waiting = walks.iter().position(HashWalk::lacks_values);
+        for index in 0..walks.len() {
+            let walk = &mut walks[index];
+            if waiting.map_or(walk.next() != before, |waiting| waiting != index) {
+                continue;
             }
-            records
-        });
-        let Some(records) = records else { return ShardsReply::Corrupt };
+            let mut each = |id, bytes: &[u8]| records.push((id, Bytes::copy_from_slice(bytes)));
+            let attempt = core.attempt(index, |core| {
+                let store = core.lanes[index].shard.store();
+                store.hash_records(walk, core.limits.digest_versions, &mut each);
+            });
+            match attempt {
+                Attempt::Done(()) => {}
+                Attempt::Missing((), missing) => {
+                    let query = ShardsQuery::Records { at, kept_at, began };
+                    core.loads.park(
+                        core.lanes[index].lane(),
+                        LoadWaiter::Digest(from, op, query),
+                        missing,
+                    );
+                    self.digests.insert(op, DigestProgress { walks, records });
+                    return None;
+                }
+                Attempt::Corrupt => return Some(ShardsReply::Corrupt),
+            }
+        }
         let next = reached(&walks);
         if next < end {
-            self.digests.insert(op, walks);
+            self.digests.insert(op, DigestProgress { walks, records: Vec::new() });
         }
         // The coordinator uses `live` only in the last reply, and only after a compaction.
         let live = next >= end
             && (Revision::FIRST..at).contains(&compacted)
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));
-        ShardsReply::Records { records, next, live }
+        Some(ShardsReply::Records { records, next, live })
     }
 }

@@ -13,6 +13,7 @@ use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 
 use super::writes::{KeyLocation, ranges_of};
 use crate::engine::core::lane::LatchWaiter;
+use crate::engine::core::loads::{Attempt, LoadWaiter};
 use crate::engine::message::Origin;
 use crate::engine::message::reads::{self, PartRead, ShardRead, ShardReadReply};
 use crate::engine::{core::Core, turn::Effects};
@@ -80,17 +81,24 @@ impl ShardRequests {
         fx: &mut Effects,
     ) {
         // A registration is usually cheap, and should not wait until its revision is compacted.
-        if matches!(part.read, ShardRead::Register { .. }) && self.spent < ReadLimits::RANGE.keys {
+        if matches!(part.read, ShardRead::Register { .. }) && self.has_budget() {
             self.process_read(core, from, part, fx);
         } else {
             self.waiting.push_back(WaitingRead::Part(from, part));
         }
     }
 
+    pub fn renew_budget(&mut self) {
+        self.spent = 0;
+    }
+
+    pub fn has_budget(&self) -> bool {
+        self.spent < ReadLimits::RANGE.keys
+    }
+
     /// Processes queued reads until the turn's budget is spent.
     pub fn process_waiting(&mut self, core: &mut Core, fx: &mut Effects) {
-        self.spent = 0;
-        while self.spent < ReadLimits::RANGE.keys
+        while self.has_budget()
             && let Some(next) = self.waiting.pop_front()
         {
             match next {
@@ -119,7 +127,7 @@ impl ShardRequests {
         self.waiting.retain(|next| matches!(next, WaitingRead::Part(..)));
     }
 
-    fn process(
+    pub fn process(
         &mut self,
         core: &mut Core,
         origin: Origin,
@@ -134,16 +142,24 @@ impl ShardRequests {
         let ranges = ranges_of(&request);
         let here = core.keep_if_here(index, origin, request, &ranges, fx);
         let Some(request) = here else { return };
-        let reply = match &request {
-            Request::Range(range) => {
-                let admitted = core.control.auth.admit(origin.id.permit).map_err(Error::from);
-                Some(admitted.and_then(|()| self.range(core, index, range)))
-            }
-            // Permissions were checked when the large range that this slice belongs to started.
-            Request::Slice(slice) => Some(self.slice(core, index, slice)),
-            _ => None,
-        };
-        if let Some(reply) = reply {
+        if matches!(request, Request::Range(_) | Request::Slice(_)) {
+            let attempt = core.attempt(index, |core| match &request {
+                Request::Range(range) => self.range(core, index, origin, range),
+                // Permissions were checked when the large range that this slice belongs to started.
+                Request::Slice(slice) => self.slice(core, index, slice),
+                other => unreachable!("{other:?} is not a read"),
+            });
+            let reply = match attempt {
+                Attempt::Done(reply) => reply,
+                // The slices will read the values.
+                Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => {
+                    reply
+                }
+                Attempt::Missing(_, missing) => {
+                    return core.loads.park(lane, LoadWaiter::Request(origin, request), missing);
+                }
+                Attempt::Corrupt => Err(Error::Corrupt),
+            };
             return core.respond(origin, reply, fx);
         }
         let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
@@ -161,16 +177,15 @@ impl ShardRequests {
         &mut self,
         core: &mut Core,
         index: usize,
+        origin: Origin,
         request: &pb::RangeRequest,
     ) -> Result<Reply, Error> {
+        core.control.auth.admit(origin.id.permit)?;
         let watermark = core.revision();
         let revision = read_revision(request, watermark, core.control.compacted)?;
         let keys = KeyRange::from_request(&request.key, &request.range_end);
         let limits = ReadLimits::of(request);
-        let rows = core.unless_corrupt(|core| {
-            core.lanes[index].shard.range(request, &keys, revision, Coverage::Whole, limits)
-        });
-        let rows = rows.ok_or(Error::Corrupt)?;
+        let rows = core.lanes[index].shard.range(request, &keys, revision, Coverage::Whole, limits);
         self.spend_range(&rows);
         match rows {
             Ok(rows) => {
@@ -187,21 +202,35 @@ impl ShardRequests {
         if core.order.pins().is_revoked(slice.at) {
             return Err(TxnError::Compacted.into());
         }
-        let sliced = core.unless_corrupt(|core| core.lanes[index].shard.slice(slice));
-        let sliced = sliced.ok_or(Error::Corrupt)?;
+        let sliced = core.lanes[index].shard.slice(slice);
         self.spend(sliced.keys, sliced.cost_bytes);
         Ok(Reply { revision: slice.at, body: ReplyBody::Slice(sliced) })
     }
 
-    fn process_read(&mut self, core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effects) {
+    pub fn process_read(
+        &mut self,
+        core: &mut Core,
+        from: CoreId,
+        part: PartRead,
+        fx: &mut Effects,
+    ) {
         let PartRead { op, part, lane, range, read } = part;
         let index = core.lane_index(lane);
         let found = match core.locate(index, std::slice::from_ref(&range)) {
             KeyLocation::Here => {
-                // On a corrupt block, discard the result. If the read has registered a watcher, the
-                // watch hub unregisters it.
-                let found = core.unless_corrupt(|core| self.read(core, index, &range, read));
-                found.unwrap_or(ShardReadReply::Corrupt)
+                match core.attempt(index, |core| self.read(core, index, &range, &read)) {
+                    Attempt::Done(found) => found,
+                    Attempt::Missing(
+                        found @ (ShardReadReply::Rows(Err(_), _) | ShardReadReply::TooFar),
+                        _,
+                    ) => found,
+                    Attempt::Missing(_, missing) => {
+                        let part = PartRead { op, part, lane, range, read };
+                        return core.loads.park(lane, LoadWaiter::Part(from, part), missing);
+                    }
+                    // If the read has registered a watcher, the watch hub unregisters it.
+                    Attempt::Corrupt => ShardReadReply::Corrupt,
+                }
             }
             KeyLocation::Arriving => {
                 probe("a read waits for keys that are moving");
@@ -218,7 +247,7 @@ impl ShardRequests {
         core: &mut Core,
         index: usize,
         range: &KeyRange,
-        read: ShardRead,
+        read: &ShardRead,
     ) -> ShardReadReply {
         let (compacted, pins) = (core.control.compacted, core.order.pins());
         let is_gone = |from: Revision, pin: &Option<Pin>| {
@@ -226,14 +255,14 @@ impl ShardRequests {
                 && pin.as_ref().is_none_or(|pin| from < **pin || pins.is_revoked(**pin))
         };
         let (shard, events_max) = (&mut core.lanes[index].shard, core.limits.history_events);
-        match read {
+        match *read {
             ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
-            ShardRead::Range { request, at, rows_max, limits } => {
-                let rows = shard.range(&request, range, at, Coverage::Part { rows_max }, limits);
+            ShardRead::Range { ref request, at, rows_max, limits } => {
+                let rows = shard.range(request, range, at, Coverage::Part { rows_max }, limits);
                 self.spend_range(&rows);
                 ShardReadReply::Rows(rows, shard.store().key_set_revision().clone())
             }
-            ShardRead::History { from, pin, .. } if is_gone(from.0, &pin) => {
+            ShardRead::History { from, ref pin, .. } if is_gone(from.0, pin) => {
                 ShardReadReply::Compacted(compacted)
             }
             ShardRead::History { from, through, previous, max_bytes, .. } => {
@@ -245,7 +274,7 @@ impl ShardRequests {
                 self.spend(keys.max(history.events.len()), 0);
                 ShardReadReply::History(history)
             }
-            ShardRead::Register { from, pin, .. } if is_gone(from, &pin) => {
+            ShardRead::Register { from, ref pin, .. } if is_gone(from, pin) => {
                 ShardReadReply::Compacted(compacted)
             }
             ShardRead::Register { watcher, from, previous, .. } => {
@@ -254,7 +283,8 @@ impl ShardRequests {
                 let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
                 let history = shard.history(range, from, through, previous, limits);
                 self.spend(history.events.len(), 0);
-                if history.next.0 <= through {
+                // Waiting for values would not help, because newer writes may need more by then.
+                if history.next.0 <= through || shard.store().has_missed() {
                     probe("a watcher is too far behind to register");
                     return ShardReadReply::TooFar;
                 }
@@ -264,7 +294,7 @@ impl ShardRequests {
         }
     }
 
-    fn spend(&mut self, keys: usize, bytes: usize) {
+    pub fn spend(&mut self, keys: usize, bytes: usize) {
         self.spent += 1 + keys + bytes / BYTES_PER_KEY;
     }
 

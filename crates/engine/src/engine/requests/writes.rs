@@ -3,11 +3,12 @@
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::probe::probe;
-use cored_store::txn::{self, Footprint, TxnError, cost};
-use cored_store::types::{KeyRange, Revision};
+use cored_store::txn::{self, Footprint, TxnError};
+use cored_store::types::KeyRange;
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
 
+use crate::engine::core::loads::LoadWaiter;
 use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
 use crate::engine::{core::Core, turn::Effects};
@@ -76,7 +77,8 @@ impl Core {
     }
 
     /// Evaluates a write whose keys the shard owns and no latch blocks. One that reads or deletes
-    /// too much for a turn becomes a latched operation that takes many (R12).
+    /// too much for a turn becomes a latched operation that takes many (R12). One that needs
+    /// a value from the disk waits for it without a position (R17).
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
@@ -84,8 +86,7 @@ impl Core {
         if self.lanes[index].shard.has_large_delete(&request) {
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
-        let (position, bad_reads) = (self.position(), self.bad_reads());
-        let (turn_keys, state) = (self.limits.turn_work_keys, &mut self.lanes[index]);
+        let (position, state) = (self.position(), &mut self.lanes[index]);
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
         let context = Core::context(&self.control, &self.order, position, shard.highest());
         let current = context.current;
@@ -98,91 +99,50 @@ impl Core {
                 return Err(error);
             }
             auth.admit(origin.id.permit)?;
-            check_blocks(shard, &request, turn_keys)?;
+            check_blocks(shard, &request)?;
             match &request {
                 Request::Put(put) => Ok(shard.put(put, context, &mut take, batch, outgoing)?),
                 Request::Txn(txn) => shard.txn(txn, context, &mut take, batch, outgoing),
                 Request::DeleteRange(delete) => shard
                     .txn(&as_txn(delete.clone()), context, &mut take, batch, outgoing)
-                    .map(unwrap_delete),
+                    .map(|outcome| outcome.map(unwrap_delete)),
                 other => unreachable!("{other:?} is not a write to one shard"),
             }
         };
-        let outcome = evaluate();
-        if matches!(outcome, Err(Error::Rejected(TxnError::TooMuchWork))) {
-            return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
-        }
-        let is_suspect = self.bad_reads() != bad_reads;
-        self.respond_to_write(index, origin, outcome, current, is_suspect);
-    }
-
-    /// Queues the reply until the watermark reaches the write's revision (R1). If nothing was
-    /// written, it waits for `seen`, the highest revision that the result may depend on. Rows
-    /// are withheld if `is_suspect`: a corrupt block was read meanwhile.
-    fn respond_to_write(
-        &mut self,
-        index: usize,
-        origin: Origin,
-        outcome: Result<Outcome, Error>,
-        seen: Revision,
-        is_suspect: bool,
-    ) {
+        let outcome = evaluate().transpose();
+        let missing = state.shard.end_attempt();
         let (gate, response) = match outcome {
-            Ok(Outcome { body, at: Some(at), kept_bytes }) => {
+            None => {
+                let missing = missing.expect("a write stops only for a missing value");
+                return self.loads.park(
+                    state.lane(),
+                    LoadWaiter::Request(origin, request),
+                    missing,
+                );
+            }
+            Some(Err(Error::Rejected(TxnError::TooMuchWork))) => {
+                return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
+            }
+            Some(Ok(Outcome { body, at: Some(at), kept_bytes })) => {
                 self.charge_kept(index, kept_bytes);
                 self.lanes[index].add_write(at, true);
-                // The write stands, so the error must be one that leaves its outcome open.
-                let is_withheld = is_suspect && has_rows(&body);
-                let reply = Reply { revision: at.revision, body };
-                (at.revision, if is_withheld { Err(Error::Timeout) } else { Ok(reply) })
+                (at.revision, Ok(Reply { revision: at.revision, body }))
             }
-            Ok(_) if is_suspect => (seen, Err(Error::Corrupt)),
-            Ok(Outcome { body, at: None, .. }) => (seen, Ok(Reply { revision: seen, body })),
-            Err(error) => (seen, Err(error)),
+            // Without a write, the gate is the highest revision that the result may depend on (R1).
+            Some(Ok(Outcome { body, .. })) => (current, Ok(Reply { revision: current, body })),
+            Some(Err(error)) => (current, Err(error)),
         };
         self.respond_at(gate, origin, response);
     }
 }
 
-/// Checks that all checkpoint blocks that a write needs are readable, before it takes a revision.
-/// Fails with [`TxnError::TooMuchWork`] if verifying them takes more than `turn_keys`.
-fn check_blocks(shard: &Shard, request: &Request, turn_keys: usize) -> Result<(), Error> {
+/// Checks that all checkpoint blocks that a write needs are intact, before it takes a revision.
+fn check_blocks(shard: &Shard, request: &Request) -> Result<(), Error> {
     let store = shard.store();
-    let has_value = |put: &&pb::PutRequest| store.touch_key(&put.key, true).is_ok();
-    let is_readable = match request {
-        Request::Put(put) => store.touch_key(&put.key, put.prev_kv || put.ignore_value).is_ok(),
-        _ if store.base().is_none() => true,
-        other => {
-            let ranges = ranges_of(other);
-            let is_one_key = matches!(&ranges[..], [only] if only.as_single().is_some());
-            let work = || ranges.iter().map(|range| store.touch_work(range)).sum::<usize>();
-            if !is_one_key && work() > turn_keys {
-                return Err(TxnError::TooMuchWork.into());
-            }
-            ranges.iter().all(|range| store.touch(range).is_ok())
-        }
-    };
-    let has_values = || match request {
-        Request::Txn(txn) if store.base().is_some() => cost::kept_puts(txn).iter().all(has_value),
-        _ => true,
-    };
-    if is_readable && has_values() { Ok(()) } else { Err(Error::Corrupt) }
-}
-
-/// Whether a write's reply has rows that were not verified before the write.
-fn has_rows(body: &ReplyBody) -> bool {
-    fn in_txn(txn: &pb::TxnResponse) -> bool {
-        txn.responses.iter().filter_map(|op| op.response.as_ref()).any(|response| match response {
-            Response::ResponseRange(_) => true,
-            Response::ResponsePut(put) => put.prev_kv.is_some(),
-            Response::ResponseDeleteRange(delete) => !delete.prev_kvs.is_empty(),
-            Response::ResponseTxn(nested) => in_txn(nested),
-        })
-    }
-    match body {
-        ReplyBody::Txn(txn) => in_txn(txn),
-        ReplyBody::DeleteRange(delete) => !delete.prev_kvs.is_empty(),
-        _ => false,
+    let is_intact = |range: &KeyRange| store.touch(range).is_ok();
+    match !store.has_bad_block() || ranges_of(request).iter().all(is_intact) {
+        true => Ok(()),
+        false => Err(Error::Corrupt),
     }
 }
 

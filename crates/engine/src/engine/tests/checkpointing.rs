@@ -42,6 +42,35 @@ fn small_values_are_charged_by_the_memory_of_their_versions() {
 }
 
 #[test]
+fn the_index_is_full_until_a_compaction_has_made_room() {
+    let mut node = two();
+    node.engines[0].core.limits.index_bytes = 2000;
+    let is_full = |node: &Node| node.order.usage().is_index_full();
+    fill(&mut node, 5);
+    assert!(!is_full(&node) && node.build.is_none());
+    fill(&mut node, 30);
+    assert!(is_full(&node));
+    node.finish_build();
+    fill(&mut node, 0);
+    assert!(is_full(&node) && node.build.is_none(), "another checkpoint would free nothing");
+
+    let delete =
+        pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+    node.call(0, Request::DeleteRange(delete)).expect("a delete");
+    let revision = node.put(0, "a", "1");
+    node.call(0, Request::Compact { revision, physical: false }).expect("compacted");
+    fill(&mut node, 0);
+    node.finish_build();
+    node.tick(100);
+    assert!(!is_full(&node));
+    let changes = node.log_events.iter().filter_map(|event| match event {
+        LogEvent::IndexFull { is_full } => Some(*is_full),
+        _ => None,
+    });
+    assert_eq!(changes.collect::<Vec<_>>(), [true, false]);
+}
+
+#[test]
 fn void_records_stay_void_across_restarts() {
     let mut node = two();
     node.put(0, "a", "1");
@@ -105,9 +134,7 @@ fn throttling_stops_when_the_build_finishes() {
     let waits = node.send(0, large_put("a"));
     node.settle();
     assert!(!node.replies.contains_key(&waits));
-    let build = node.build.take().expect("a requested build");
-    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
-    node.settle();
+    node.finish_build();
     assert!(node.replies.remove(&waits).expect("a reply").is_ok());
 }
 

@@ -37,7 +37,8 @@ fn a_cleared_corruption_alarm_is_raised_again_when_the_block_is_reread() {
         node.put(0, &format!("key-{n}"), "value");
     }
     switch_to_corrupt_checkpoint(&mut node);
-    assert_eq!(alarms(&mut node, AlarmAction::Get), 0, "the block was not read yet");
+    node.tick(100);
+    assert_eq!(alarms(&mut node, AlarmAction::Deactivate), 1, "loading has found the block");
     for _ in 0..2 {
         assert_eq!(node.range(1, everything()).err(), Some(Error::Corrupt));
         node.tick(100);

@@ -390,12 +390,9 @@ fn a_follower_with_a_corrupt_block_requests_a_peers_checkpoint() {
     let base = build_corrupt_checkpoint(&mut before);
     let mut node = following(Some(base));
     node.tick(100);
-    assert!(node.repairs.is_empty(), "the block was not read yet");
-
+    assert_eq!(node.repairs, [LEADER]);
     let read = pb::RangeRequest { serializable: true, ..everything() };
     assert_eq!(node.range(0, read).err(), Some(Error::Corrupt));
-    node.tick(100);
-    assert_eq!(node.repairs, [LEADER]);
     assert!(node.log_events.iter().any(|event| matches!(event, LogEvent::Corrupt { .. })));
     node.tick(100);
     assert_eq!(node.repairs.len(), 1, "not in every turn");

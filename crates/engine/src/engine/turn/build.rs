@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use cored_store::format_version::Release;
 use cored_store::mvcc::Layer;
-use cored_store::mvcc::base::{Base, BlockRef};
-use cored_store::mvcc::build::{self, Sink};
+use cored_store::mvcc::base::{Base, Image, ValueSettings};
+use cored_store::mvcc::build::{Build, Sink};
 use cored_store::redo::{self, Control};
 use cored_store::types::{Position, Revision};
 
-use crate::checkpoint_format::Manifest;
+use crate::checkpoint_format::{Manifest, release_of};
 use crate::lane::Cut;
 
 /// Everything needed to build a checkpoint. It is a snapshot, so the build can take arbitrarily
@@ -42,20 +42,21 @@ impl CheckpointBuild {
         }
     }
 
-    /// Writes the blocks to `sink` and returns references to them. Fails if the sink fails or a
-    /// needed block of the previous checkpoint is corrupt.
-    pub fn image<S: Sink>(&self, sink: &mut S) -> Result<Vec<BlockRef>, build::Error<S::Error>> {
+    /// Writes the segments and blocks to `sink`, in a format that the cluster version allows. See
+    /// [`Build`].
+    pub fn image<S: Sink>(
+        &self,
+        sink: &mut S,
+        settings: &ValueSettings,
+        cleans: bool,
+    ) -> Result<Image, S::Error> {
         let layers: Vec<&Layer> = self.layers.iter().map(Arc::as_ref).collect();
-        build::image(sink, self.base.as_deref(), &layers, self.compacted)
+        let has_segments = release_of(&self.control) >= Release::SEGMENTS;
+        let build = Build::new(self.base.as_deref(), &layers, self.compacted, settings);
+        Build { has_segments, cleans, ..build }.run(sink)
     }
 
-    pub fn manifest(
-        &self,
-        number: u64,
-        cluster: u64,
-        member: u64,
-        blocks: Vec<BlockRef>,
-    ) -> Manifest {
+    pub fn manifest(&self, number: u64, cluster: u64, member: u64, image: Image) -> Manifest {
         Manifest {
             number,
             cluster,
@@ -65,7 +66,7 @@ impl CheckpointBuild {
             compacted: self.compacted,
             cuts: self.cuts.to_vec(),
             control: self.control.clone(),
-            blocks,
+            image,
         }
     }
 }

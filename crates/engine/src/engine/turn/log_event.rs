@@ -3,7 +3,7 @@
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::ClusterVersion;
-use cored_store::mvcc::base::CorruptBlock;
+use cored_store::mvcc::base::Corruption;
 use cored_store::types::{KeyRange, LaneId, Retention, Revision};
 
 use crate::request::Error;
@@ -14,8 +14,12 @@ pub enum LogEvent {
     Alarm { alarm: pb::AlarmMember, on: bool },
     /// Another member's disk is full or has space again. Logged only on the leader.
     Disk { member: MemberLabel, is_full: bool },
-    /// A checkpoint block is corrupt.
-    Corrupt { fault: CorruptBlock },
+    /// A block or a value of the checkpoint is corrupt.
+    Corrupt { fault: Corruption },
+    /// The latest checkpoint is intact again.
+    Repaired,
+    /// The keys have outgrown this member's memory, or fit again.
+    IndexFull { is_full: bool },
     /// This member is transferring leadership because its disk is much slower than its peers'.
     SlowDisk { to: MemberLabel, is_stalled: bool },
     /// This member is campaigning because there is no leader.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
-use cored_store::mvcc::ReplacedLayers;
 use cored_store::mvcc::base::Base;
+use cored_store::mvcc::{HeldValues, ReplacedLayers, ValueRead};
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, KeyRange, LaneId, Retention};
 use cored_store::watch::{HubConfig, MessageRun, StreamId, WatchInput};
@@ -48,8 +48,8 @@ pub struct Setup {
     pub log_bytes: u64,
     /// The next checkpoint is due when the logs have grown by this many bytes.
     pub checkpoint_bytes: u64,
-    /// Whether that threshold scales with the store size. It is raised to half the last
-    /// checkpoint's size, so that a large checkpoint is not rewritten for every small log, and a
+    /// Whether that threshold scales with the store size. It is raised to the size of the last
+    /// checkpoint's blocks, so that a large index is not rewritten for every small log, and a
     /// small store checkpoints early to save disk space.
     pub scales_wal_limit: bool,
     /// A checkpoint is also due when the versions written since the last one use this much memory.
@@ -64,6 +64,10 @@ pub struct Setup {
     pub auto_compaction: Option<Retention>,
     pub limits: Limits,
 }
+
+/// Names the operation that a read of values belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LoadId(pub(crate) u64);
 
 #[derive(Debug)]
 pub enum Input {
@@ -91,6 +95,8 @@ pub enum Input {
     PeerGone(u64),
     /// All records up to and including this turn are durable.
     Persisted(u64),
+    /// The result of one of [`Effects::reads`], or `None` if it has failed.
+    Read(LoadId, Option<HeldValues>),
     /// Sent about every 100 ms.
     Tick {
         /// Bytes written to this core's log since the last tick, including padding.
@@ -120,6 +126,9 @@ pub struct Effects {
     /// Once all `records` are durable, the drive loop must send [`Input::Persisted`] with this
     /// number. `None` if there are no records.
     pub turn: Option<u64>,
+    /// Values to read from the disk on other threads (R17). The drive loop must send one
+    /// [`Input::Read`] for each, in any order.
+    pub reads: Vec<(LoadId, ValueRead)>,
     /// Messages to other cores. They must be sent in this order, even across destinations, so that
     /// a write's watch events are queued before any core learns that the write was applied (R11).
     pub mesh: Vec<(CoreId, CoreMessage)>,
@@ -129,8 +138,8 @@ pub struct Effects {
     /// This member is missing entries that a peer has only in its checkpoint. The drive loop must
     /// copy that checkpoint and restart the member (R16). Set repeatedly, on the coordinator.
     pub needs_checkpoint: Option<NeedsCheckpoint>,
-    /// The checkpoint is corrupt. The drive loop must replace it with this peer's latest one and
-    /// restart the member. Set repeatedly, on the coordinator.
+    /// The checkpoint is corrupt. The drive loop must get the lost values from this peer, or else
+    /// replace the checkpoint with the peer's latest one and restart the member. Set repeatedly, on the coordinator.
     pub repair_from: Option<u64>,
     /// The new membership, which may not include this member. Set on the coordinator.
     pub members: Option<Arc<Configuration>>,

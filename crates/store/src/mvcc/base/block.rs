@@ -3,23 +3,27 @@
 //! of each key after the block's common prefix, and reads full keys only to break ties.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytes::Bytes;
 use rkyv::primitive::ArchivedU32;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Serialize};
 
 use super::super::index::{common_prefix_len, hint};
+use super::super::value::{Place, StoredValue, Value};
 use super::super::version::{VersionId, VersionRef};
-use super::Base;
-use super::checksum::{self, Checksum, ROOT_BYTES, Sums};
-use super::row::{BlockRef, BlockStats, CorruptionKind};
+use super::files::CorruptionKind;
+use super::open::{LoadedBlock, ValueSettings};
+use super::row::{BlockRef, BlockStats};
 use crate::types::{LeaseId, Revision};
 
 /// Bits in an entry's flags byte.
 const TOMBSTONE: u8 = 1;
 const FIRST: u8 = 2;
 const LEASED: u8 = 4;
+const STORED: u8 = 8;
 
 /// Upper bound on a version's size in a block, excluding its value: `places`, `order`, flags and
 /// three i64 fields.
@@ -47,10 +51,10 @@ const GROUP: usize = 32;
 ///
 /// - the key length (u32) and the key, only for a key's first version in the block,
 /// - a flags byte (1: tombstone; 2: create revision equals mod revision and version is 1; 4: has a
-///   lease),
+///   lease; 8: the value is in a segment),
 /// - create revision and version (i64 each), unless flag 1 or 2 is set,
 /// - the lease (i64), if flag 4 is set,
-/// - the value, up to the end of the entry.
+/// - the value, or with flag 8 its [`Place`], up to the end of the entry.
 ///
 /// A key with one version therefore has an overhead of 29 bytes and one bit. A lookup incurs five
 /// cache misses: the archive root, `tops`, `hints`, `places` and the entry.
@@ -78,7 +82,15 @@ pub(in crate::mvcc) struct VersionPlace {
 }
 
 const _: () = assert!(size_of::<ArchivedVersionPlace>() == 16, "must match the documented layout");
-const _: () = assert!(size_of::<ArchivedBlock>() == ROOT_BYTES, "must match the documented layout");
+const _: () = assert!(size_of::<ArchivedBlock>() == 62, "must match the documented layout");
+
+impl Block {
+    /// Appends the archive to `out`.
+    pub(in crate::mvcc) fn encode(&self, out: Vec<u8>) -> Vec<u8> {
+        rkyv::api::high::to_bytes_in::<_, Failure>(self, out)
+            .expect("a block is far below the 2 GiB archive limit")
+    }
+}
 
 pub(in crate::mvcc) fn tops(hints: &[u32]) -> Vec<u32> {
     hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]).collect()
@@ -97,7 +109,11 @@ pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>
     let first = version.version == 1 && version.create == version.modified;
     let leased = version.lease.is_some() && !tombstone;
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    heap.push(flag(tombstone, TOMBSTONE) | flag(first, FIRST) | flag(leased, LEASED));
+    let (stored, rest) = match version.value {
+        Value::Loaded(bytes) => (0, bytes),
+        Value::Stored(place) => (STORED, &place[..]),
+    };
+    heap.push(flag(tombstone, TOMBSTONE) | flag(first, FIRST) | flag(leased, LEASED) | stored);
     if !first && !tombstone {
         heap.extend_from_slice(&version.create.0.to_le_bytes());
         heap.extend_from_slice(&version.version.to_le_bytes());
@@ -105,102 +121,123 @@ pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>
     if leased {
         heap.extend_from_slice(&version.lease.0.to_le_bytes());
     }
-    heap.extend_from_slice(version.value);
+    heap.extend_from_slice(rest);
 }
 
 /// A verified block, read in place.
 ///
-/// No method panics, even if the bytes change after verification: an out-of-bounds offset yields an
-/// empty key or no version.
+/// No method panics, even during verification: an out-of-bounds offset yields an empty key or no
+/// version.
 #[derive(Clone, Copy)]
 pub(in crate::mvcc) struct BlockView<'a> {
     block: &'a ArchivedBlock,
     /// The first key, used for the common prefix. It comes from the descriptor, which is more
     /// likely to be in the CPU cache than the block.
     first_key: &'a [u8],
-    /// Where to report corruption.
-    checksum: Checksum<'a>,
-    /// `None` while the block is being verified.
-    sums: Option<&'a Sums>,
 }
 
+/// The bytes of the values that a block refers to, by segment ID.
+type StoredBytes = BTreeMap<u32, u64>;
+
 impl<'a> BlockView<'a> {
-    /// Opens block `number` of `base`, which has passed [`BlockView::check`] and yielded `sums`.
-    /// Returns `None` if the archive's root has changed since.
     #[inline]
-    pub(super) fn trusted(base: &'a Base, number: usize, sums: &'a Sums) -> Option<BlockView<'a>> {
-        let bytes = base.bytes_of(number);
-        if bytes.last_chunk() != Some(&sums.root) {
-            return None;
-        }
-        // SAFETY: `BlockView::check` has validated the archive's bounds with rkyv. All its pointers
-        // and lengths are in the root, which is the same byte for byte, and any bytes are valid in
-        // the columns.
+    pub(super) fn trusted(loaded: &'a LoadedBlock, first_key: &'a [u8]) -> BlockView<'a> {
+        // SAFETY: a `LoadedBlock` owns immutable bytes that `BlockView::check_archive` has validated.
         #[allow(unsafe_code)]
-        let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(bytes) };
-        let checksum = Checksum { base: Some(base), block: number as u32, value: 0 };
-        let first_key = &base.blocks[number].first_key;
-        Some(BlockView { block, first_key, checksum, sums: Some(sums) })
+        let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(&loaded.bytes) };
+        BlockView { block, first_key }
     }
 
-    /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
-    /// the contents match the descriptor `row`. All keys must be below `until`, and all revisions
-    /// at most `at`.
+    /// Verifies the checksum, and everything that [`BlockView::check_archive`] does.
     pub(super) fn check(
         bytes: &'a [u8],
-        row: &'a BlockRef,
-        until: Option<&[u8]>,
+        row: &BlockRef,
         at: Revision,
-    ) -> Result<BlockView<'a>, CorruptionKind> {
-        if crc32c::crc32c(bytes) != row.crc {
-            return Err(CorruptionKind::Checksum);
+    ) -> Result<(BlockView<'a>, StoredBytes), CorruptionKind> {
+        match crc32c::crc32c(bytes) == row.crc {
+            true => BlockView::check_archive(bytes, row, at),
+            false => Err(CorruptionKind::Checksum),
         }
+    }
+
+    /// Verifies the archive, all offsets, the order of keys and versions, and that the contents
+    /// match the descriptor `row`. All revisions must be at most `at`.
+    pub(super) fn check_archive(
+        bytes: &'a [u8],
+        row: &BlockRef,
+        at: Revision,
+    ) -> Result<(BlockView<'a>, StoredBytes), CorruptionKind> {
         let block = rkyv::access::<ArchivedBlock, Failure>(bytes)
             .map_err(|Failure| CorruptionKind::Archive)?;
-        let view =
-            BlockView { block, first_key: &row.first_key, checksum: Checksum::NONE, sums: None };
-        let tally = view.tally().ok_or(CorruptionKind::Content)?;
-        let inside = until.is_none_or(|until| block.has_next_part || view.last_key() < until);
-        if !inside
+        let first_key = BlockView { block, first_key: &[] }.key(0);
+        let (view, mut stored) = (BlockView { block, first_key }, StoredBytes::new());
+        let tally = view.tally(&mut stored).ok_or(CorruptionKind::Content)?;
+        // `LongKey::of_verified` relies on this.
+        let starts_with_key = block.heap.as_ptr() == bytes.as_ptr();
+        if !(starts_with_key && row.starts_with(first_key))
             || tally.latest > at
             || !tally.matches_descriptor(row, block.has_next_part || block.continues)
         {
             return Err(CorruptionKind::Row);
         }
-        Ok(view)
+        Ok((view, stored))
     }
 
-    /// The sums of this block, which has just been verified as `bytes`.
-    pub(super) fn sums(&self, bytes: &[u8]) -> Sums {
-        let mut k = 0;
-        let of_version = |v| {
-            k += usize::from(v == self.first(k + 1));
-            let sums = |it| [self.fields_sum(&it, k, v), checksum::of_bytes(it.value)];
-            self.decode(k, v).map_or([0; 2], sums)
-        };
-        Sums {
-            root: *bytes.last_chunk().expect("an archive ends with its root"),
-            versions: (0..self.versions()).map(of_version).collect(),
-            hint_groups: self.block.hints.chunks(GROUP).map(hints_sum).collect(),
+    /// Returns this block with places instead of its large values, or `None` if it has none. It was
+    /// read as `bytes` from `offset` in `segment`. Adds the latest values to the cache.
+    pub(super) fn without_values(
+        &self,
+        settings: &ValueSettings,
+        (segment, offset): (u32, u64),
+        bytes: &[u8],
+    ) -> Option<Bytes> {
+        let (mut heap, mut places, mut has_changed) = (Vec::new(), Vec::new(), false);
+        for k in 0..self.keys() {
+            for v in self.versions_of(k) {
+                let version = self.version(k, v)?;
+                let at = heap.len() as u32;
+                places.push(VersionPlace { modified: version.modified.0, sub: version.sub, at });
+                if v == self.first(k) {
+                    push_key(version.key, &mut heap);
+                }
+                let value = version.value.bytes();
+                if value.len() <= settings.inline_bytes {
+                    push_version(&version, &mut heap);
+                    continue;
+                }
+                let in_block = (value.as_ptr().addr() - bytes.as_ptr().addr()) as u64;
+                let place = Place::of(segment, offset + in_block, value);
+                push_version(
+                    &VersionRef { value: Value::Stored(&place.encode()), ..version },
+                    &mut heap,
+                );
+                if v + 1 == self.first(k + 1) {
+                    settings
+                        .cache
+                        .insert(&StoredValue { place, version: version.id() }, value.into());
+                }
+                has_changed = true;
+            }
         }
-    }
-
-    /// Also covers which key the version belongs to, and how many newer ones that has.
-    #[inline]
-    fn fields_sum(&self, version: &VersionRef<'_>, k: usize, v: usize) -> u16 {
-        checksum::of_fields(
-            version,
-            ((k as u64) << 24).wrapping_add(self.first(k + 1).wrapping_sub(v) as u64),
-        )
+        let column = |column: &[ArchivedU32]| column.iter().map(|it| it.to_native()).collect();
+        let old = self.block;
+        let block = has_changed.then(|| Block {
+            heap,
+            order: column(&old.order),
+            live: old.live.iter().map(|word| word.to_native()).collect(),
+            firsts: column(&old.firsts),
+            places,
+            hints: column(&old.hints),
+            tops: column(&old.tops),
+            skip: old.skip.to_native(),
+            has_next_part: old.has_next_part,
+            continues: old.continues,
+        })?;
+        Some(Bytes::copy_from_slice(&block.encode(Vec::new())))
     }
 
     pub(in crate::mvcc) fn keys(&self) -> usize {
         self.block.hints.len()
-    }
-
-    /// The size of the heap, which is at the start of the archive.
-    pub(super) fn heap_bytes(&self) -> usize {
-        self.block.heap.len()
     }
 
     pub(super) fn versions(&self) -> usize {
@@ -277,27 +314,7 @@ impl<'a> BlockView<'a> {
                 Ordering::Greater => high = middle,
             }
         }
-        self.verify_gap(low, key, wanted);
         Err(low)
-    }
-
-    /// Verifies that `key`, whose hint is `wanted`, belongs between keys `above - 1` and `above`.
-    /// Whatever else has misled the search, it is then really missing.
-    fn verify_gap(&self, above: usize, key: &[u8], wanted: u32) {
-        let Some(sums) = self.sums else { return };
-        let hints = self.block.hints.as_slice();
-        for k in above.saturating_sub(1)..hints.len().min(above + 1) {
-            let is_new_group = k < above || k % GROUP == 0;
-            let is_intact = !is_new_group
-                || hints.chunks(GROUP).nth(k / GROUP).map(hints_sum)
-                    == Some(sums.hint_groups[k / GROUP]);
-            let read =
-                || self.version(k, self.first(k)).map_or(Ordering::Equal, |it| it.key.cmp(key));
-            let order = hints[k].to_native().cmp(&wanted).then_with(read);
-            self.checksum.expect(
-                is_intact && order == if k < above { Ordering::Less } else { Ordering::Greater },
-            );
-        }
     }
 
     /// The number of keys before `key`.
@@ -319,22 +336,9 @@ impl<'a> BlockView<'a> {
         self.block.firsts.partition_point(|first| first.to_native() as usize <= v).saturating_sub(1)
     }
 
-    /// Version `v`, which must belong to key `k`. Verifies all but its value.
+    /// Version `v`, which must belong to key `k`.
     #[inline]
     pub(super) fn version(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
-        let mut version = self.decode(k, v);
-        if let Some(sums) = self.sums {
-            let found = version.as_mut().zip(sums.versions.get(v));
-            self.checksum.expect(found.is_some_and(|(version, [fields, value])| {
-                version.checksum.value = *value;
-                *fields == self.fields_sum(version, k, v)
-            }));
-        }
-        version
-    }
-
-    #[inline]
-    fn decode(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
         let (modified, sub) = self.id(v)?;
         let entry = self.entry(v)?;
         let first = self.first(k);
@@ -357,8 +361,11 @@ impl<'a> BlockView<'a> {
                 (LeaseId(i64::from_le_bytes(*lease)), value)
             }
         };
-        let checksum = self.checksum;
-        Some(VersionRef { key, value, create, modified, sub, version, lease, checksum })
+        let value = match flags & STORED {
+            0 => Value::Loaded(value),
+            _ => Value::Stored(value.try_into().ok()?),
+        };
+        Some(VersionRef { key, value, create, modified, sub, version, lease })
     }
 
     #[inline]
@@ -376,10 +383,6 @@ impl<'a> BlockView<'a> {
             true => places.len(),
             false => places.partition_point(|place| place.modified.to_native() <= at.0),
         };
-        if !latest {
-            // Verifies the revision that has ended the search.
-            self.version(k, versions.start + above);
-        }
         self.version(k, versions.start + above.checked_sub(1)?)
     }
 
@@ -442,19 +445,13 @@ impl<'a> BlockView<'a> {
 
     #[inline]
     fn entry(&self, v: usize) -> Option<&'a [u8]> {
-        self.block.heap.get(self.entry_part(v)?)
-    }
-
-    /// The byte range of version `v`'s entry, in both the heap and the block.
-    #[inline]
-    pub(super) fn entry_part(&self, v: usize) -> Option<Range<usize>> {
         let start = self.block.places.get(v)?.at.to_native() as usize;
         let next = self.block.places.get(v + 1);
         let end = next.map_or(self.block.heap.len(), |next| next.at.to_native() as usize);
-        Some(start..end)
+        self.block.heap.get(start..end)
     }
 
-    fn last_key(&self) -> &'a [u8] {
+    pub(super) fn last_key(&self) -> &'a [u8] {
         self.key(self.keys().saturating_sub(1))
     }
 
@@ -469,7 +466,7 @@ impl<'a> BlockView<'a> {
 
     /// Validates the contents and returns their summary, or `None` if an order or offset is
     /// invalid.
-    fn tally(&self) -> Option<BlockStats> {
+    fn tally(&self, stored: &mut StoredBytes) -> Option<BlockStats> {
         let (block, keys, versions) = (self.block, self.keys(), self.versions());
         let sized = keys > 0
             && (block.firsts.len() == keys || block.firsts.is_empty() && versions == keys)
@@ -485,7 +482,7 @@ impl<'a> BlockView<'a> {
         }
         let (first, last) = (self.key(0), self.last_key());
         let skip = block.skip.to_native() as usize;
-        if skip != common_prefix_len(first, last) || self.first_key != first {
+        if skip != common_prefix_len(first, last) {
             return None;
         }
         let mut tally = BlockStats::default();
@@ -501,7 +498,7 @@ impl<'a> BlockView<'a> {
                 return None;
             }
             before = Some(key);
-            let whole = self.check_versions(k)?;
+            let whole = self.check_versions(k, stored)?;
             if self.is_live(k) != (whole.live == 1) {
                 return None;
             }
@@ -512,7 +509,7 @@ impl<'a> BlockView<'a> {
     }
 
     /// Validates key `k`'s versions and returns their summary.
-    fn check_versions(&self, k: usize) -> Option<BlockStats> {
+    fn check_versions(&self, k: usize, stored: &mut StoredBytes) -> Option<BlockStats> {
         let (first, numbers) = (self.first(k), self.versions_of(k));
         let mut before: Option<VersionId> = None;
         for v in numbers.clone() {
@@ -523,7 +520,11 @@ impl<'a> BlockView<'a> {
                 0 => version.version > 0 && version.create.0 > 0,
                 _ => flags == TOMBSTONE && version.value.is_empty(),
             };
-            let known = flags & !(TOMBSTONE | FIRST | LEASED) == 0;
+            let known = flags & !(TOMBSTONE | FIRST | LEASED | STORED) == 0;
+            if let Some(value) = version.stored() {
+                let len = Some(value.place.len).filter(|len| *len > 0)?;
+                *stored.entry(value.place.segment).or_default() += u64::from(len);
+            }
             let leased = flags & LEASED == 0 || version.lease.is_some();
             if !(is_valid && known && leased) || id.0.0 <= 0 || before >= Some(id) {
                 return None;
@@ -545,10 +546,6 @@ impl<'a> BlockView<'a> {
         }
         Some(true)
     }
-}
-
-fn hints_sum(hints: &[ArchivedU32]) -> u16 {
-    checksum::fold(hints.iter().map(|hint| u64::from(hint.to_native())).sum())
 }
 
 /// Splits the entry of a first version into the key and the rest.

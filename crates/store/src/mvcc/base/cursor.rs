@@ -3,13 +3,10 @@
 use std::cmp::Ordering;
 
 use super::block::BlockView;
-use super::{Base, BlockRef, CorruptBlock};
+use super::{Base, BlockRef, Corruption};
 use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
-
-/// A scan prefetches at most this many blocks after the one that it reads.
-const READAHEAD_BLOCKS_MAX: usize = 16;
 
 /// A cursor over a key range. [`Cursor::peek`] does not allocate, and advancing within a block does
 /// not read it.
@@ -21,10 +18,6 @@ pub struct Cursor<'a> {
     started: bool,
     /// The first block after the range.
     end: usize,
-    /// The first block that was not prefetched yet.
-    prefetched: usize,
-    /// How many blocks the next prefetch looks ahead.
-    readahead: usize,
     range: KeyRange,
 }
 
@@ -33,9 +26,6 @@ struct CurrentBlock<'a> {
     next: usize,
     /// Index of the first key after the range.
     end: usize,
-    /// How many of the block's keys were read, and how many skipped.
-    read: usize,
-    skipped: usize,
 }
 
 /// A key in the base with its versions (at least one). Both are read lazily.
@@ -51,13 +41,12 @@ pub struct KeyRef<'a> {
 impl<'a> Cursor<'a> {
     pub(super) fn new(base: &'a Base, range: &KeyRange) -> Cursor<'a> {
         let std::ops::Range { start: block, end } = base.blocks_of(range);
-        let (range, prefetched, readahead) = (range.clone(), block, 0);
-        Cursor { base, block, open: None, started: false, end, prefetched, readahead, range }
+        Cursor { base, block, open: None, started: false, end, range: range.clone() }
     }
 
     /// Returns the next key, or `None` at the end. If the key's block is corrupt, this fails and
     /// [`Cursor::advance`] skips the block.
-    pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, CorruptBlock> {
+    pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, Corruption> {
         let found = self.settle()?.map(|open| (open.view, open.next));
         let (base, block) = (self.base, self.block);
         Ok(found.map(|(view, number)| KeyRef { base, block, view, number }))
@@ -68,23 +57,17 @@ impl<'a> Cursor<'a> {
     /// Avoids reading the next key where possible. That is almost always the case if `is_ahead` is
     /// set, by which the caller promises that `key` is among the base's remaining keys.
     #[inline]
-    pub fn compare(
-        &mut self,
-        key: &[u8],
-        is_ahead: bool,
-    ) -> Result<Option<Ordering>, CorruptBlock> {
+    pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Result<Option<Ordering>, Corruption> {
         Ok(self.settle()?.map(|open| open.view.compare(open.next, key, is_ahead)))
     }
 
     /// Moves past the key that [`Cursor::peek`] returned, or past the block that it failed to read.
+    #[inline]
     pub fn advance(&mut self) {
         match &mut self.open {
-            Some(open) => {
-                open.next += 1;
-                open.read += 1;
-            }
+            Some(open) => open.next += 1,
             None => {
-                while self.base.blocks.get(self.block).is_some_and(|row| row.keys == 0) {
+                while self.base.blocks().get(self.block).is_some_and(|row| row.keys == 0) {
                     self.block += 1;
                 }
                 self.block += 1;
@@ -92,47 +75,23 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Like [`Cursor::advance`], for a key that was not read.
-    #[inline]
-    pub fn skip(&mut self) {
-        if let Some(open) = &mut self.open {
-            open.next += 1;
-            open.skipped += 1;
-        }
-    }
-
     /// Opens the block of the next key, if there is one.
     #[inline]
-    fn settle(&mut self) -> Result<Option<&CurrentBlock<'a>>, CorruptBlock> {
+    fn settle(&mut self) -> Result<Option<&CurrentBlock<'a>>, Corruption> {
         while self.open.as_ref().is_none_or(|open| open.next >= open.end) {
-            let before = self.open.take();
-            self.block += usize::from(before.is_some());
+            self.block += usize::from(self.open.take().is_some());
             if self.block >= self.end {
                 return Ok(None);
-            }
-            // Prefetch only if more keys were read than skipped in the previous block.
-            if before.is_some_and(|before| before.read > before.skipped) {
-                self.prefetch();
             }
             self.open_block()?;
         }
         Ok(self.open.as_ref())
     }
 
-    /// Prefetches the current block, and more blocks the longer the scan has run. A core waits for
-    /// every block that is not cached, so their reads should overlap. The next page of a list then
-    /// also finds its blocks in memory.
-    fn prefetch(&mut self) {
-        let end = self.end.min(self.block + 1 + self.readahead);
-        (self.prefetched.max(self.block)..end).for_each(|block| self.base.will_read(block, 0));
-        self.prefetched = end;
-        self.readahead = READAHEAD_BLOCKS_MAX.min(self.readahead + 2);
-    }
-
-    /// Opens the current block. If its key spans several blocks, verifies them all and moves to the
-    /// last.
-    fn open_block(&mut self) -> Result<(), CorruptBlock> {
-        while self.base.blocks[self.block].keys == 0 {
+    /// Opens the current block. If its key spans several blocks, checks that all are intact, and
+    /// moves to the last.
+    fn open_block(&mut self) -> Result<(), Corruption> {
+        while self.base.blocks()[self.block].keys == 0 {
             self.base.view(self.block)?;
             self.block += 1;
         }
@@ -144,7 +103,7 @@ impl<'a> Cursor<'a> {
             _ => view.keys(),
         };
         self.started = true;
-        self.open = Some(CurrentBlock { view, next, end, read: 0, skipped: 0 });
+        self.open = Some(CurrentBlock { view, next, end });
         Ok(())
     }
 }
@@ -156,7 +115,7 @@ impl<'a> KeyRef<'a> {
 
     pub fn len(&self) -> usize {
         let own = self.view.versions_of(self.number).len();
-        own + self.earlier().map(|block| self.base.blocks[block].versions as usize).sum::<usize>()
+        own + self.earlier().map(|block| self.base.blocks()[block].versions as usize).sum::<usize>()
     }
 
     /// Always false: every key of the base has a version.
@@ -168,7 +127,7 @@ impl<'a> KeyRef<'a> {
     pub fn get(&self, index: usize) -> Option<VersionRef<'a>> {
         let mut index = index;
         for block in self.earlier() {
-            let versions = self.base.blocks[block].versions as usize;
+            let versions = self.base.blocks()[block].versions as usize;
             if index < versions {
                 return self.base.view(block).ok()?.version(0, index);
             }
@@ -190,7 +149,7 @@ impl<'a> KeyRef<'a> {
     ) -> (&'a [BlockRef], impl Iterator<Item = VersionRef<'a>> + use<'a>) {
         let (view, number) = (self.view, self.number);
         let latest = view.versions_of(number).map_while(move |v| view.version(number, v));
-        (&self.base.blocks[self.earlier()], latest)
+        (&self.base.blocks()[self.earlier()], latest)
     }
 
     /// The latest version; it may be a tombstone.
@@ -206,8 +165,7 @@ impl<'a> KeyRef<'a> {
         })
     }
 
-    /// The earlier blocks that hold older versions of the key. The cursor has already verified
-    /// them.
+    /// The earlier blocks that hold older versions of the key. The cursor has found them intact.
     fn earlier(&self) -> std::ops::Range<usize> {
         let mut first = self.block;
         if self.number == 0 {

@@ -4,22 +4,17 @@
 //! opened only when the merge reaches its oldest revision.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use super::super::version::{VersionId, VersionRef};
 use super::block::BlockView;
-use super::{Base, CorruptBlock};
+use super::{Base, Corruption};
 use crate::types::{KeyRange, Revision};
 
 /// If the requested ranges cover less than `1 / PICKED_SHARE` of a block's versions, those versions
 /// are collected and sorted, instead of scanning the block's whole revision index.
 const PICKED_SHARE: usize = 8;
-
-/// How many bytes [`ReadAhead`] prefetches. Each version counts as at least a page, so at most
-/// 2,048 versions are prefetched.
-const READ_AHEAD_BYTES: usize = 8 << 20;
-const PAGE_BYTES: usize = 4096;
 
 /// Iterates over versions in version ID order. After an error it skips the corrupt block.
 ///
@@ -69,11 +64,11 @@ impl HistoryMerge {
         blocks.sort_unstable();
         blocks.dedup();
         blocks.retain(|number| {
-            let row = &base.blocks[*number];
+            let row = &base.blocks()[*number];
             row.oldest <= through && row.latest >= from.0
         });
         let next = blocks.iter().enumerate();
-        let next = next.map(|(at, n)| Reverse((from.max((base.blocks[*n].oldest, 0)), at)));
+        let next = next.map(|(at, n)| Reverse((from.max((base.blocks()[*n].oldest, 0)), at)));
         HistoryMerge {
             from,
             through,
@@ -134,34 +129,7 @@ impl<'a> History<'a> {
     }
 
     /// Returns the next version without advancing. After an error the corrupt block is skipped.
-    pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, CorruptBlock>> {
-        self.find(|_, view, v| view.version(view.key_of(v), v))
-    }
-
-    /// Prefetches the next version and advances without reading it. Returns its size in bytes.
-    fn prefetch(&mut self) -> Option<usize> {
-        let base = self.base;
-        let found = self.find(|block, view, v| {
-            let entry = view.entry_part(v)?;
-            // The key is stored with its first version.
-            let first = view.entry_part(view.versions_of(view.key_of(v)).start)?;
-            if first != entry {
-                base.will_read_part(block, first.start..first.start + 1);
-            }
-            base.will_read_part(block, entry.clone());
-            Some(entry.len())
-        });
-        self.advance();
-        found?.ok()
-    }
-
-    /// Calls `read` with the next version's block and index, skipping versions for which it returns
-    /// `None`.
-    #[inline]
-    fn find<T>(
-        &mut self,
-        read: impl Fn(usize, BlockView<'a>, usize) -> Option<T>,
-    ) -> Option<Result<T, CorruptBlock>> {
+    pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, Corruption>> {
         loop {
             let Reverse((_, at)) = *self.merge.next.peek()?;
             let view = match self.base.view(self.merge.sources[at].block) {
@@ -173,8 +141,7 @@ impl<'a> History<'a> {
             };
             match &self.merge.sources[at].walk {
                 Some(walk) => {
-                    let block = self.merge.sources[at].block;
-                    match walk.current(view).and_then(|v| read(block, view, v)) {
+                    match walk.current(view).and_then(|v| view.version(view.key_of(v), v)) {
                         Some(found) => return Some(Ok(found)),
                         None => self.advance(),
                     }
@@ -200,7 +167,7 @@ impl<'a> History<'a> {
 }
 
 impl<'a> Iterator for History<'a> {
-    type Item = Result<VersionRef<'a>, CorruptBlock>;
+    type Item = Result<VersionRef<'a>, Corruption>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let peeked = self.peek()?;
@@ -208,43 +175,6 @@ impl<'a> Iterator for History<'a> {
             self.advance();
         }
         Some(peeked)
-    }
-}
-
-/// Iterates in version ID order over all versions of a base that does not fit in memory.
-///
-/// Version ID order means random disk access. A second [`History`], which reads only the index
-/// columns, therefore runs ahead and prefetches the entries, so that the disk serves many reads
-/// concurrently instead of one page fault at a time.
-pub struct ReadAhead<'a> {
-    reader: History<'a>,
-    prefetcher: History<'a>,
-    /// The sizes of the versions that are prefetched but not yet read, and their sum.
-    prefetched: VecDeque<usize>,
-    prefetched_bytes: usize,
-}
-
-impl<'a> ReadAhead<'a> {
-    /// Starts at the oldest version.
-    pub fn new(base: &'a Base) -> ReadAhead<'a> {
-        let all = || base.history(&[KeyRange::all()], Revision::ZERO, base.at());
-        let prefetched = VecDeque::new();
-        ReadAhead { reader: all(), prefetcher: all(), prefetched, prefetched_bytes: 0 }
-    }
-}
-
-impl<'a> Iterator for ReadAhead<'a> {
-    type Item = Result<VersionRef<'a>, CorruptBlock>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        while self.prefetched_bytes < READ_AHEAD_BYTES
-            && let Some(bytes) = self.prefetcher.prefetch()
-        {
-            self.prefetched.push_back(bytes.max(PAGE_BYTES));
-            self.prefetched_bytes += bytes.max(PAGE_BYTES);
-        }
-        self.prefetched_bytes -= self.prefetched.pop_front().unwrap_or(0);
-        self.reader.next()
     }
 }
 

@@ -1,10 +1,11 @@
-//! Block descriptors, which are the rows of the checkpoint manifest, and block corruption errors.
+//! Block descriptors, which are the rows of the checkpoint manifest.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::super::version::VersionRef;
+use super::files::{Corruption, CorruptionKind, FileId};
 use crate::types::Revision;
 
 /// A descriptor does not hold a longer first key, so that the manifest and the memory for it do not
@@ -25,8 +26,7 @@ pub struct BlockRef {
     pub crc: u32,
     /// The lowest key in the block. Blocks that share one key's versions have the same first key.
     ///
-    /// With `long_key`, it is empty until [`Base::open`](super::Base::open) points it into the
-    /// mapped block.
+    /// With `long_key`, it is empty until the block is loaded.
     pub first_key: Bytes,
     pub long_key: Option<LongKey>,
     /// Keys whose latest version is in this block. Zero if its only key continues in the next
@@ -51,7 +51,7 @@ pub struct BlockRef {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LongKey {
     pub len: u32,
-    /// CRC-32C of the key. Searches use the key before its block has been verified.
+    /// CRC-32C of the key. Searches need the key even if the rest of its block is corrupt.
     pub crc: u32,
 }
 
@@ -60,6 +60,10 @@ impl LongKey {
     pub(in crate::mvcc) fn of(key: &[u8]) -> Option<LongKey> {
         (key.len() > FIRST_KEY_BYTES_MAX)
             .then(|| LongKey { len: key.len() as u32, crc: crc32c::crc32c(key) })
+    }
+
+    pub(super) fn of_verified(self, block: &Bytes) -> Bytes {
+        block.slice(FIRST_KEY_AT..FIRST_KEY_AT + self.len as usize)
     }
 
     /// Returns the key as a slice of `block`, or `None` if it is corrupt.
@@ -71,66 +75,24 @@ impl LongKey {
 
 impl BlockRef {
     /// The block's byte range in its file.
-    pub fn part(&self) -> Range<usize> {
-        let start = self.offset as usize;
-        start..start + self.len as usize
-    }
-}
-
-/// A block is corrupt or missing.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("block {block} at byte {offset} of file {file}: {why}")]
-pub struct CorruptBlock {
-    pub file: u64,
-    /// The block's index in key order.
-    pub block: usize,
-    pub offset: u64,
-    pub why: CorruptionKind,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CorruptionKind {
-    #[error("the file is missing")]
-    Missing,
-    /// The file is shorter than the descriptor requires.
-    #[error("it extends past the end of the file")]
-    Truncated,
-    #[error("its first key is out of order")]
-    OutOfOrder,
-    #[error("wrong checksum")]
-    Checksum,
-    /// The checksum matches, but the bytes are not a valid archive.
-    #[error("not a valid block archive")]
-    Archive,
-    /// The checksum matches, but keys, versions or offsets are invalid.
-    #[error("keys or versions out of order or out of bounds")]
-    Content,
-    /// The block is valid, but does not match its descriptor.
-    #[error("its contents do not match the manifest")]
-    Row,
-    #[error("the disk cannot read it")]
-    Unreadable,
-}
-
-impl CorruptionKind {
-    const ALL: [CorruptionKind; 8] = [
-        CorruptionKind::Missing,
-        CorruptionKind::Truncated,
-        CorruptionKind::OutOfOrder,
-        CorruptionKind::Checksum,
-        CorruptionKind::Archive,
-        CorruptionKind::Content,
-        CorruptionKind::Row,
-        CorruptionKind::Unreadable,
-    ];
-
-    /// Encodes this as a block state.
-    pub(super) fn state(self) -> u8 {
-        super::BAD + self as u8
+    pub fn part(&self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.len.into())
     }
 
-    pub(super) fn from_state(state: u8) -> Option<CorruptionKind> {
-        CorruptionKind::ALL.get(usize::from(state.checked_sub(super::BAD)?)).copied()
+    pub fn file_id(&self) -> FileId {
+        FileId { checkpoint: self.file, segment: None }
+    }
+
+    pub fn corruption(&self, why: CorruptionKind) -> Corruption {
+        Corruption { file: self.file_id(), offset: self.offset, why }
+    }
+
+    /// Whether `key` is the first key that this descriptor names.
+    pub(super) fn starts_with(&self, key: &[u8]) -> bool {
+        match self.long_key {
+            Some(long_key) => LongKey::of(key) == Some(long_key),
+            None => self.first_key == key,
+        }
     }
 }
 

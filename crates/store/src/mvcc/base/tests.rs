@@ -5,16 +5,18 @@ mod layout;
 mod model;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, LazyLock};
 
 use cored_random::Random;
 
-use super::{Base, BlockRef, CorruptBlock, MappedBlocks};
+use super::{
+    Base, BaseLoader, BlockRef, Corruption, FileId, Image, ReadError, Source, ValueSettings,
+};
 use crate::mvcc::build::MemorySink;
 use crate::mvcc::build::{BlockSizes, Builder};
 use crate::mvcc::tests::{Row, row};
-use crate::mvcc::{Store, VersionId, VersionRef};
+use crate::mvcc::{Store, Value, VersionId, VersionRef};
 use crate::redo::Change;
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -25,13 +27,12 @@ impl Row {
     fn view(&self) -> VersionRef<'_> {
         VersionRef {
             key: &self.key,
-            value: &self.value,
+            value: Value::Loaded(&self.value),
             create: self.create,
             modified: self.at.0,
             sub: self.at.1,
             version: self.version,
             lease: self.lease,
-            checksum: crate::mvcc::Checksum::NONE,
         }
     }
 
@@ -133,21 +134,40 @@ fn some_range(random: &mut Random, keys: usize) -> KeyRange {
     }
 }
 
-/// Builds the blocks of a model.
+/// Builds the blocks of a model in the format of release 0.3, as file 1.
 fn blocks(model: &Model, sizes: BlockSizes) -> (Vec<BlockRef>, Vec<u8>) {
     let mut memory = MemorySink::new(1);
     let mut builder = Builder::with_sizes(&mut memory, Revision::ZERO, sizes);
     for (key, rows) in &model.keys {
         let versions: Vec<_> = rows.iter().map(Row::view).collect();
-        let Ok(()) = builder.add(key, &versions);
+        builder.add(key, &versions).expect("in memory");
     }
-    let Ok(rows) = builder.finish() as Result<_, Infallible>;
-    (rows, memory.bytes)
+    (builder.finish().expect("in memory").blocks, memory.bytes)
 }
 
-fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Base, CorruptBlock> {
-    let file: MappedBlocks = Arc::new(bytes);
-    Base::open(at, rows, BTreeMap::from([(1, file)]))
+/// Starts to load the result of [`blocks`]. About half of the model's values stay in the file.
+fn loader(
+    at: Revision,
+    blocks: Vec<BlockRef>,
+    bytes: Vec<u8>,
+) -> Result<BaseLoader<'static>, ReadError> {
+    static SETTINGS: LazyLock<ValueSettings> =
+        LazyLock::new(|| ValueSettings { inline_bytes: 30, ..ValueSettings::default() });
+    let file: Arc<dyn Source> = Arc::new(bytes);
+    let open = |id: FileId| match id.checkpoint {
+        1 => Ok(Arc::clone(&file)),
+        _ => Err(io::ErrorKind::NotFound.into()),
+    };
+    BaseLoader::new(at, Image { blocks, segments: None }, (&SETTINGS, None), &open)
+}
+
+fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Base, Corruption> {
+    loader(at, rows, bytes).and_then(BaseLoader::finish).map_err(corruption)
+}
+
+fn corruption(error: ReadError) -> Corruption {
+    let ReadError::Corrupt(corruption) = error else { panic!("{error}") };
+    corruption
 }
 
 #[test]
@@ -161,9 +181,10 @@ fn long_first_keys_stay_in_their_blocks() {
     assert!(rows.len() > 5 && rows.iter().all(|row| row.first_key.is_empty()));
     let base = open(Revision(30), rows.clone(), bytes.clone()).expect("intact");
     assert!(keys.iter().all(|key| base.latest(key).is_ok_and(|found| found.is_some())));
-    assert!(base.bytes_of(3).as_ptr_range().contains(&base.blocks()[3].first_key.as_ptr()));
+    let block = &base.loaded[3].as_ref().expect("intact").bytes;
+    assert!(block.as_ptr_range().contains(&base.blocks()[3].first_key.as_ptr()));
 
     bytes[rows[3].offset as usize + 100] ^= 1;
-    let corrupt = open(Revision(30), rows, bytes).expect_err("a search would go astray");
-    assert_eq!((corrupt.block, corrupt.why), (3, super::CorruptionKind::Checksum));
+    let corrupt = open(Revision(30), rows.clone(), bytes).expect_err("a search would go astray");
+    assert_eq!(corrupt, rows[3].corruption(super::CorruptionKind::Checksum));
 }

@@ -1,29 +1,39 @@
-//! An in-memory block sink, for the simulation, tests and benchmarks.
+//! An in-memory sink, for tests and benchmarks.
 
-use std::convert::Infallible;
-
+use super::super::base::ReadError;
 use super::Sink;
 
-/// A single in-memory file.
+/// A single in-memory file with the blocks and segments of one checkpoint.
 #[derive(Debug)]
 pub struct MemorySink {
     pub file: u64,
     pub bytes: Vec<u8>,
+    segment_offset: Option<usize>,
 }
 
 impl MemorySink {
     pub fn new(file: u64) -> MemorySink {
-        MemorySink { file, bytes: Vec::new() }
+        MemorySink { file, bytes: Vec::new(), segment_offset: None }
     }
 }
 
 impl Sink for MemorySink {
-    type Error = Infallible;
+    type Error = ReadError;
 
-    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Infallible> {
+    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), ReadError> {
         let offset = self.bytes.len().next_multiple_of(4096);
         self.bytes.resize(offset, 0);
         self.bytes.extend_from_slice(bytes);
         Ok((self.file, offset as u64))
+    }
+
+    fn append(&mut self, _: u32, bytes: &[u8]) -> Result<(), ReadError> {
+        self.segment_offset.get_or_insert(self.bytes.len());
+        self.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn end_segment(&mut self) -> Result<(u64, u64), ReadError> {
+        Ok((self.file, self.segment_offset.take().expect("a segment is not empty") as u64))
     }
 }

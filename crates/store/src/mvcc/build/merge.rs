@@ -1,13 +1,14 @@
 //! Builds a member's checkpoint image by merging all shards' frozen layers into the old base. Only
-//! the base blocks that change are read.
+//! the base blocks that change are rewritten.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 
-use super::super::base::{Base, BlockRef, CorruptBlock};
+use super::super::base::{Base, BlockRef, Image, ReadError, SegmentRef, ValueSettings};
 use super::super::layer::Layer;
 use super::super::version::VersionRef;
-use super::{Builder, Sink};
+use super::segments::{NewPlaces, SegmentWriter};
+use super::{BlockSizes, Builder, Sink, kept};
 use crate::types::{KeyRange, Revision};
 
 const BATCH_KEYS: usize = 256;
@@ -34,119 +35,223 @@ impl SortedVersions for Layer {
     }
 }
 
-/// Why an image could not be built.
-#[derive(Debug, thiserror::Error)]
-pub enum Error<E: std::error::Error + 'static> {
-    #[error("cannot store a block")]
-    Sink(#[source] E),
-    /// A block of the old base that had to be read is corrupt.
-    #[error(transparent)]
-    Corrupt(#[from] CorruptBlock),
+/// The input of a build. The layers must have disjoint keys, and their versions must be newer than
+/// the base's.
+pub struct Build<'a, L: ?Sized = Layer> {
+    pub base: Option<&'a Base>,
+    pub layers: &'a [&'a L],
+    /// The garbage of a compaction at this revision is dropped.
+    pub compacted: Revision,
+    pub settings: &'a ValueSettings,
+    /// Whether large values go into segments. Otherwise they stay in the blocks, for release 0.3.
+    pub has_segments: bool,
+    /// Whether the disk has space to copy data that has not changed, in order to free files.
+    pub cleans: bool,
+    pub sizes: BlockSizes,
 }
 
-/// Builds blocks from all versions in `layers` and `base`, dropping the garbage of a compaction at
-/// `compacted`. Returns the block descriptors in key order.
-///
-/// The layers must have disjoint keys, and their versions must be newer than the base's.
-///
-/// A base block is reused without being read if it has no garbage and no layer has a key in its
-/// range. The exception is a block that follows an undersized one: the two are merged. If a key
-/// that spans several blocks gets new versions, only its last block is rewritten.
-///
-/// # Errors
-/// Sink errors, and [`Error::Corrupt`] if a block that must be rewritten is corrupt. The blocks
-/// stored so far are then unusable.
-pub fn image<S: Sink, L: SortedVersions + ?Sized>(
-    sink: &mut S,
-    base: Option<&Base>,
-    layers: &[&L],
-    compacted: Revision,
-) -> Result<Vec<BlockRef>, Error<S::Error>> {
-    feed(Builder::new(sink, compacted), base, layers, compacted)
+/// What a build does to the values of the old base.
+struct Moves {
+    /// The IDs of the segments whose values move.
+    emptied: BTreeSet<u32>,
+    places: NewPlaces,
+    /// The IDs of the segments that the new blocks refer to.
+    used: BTreeSet<u32>,
 }
 
-pub(in crate::mvcc) fn feed<S: Sink, L: SortedVersions + ?Sized>(
-    mut builder: Builder<'_, S>,
-    base: Option<&Base>,
-    layers: &[&L],
-    compacted: Revision,
-) -> Result<Vec<BlockRef>, Error<S::Error>> {
-    let mut merge = SortedMerge::new(layers);
-    if let Some(base) = base {
-        let mut next = 0;
-        while next < base.blocks().len() {
-            let left = &base.blocks()[next..];
-            // Handle the blocks of a multi-block key together.
-            let whole = left.iter().take_while(|row| row.keys == 0).count() + 1;
-            let (blocks, rest) = left.split_at(whole);
-            let until = rest.first().map(|next| &next.first_key[..]);
-            let changes = merge.key().is_some_and(|key| until.is_none_or(|until| key < until));
-            let has_garbage = blocks.iter().any(|row| row.garbage_from <= compacted);
-            if changes || has_garbage || builder.is_small() {
-                // Verify the blocks even if they were verified before. Otherwise bytes that have
-                // since become corrupt would be copied and get a valid checksum.
-                let copied = if has_garbage { next } else { next + whole - 1 };
-                (copied..next + whole).try_for_each(|number| base.check_block(number))?;
-                let start = blocks[0].first_key.to_vec();
-                let range = KeyRange { start, end: until.map(<[u8]>::to_vec) };
-                rewrite(&mut builder, base, &range, has_garbage, &mut merge)?;
-                if builder.sink.lacks_memory() {
-                    (copied..next + whole).for_each(|number| base.evict_entries(number));
-                }
-            } else {
-                for block in blocks {
-                    builder.reuse(block.clone()).map_err(Error::Sink)?;
-                }
+impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
+    /// A build in the latest format, with the default sizes.
+    pub fn new(
+        base: Option<&'a Base>,
+        layers: &'a [&'a L],
+        compacted: Revision,
+        settings: &'a ValueSettings,
+    ) -> Build<'a, L> {
+        let sizes = BlockSizes::default();
+        Build { base, layers, compacted, settings, has_segments: true, cleans: true, sizes }
+    }
+
+    /// Writes the new segments and blocks, and returns the whole image.
+    ///
+    /// A base block is reused if it has no garbage, no layer has a key in its range, and neither it
+    /// nor its values move. The exception is a block that follows an undersized one: the two are
+    /// merged. If a key that spans several blocks gets new versions, only its last block is
+    /// rewritten.
+    ///
+    /// # Errors
+    /// Sink errors, and [`ReadError`] if data that must be rewritten is corrupt. What was stored so
+    /// far is then unusable.
+    pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Image, S::Error> {
+        let mut writer = SegmentWriter::new(sink, self.settings, self.base);
+        let new_bytes = if self.has_segments { self.write_values(&mut writer)? } else { 0 };
+        let (mut files, mut emptied) = (BTreeSet::new(), BTreeSet::new());
+        if let Some(base) = self.base {
+            files = match base.image().segments.is_some() == self.has_segments {
+                // Blocks could not be moved, and their values not be found.
+                true if base.bad_block().is_some() => BTreeSet::new(),
+                true => base.files_to_empty(new_bytes, self.cleans),
+                false => base.files().keys().copied().collect(),
+            };
+            let segments = base.segments().iter().filter(|(_, it)| files.contains(&it.file));
+            emptied = segments.map(|(id, _)| *id).collect();
+            if self.has_segments {
+                writer.move_values(base, |id| emptied.contains(&id), self.compacted)?;
             }
-            next += whole;
         }
-    }
-    let mut versions = Vec::new();
-    while let Some(key) = merge.next(&mut versions) {
-        builder.add(key, &versions).map_err(Error::Sink)?;
-        versions.clear();
-    }
-    builder.finish().map_err(Error::Sink)
-}
-
-/// Adds the base's keys in `range`, merged with the layers' keys up to the end of the range. A
-/// multi-block key is copied in full only if the range has garbage.
-fn rewrite<'a, S: Sink, L: SortedVersions + ?Sized>(
-    builder: &mut Builder<'_, S>,
-    base: &'a Base,
-    range: &KeyRange,
-    has_garbage: bool,
-    merge: &mut SortedMerge<'a, L>,
-) -> Result<(), Error<S::Error>> {
-    let mut cursor = base.cursor(range);
-    let mut versions: Vec<VersionRef<'a>> = Vec::new();
-    loop {
-        let below = cursor.peek()?.map(|below| (below.key(), below));
-        let above = merge.key().filter(|key| range.end.as_deref().is_none_or(|end| *key < end));
-        let key = match (below, above) {
-            (None, None) => return Ok(()),
-            (Some((below, _)), Some(above)) => below.min(above),
-            (Some((below, _)), None) => below,
-            (None, Some(above)) => above,
+        let (written, places) = writer.finish()?;
+        let mut builder = Builder::with_sizes(sink, self.compacted, self.sizes);
+        builder.reader = self.base.filter(|_| !self.has_segments).map(Base::reader);
+        let moves = Moves { emptied, places, used: BTreeSet::new() };
+        let mut merge =
+            BlockMerge { build: self, builder, layers: SortedMerge::new(self.layers), moves };
+        if let Some(base) = self.base {
+            merge.add_base(base, |row| files.contains(&row.file_id()))?;
+        }
+        let mut versions = Vec::new();
+        while let Some(key) = merge.layers.next(&mut versions) {
+            merge.add(key, &mut versions)?;
+        }
+        let is_used = |row: &SegmentRef| {
+            merge.moves.used.contains(&row.id)
+                || self.base.is_some_and(|it| it.bad_block().is_some())
         };
-        if let Some((_, below)) = below.filter(|(below, _)| *below == key) {
-            if has_garbage {
-                versions.extend(below.versions());
-            } else {
-                // Reuse the key's older blocks: its full history may not fit in memory.
-                let (older, latest) = below.parts();
-                for block in older {
-                    builder.reuse(block.clone()).map_err(Error::Sink)?;
-                }
-                versions.extend(latest);
+        let old = self.base.map_or(&[][..], |base| base.image().segments());
+        let segments = old.iter().copied().chain(written).filter(is_used).collect();
+        Ok(Image { segments: self.has_segments.then_some(segments), ..merge.builder.finish()? })
+    }
+
+    /// Writes the layers' large values in revision order, and returns their size.
+    fn write_values<S: Sink>(&self, writer: &mut SegmentWriter<'_, S>) -> Result<u64, S::Error> {
+        let (mut merge, mut versions, mut values) =
+            (SortedMerge::new(self.layers), Vec::new(), Vec::new());
+        while merge.next(&mut versions).is_some() {
+            let latest = versions.last().map(VersionRef::id);
+            let large = kept(&versions, self.compacted).iter().filter(|it| self.is_large(it));
+            values.extend(large.map(|it| (it.id(), it.value.bytes(), Some(it.id()) == latest)));
+            versions.clear();
+        }
+        values.sort_unstable_by_key(|(id, ..)| *id);
+        values.iter().try_for_each(|(id, bytes, is_latest)| writer.add(*id, bytes, *is_latest))?;
+        Ok(values.iter().map(|(_, bytes, _)| bytes.len() as u64).sum())
+    }
+
+    fn is_large(&self, version: &VersionRef<'_>) -> bool {
+        version.value.len() > self.settings.inline_bytes
+    }
+}
+
+/// Merges the layers with the blocks of the base.
+struct BlockMerge<'a, 's, L: ?Sized, S> {
+    build: &'s Build<'a, L>,
+    builder: Builder<'s, S>,
+    layers: SortedMerge<'a, L>,
+    moves: Moves,
+}
+
+impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
+    fn add_base(
+        &mut self,
+        base: &'a Base,
+        must_move: impl Fn(&BlockRef) -> bool,
+    ) -> Result<(), S::Error> {
+        let (rows, mut next) = (base.blocks(), 0);
+        while next < rows.len() {
+            // Handle the blocks of a multi-block key together.
+            let last = next + rows[next..].iter().take_while(|row| row.keys == 0).count();
+            let until = rows.get(last + 1).map(|next| &next.first_key[..]);
+            let changes =
+                self.layers.key().is_some_and(|key| until.is_none_or(|until| key < until));
+            let is_outdated = (next..=last).any(|number| {
+                rows[number].garbage_from <= self.build.compacted
+                    || must_move(&rows[number])
+                    || base.segments_of(number).any(|id| self.moves.emptied.contains(&id))
+            });
+            let is_rewritten = changes || is_outdated || self.builder.is_small();
+            // A key's full history may be far larger than its last block.
+            let reused = if is_outdated { next } else { last + usize::from(!is_rewritten) };
+            for number in next..reused {
+                self.moves.used.extend(base.segments_of(number));
             }
-            cursor.advance();
+            if is_rewritten {
+                let start = rows[next].first_key.to_vec();
+                self.rewrite(
+                    base,
+                    &KeyRange { start, end: until.map(<[u8]>::to_vec) },
+                    is_outdated,
+                )?;
+            } else {
+                rows[next..=last].iter().try_for_each(|row| self.builder.reuse(row.clone()))?;
+            }
+            next = last + 1;
         }
-        if above == Some(key) {
-            merge.next(&mut versions);
+        Ok(())
+    }
+
+    /// Adds the base's keys in `range`, merged with the layers' keys up to the end of the range. A
+    /// multi-block key is copied in full only if it `is_outdated`.
+    fn rewrite(
+        &mut self,
+        base: &'a Base,
+        range: &KeyRange,
+        is_outdated: bool,
+    ) -> Result<(), S::Error> {
+        let mut cursor = base.cursor(range);
+        let mut versions: Vec<VersionRef<'a>> = Vec::new();
+        loop {
+            let below = cursor.peek().map_err(ReadError::from)?.map(|below| (below.key(), below));
+            let above =
+                self.layers.key().filter(|key| range.end.as_deref().is_none_or(|end| *key < end));
+            let key = match (below, above) {
+                (None, None) => return Ok(()),
+                (Some((below, _)), Some(above)) => below.min(above),
+                (Some((below, _)), None) => below,
+                (None, Some(above)) => above,
+            };
+            if let Some((_, below)) = below.filter(|(below, _)| *below == key) {
+                if is_outdated {
+                    versions.extend(below.versions());
+                } else {
+                    let (older, latest) = below.parts();
+                    older.iter().try_for_each(|row| self.builder.reuse(row.clone()))?;
+                    versions.extend(latest);
+                }
+                cursor.advance();
+            }
+            let mut replaced = None;
+            if above == Some(key) {
+                replaced = versions.last().and_then(VersionRef::stored);
+                self.layers.next(&mut versions);
+            }
+            self.add(key, &mut versions)?;
+            // Old values are rarely read, so they should not wait in the cache to be evicted.
+            replaced.iter().for_each(|value| base.cache().remove(value));
         }
-        builder.add(key, &versions).map_err(Error::Sink)?;
-        versions.clear();
+    }
+
+    /// Adds a key with its values in their new places, and clears `versions`.
+    fn add(&mut self, key: &[u8], versions: &mut Vec<VersionRef<'a>>) -> Result<(), S::Error> {
+        let Moves { emptied, places, used } = &mut self.moves;
+        // Reuses the allocation for the shorter lifetime of the places.
+        let mut placed: Vec<VersionRef<'_>> = std::mem::take(versions);
+        let garbage = placed.len() - kept(&placed, self.build.compacted).len();
+        let (garbage, remaining) = placed.split_at_mut(garbage);
+        let garbage = garbage.iter().filter_map(VersionRef::stored);
+        garbage.for_each(|value| self.build.settings.cache.remove(&value));
+        for version in remaining.iter_mut().filter(|_| self.build.has_segments) {
+            let is_moved = match version.stored() {
+                Some(value) => emptied.contains(&value.place.segment),
+                None => self.build.is_large(version),
+            };
+            if is_moved {
+                places.apply(version);
+            }
+            used.extend(version.stored().map(|value| value.place.segment));
+        }
+        self.builder.add(key, &placed)?;
+        // Keeps the allocation, with the longer lifetime.
+        placed.clear();
+        *versions = placed.into_iter().map(|_| unreachable!("it is empty")).collect();
+        Ok(())
     }
 }
 

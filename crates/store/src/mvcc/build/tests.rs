@@ -1,31 +1,19 @@
 //! Tests of block sizing, block reuse and garbage removal.
 
-use std::collections::BTreeMap;
-use std::fmt;
-
 use cored_random::Random;
 
 use super::MemorySink;
 use super::*;
 use crate::mvcc::Store;
-use crate::mvcc::base::{Base, CorruptionKind};
+use crate::mvcc::base::{Base, CorruptionKind, ValueSettings};
 use crate::mvcc::tests::Images;
 use crate::types::{KeyRange, LeaseId};
 
 fn version<'a>(key: &'a [u8], modified: i64, sub: u32, value: Option<&'a [u8]>) -> VersionRef<'a> {
     let modified = Revision(modified);
     let (create, version) = if value.is_some() { (modified, 1) } else { (Revision::ZERO, 0) };
-    let value = value.unwrap_or_default();
-    VersionRef {
-        key,
-        value,
-        create,
-        modified,
-        sub,
-        version,
-        lease: LeaseId::NONE,
-        checksum: crate::mvcc::Checksum::NONE,
-    }
+    let value = Value::Loaded(value.unwrap_or_default());
+    VersionRef { key, value, create, modified, sub, version, lease: LeaseId::NONE }
 }
 
 #[test]
@@ -58,13 +46,20 @@ fn store(numbers: impl IntoIterator<Item = usize>, len: usize, at: i64) -> Store
     store
 }
 
+/// Images whose blocks hold all values, and move only if they change.
+fn inline_images(sizes: BlockSizes) -> Images {
+    let mut images = Images::of(sizes);
+    (images.settings.inline_bytes, images.cleans) = (usize::MAX, false);
+    images
+}
+
 fn small(base: &Base) -> usize {
     base.blocks().iter().filter(|row| (row.len as usize) < BLOCK_BYTES / 4).count()
 }
 
 #[test]
 fn block_sizes_stay_uniform_across_checkpoints() {
-    let mut images = Images::default();
+    let mut images = inline_images(BlockSizes::default());
     let mut at = 2;
     let mut write = |images: &mut Images, numbers: Vec<usize>, len: usize| {
         let layer = store(numbers.iter().copied(), len, at);
@@ -132,7 +127,8 @@ fn large_values_get_oversized_blocks() {
         let key = format!("key-{n:04}");
         store.put((Revision(n + 2), 0), key.as_bytes(), &vec![1; len], LeaseId::NONE);
     }
-    let base = Images::default().build(Revision(42), &[&store.active], Revision::ZERO);
+    let base =
+        inline_images(BlockSizes::default()).build(Revision(42), &[&store.active], Revision::ZERO);
     // Each large key is in a block with the small one before it. The last small key has its own
     // block.
     assert_eq!((base.blocks().len(), base.versions()), (21, 40));
@@ -146,32 +142,43 @@ fn an_image_has_little_space_overhead() {
         let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], LeaseId::NONE);
     }
-    let mut memory = MemorySink::new(1);
-    let rows = image(&mut memory, None, &[&store.active], Revision::ZERO).expect("memory");
-    let logical: u64 = rows.iter().map(|row| row.bytes).sum();
-    assert_eq!(logical, 20_000 * (8 + 256));
-    let share = memory.bytes.len() as f64 / logical as f64;
-    assert!(share < 1.13, "{share} of the logical bytes");
-}
-
-/// A sink that fails after this many blocks.
-struct FailingSink(usize);
-
-#[derive(Debug)]
-struct NoSpace;
-
-impl fmt::Display for NoSpace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no space")
+    // A value in a segment also needs its place in the block.
+    for (has_segments, share_max) in [(false, 1.13), (true, 1.21)] {
+        let (mut memory, settings, layers) =
+            (MemorySink::new(1), ValueSettings::default(), [&store.active]);
+        let build = Build { has_segments, ..Build::new(None, &layers, Revision::ZERO, &settings) };
+        let rows = build.run(&mut memory).expect("memory").blocks;
+        let logical: u64 = rows.iter().map(|row| row.bytes).sum();
+        assert_eq!(logical, 20_000 * (8 + 256));
+        let share = memory.bytes.len() as f64 / logical as f64;
+        assert!(share < share_max, "{share} of the logical bytes");
     }
 }
 
-impl std::error::Error for NoSpace {}
+/// A sink that fails after this many calls.
+struct FailingSink(usize);
+
+#[derive(Debug, PartialEq)]
+struct NoSpace;
+
+impl From<ReadError> for NoSpace {
+    fn from(error: ReadError) -> NoSpace {
+        panic!("{error}")
+    }
+}
 
 impl Sink for FailingSink {
     type Error = NoSpace;
 
-    fn block(&mut self, _bytes: &[u8]) -> Result<(u64, u64), NoSpace> {
+    fn block(&mut self, _: &[u8]) -> Result<(u64, u64), NoSpace> {
+        self.end_segment()
+    }
+
+    fn append(&mut self, _: u32, _: &[u8]) -> Result<(), NoSpace> {
+        self.end_segment().map(drop)
+    }
+
+    fn end_segment(&mut self) -> Result<(u64, u64), NoSpace> {
         self.0 = self.0.checked_sub(1).ok_or(NoSpace)?;
         Ok((1, 0))
     }
@@ -179,30 +186,35 @@ impl Sink for FailingSink {
 
 #[test]
 fn a_sink_error_fails_the_build() {
-    let store = store(0..5_000, 256, 2);
-    let blocks = image(&mut FailingSink(usize::MAX), None, &[&store.active], Revision::ZERO)
-        .expect("room")
-        .len();
-    for room in 0..blocks {
-        let result = image(&mut FailingSink(room), None, &[&store.active], Revision::ZERO);
-        assert!(matches!(result, Err(Error::Sink(NoSpace))));
+    let store = store(0..50, 256, 2);
+    let settings = ValueSettings { segment_bytes: 2_000, ..ValueSettings::default() };
+    let (layers, sizes) = ([&store.active], BlockSizes { block: 500, part: 1 << 10 });
+    let build = Build { sizes, ..Build::new(None, &layers, Revision::ZERO, &settings) };
+    let mut sink = FailingSink(usize::MAX);
+    build.run(&mut sink).expect("room");
+    for room in 0..usize::MAX - sink.0 {
+        assert_eq!(build.run(&mut FailingSink(room)), Err(NoSpace));
     }
 }
 
 #[test]
 fn a_corrupt_block_fails_only_builds_that_rewrite_it() {
-    let below = store(0..5_000, 256, 2);
-    let mut memory = MemorySink::new(1);
-    let rows = image(&mut memory, None, &[&below.active], Revision::ZERO).expect("memory");
-    memory.bytes[rows[1].offset as usize + 9] ^= 4;
-    let files = BTreeMap::from([(1, std::sync::Arc::new(memory.bytes) as _)]);
-    let base = Base::open(Revision(5_001), rows.clone(), files).expect("in order");
+    let mut images = Images::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, 0);
+    let intact = images.build(Revision(101), &[&store(0..100, 256, 2).active], Revision::ZERO);
+    let row = &intact.blocks()[1];
+    images.disk.flip_bit(row.file_id(), row.offset + 9);
+    let base = images.reopen();
+    let build = |key| {
+        let store = store([key], 256, 200);
+        let layers = [&store.active];
+        let build = Build::new(Some(&base), &layers, Revision::ZERO, &images.settings);
+        Build { sizes: images.sizes, ..build }.run(&mut MemorySink::new(2))
+    };
 
-    let elsewhere = store([0], 256, 6_000);
-    let made = image(&mut MemorySink::new(2), Some(&base), &[&elsewhere.active], Revision::ZERO);
-    assert_eq!(made.expect("block 1 is not read")[1], rows[1]);
-    let inside = store([1_000], 256, 6_000);
-    let failed = image(&mut MemorySink::new(2), Some(&base), &[&inside.active], Revision::ZERO);
-    let Err(Error::Corrupt(corrupt)) = failed else { panic!("{failed:?}") };
-    assert_eq!((corrupt.block, corrupt.why), (1, CorruptionKind::Checksum));
+    let made = build(0).expect("block 1 is not read");
+    assert_eq!(made.blocks[1], *row);
+    assert!(made.segments().starts_with(intact.image().segments()), "its values are kept");
+    let failed = build(intact.blocks()[0].keys as usize);
+    let Err(ReadError::Corrupt(corrupt)) = failed else { panic!("{failed:?}") };
+    assert_eq!(corrupt, row.corruption(CorruptionKind::Checksum));
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::super::base::{Base, MappedBlocks};
 use super::super::layer::Layer;
 use super::super::{HashWalk, Store};
 use super::Images;
@@ -124,37 +123,36 @@ fn a_checkpoint_does_not_change_read_results() {
     assert_eq!(scan(&after, &all, Some(8)), "a=3 2/7/3");
 }
 
+/// A store with only the base of `based_at_5`, whose block is corrupt.
+fn with_corrupt_base() -> Store {
+    let (mut images, mut store) = (Images::default(), Store::new());
+    let frozen = frozen_at_5().frozen().expect("frozen").clone();
+    let base = images.build(Revision(5), &[&*frozen], Revision::ZERO);
+    images.disk.flip_bit(base.blocks()[0].file_id(), 0);
+    store.set_base(images.reopen());
+    store
+}
+
 #[test]
 fn replay_does_not_read_the_base() {
-    let store = based_at_5();
-    let mut unread = Store::new();
-    let base = store.base().expect("a base");
-    let corrupt: MappedBlocks = Arc::new(vec![0_u8; base.blocks()[0].len as usize]);
-    let files = [(base.blocks()[0].file, corrupt)].into();
-    let base = Base::open(base.at(), base.blocks().to_vec(), files).expect("valid manifest");
-    unread.set_base(Arc::new(base));
+    let mut unread = with_corrupt_base();
     for (at, version) in [(6, 2), (7, 3)] {
         let (value, create, lease) = (bytes::Bytes::new(), Revision(2), LeaseId::NONE);
         let change = Change::Put { value, create, version, lease };
         unread.apply((Revision(at), 0), b"a", change.borrowed());
     }
     assert_eq!(unread.touch(&KeyRange::single(b"a")), Ok(()), "its latest version is in memory");
-    assert_eq!(unread.fault(), None);
+    assert_eq!(unread.bad_reads(), 0);
 }
 
 #[test]
 fn a_corrupt_block_reads_as_empty_and_records_a_fault() {
-    let store = based_at_5();
-    let base = store.base().expect("a base");
-    let row = base.blocks()[0].clone();
-    let mut corrupt = Store::new();
     // The base's own tests cover the kinds of corruption. This one checks what the store returns.
-    let bytes: MappedBlocks = Arc::new(vec![7_u8; row.len as usize]);
-    let files = [(row.file, bytes)].into();
-    corrupt.set_base(Arc::new(Base::open(base.at(), vec![row], files).expect("valid manifest")));
-    assert_eq!(corrupt.fault(), None, "nothing was read yet");
+    let mut corrupt = with_corrupt_base();
+    assert!(corrupt.has_bad_block());
+    assert_eq!(corrupt.bad_reads(), 0, "nothing was read yet");
     assert!(corrupt.touch(&range("a", "b")).is_err());
-    assert!(corrupt.fault().is_some(), "the fault is recorded");
+    assert!(corrupt.bad_reads() > 0, "the failed read is counted");
     assert_eq!(corrupt.latest(b"a"), None);
     corrupt.scan(&KeyRange::all(), None, &mut |version| panic!("{version:?}"));
     assert_eq!(corrupt.count(&KeyRange::all(), None), 2, "the count comes from the manifest");

@@ -1,48 +1,153 @@
 //! Builds checkpoint images in memory for tests.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 
-use crate::mvcc::base::{Base, MappedBlocks};
-use crate::mvcc::build::{BlockSizes, Builder, MemorySink, SortedVersions, feed};
+use bytes::Bytes;
+use cored_random::Random;
+
+use crate::mvcc::base::{Base, BaseLoader, FileId, Image, ReadError, Source, ValueSettings};
+use crate::mvcc::build::{BlockSizes, Build, Sink, SortedVersions};
 use crate::types::Revision;
 
-/// The latest image, and the files of all images so far.
-#[derive(Default)]
+/// The latest image with its files, and the options for the next build.
 pub(in crate::mvcc) struct Images {
-    files: BTreeMap<u64, MappedBlocks>,
+    pub sizes: BlockSizes,
+    pub settings: ValueSettings,
+    pub has_segments: bool,
+    pub cleans: bool,
+    pub disk: Disk,
     base: Option<Arc<Base>>,
-    sizes: Option<BlockSizes>,
+}
+
+impl Default for Images {
+    fn default() -> Images {
+        Images::of(BlockSizes::default())
+    }
 }
 
 impl Images {
-    /// Images with smaller blocks than in production.
-    pub(in crate::mvcc) fn of(sizes: BlockSizes) -> Images {
-        Images { sizes: Some(sizes), ..Images::default() }
+    pub fn of(sizes: BlockSizes) -> Images {
+        let (settings, disk) = (ValueSettings::default(), Disk::default());
+        Images { sizes, settings, has_segments: true, cleans: true, disk, base: None }
     }
 
-    pub(in crate::mvcc) fn base(&self) -> Option<&Arc<Base>> {
+    /// Images that store values above 20 bytes in segments of 1,000 bytes.
+    pub fn with_small_segments(sizes: BlockSizes, cache_bytes: u64) -> Images {
+        let settings = ValueSettings::new(cache_bytes);
+        let settings = ValueSettings { inline_bytes: 20, segment_bytes: 1_000, ..settings };
+        Images { settings, ..Images::of(sizes) }
+    }
+
+    /// Sometimes changes the format, disables cleaning, or reopens the base.
+    pub fn vary(&mut self, random: &mut Random) {
+        self.has_segments ^= random.percent(if self.has_segments { 10 } else { 30 });
+        self.cleans = random.percent(80);
+        if self.base.is_some() && random.percent(20) {
+            self.reopen();
+        }
+    }
+
+    pub fn base(&self) -> Option<&Arc<Base>> {
         self.base.as_ref()
     }
 
-    /// Builds the image at revision `at` from `layers` and the previous image.
-    pub(in crate::mvcc) fn build<L: SortedVersions + ?Sized>(
+    /// Builds the image at revision `at` from `layers` and the previous image, and deletes the
+    /// files that it does not use.
+    pub fn build<L: SortedVersions + ?Sized>(
         &mut self,
         at: Revision,
         layers: &[&L],
         compacted: Revision,
     ) -> Arc<Base> {
-        let mut memory = MemorySink::new(self.files.len() as u64 + 1);
-        let builder = match self.sizes {
-            None => Builder::new(&mut memory, compacted),
-            Some(sizes) => Builder::with_sizes(&mut memory, compacted, sizes),
-        };
-        let rows = feed(builder, self.base.as_deref(), layers, compacted);
-        let rows = rows.expect("the in-memory sink cannot fail");
-        self.files.insert(memory.file, Arc::new(memory.bytes));
-        let base =
-            Base::open(at, rows, self.files.clone()).expect("the builder's rows are in order");
-        self.base = Some(Arc::new(base));
-        self.base.clone().expect("just set")
+        let Images { sizes, has_segments, cleans, .. } = *self;
+        let build = Build::new(self.base.as_deref(), layers, compacted, &self.settings);
+        self.disk.checkpoint += 1;
+        let image = Build { sizes, has_segments, cleans, ..build }.run(&mut self.disk);
+        let image = image.expect("the data to rewrite is intact");
+        self.disk.files.retain(|id, _| image.files().any(|used| used == *id));
+        self.open(at, image)
+    }
+
+    /// Loads the latest image as after a restart.
+    pub fn reopen(&mut self) -> Arc<Base> {
+        let base = self.base.take().expect("built");
+        self.open(base.at(), base.image().clone())
+    }
+
+    fn open(&mut self, at: Revision, image: Image) -> Arc<Base> {
+        let open = |id| Ok(Arc::clone(&self.disk.files[&id]) as Arc<dyn Source>);
+        let loader = BaseLoader::new(at, image, (&self.settings, self.base.as_deref()), &open);
+        let base = loader.and_then(BaseLoader::finish).expect("the builder's rows are valid");
+        Arc::clone(self.base.insert(Arc::new(base)))
+    }
+}
+
+/// A sink with a separate file for each segment, and for the blocks of each checkpoint.
+#[derive(Default)]
+pub(in crate::mvcc) struct Disk {
+    files: BTreeMap<FileId, Arc<File>>,
+    /// The number of the latest build.
+    pub checkpoint: u64,
+    /// Everything that was appended to segments.
+    pub appended: Vec<u8>,
+}
+
+impl Disk {
+    pub fn flip_bit(&self, file: FileId, offset: u64) {
+        self.files[&file].bytes.lock().unwrap()[offset as usize] ^= 1;
+    }
+
+    /// The number of reads since the last call.
+    pub fn take_reads(&self) -> usize {
+        self.files.values().map(|file| file.reads.swap(0, Relaxed)).sum()
+    }
+
+    /// Returns the offset of `bytes`.
+    fn write(&mut self, segment: Option<u32>, bytes: &[u8], alignment: usize) -> u64 {
+        let file = self.files.entry(FileId { checkpoint: self.checkpoint, segment }).or_default();
+        let mut file = file.bytes.lock().unwrap();
+        let offset = file.len().next_multiple_of(alignment);
+        file.resize(offset, 0);
+        file.extend_from_slice(bytes);
+        offset as u64
+    }
+}
+
+impl Sink for Disk {
+    type Error = ReadError;
+
+    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), ReadError> {
+        Ok((self.checkpoint, self.write(None, bytes, 4096)))
+    }
+
+    fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), ReadError> {
+        self.write(Some(segment), bytes, 1);
+        self.appended.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn end_segment(&mut self) -> Result<(u64, u64), ReadError> {
+        Ok((self.checkpoint, 0))
+    }
+}
+
+#[derive(Default)]
+struct File {
+    bytes: Mutex<Vec<u8>>,
+    reads: AtomicUsize,
+}
+
+impl Source for File {
+    fn len_bytes(&self) -> u64 {
+        self.bytes.lock().unwrap().len_bytes()
+    }
+
+    fn read(&self, part: Range<u64>) -> io::Result<Bytes> {
+        self.reads.fetch_add(1, Relaxed);
+        self.bytes.lock().unwrap().read(part)
     }
 }

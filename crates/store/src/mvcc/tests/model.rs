@@ -11,8 +11,8 @@ use cored_random::Random;
 use prost::Message;
 
 use super::super::build::BlockSizes;
-use super::super::{HashWalk, Store, VersionId};
-use super::{Images, Row, row};
+use super::super::{HashWalk, Store, VersionId, VersionRef};
+use super::{Images, Row, read_missing, row};
 use crate::redo::Change;
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -86,6 +86,11 @@ impl Model {
     }
 }
 
+/// Every other seed has a cache.
+fn images(seed: u64) -> Images {
+    Images::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, seed % 2 * 8_000)
+}
+
 struct World {
     random: Random,
     store: Store,
@@ -112,7 +117,7 @@ impl World {
             value_max,
             floor: Revision::ZERO,
             checkpoints: 0,
-            images: Images::of(BlockSizes { block: 2 << 10, part: 1 << 10 }),
+            images: images(seed),
             list: (KeyRange::all(), Revision::FIRST),
         }
     }
@@ -173,7 +178,7 @@ impl World {
     }
 
     fn put(&mut self, at: VersionId, key: &[u8], before: Option<Row>) {
-        let value = vec![b'v'; self.random.index(self.value_max)];
+        let value = vec![self.random.index(256) as u8; self.random.index(self.value_max)];
         let lease = LeaseId([0, 0, 0, 5, i64::MIN][self.random.index(5)]);
         let (create, version) =
             before.map_or((at.0, 1), |before| (before.create, before.version + 1));
@@ -234,6 +239,7 @@ impl World {
             return;
         };
         let compacted = self.model.compacted.min(self.floor);
+        self.images.vary(&mut self.random);
         let base = self.images.build(self.floor, &[&*frozen], compacted);
         let layer = self.store.swap(base).layer;
         assert!(Arc::ptr_eq(&layer, &frozen));
@@ -282,7 +288,7 @@ impl World {
         assert_eq!(self.store.count(&range, None), 0);
         let mut rows = Vec::new();
         other.scan(&KeyRange::all(), Some(at), &mut |v| {
-            rows.push(row(v));
+            rows.push(row(other.base().map(|base| &**base), v));
             true
         });
         assert_eq!(rows, self.model.scan(&range, at));
@@ -296,6 +302,8 @@ impl World {
     }
 
     fn check(&mut self) {
+        let base = self.store.base().cloned();
+        let row = |v: VersionRef<'_>| row(base.as_deref(), v);
         let (range, at) = (self.range(), self.readable());
         let expected = self.model.scan(&range, at);
         let limit = self.random.index(expected.len() + 2).max(1);
@@ -394,14 +402,17 @@ impl World {
         let mut records = Vec::new();
         let mut walk = HashWalk::new(at, at, self.model.compacted);
         while walk.next().0 <= at {
-            let before = walk.next();
+            let (before, lacked, done) = (walk.next(), walk.lacks_values(), records.len());
             let mut each = |id, bytes: &[u8]| records.push((id, bytes.to_vec()));
             self.store.hash_records(&mut walk, 1 + self.random.index(40), &mut each);
-            assert!(walk.next() > before);
+            assert_eq!(read_missing(&mut self.store) > 0, walk.lacks_values());
+            assert!(walk.next() > before || walk.lacks_values() && !lacked);
+            assert!(records[done..].is_sorted() && records[done..].iter().all(|it| it.0 >= before));
             if self.random.percent(25) {
                 walk.base_changed();
             }
         }
+        records.sort();
         assert_eq!(records, self.model.hash_records(at));
     }
 }
@@ -441,7 +452,7 @@ fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize
             world.check_hash();
         }
     }
-    assert_eq!(world.store.fault(), None);
+    assert_eq!(world.store.base().and_then(|base| base.fault()), None);
     world.checkpoints
 }
 

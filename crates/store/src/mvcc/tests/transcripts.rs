@@ -14,7 +14,7 @@ pub(super) fn range(start: &str, end: &str) -> KeyRange {
 
 /// `key=value create/modified/version`, or `-key modified` for a tombstone.
 pub(super) fn show(v: VersionRef<'_>) -> String {
-    let (key, value) = (String::from_utf8_lossy(v.key), String::from_utf8_lossy(v.value));
+    let (key, value) = (String::from_utf8_lossy(v.key), String::from_utf8_lossy(v.value.bytes()));
     if v.is_tombstone() {
         assert!(v.value.is_empty() && v.create == Revision::ZERO && v.lease == NONE);
         return format!("-{key} {}", v.modified);

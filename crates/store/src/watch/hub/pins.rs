@@ -1,5 +1,6 @@
 //! Pins the history for live watchers that must read a large revision from it. Shards send no
-//! events for a large revision, only a *placeholder* (R12).
+//! events for a large revision, only a *placeholder* (R12). The same holds for an event whose
+//! `prev_kv` is on the disk.
 //!
 //! Such a watcher has not fallen behind, so a compaction, which often follows a large deletion,
 //! must not cancel it. The history therefore stays pinned until the watcher is live again.

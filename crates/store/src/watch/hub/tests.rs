@@ -7,7 +7,7 @@ use prost::Message as _;
 
 use super::super::Event;
 use super::*;
-use crate::mvcc::VersionRef;
+use crate::mvcc::{Value, VersionRef};
 use crate::types::LeaseId;
 
 mod model;
@@ -21,9 +21,8 @@ pub(super) fn put(key: &str, revision: i64, value: &str) -> Event {
 }
 
 pub(super) fn version<'a>(key: &'a str, revision: i64, value: &'a str) -> VersionRef<'a> {
-    let (key, value, at) = (key.as_bytes(), value.as_bytes(), Revision(revision));
-    let (lease, checksum) = (LeaseId::NONE, crate::mvcc::Checksum::NONE);
-    VersionRef { key, value, create: at, modified: at, sub: 0, version: 1, lease, checksum }
+    let (key, value, at) = (key.as_bytes(), Value::Loaded(value.as_bytes()), Revision(revision));
+    VersionRef { key, value, create: at, modified: at, sub: 0, version: 1, lease: LeaseId::NONE }
 }
 
 struct Harness {

@@ -1,9 +1,7 @@
 //! On a corrupt image, every read must return the correct result or an error, and must not panic.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-
 use super::*;
-use crate::mvcc::base::{CorruptionKind, Image};
+use crate::mvcc::base::CorruptionKind;
 
 const SIZES: BlockSizes = BlockSizes { block: 3_000, part: 1_000 };
 
@@ -29,7 +27,8 @@ fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
 
 /// The results of all read methods for these keys; `None` for an error.
 fn read_results(base: &Base, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<Row>>> {
-    let one = |found: Result<Option<VersionRef<'_>>, CorruptBlock>| {
+    let row = |v: VersionRef<'_>| row(Some(base), v);
+    let one = |found: Result<Option<VersionRef<'_>>, Corruption>| {
         found.ok().map(|found| found.map(row).into_iter().collect::<Vec<Row>>())
     };
     let number = |n: u64| vec![Row { at: (Revision(n as i64), 0), ..empty_row() }];
@@ -70,6 +69,17 @@ fn read_results(base: &Base, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<R
     all
 }
 
+/// Loads only block `number`, which is faster than opening the base.
+fn load(
+    at: Revision,
+    rows: &[BlockRef],
+    bytes: &[u8],
+    number: usize,
+) -> Result<(), CorruptionKind> {
+    let loaded = loader(at, rows.to_vec(), bytes.to_vec()).and_then(|it| it.load(number));
+    loaded.map_err(|error| corruption(error).why)
+}
+
 fn empty_row() -> Row {
     let (key, value, lease) = (Vec::new(), Vec::new(), LeaseId::NONE);
     Row { key, value, create: Revision::ZERO, at: (Revision::ZERO, 0), version: 0, lease }
@@ -97,20 +107,19 @@ fn every_bit_flip_in_a_small_image_is_detected() {
     let keys = some_keys(&model);
     let expected = read_results(&open(at, rows.clone(), bytes.clone()).expect("intact"), &keys, at);
     assert_eq!(count_errors(&expected, &expected), 0);
-    for row in &rows {
+    for (number, row) in rows.iter().enumerate() {
         let start = row.offset as usize;
         for bit in 0..row.len as usize * 8 {
             let mut bytes = bytes.clone();
             bytes[start + bit / 8] ^= 1 << (bit % 8);
-            let base = open(at, rows.clone(), bytes).expect("open reads no block");
+            assert_eq!(load(at, &rows, &bytes, number), Err(CorruptionKind::Checksum));
             // Calling every method is slow, so do it only for a sample of the bits.
             if bit % 61 == 0 {
+                let base = open(at, rows.clone(), bytes).expect("in order");
                 assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
-            } else {
                 assert!(base.touch(&KeyRange::single(&row.first_key)).is_err());
+                assert_eq!(base.fault(), Some(row.corruption(CorruptionKind::Checksum)));
             }
-            let fault = base.fault().expect("the fault is recorded");
-            assert_eq!((fault.offset, fault.why), (row.offset, CorruptionKind::Checksum));
         }
     }
 }
@@ -133,11 +142,10 @@ fn flip_large(step: usize) {
     let mut bytes = bytes;
     for bit in (0..bytes.len() * 8).step_by(step) {
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let base = open(at, rows.clone(), std::mem::take(&mut bytes)).expect("open reads no block");
+        let base = open(at, rows.clone(), bytes.clone()).expect("in order");
         let key = format!("/registry/pods/{:05}", random.index(900)).into_bytes();
         let why = base.latest(&key).map_err(|corrupt| corrupt.why);
         assert_eq!(why, Err(CorruptionKind::Checksum));
-        bytes = base.files[0].bytes().to_vec();
         bytes[bit / 8] ^= 1 << (bit % 8);
     }
 }
@@ -167,17 +175,16 @@ fn corrupt_blocks_with_valid_checksums_do_not_panic() {
                 let (mut rows, mut bytes) = (rows.clone(), bytes.clone());
                 bytes[bit / 8] ^= 1 << (bit % 8);
                 rows[number].crc = crc32c::crc32c(&bytes[start..end]);
-                let base = open(at, rows, bytes).expect("open reads no block");
-                match base.check_block(number) {
+                match load(at, &rows, &bytes, number) {
                     Ok(()) => accepted += 1,
-                    Err(corrupt) => {
-                        assert_ne!(corrupt.why, CorruptionKind::Checksum);
+                    Err(why) => {
+                        assert_ne!(why, CorruptionKind::Checksum);
                         rejected += 1;
                     }
                 }
                 // Results may differ. The only requirement is that nothing panics.
                 if bit % 11 == 0 {
-                    read_results(&base, &keys, at);
+                    read_results(&open(at, rows, bytes).expect("in order"), &keys, at);
                 }
             }
         }
@@ -202,7 +209,7 @@ fn random_corruption_does_not_panic() {
             bytes[byte] = [0, 1, 0x7f, 0x80, 0xff, random.index(256) as u8][random.index(6)];
         }
         rows[number].crc = crc32c::crc32c(&bytes[start..start + len]);
-        let base = open(at, rows, bytes).expect("open reads no block");
+        let base = open(at, rows, bytes).expect("in order");
         read_results(&base, &some_keys(&model), at);
     }
 }
@@ -219,11 +226,10 @@ fn misplaced_and_missing_blocks_are_rejected() {
         for b in (0..rows.len()).filter(|b| *b != a) {
             let mut wrong = rows.clone();
             (wrong[a].offset, wrong[a].len) = (rows[b].offset, rows[b].len);
-            let base = open(at, wrong.clone(), bytes.clone()).expect("open reads no block");
-            assert_eq!(base.check_block(a).map_err(|c| c.why), Err(CorruptionKind::Checksum));
+            assert_eq!(load(at, &wrong, &bytes, a), Err(CorruptionKind::Checksum));
             wrong[a].crc = rows[b].crc;
-            let base = open(at, wrong, bytes.clone()).expect("open reads no block");
-            assert!(base.check_block(a).is_err());
+            let base = open(at, wrong, bytes.clone()).expect("in order");
+            assert!(base.view(a).is_err());
             assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
         }
     }
@@ -248,7 +254,7 @@ fn misplaced_and_missing_blocks_are_rejected() {
     for row in &rows {
         let mut zeros = bytes.clone();
         zeros[row.offset as usize..][..row.len as usize].fill(0);
-        let base = open(at, rows.clone(), zeros).expect("open reads no block");
+        let base = open(at, rows.clone(), zeros).expect("in order");
         assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
         let short = bytes[..row.offset as usize + row.len as usize - 1].to_vec();
         assert_eq!(
@@ -264,8 +270,8 @@ fn misplaced_and_missing_blocks_are_rejected() {
     );
     let mut other = rows.clone();
     other[1].file = 2;
-    let corrupt = open(at, other, bytes).expect_err("no such file");
-    assert_eq!(corrupt.to_string(), "block 1 at byte 4096 of file 2: the file is missing");
+    let error = loader(at, other, bytes).err().expect("no such file");
+    assert_eq!(error.to_string(), "000000000002.blocks: entity not found");
 }
 
 #[test]
@@ -290,104 +296,31 @@ fn a_wrong_descriptor_is_detected() {
         mutate(&mut rows[1]);
         match open(at, rows, bytes.clone()) {
             Err(corrupt) => assert_eq!(corrupt.why, CorruptionKind::OutOfOrder),
-            Ok(base) => assert!(base.check_block(1).is_err()),
+            Ok(base) => assert!(base.view(1).is_err()),
         }
     }
     // Some versions are newer than the base's revision.
-    let base = open(Revision(30), rows, bytes).expect("open reads no block");
-    assert!((0..base.blocks().len()).any(|n| base.check_block(n).is_err()));
+    let base = open(Revision(30), rows, bytes).expect("in order");
+    assert!(base.bad_block().is_some());
 }
 
 #[test]
-fn the_first_fault_is_retained() {
+fn the_first_corrupt_block_is_the_fault() {
     let (rows, mut bytes, at) = without_parts();
     for row in [&rows[0], &rows[2]] {
         bytes[row.offset as usize + 5] ^= 1;
     }
-    let base = open(at, rows.clone(), bytes).expect("open reads no block");
-    assert_eq!((base.fault(), base.touch(&KeyRange::single(&rows[1].first_key))), (None, Ok(())));
-    let third = base.check_block(2).expect_err("corrupt");
-    let first = base.touch(&KeyRange::all()).expect_err("corrupt");
-    assert_eq!((third.block, first.block), (2, 0));
-    assert_eq!(base.fault(), Some(third));
+    let base = open(at, rows.clone(), bytes).expect("in order");
+    assert_eq!(base.touch(&KeyRange::single(&rows[1].first_key)), Ok(()));
+    let [first, third] = [0, 2].map(|number| rows[number].corruption(CorruptionKind::Checksum));
+    assert_eq!(base.touch(&KeyRange::single(&rows[2].first_key)), Err(third));
+    assert_eq!(base.touch(&KeyRange::all()), Err(first));
+    assert_eq!((base.fault(), base.bad_reads()), (Some(first), 2));
     // Reading the same block again gives the same error, and a cursor skips it.
-    assert_eq!(base.latest(&rows[0].first_key).err(), Some(first.clone()));
+    assert_eq!(base.latest(&rows[0].first_key).err(), Some(first));
     let mut cursor = base.cursor(&KeyRange::all());
     assert_eq!(cursor.peek().err(), Some(first));
     cursor.advance();
     let next = cursor.peek().expect("intact").expect("a key");
     assert_eq!(next.key(), rows[1].first_key);
-}
-
-/// A file whose contents change once, as when the disk returns an evicted page with an error.
-struct Decaying {
-    before: Vec<u8>,
-    after: Vec<u8>,
-    has_decayed: AtomicBool,
-}
-
-impl Image for Decaying {
-    fn bytes(&self) -> &[u8] {
-        if self.has_decayed.load(Relaxed) { &self.after } else { &self.before }
-    }
-}
-
-#[test]
-fn no_read_overlooks_a_bit_that_flipped_after_verification() {
-    let (rows, before, at) = without_parts();
-    let history = |base: &Base| -> Vec<_> {
-        let versions = base.history(&[KeyRange::all()], Revision::ZERO, at);
-        versions.flatten().map(|version| version.to_kv()).collect()
-    };
-    let base = open(at, rows.clone(), before.clone()).expect("intact");
-    let intact = history(&base);
-    let in_first_block = intact.iter().filter(|kv| kv.key < rows[1].first_key);
-    let lookups: Vec<_> =
-        in_first_block.map(|kv| (&kv.key[..], Revision(kv.mod_revision))).collect();
-    let look_up = |base: &Base, (key, at): (&[u8], Revision)| {
-        [base.latest(key), base.get_at(key, at)].map(|it| it.ok().flatten().map(|it| it.to_kv()))
-    };
-    let part = rows[0].part();
-    let mut detected = 0;
-    for byte in part.clone() {
-        let mut after = before.clone();
-        after[byte] ^= 1 << (byte % 8);
-        let decayed = || {
-            let (before, after) = (before.clone(), after.clone());
-            let file = Arc::new(Decaying { before, after, has_decayed: false.into() });
-            let files = [(rows[0].file, Arc::clone(&file) as MappedBlocks)].into();
-            let base = Base::open(at, rows.clone(), files).expect("intact");
-            base.touch(&KeyRange::all()).expect("intact");
-            file.has_decayed.store(true, Relaxed);
-            base
-        };
-        let searched = decayed();
-        for lookup in &lookups {
-            let is_right = look_up(&searched, *lookup) == look_up(&base, *lookup);
-            assert!(is_right || searched.bad_reads() > 0, "byte {byte}, {lookup:?}");
-        }
-        let scanned = decayed();
-        let is_wrong = history(&scanned).iter().any(|kv| !intact.contains(kv));
-        assert!(!is_wrong || scanned.bad_reads() > 0, "byte {byte}");
-        assert_eq!(scanned.touch(&KeyRange::all()).is_err(), scanned.fault().is_some());
-        detected += usize::from(is_wrong);
-    }
-    assert!(detected > part.len() / 3, "{detected}");
-}
-
-/// The two changes cancel out in a sum of 64-bit words.
-#[test]
-fn a_root_whose_lengths_change_after_verification_is_not_used() {
-    let (rows, before, at) = without_parts();
-    let mut after = before.clone();
-    let root = rows[0].part().end - 62;
-    // The high bytes of the lengths of `heap` and `order`.
-    (after[root + 7], after[root + 15]) = (0x80, 0x80);
-    let file = Arc::new(Decaying { before, after, has_decayed: false.into() });
-    let files = [(rows[0].file, Arc::clone(&file) as MappedBlocks)].into();
-    let base = Base::open(at, rows.clone(), files).expect("intact");
-    base.touch(&KeyRange::all()).expect("intact");
-    file.has_decayed.store(true, Relaxed);
-    let read = base.latest(&rows[0].first_key);
-    assert_eq!(read.err().map(|corrupt| corrupt.why), Some(CorruptionKind::Archive));
 }

@@ -3,17 +3,15 @@
 use super::*;
 use crate::mvcc::Layer;
 use crate::mvcc::base::KeyRef;
-use crate::mvcc::build::feed;
+use crate::mvcc::tests::Images;
 
 struct World {
     random: Random,
     model: Model,
-    base: Option<Base>,
-    files: BTreeMap<u64, MappedBlocks>,
+    images: Images,
     revision: Revision,
     compacted: Revision,
     keys: usize,
-    sizes: BlockSizes,
     reused: usize,
     parts: usize,
 }
@@ -38,23 +36,17 @@ impl World {
         }
         self.model.compact(self.compacted);
 
-        let mut memory = MemorySink::new(self.files.len() as u64 + 1);
-        let file = self.files.len() as u64 + 1;
-        let builder = Builder::with_sizes(&mut memory, self.compacted, self.sizes);
         let layers: Vec<&Layer> = layers.iter().map(|store| &store.active).collect();
-        let rows = feed(builder, self.base.as_ref(), &layers, self.compacted);
-        let rows = rows.expect("the in-memory sink cannot fail");
-        self.files.insert(file, Arc::new(memory.bytes));
-        self.reused += rows.iter().filter(|row| row.file != file).count();
-        self.parts += rows.iter().filter(|row| row.keys == 0).count();
-        let base = Base::open(self.revision, rows, self.files.clone()).expect("rows in order");
-        self.base = Some(base);
+        let base = self.images.build(self.revision, &layers, self.compacted);
+        let file = self.images.disk.checkpoint;
+        self.reused += base.blocks().iter().filter(|row| row.file != file).count();
+        self.parts += base.blocks().iter().filter(|row| row.keys == 0).count();
         self.check_totals();
     }
 
     fn check_totals(&self) {
-        let base = self.base.as_ref().expect("built");
-        (0..base.blocks().len()).for_each(|n| base.check_block(n).expect("intact"));
+        let base = self.images.base().expect("built");
+        assert_eq!(base.fault(), None);
         let rows: Vec<&Row> = self.model.rows().collect();
         let latest = self.model.keys.values().map(|rows| rows.last().expect("a version"));
         let live = latest.clone().filter(|row| row.is_live());
@@ -70,7 +62,14 @@ impl World {
         base.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("intact");
         let bound = latest.filter(|row| row.lease.is_some());
         assert_eq!(leased, bound.map(|row| (row.key.clone(), row.lease)).collect::<Vec<_>>());
-        assert_eq!(base.fault(), None);
+        let lengths = rows.iter().map(|row| row.value.len());
+        let stored: usize = lengths.filter(|len| *len > base.settings.inline_bytes).sum();
+        assert_eq!(base.segments.values().map(|it| it.live_bytes).sum::<u64>(), stored as u64);
+        for segment in base.image().segments() {
+            assert!(base.segments[&segment.id].live_bytes > 0, "a dead segment is dropped");
+            let bytes = base.read_file(segment.file_id(), segment.part()).expect("intact");
+            assert_eq!(crc32c::crc32c(&bytes), segment.crc);
+        }
     }
 
     fn some_revision(&mut self) -> Revision {
@@ -82,7 +81,8 @@ impl World {
         let (from, through) = (self.some_revision(), self.some_revision());
         let range = some_range(&mut self.random, self.keys);
         let other = some_range(&mut self.random, self.keys);
-        let base = self.base.as_ref().expect("built");
+        let base = self.images.base().expect("built");
+        let row = |v: VersionRef<'_>| row(Some(base), v);
         let none = Vec::new();
         let rows = self.model.keys.get(&key).unwrap_or(&none);
 
@@ -118,7 +118,7 @@ impl World {
             if known && key >= *next {
                 assert_eq!(cursor.compare(&key, true), order, "{next:?} {key:?}");
             }
-            cursor.skip();
+            cursor.advance();
         }
         assert_eq!(cursor.compare(&key, false), Ok(None));
 
@@ -126,7 +126,7 @@ impl World {
             true => vec![range],
             false => vec![range, other],
         };
-        let history: Result<Vec<Row>, CorruptBlock> =
+        let history: Result<Vec<Row>, Corruption> =
             base.history(&ranges, from, through).map(|v| v.map(row)).collect();
         let inside = |row: &&Row| ranges.iter().any(|range| range.contains(&row.key));
         let happened = |row: &&Row| from <= row.at.0 && row.at.0 <= through;
@@ -141,16 +141,19 @@ fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: us
     let mut world = World {
         random: Random::new(seed),
         model: Model::default(),
-        base: None,
-        files: BTreeMap::new(),
+        images: Images::with_small_segments(sizes, seed % 2 * 8_000),
         revision: Revision::FIRST,
         compacted: Revision::ZERO,
         keys,
-        sizes,
         reused: 0,
         parts: 0,
     };
     for _ in 0..checkpoints {
+        // Cleaning and changes of format rewrite most blocks, so half of the seeds have neither.
+        match seed % 4 {
+            0 | 1 => world.images.cleans = false,
+            _ => world.images.vary(&mut world.random),
+        }
         let writes = world.random.index(writes);
         world.checkpoint(writes);
         (0..40).for_each(|_| world.check());
@@ -170,7 +173,7 @@ fn incremental_images_of_few_keys_with_long_histories() {
 #[test]
 fn incremental_images_of_many_keys() {
     let mut reused = 0;
-    for seed in 100..112 {
+    for seed in 100..124 {
         reused += run(seed, 700, BlockSizes { block: 2_000, part: 100_000 }, 15, 200).reused;
     }
     assert!(reused > 400, "most blocks are reused");

@@ -7,9 +7,8 @@ use std::sync::Arc;
 
 use cored_random::Random;
 
-use super::{World, complement};
-use crate::mvcc::build::BlockSizes;
-use crate::mvcc::tests::Images;
+use super::{World, complement, images};
+use crate::mvcc::tests::{Images, read_missing};
 use crate::mvcc::{HashWalk, Layer, Store};
 use crate::types::{KeyRange, Revision};
 
@@ -35,7 +34,7 @@ impl Member {
             world
         };
         let shards = owned.iter().map(world).collect();
-        let images = Images::of(BlockSizes { block: 2 << 10, part: 1 << 10 });
+        let images = images(seed);
         Member { random, shards, owned, images, frozen: Vec::new(), frozen_moves: 0 }
     }
 
@@ -82,6 +81,7 @@ impl Member {
             return;
         }
         let layers: Vec<&Layer> = self.frozen.iter().map(|layer| &**layer).collect();
+        self.images.vary(&mut self.random);
         let base = self.images.build(floor, &layers, compacted.min(floor));
         let references = |layers: &[Arc<Layer>]| layers.iter().map(Arc::strong_count).sum();
         let before: usize = references(&self.frozen);
@@ -119,8 +119,11 @@ impl Member {
             // An import may drop garbage.
             assert!((0..2).all(|at| keeps[at] + has[at] <= kept[at] + had[at]), "counted twice");
             // The result of a walk that spans a move is discarded, but it must not panic.
-            source.store.hash_records(&mut walks[0], 5, &mut |_, _| {});
-            target.store.hash_records(&mut walks[1], 5, &mut |_, _| {});
+            for (store, walk) in [&mut source.store, &mut target.store].into_iter().zip(&mut walks)
+            {
+                store.hash_records(walk, 5, &mut |_, _| {});
+                read_missing(store);
+            }
             if source.store.first_key(&range).is_none() {
                 break;
             }
@@ -163,7 +166,7 @@ impl Member {
         let latest = readable.last().map_or(Revision::ZERO, |row| row.at.0);
         assert!((latest..=shard.revision).contains(&store.highest()));
         assert_eq!(store.frozen().map(Arc::as_ptr), self.frozen.get(at).map(Arc::as_ptr));
-        assert_eq!(store.fault(), None);
+        assert_eq!(store.base().and_then(|base| base.fault()), None);
     }
 }
 

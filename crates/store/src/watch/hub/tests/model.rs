@@ -14,7 +14,6 @@ use prost::Message as _;
 
 use super::super::super::{Event, Registry};
 use super::*;
-use crate::mvcc::VersionRef;
 use crate::types::LeaseId;
 
 const SHARDS: usize = 3;
@@ -35,13 +34,12 @@ struct Change {
 fn view<'a>(change: &'a Change, key: &'a [u8]) -> VersionRef<'a> {
     VersionRef {
         key,
-        value: change.value.as_deref().unwrap_or_default(),
+        value: Value::Loaded(change.value.as_deref().unwrap_or_default()),
         create: Revision(change.revision),
         modified: Revision(change.revision),
         sub: change.sub,
         version: i64::from(change.value.is_some()),
         lease: LeaseId::NONE,
-        checksum: crate::mvcc::Checksum::NONE,
     }
 }
 

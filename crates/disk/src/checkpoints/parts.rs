@@ -1,0 +1,183 @@
+//! Reads a checkpoint's blocks and segments from the disk as they are, and verifies their checksums.
+//! Backups, transfers, the scrub and the read-back after a build all use this.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_engine::checkpoint_format::ALIGN_BYTES;
+use cored_store::mvcc::base::{
+    Base, BlockRef, Corruption, CorruptionKind, FileId, Image, ReadError, SegmentRef, Source,
+};
+
+use crate::file_system::{Access, Advice, File, FileSystem};
+
+/// Size of one read of a segment. A WAL write may have to wait behind it.
+const CHUNK_BYTES: u64 = 512 << 10;
+
+/// A block or a segment, and how much of it has been read.
+#[derive(Clone, Debug)]
+pub struct Part {
+    file: FileId,
+    bytes: Range<u64>,
+    expected_crc: u32,
+    read_bytes: u64,
+    crc: u32,
+}
+
+impl Part {
+    pub fn block(row: &BlockRef) -> Part {
+        Part {
+            file: row.file_id(),
+            bytes: row.part(),
+            expected_crc: row.crc,
+            read_bytes: 0,
+            crc: 0,
+        }
+    }
+
+    pub fn segment(row: &SegmentRef) -> Part {
+        Part {
+            file: row.file_id(),
+            bytes: row.part(),
+            expected_crc: row.crc,
+            read_bytes: 0,
+            crc: 0,
+        }
+    }
+
+    /// The blocks and then the segments, as in a backup.
+    pub fn all(image: &Image) -> impl DoubleEndedIterator<Item = Part> {
+        image.blocks.iter().map(Part::block).chain(image.segments().iter().map(Part::segment))
+    }
+
+    pub fn len_bytes(&self) -> u64 {
+        self.bytes.end - self.bytes.start
+    }
+
+    /// Reads the next chunk, or returns `None` at the end. A block is a single chunk. Only the last
+    /// chunk can fail the checksum. A corrupt file is reported to `base`.
+    pub fn next(&mut self, base: &Base) -> Result<Option<Bytes>, ReadError> {
+        let start = self.bytes.start + self.read_bytes;
+        let end =
+            self.file.segment.map_or(self.bytes.end, |_| self.bytes.end.min(start + CHUNK_BYTES));
+        if start == end {
+            return Ok(None);
+        }
+        let chunk = base.read_file(self.file, start..end).and_then(|chunk| {
+            (self.read_bytes, self.crc) =
+                (end - self.bytes.start, crc32c::crc32c_append(self.crc, &chunk));
+            let (file, offset, why) = (self.file, self.bytes.start, CorruptionKind::Checksum);
+            match end < self.bytes.end || self.crc == self.expected_crc {
+                true => Ok(Some(chunk)),
+                false => Err(Corruption { file, offset, why }.into()),
+            }
+        });
+        if let Err(ReadError::Corrupt(_)) = chunk {
+            base.report_faulty(self.file);
+        }
+        chunk
+    }
+
+    /// Reads and verifies the rest, and calls `pause` after each chunk.
+    pub fn check(mut self, base: &Base, pause: &mut dyn FnMut()) -> Result<(), ReadError> {
+        while self.next(base)?.is_some() {
+            pause();
+        }
+        Ok(())
+    }
+}
+
+/// Parts one after the other, each padded as in a backup.
+pub struct PartStream {
+    base: Arc<Base>,
+    /// In reverse order.
+    left: Vec<Part>,
+}
+
+impl PartStream {
+    /// The blocks of `base`, and its segments for which `is_wanted` is true.
+    pub fn new(base: Arc<Base>, is_wanted: impl Fn(&SegmentRef) -> bool) -> PartStream {
+        let segments = base.image().segments().iter().filter(|row| is_wanted(row));
+        let parts = base.blocks().iter().map(Part::block).chain(segments.map(Part::segment));
+        PartStream { left: parts.rev().collect(), base }
+    }
+
+    pub fn next_chunk(&mut self) -> Result<Option<Bytes>, ReadError> {
+        while let Some(part) = self.left.last_mut() {
+            let Some(chunk) = part.next(&self.base)? else {
+                self.left.pop();
+                continue;
+            };
+            // Only a part's last chunk can be unaligned.
+            let padding = chunk.len().next_multiple_of(ALIGN_BYTES as usize) - chunk.len();
+            let padded = || [&chunk, &[0; ALIGN_BYTES as usize][..padding]].concat().into();
+            return Ok(Some(if padding == 0 { chunk } else { padded() }));
+        }
+        Ok(None)
+    }
+}
+
+/// An open checkpoint file that is read without the page cache.
+pub(super) struct DirectFile {
+    file: Box<dyn File>,
+    len_bytes: u64,
+}
+
+impl DirectFile {
+    pub(super) fn open(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn Source>> {
+        let file = fs.open(path, Access::Read)?;
+        // In case the file system ignores `O_DIRECT`.
+        file.advise(Advice::ReadFromDisk);
+        file.advise(Advice::Direct);
+        Ok(Arc::new(DirectFile { len_bytes: file.len_bytes()?, file }))
+    }
+}
+
+impl Source for DirectFile {
+    fn len_bytes(&self) -> u64 {
+        self.len_bytes
+    }
+
+    fn read(&self, part: Range<u64>) -> io::Result<Bytes> {
+        // Every file is padded to the alignment.
+        let start = part.start / ALIGN_BYTES * ALIGN_BYTES;
+        let len = (part.end.next_multiple_of(ALIGN_BYTES) - start) as usize;
+        // Not a `Buffer`: a large one is a mapping, and unmapping interrupts all cores.
+        let mut buffer = vec![0; len + ALIGN_BYTES as usize];
+        let aligned = buffer.as_ptr().align_offset(ALIGN_BYTES as usize);
+        match self.file.read_at(&mut buffer[aligned..aligned + len], start) {
+            Err(error) if is_corruption(&error) => {
+                Err(io::Error::new(io::ErrorKind::InvalidData, error))
+            }
+            read => read,
+        }?;
+        let first = aligned + (part.start - start) as usize;
+        Ok(Bytes::from(buffer).slice(first..first + (part.end - part.start) as usize))
+    }
+}
+
+/// Returns whether a read error indicates corruption. Other errors, such as a lack of memory, say
+/// nothing about the data.
+fn is_corruption(error: &io::Error) -> bool {
+    // With direct I/O a bad sector yields `ENODATA`. File systems use various codes for checksum
+    // mismatches.
+    let of_disk =
+        [libc::EIO, libc::ENODATA, libc::EREMOTEIO, libc::EILSEQ, libc::EBADMSG, libc::EUCLEAN];
+    error.kind() == io::ErrorKind::UnexpectedEof
+        || error.raw_os_error().is_some_and(|code| of_disk.contains(&code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_the_disk_count_as_corruption() {
+        for (code, expected) in [(libc::EIO, true), (libc::ENODATA, true), (libc::EMFILE, false)] {
+            assert_eq!(is_corruption(&io::Error::from_raw_os_error(code)), expected, "{code}");
+        }
+    }
+}

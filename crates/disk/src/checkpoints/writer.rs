@@ -1,0 +1,201 @@
+//! Writes a checkpoint's blocks and segments to files, throttled to minimize the impact on clients.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::Relaxed};
+use std::thread;
+use std::time::Instant;
+
+use cored_engine::checkpoint_format::ALIGN_BYTES;
+use cored_store::mvcc::base::FileId;
+use cored_store::mvcc::build::Sink;
+use cored_wal::Buffer;
+
+use super::{BuildError, failed_in};
+use crate::file_system::{Access, Advice, File, FileSystem};
+
+/// Size of one write. Kept small, because a WAL write may have to wait behind it.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// Throttling factor: after each unit of work the thread sleeps this many times as long as the work
+/// took. When the cores are busy, both the work and the pauses get longer.
+const PAUSE_FACTOR: u32 = 2;
+
+/// Creates the files of one checkpoint.
+pub(crate) struct CheckpointWriter<'a> {
+    fs: &'a dyn FileSystem,
+    directory: &'a Path,
+    number: u64,
+    /// The segments are written first, so one file is open at a time.
+    open: Option<OpenFile>,
+    buffer: Buffer,
+    pace: Throttle,
+    written_bytes: u64,
+    /// Roughly what gets written if every block changes.
+    expected_bytes: u64,
+}
+
+/// A file that is being written, with `O_DIRECT`.
+struct OpenFile {
+    path: PathBuf,
+    file: Box<dyn File>,
+    /// File offset of the start of the buffer.
+    offset: u64,
+}
+
+/// Limits background work to a third of the time.
+pub struct Throttle {
+    began: Instant,
+    hurry: ThrottleOverride,
+}
+
+impl Throttle {
+    pub fn new(hurry: ThrottleOverride) -> Throttle {
+        Throttle { began: Instant::now(), hurry }
+    }
+
+    /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
+    /// disabled. `percent` is the build's progress, below 100.
+    pub fn pause(&mut self, percent: u8) {
+        if !self.hurry.is_on(percent) {
+            thread::sleep(self.began.elapsed() * PAUSE_FACTOR);
+        }
+        self.began = Instant::now();
+    }
+}
+
+/// A shared switch that turns off the throttling of checkpoint builds: at shutdown, while a build
+/// is behind its target progress, and while a peer is waiting for a checkpoint.
+#[derive(Clone, Debug, Default)]
+pub struct ThrottleOverride(Arc<Reasons>);
+
+#[derive(Debug, Default)]
+struct Reasons {
+    stops: AtomicBool,
+    /// The target progress, in percent. A build is not throttled until it has reached it.
+    percent: AtomicU8,
+    waiting: AtomicUsize,
+}
+
+/// A guard that disables throttling while a peer waits for a checkpoint.
+pub(crate) struct WaiterGuard(ThrottleOverride);
+
+impl ThrottleOverride {
+    pub fn disable_permanently(&self) {
+        self.0.stops.store(true, Relaxed);
+    }
+
+    /// Disables throttling until the current build reaches `percent`.
+    pub fn until(&self, percent: u8) {
+        self.0.percent.fetch_max(percent, Relaxed);
+    }
+
+    /// Resets the target progress. Call before each build.
+    pub fn end(&self) {
+        self.0.percent.store(0, Relaxed);
+    }
+
+    /// Disables throttling until the returned guard is dropped.
+    pub(crate) fn await_checkpoint(&self) -> WaiterGuard {
+        self.0.waiting.fetch_add(1, Relaxed);
+        WaiterGuard(self.clone())
+    }
+
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.0.waiting.load(Relaxed) > 0
+    }
+
+    fn is_on(&self, percent: u8) -> bool {
+        self.0.stops.load(Relaxed) || percent < self.0.percent.load(Relaxed) || self.is_awaited()
+    }
+}
+
+impl Drop for WaiterGuard {
+    fn drop(&mut self) {
+        self.0.0.waiting.fetch_sub(1, Relaxed);
+    }
+}
+
+impl<'a> CheckpointWriter<'a> {
+    pub(crate) fn new(
+        fs: &'a dyn FileSystem,
+        (directory, number): (&'a Path, u64),
+        pace: Throttle,
+        expected_bytes: u64,
+    ) -> CheckpointWriter<'a> {
+        let buffer = Buffer::with_capacity(WRITE_BYTES);
+        CheckpointWriter {
+            fs,
+            directory,
+            number,
+            open: None,
+            buffer,
+            pace,
+            written_bytes: 0,
+            expected_bytes,
+        }
+    }
+
+    /// Appends to the open file, which is created for `segment` if there is none. Returns the
+    /// offset of `bytes`.
+    fn write(&mut self, segment: Option<u32>, mut bytes: &[u8]) -> Result<u64, BuildError> {
+        let open = match &self.open {
+            Some(open) => open,
+            None => {
+                let path =
+                    self.directory.join(FileId { checkpoint: self.number, segment }.to_string());
+                let file = self.fs.open(&path, Access::Create).map_err(failed_in(&path))?;
+                file.advise(Advice::Direct);
+                self.open.insert(OpenFile { path, file, offset: 0 })
+            }
+        };
+        let offset = open.offset + self.buffer.len() as u64;
+        while !bytes.is_empty() {
+            if self.buffer.len() == self.buffer.capacity() {
+                self.flush()?;
+            }
+            let room = self.buffer.capacity() - self.buffer.len();
+            self.buffer.extend(bytes.split_off(..room.min(bytes.len())).expect("in range"));
+        }
+        Ok(offset)
+    }
+
+    fn flush(&mut self) -> Result<(), BuildError> {
+        let OpenFile { path, file, offset } = self.open.as_mut().expect("a file is open");
+        self.buffer.pad_to(ALIGN_BYTES as usize);
+        file.write_at(&self.buffer, *offset).map_err(failed_in(path))?;
+        *offset += self.buffer.len() as u64;
+        self.written_bytes += self.buffer.len() as u64;
+        self.buffer.clear();
+        // Writing counts as the first half of the build, and reading back as the second.
+        let percent = (self.written_bytes * 50).checked_div(self.expected_bytes).unwrap_or(0);
+        self.pace.pause(percent.min(50) as u8);
+        Ok(())
+    }
+
+    /// Flushes, syncs and closes the open file, if there is one.
+    pub(crate) fn finish(&mut self) -> Result<(), BuildError> {
+        if self.open.is_some() {
+            self.flush()?;
+        }
+        self.open.take().map_or(Ok(()), |open| open.file.sync().map_err(failed_in(&open.path)))
+    }
+}
+
+impl Sink for CheckpointWriter<'_> {
+    type Error = BuildError;
+
+    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), BuildError> {
+        let offset = self.write(None, bytes)?;
+        self.buffer.pad_to(ALIGN_BYTES as usize);
+        Ok((self.number, offset))
+    }
+
+    fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), BuildError> {
+        self.write(Some(segment), bytes).map(drop)
+    }
+
+    fn end_segment(&mut self) -> Result<(u64, u64), BuildError> {
+        self.finish().map(|()| (self.number, 0))
+    }
+}

@@ -1,0 +1,59 @@
+//! Resumes the operations whose values have been read from the disk (R17).
+
+use crate::engine::core::loads::{LoadWaiter, ParkedOperation};
+use crate::engine::message::operations::{self, ClaimResult};
+use crate::engine::message::reads::{self, PartRead, ShardReadReply, ShardsReply};
+use crate::engine::{Engine, core::Core, turn::Effects};
+use crate::request::{Error, ReadLimits, Request};
+use crate::route::Claim;
+
+impl Engine {
+    /// Runs the operations that are ready again, within the turn's budget for reads.
+    pub(crate) fn resume_loaded(&mut self, fx: &mut Effects) {
+        let Engine { core, requests, queries, .. } = self;
+        while requests.has_budget()
+            && let Some(ParkedOperation { lane, waiter, held, .. }) = core.loads.next_ready()
+        {
+            let Some(held) = held else {
+                fail(core, waiter, fx);
+                continue;
+            };
+            let is_short = matches!(
+                waiter,
+                LoadWaiter::Part(..) | LoadWaiter::Request(_, Request::Range(_) | Request::Put(_))
+            );
+            // Reads charge the budget themselves. A transaction may take most of a turn.
+            requests.spend(if is_short { 1 } else { ReadLimits::RANGE.keys / 4 }, 0);
+            core.lane(lane).shard.hold(held);
+            match waiter {
+                LoadWaiter::Request(origin, request) => {
+                    requests.process(core, origin, lane, request, fx)
+                }
+                LoadWaiter::Part(from, part) => requests.process_read(core, from, part, fx),
+                // The keys are already latched.
+                LoadWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
+                LoadWaiter::Digest(from, op, query) => queries.reply(core, from, op, query, fx),
+            }
+            // The operation may have been deferred or sent elsewhere, without an attempt.
+            core.lane(lane).shard.end_attempt();
+        }
+    }
+}
+
+/// Fails an operation that needs a value that could not be read.
+fn fail(core: &mut Core, waiter: LoadWaiter, fx: &mut Effects) {
+    match waiter {
+        LoadWaiter::Request(origin, _) => core.respond(origin, Err(Error::Corrupt), fx),
+        LoadWaiter::Part(from, PartRead { op, part, .. }) => {
+            let found = ShardReadReply::Corrupt;
+            core.send(from, reads::Message::ReadReply { op, part, found }, fx);
+        }
+        LoadWaiter::Claim(op, _) => {
+            let result = ClaimResult::Corrupt;
+            core.send(op.core, operations::Message::Claimed { op, result }, fx);
+        }
+        LoadWaiter::Digest(from, op, _) => {
+            core.send(from, reads::Message::All { op, found: ShardsReply::Corrupt }, fx);
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Operations that wait for values from the disk. There is no cache, so each use needs a read.
+
+use cored_store::format_version::Release;
+use pb::compare::{CompareTarget, TargetUnion};
+
+use super::*;
+
+fn value(key: &str) -> String {
+    format!("{key:200}")
+}
+
+/// A node with two shards, and the values of `keys` on the disk. No two can share a read.
+fn stored(keys: &[&str]) -> Node {
+    let mut node = two();
+    // The cluster version advances to the release that has segments.
+    node.turn(0, vec![Input::Release { member: 1, release: Release::OWN }]);
+    node.tick(100);
+    for key in keys {
+        node.put(0, key, &value(key));
+        node.put(0, "~", &"-".repeat(20_000));
+    }
+    node.send(0, Request::Checkpoint);
+    node.settle();
+    node.finish_build();
+    node
+}
+
+impl Node {
+    /// Carries out the oldest read.
+    fn read_next(&mut self) {
+        let (core, id, read) = self.reads.pop_front().expect("a read");
+        self.turn(core, vec![Input::Read(id, Some(read.run().expect("intact")))]);
+        self.settle();
+    }
+
+    /// Sends a request that must wait for the disk.
+    fn park(&mut self, request: Request) -> (u16, u64) {
+        let id = self.send(0, request);
+        self.settle();
+        assert!(!self.replies.contains_key(&id) && !self.reads.is_empty());
+        id
+    }
+
+    /// Carries out reads until the request has a reply.
+    fn resume(&mut self, id: (u16, u64)) -> Reply {
+        while !self.replies.contains_key(&id) {
+            self.read_next();
+        }
+        self.replies.remove(&id).expect("a reply").expect("a success")
+    }
+}
+
+fn range(key: &'static str, range_end: &'static str) -> Request {
+    let (key, range_end) = (key.into(), range_end.into());
+    Request::Range(pb::RangeRequest { key, range_end, ..Default::default() })
+}
+
+fn values(reply: Reply) -> Vec<Bytes> {
+    let ReplyBody::Range(rows) = reply.body else { panic!("not a range reply") };
+    let response = pb::RangeResponse::decode(rows.kvs.freeze()).expect("well encoded");
+    response.kvs.into_iter().map(|kv| kv.value).collect()
+}
+
+fn replace(key: &'static str) -> Request {
+    Request::Put(pb::PutRequest { key: key.into(), prev_kv: true, ..Default::default() })
+}
+
+fn previous(reply: Reply) -> Bytes {
+    let ReplyBody::Put(put) = reply.body else { panic!("not a put reply") };
+    put.prev_kv.expect("a previous version").value
+}
+
+#[test]
+fn a_range_waits_for_its_values() {
+    let mut node = stored(&["a", "b", "x"]);
+    for (end, keys) in [("", &["a"][..]), ("c", &["a", "b"]), ("z", &["a", "b", "x"])] {
+        let id = node.park(range("a", end));
+        assert_eq!(values(node.resume(id)), keys.iter().map(|it| value(it)).collect::<Vec<_>>());
+    }
+    let keys = node.range(0, pb::RangeRequest { keys_only: true, ..everything() });
+    assert_eq!((keys.expect("it needs no value").kvs.len(), node.reads.len()), (4, 0));
+}
+
+#[test]
+fn a_parked_write_takes_no_position_and_delays_no_other() {
+    let mut node = stored(&["a", "b"]);
+    let before = node.order.position();
+    let [first, second] = ["a", "b"].map(|key| node.park(replace(key)));
+    assert_eq!(node.order.position(), before);
+    assert_eq!(node.put(0, "b", "newer"), before.revision.0 + 1);
+    let [first, second] = [first, second].map(|id| node.resume(id));
+    assert_eq!([first.revision.0, second.revision.0], [2, 3].map(|n| before.revision.0 + n));
+    assert_eq!([first, second].map(previous), [value("a"), "newer".to_owned()]);
+}
+
+#[test]
+fn a_comparison_waits_for_the_value() {
+    let mut node = stored(&["a", "b"]);
+    // A write to "x" makes it a transaction across shards.
+    for (written, expected) in [("c", "a"), ("c", "b"), ("x", "a"), ("x", "b")] {
+        let compare = vec![pb::Compare {
+            key: "a".into(),
+            target: CompareTarget::Value as i32,
+            target_union: Some(TargetUnion::Value(value(expected).into())),
+            ..Default::default()
+        }];
+        let txn = pb::TxnRequest { compare, success: vec![put_op(written, 0)], failure: vec![] };
+        let before = node.order.position().revision.0;
+        let id = node.park(Request::Txn(txn));
+        let Reply { revision, body: ReplyBody::Txn(txn) } = node.resume(id) else {
+            panic!("a txn")
+        };
+        assert_eq!(txn.succeeded, expected == "a");
+        assert_eq!(revision.0, before + i64::from(txn.succeeded));
+    }
+}
+
+#[test]
+fn a_watcher_waits_for_the_previous_value_but_the_write_does_not() {
+    let mut node = stored(&["a"]);
+    let create = pb::WatchCreateRequest { key: "a".into(), prev_kv: true, ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let inputs = [
+        WatchInput::Open { client: 1, owner: 1 },
+        WatchInput::Request(pb::WatchRequest { request_union }),
+    ];
+    node.turn(1, inputs.map(|input| Input::Watch(StreamId(1), input)).into());
+    node.settle();
+    node.put(0, "a", "1");
+    node.put(0, "a", "2");
+    let previous = |node: &Node| -> Vec<Bytes> {
+        let events = node.watch.iter().flat_map(|(_, response)| &response.events);
+        events.map(|event| event.prev_kv.clone().expect("a previous version").value).collect()
+    };
+    assert!(previous(&node).is_empty());
+    node.read_next();
+    assert_eq!(previous(&node), [value("a"), "1".to_owned()]);
+}
+
+#[test]
+fn a_failed_read_fails_only_its_request() {
+    let mut node = stored(&["a", "b"]);
+    for request in [range("a", ""), replace("a")] {
+        let before = node.order.position();
+        let [failed, other] = [request, range("b", "")].map(|request| node.park(request));
+        let (core, id, _) = node.reads.pop_front().expect("a read");
+        node.turn(core, vec![Input::Read(id, None)]);
+        node.settle();
+        assert_eq!(node.replies.remove(&failed).expect("a reply").err(), Some(Error::Corrupt));
+        assert_eq!(values(node.resume(other)), [value("b")]);
+        node.tick(100);
+        assert_eq!(node.order.position(), before, "there is no write and no alarm");
+    }
+}
+
+#[test]
+fn a_small_read_is_not_queued_behind_a_large_one() {
+    let mut node = stored(&["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"]);
+    let [large, small] = [range("a", "l"), range("l", "")].map(|request| node.park(request));
+    assert_eq!(node.reads.len(), Limits::SMALL.value_reads);
+    (0..=Limits::SMALL.value_reads).for_each(|_| node.read_next());
+    assert!(node.replies.contains_key(&small) && !node.replies.contains_key(&large));
+    assert_eq!(values(node.resume(large)).len(), 11);
+}

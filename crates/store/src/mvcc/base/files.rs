@@ -1,0 +1,134 @@
+//! The files of a checkpoint, as far as the store knows them: their names, an interface for reading
+//! them, and the errors of such reads.
+
+use std::ops::Range;
+use std::{fmt, io};
+
+use bytes::Bytes;
+
+/// A file that never changes.
+pub trait Source: Send + Sync {
+    fn len_bytes(&self) -> u64;
+
+    /// Reads `part`, and blocks meanwhile. Fails with [`io::ErrorKind::InvalidData`] if the disk
+    /// has lost the data. Other errors say nothing about it.
+    fn read(&self, part: Range<u64>) -> io::Result<Bytes>;
+}
+
+/// A file in memory, such as a mapped backup.
+impl<T: AsRef<[u8]> + Send + Sync> Source for T {
+    fn len_bytes(&self) -> u64 {
+        self.as_ref().len() as u64
+    }
+
+    fn read(&self, part: Range<u64>) -> io::Result<Bytes> {
+        let bytes = self.as_ref().get(part.start as usize..part.end as usize);
+        Ok(Bytes::copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidData)?))
+    }
+}
+
+/// Names a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FileId {
+    /// The number of the checkpoint that wrote it.
+    pub checkpoint: u64,
+    /// The ID of the segment in it. `None` for that checkpoint's blocks.
+    pub segment: Option<u32>,
+}
+
+impl fmt::Display for FileId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.segment {
+            None => write!(f, "{:012}.blocks", self.checkpoint),
+            Some(segment) => write!(f, "{:012}.{segment}.values", self.checkpoint),
+        }
+    }
+}
+
+/// A segment descriptor. A *segment* is a run of values without any framing. Stored as a manifest
+/// row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SegmentRef {
+    /// By this ID the blocks refer to it.
+    pub id: u32,
+    /// The number of the checkpoint that wrote it.
+    pub file: u64,
+    /// 0, except in a backup, which is a single file.
+    pub offset: u64,
+    pub len: u32,
+    /// CRC-32C of the whole segment, including values that are garbage by now.
+    pub crc: u32,
+}
+
+impl SegmentRef {
+    pub fn file_id(&self) -> FileId {
+        FileId { checkpoint: self.file, segment: Some(self.id) }
+    }
+
+    /// The segment's byte range in its file.
+    pub fn part(&self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.len.into())
+    }
+}
+
+/// A block or a value is corrupt or missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("at byte {offset} of {file}: {why}")]
+pub struct Corruption {
+    pub file: FileId,
+    pub offset: u64,
+    pub why: CorruptionKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CorruptionKind {
+    /// The file is shorter than the descriptor requires.
+    #[error("the data extends past the end of the file")]
+    Truncated,
+    #[error("the block's keys are out of order")]
+    OutOfOrder,
+    #[error("wrong checksum")]
+    Checksum,
+    /// The checksum matches, but the bytes are not a valid archive.
+    #[error("not a valid block archive")]
+    Archive,
+    /// The checksum matches, but keys, versions or offsets are invalid.
+    #[error("keys or versions out of order or out of bounds")]
+    Content,
+    /// The block is valid, but does not match its descriptor or refers to an unknown segment.
+    #[error("the block's contents do not match the manifest")]
+    Row,
+    #[error("the disk cannot read it")]
+    Unreadable,
+}
+
+/// Why a block or a value could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error(transparent)]
+    Corrupt(#[from] Corruption),
+    /// An error that says nothing about the data, such as a lack of memory.
+    #[error("{file}: {source}")]
+    Io { file: FileId, source: io::Error },
+}
+
+impl From<ReadError> for io::Error {
+    fn from(error: ReadError) -> io::Error {
+        io::Error::other(error)
+    }
+}
+
+/// Reads `part` of the file named `file`.
+pub(super) fn read(
+    source: &dyn Source,
+    file: FileId,
+    part: Range<u64>,
+) -> Result<Bytes, ReadError> {
+    let offset = part.start;
+    source.read(part).map_err(|source| match source.kind() {
+        io::ErrorKind::InvalidData => {
+            Corruption { file, offset, why: CorruptionKind::Unreadable }.into()
+        }
+        _ => ReadError::Io { file, source },
+    })
+}

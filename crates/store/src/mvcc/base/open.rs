@@ -1,0 +1,262 @@
+//! Reads an image's blocks into memory and verifies them, once. A block that the previous base
+//! already has is shared with it.
+//!
+//! In the format of release 0.3, the blocks contain all values. Such a block is converted while it
+//! is loaded: in memory it has only the places of the large values, which stay in its file.
+
+use std::collections::{BTreeMap, HashMap, btree_map};
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use super::super::cache::ValueCache;
+use super::block::BlockView;
+use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, SegmentRef, Source};
+use super::values::{Faults, Segment};
+use super::{Base, BlockRef, FirstKeys};
+use crate::types::Revision;
+
+/// The contents of a checkpoint's files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Image {
+    /// In key order.
+    pub blocks: Vec<BlockRef>,
+    /// In ascending ID order. `None` in the format of release 0.3.
+    pub segments: Option<Vec<SegmentRef>>,
+}
+
+impl Image {
+    pub fn segments(&self) -> &[SegmentRef] {
+        self.segments.as_deref().unwrap_or_default()
+    }
+
+    /// The file of each block and segment.
+    pub fn files(&self) -> impl Iterator<Item = FileId> {
+        let segments = self.segments().iter().map(SegmentRef::file_id);
+        self.blocks.iter().map(BlockRef::file_id).chain(segments)
+    }
+}
+
+/// How a member stores values.
+#[derive(Clone, Debug)]
+pub struct ValueSettings {
+    pub cache: Arc<ValueCache>,
+    /// A value up to this size stays in its block, and so in memory. A place and a cache entry
+    /// would need as much.
+    pub inline_bytes: usize,
+    /// A segment ends with the value that reaches this size.
+    pub segment_bytes: u32,
+}
+
+impl ValueSettings {
+    pub const INLINE_BYTES: usize = 128;
+
+    pub fn new(cache_bytes: u64) -> ValueSettings {
+        let cache = Arc::new(ValueCache::new(cache_bytes));
+        ValueSettings { cache, inline_bytes: Self::INLINE_BYTES, segment_bytes: 64 << 20 }
+    }
+}
+
+/// Without a cache.
+impl Default for ValueSettings {
+    fn default() -> ValueSettings {
+        ValueSettings::new(0)
+    }
+}
+
+/// A verified block in memory.
+#[derive(Clone)]
+pub(super) struct LoadedBlock {
+    pub(super) bytes: Bytes,
+    /// The bytes of the values that it refers to, by segment ID.
+    pub(super) stored: Arc<[(u32, u64)]>,
+}
+
+/// A base whose blocks are being loaded. Several threads can share that work.
+pub struct BaseLoader<'a> {
+    at: Revision,
+    image: Image,
+    settings: &'a ValueSettings,
+    previous: Option<&'a Base>,
+    files: BTreeMap<FileId, Arc<dyn Source>>,
+    loaded: Vec<OnceLock<Result<LoadedBlock, CorruptionKind>>>,
+}
+
+impl<'a> BaseLoader<'a> {
+    /// Opens the files of `image`, which has revision `at`. If it was built from `previous`, their
+    /// common files and blocks are not opened again.
+    ///
+    /// # Errors
+    /// If `open` fails, or a file is too short.
+    pub fn new(
+        at: Revision,
+        image: Image,
+        (settings, previous): (&'a ValueSettings, Option<&'a Base>),
+        open: &dyn Fn(FileId) -> io::Result<Arc<dyn Source>>,
+    ) -> Result<BaseLoader<'a>, ReadError> {
+        let mut files = BTreeMap::new();
+        let blocks = image.blocks.iter().map(|row| (row.file_id(), row.part()));
+        let segments = image.segments().iter().map(|row| (row.file_id(), row.part()));
+        for (file, part) in blocks.chain(segments) {
+            if let btree_map::Entry::Vacant(entry) = files.entry(file) {
+                let known = previous.and_then(|base| base.files.get(&file)).cloned();
+                let source = known.map_or_else(|| open(file), Ok);
+                entry.insert(source.map_err(|source| ReadError::Io { file, source })?);
+            }
+            if part.end > files[&file].len_bytes() {
+                let why = CorruptionKind::Truncated;
+                return Err(Corruption { file, offset: part.start, why }.into());
+            }
+        }
+        let known =
+            previous.into_iter().flat_map(|base| base.image.blocks.iter().zip(&base.loaded));
+        let known: HashMap<_, _> = known.map(|(row, it)| ((row.file, row.offset), it)).collect();
+        let share = |row: &BlockRef| match known.get(&(row.file, row.offset)) {
+            Some(loaded) => OnceLock::from((*loaded).clone()),
+            None => OnceLock::new(),
+        };
+        let loaded = image.blocks.iter().map(share).collect();
+        Ok(BaseLoader { at, image, settings, previous, files, loaded })
+    }
+
+    /// The numbers of the blocks that are not loaded yet.
+    pub fn unloaded(&self) -> Vec<usize> {
+        (0..self.loaded.len()).filter(|number| self.loaded[*number].get().is_none()).collect()
+    }
+
+    /// Reads and verifies a block. Blocks. If it is corrupt, this fails, but the base can still be
+    /// finished.
+    pub fn load(&self, number: usize) -> Result<(), ReadError> {
+        let row = &self.image.blocks[number];
+        let loaded = match self.read(row) {
+            Ok(bytes) => self.verify(row, bytes),
+            Err(ReadError::Corrupt(corruption)) => Err(corruption.why),
+            Err(error) => return Err(error),
+        };
+        match self.loaded[number].get_or_init(|| loaded) {
+            Ok(_) => Ok(()),
+            Err(why) => Err(row.corruption(*why).into()),
+        }
+    }
+
+    fn read(&self, row: &BlockRef) -> Result<Bytes, ReadError> {
+        files::read(&*self.files[&row.file_id()], row.file_id(), row.part())
+    }
+
+    fn verify(&self, row: &BlockRef, bytes: Bytes) -> Result<LoadedBlock, CorruptionKind> {
+        let (view, mut stored) = BlockView::check(&bytes, row, self.at)?;
+        if self.image.segments.is_some() {
+            return Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes });
+        }
+        if !stored.is_empty() {
+            return Err(CorruptionKind::Row);
+        }
+        // The block file serves as a segment.
+        let segment = row.file as u32;
+        let separated = view.without_values(self.settings, (segment, row.offset), &bytes);
+        let Some(separated) = separated else {
+            return Ok(LoadedBlock { stored: Arc::default(), bytes });
+        };
+        (_, stored) = BlockView::check_archive(&separated, row, self.at)?;
+        Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes: separated })
+    }
+
+    /// Loads the remaining blocks. Those that are corrupt become the base's [fault](Base::fault).
+    ///
+    /// # Errors
+    /// If the blocks are not in order, or a long first key is corrupt. No key could be located.
+    pub fn finish(mut self) -> Result<Base, ReadError> {
+        for number in self.unloaded() {
+            if let Err(error @ ReadError::Io { .. }) = self.load(number) {
+                return Err(error);
+            }
+        }
+        let loaded = std::mem::take(&mut self.loaded).into_iter();
+        let mut loaded: Vec<_> =
+            loaded.map(|it| it.into_inner().expect("all are loaded")).collect();
+        for (number, block) in loaded.iter().enumerate() {
+            let row = &self.image.blocks[number];
+            if let Some(long_key) = row.long_key {
+                let key = match block {
+                    Ok(block) => Some(long_key.of_verified(&block.bytes)),
+                    Err(_) => long_key.read(&self.read(row)?),
+                };
+                let key = key.ok_or_else(|| row.corruption(CorruptionKind::Checksum))?;
+                self.image.blocks[number].first_key = key;
+            }
+        }
+        check_order(&self.image.blocks)?;
+        let mut segments = self.segments();
+        for (number, result) in loaded.iter_mut().enumerate() {
+            let Ok(block) = result else { continue };
+            let (row, next) = (&self.image.blocks[number], self.image.blocks.get(number + 1));
+            let last_key = BlockView::trusted(block, &row.first_key).last_key();
+            if next.is_some_and(|next| row.keys > 0 && last_key >= &next.first_key[..])
+                || block.stored.iter().any(|(id, _)| !segments.contains_key(id))
+            {
+                *result = Err(CorruptionKind::Row);
+                continue;
+            }
+            for (id, bytes) in &*block.stored {
+                segments.entry(*id).and_modify(|segment| segment.live_bytes += bytes);
+            }
+        }
+        Ok(self.assemble(loaded, segments))
+    }
+
+    fn segments(&self) -> BTreeMap<u32, Segment> {
+        let segment = |file, part| Segment { file, part, live_bytes: 0 };
+        let Some(rows) = &self.image.segments else {
+            let whole = |(file, source): (&FileId, &Arc<dyn Source>)| {
+                (file.checkpoint as u32, segment(*file, 0..source.len_bytes()))
+            };
+            return self.files.iter().map(whole).collect();
+        };
+        rows.iter().map(|row| (row.id, segment(row.file_id(), row.part()))).collect()
+    }
+
+    fn assemble(
+        self,
+        loaded: Vec<Result<LoadedBlock, CorruptionKind>>,
+        segments: BTreeMap<u32, Segment>,
+    ) -> Base {
+        let BaseLoader { at, image, settings, previous, files, .. } = self;
+        let rows = &image.blocks;
+        let sum = |field: fn(&BlockRef) -> u64| rows.iter().map(field).sum();
+        let mut live_before = vec![0];
+        for row in rows {
+            live_before.push(live_before[live_before.len() - 1] + u64::from(row.live));
+        }
+        let mut failures = rows.iter().zip(&loaded);
+        let bad_block = failures.find_map(|(row, it)| Some(row.corruption(*it.as_ref().err()?)));
+        Base {
+            at,
+            first_keys: FirstKeys::of(rows),
+            live_before,
+            keys: sum(|row| row.keys.into()),
+            versions: sum(|row| row.versions.into()),
+            bytes: sum(|row| row.bytes),
+            block_bytes: sum(|row| row.len.into()),
+            index_bytes: loaded.iter().flatten().map(|block| block.bytes.len() as u64).sum(),
+            bad_block,
+            bad_reads: 0.into(),
+            faults: Faults::inherit(previous, &files),
+            settings: settings.clone(),
+            image,
+            loaded,
+            segments,
+            files,
+        }
+    }
+}
+
+fn check_order(rows: &[BlockRef]) -> Result<(), Corruption> {
+    let is_misplaced = |two: &&[BlockRef]| match two[0].keys {
+        0 => two[0].first_key != two[1].first_key,
+        _ => two[0].first_key >= two[1].first_key,
+    };
+    let misplaced = rows.windows(2).find(is_misplaced).map(|two| &two[1]);
+    let misplaced = misplaced.or(rows.last().filter(|last| last.keys == 0));
+    misplaced.map_or(Ok(()), |row| Err(row.corruption(CorruptionKind::OutOfOrder)))
+}

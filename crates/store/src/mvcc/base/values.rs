@@ -1,0 +1,304 @@
+//! Reads a base's stored values from its files, and tracks which of those are corrupt.
+//!
+//! A file never changes, not even to repair it. A file with a corrupt part is marked *faulty*, and
+//! the next checkpoint moves everything out of it. It takes a value that it cannot read from the
+//! cache, or from those that a peer has [supplied](Base::supply).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+
+use super::super::cache::ValueCache;
+use super::super::value::{Place, StoredValue, ValueId};
+use super::super::version::VersionRef;
+use super::Base;
+use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, Source};
+
+/// A reader recognizes this many interleaved sequential runs.
+const WINDOWS_MAX: usize = 32;
+
+/// A read continues a run if it starts at most this far after it.
+const GAP_BYTES_MAX: u64 = 64 << 10;
+
+/// Readahead doubles with each read of a run, up to this size. A write to the log may have to wait
+/// behind such a read.
+const READAHEAD_BYTES_MAX: u64 = 512 << 10;
+
+/// Where the values with one segment ID are.
+pub(in crate::mvcc) struct Segment {
+    pub(in crate::mvcc) file: FileId,
+    pub(in crate::mvcc) part: Range<u64>,
+    /// The bytes that blocks refer to.
+    pub(in crate::mvcc) live_bytes: u64,
+}
+
+impl Segment {
+    pub(in crate::mvcc) fn len_bytes(&self) -> u64 {
+        self.part.end - self.part.start
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Faults {
+    /// The first value that could not be read.
+    pub(super) bad_value: OnceLock<Corruption>,
+    /// Whether another checkpoint may repair more than the last one could.
+    needs_repair: AtomicBool,
+    repairs: Mutex<Repairs>,
+}
+
+#[derive(Default)]
+struct Repairs {
+    faulty: BTreeSet<FileId>,
+    /// The first value that could not be read in each file.
+    bad_values: BTreeMap<FileId, Corruption>,
+    supplied: BTreeMap<ValueId, (FileId, Bytes)>,
+}
+
+impl Faults {
+    /// The faults of `previous` that concern `files`.
+    pub(super) fn inherit(
+        previous: Option<&Base>,
+        files: &BTreeMap<FileId, Arc<dyn Source>>,
+    ) -> Faults {
+        let faults = Faults::default();
+        let Some(Base { faults: before, .. }) = previous else { return faults };
+        let remains = |file: &FileId| files.contains_key(file);
+        let (old, mut new) = (before.lock(), faults.lock());
+        new.faulty.extend(old.faulty.iter().filter(|file| remains(file)));
+        let supplied = old.supplied.iter().filter(|(_, (file, _))| remains(file));
+        new.supplied.extend(supplied.map(|(id, value)| (*id, value.clone())));
+        new.bad_values.extend(old.bad_values.iter().filter(|(file, _)| remains(file)));
+        if let Some(fault) = new.bad_values.values().next() {
+            faults.bad_value.get_or_init(|| *fault);
+        }
+        drop(new);
+        faults
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Repairs> {
+        self.repairs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Reads values with blocking calls, so a core must not use it. It reads ahead once it notices that
+/// the values are in file order.
+pub struct ValueReader<'a> {
+    base: &'a Base,
+    /// The latest read of each run, most recent first.
+    windows: VecDeque<Window>,
+    /// The end of the next read, if the caller knows it.
+    expected_end: u64,
+}
+
+struct Window {
+    segment: u32,
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl ValueReader<'_> {
+    /// Returns a verified value. If it is corrupt, that becomes the base's [fault](Base::fault).
+    pub fn read(&mut self, value: &StoredValue) -> Result<Bytes, ReadError> {
+        if let Some(cached) = self.base.cache().peek(value) {
+            return Ok(Bytes::from_owner(cached));
+        }
+        let corruption = match self.read_from_disk(value.place) {
+            Err(ReadError::Corrupt(corruption)) => corruption,
+            read => return read,
+        };
+        let faults = &self.base.faults;
+        if let Some((_, supplied)) = faults.lock().supplied.get(&value.id()) {
+            return Ok(supplied.clone());
+        }
+        if faults.lock().faulty.insert(corruption.file) {
+            self.base.request_repair();
+        }
+        faults.lock().bad_values.entry(corruption.file).or_insert(corruption);
+        faults.bad_value.get_or_init(|| corruption);
+        Err(corruption.into())
+    }
+
+    /// Calls `read` with `version` and its value.
+    pub fn read_loaded<T>(
+        &mut self,
+        version: VersionRef<'_>,
+        read: impl FnOnce(VersionRef<'_>) -> T,
+    ) -> Result<T, ReadError> {
+        let Some(value) = version.stored() else { return Ok(read(version)) };
+        Ok(read(version.with_value(&self.read(&value)?)))
+    }
+
+    /// Announces the next values, which are in one segment and in order, so that one read suffices.
+    pub(in crate::mvcc) fn expect(&mut self, values: &[StoredValue]) {
+        self.expected_end = values.last().map_or(0, |last| last.place.end());
+    }
+
+    fn read_from_disk(&mut self, place: Place) -> Result<Bytes, ReadError> {
+        let segment = &self.base.segments[&place.segment];
+        let offset = segment.part.start.saturating_add(place.offset);
+        let corrupt = |why| Corruption { file: segment.file, offset, why };
+        if place.end() > segment.len_bytes() {
+            return Err(corrupt(CorruptionKind::Truncated).into());
+        }
+        let continues = |window: &Window| {
+            let reach = window.bytes.len() as u64 + GAP_BYTES_MAX;
+            window.segment == place.segment
+                && (window.offset..window.offset + reach).contains(&place.offset)
+        };
+        let run = self.windows.iter().position(continues).and_then(|at| self.windows.remove(at));
+        let window = match run {
+            Some(window) if place.end() <= window.offset + window.bytes.len() as u64 => window,
+            run => {
+                let ahead =
+                    run.map_or(0, |run| READAHEAD_BYTES_MAX.min(2 * run.bytes.len() as u64));
+                let end = place.end().max(place.offset + ahead);
+                let end = end.max(std::mem::take(&mut self.expected_end)).min(segment.len_bytes());
+                let source = &*self.base.files[&segment.file];
+                let read =
+                    |end| files::read(source, segment.file, offset..segment.part.start + end);
+                let bytes = match read(end) {
+                    // A bad sector must not fail the values before it.
+                    Err(ReadError::Corrupt(_)) if end > place.end() => read(place.end()),
+                    read => read,
+                };
+                Window { segment: place.segment, offset: place.offset, bytes: bytes? }
+            }
+        };
+        let start = (place.offset - window.offset) as usize;
+        let bytes = window.bytes.slice(start..start + place.len as usize);
+        self.windows.push_front(window);
+        self.windows.truncate(WINDOWS_MAX);
+        if place.matches(&bytes) {
+            Ok(bytes)
+        } else {
+            Err(corrupt(CorruptionKind::Checksum).into())
+        }
+    }
+}
+
+impl Base {
+    pub fn reader(&self) -> ValueReader<'_> {
+        ValueReader { base: self, windows: VecDeque::new(), expected_end: 0 }
+    }
+
+    #[inline]
+    pub fn cache(&self) -> &ValueCache {
+        &self.settings.cache
+    }
+
+    /// The file and the byte range of a value.
+    pub fn locate(&self, place: Place) -> (FileId, Range<u64>) {
+        let Segment { file, part, .. } = &self.segments[&place.segment];
+        (*file, part.start.saturating_add(place.offset)..part.start.saturating_add(place.end()))
+    }
+
+    /// Reads part of a file without verifying it. Blocks.
+    pub fn read_file(&self, file: FileId, part: Range<u64>) -> Result<Bytes, ReadError> {
+        files::read(&*self.files[&file], file, part)
+    }
+
+    /// Visits the stored values in the segments that `is_wanted` selects, in key order. Skips
+    /// corrupt blocks. `each` also gets the next version of the key, if its block has one.
+    pub(in crate::mvcc) fn visit_stored<'a>(
+        &'a self,
+        is_wanted: impl Fn(u32) -> bool,
+        mut each: impl FnMut(VersionRef<'a>, StoredValue, Option<VersionRef<'a>>),
+    ) {
+        for number in 0..self.loaded.len() {
+            if !self.segments_of(number).any(&is_wanted) {
+                continue;
+            }
+            let view = self.view(number).expect("a corrupt block has no segments");
+            for k in 0..view.keys() {
+                let versions = view.versions_of(k).map_while(|v| view.version(k, v));
+                let mut versions = versions.peekable();
+                while let Some(version) = versions.next() {
+                    if let Some(value) = version.stored().filter(|it| is_wanted(it.place.segment)) {
+                        each(version, value, versions.peek().copied());
+                    }
+                }
+            }
+        }
+    }
+
+    /// The IDs of the segments in which a block has values.
+    pub(in crate::mvcc) fn segments_of(&self, block: usize) -> impl Iterator<Item = u32> {
+        self.loaded[block].iter().flat_map(|block| block.stored.iter().map(|(id, _)| *id))
+    }
+
+    /// Reads the latest values of all keys into the cache, if they fit. Calls `pause` with the
+    /// size of each.
+    pub fn warm_cache(&self, pause: &mut dyn FnMut(usize)) -> Result<(), ReadError> {
+        let (mut values, mut left) = (Vec::new(), Some(self.cache().capacity_bytes()));
+        self.visit_stored(
+            |_| true,
+            |_, value, next| {
+                if next.is_none() {
+                    let bytes = ValueCache::entry_bytes(value.place.len.into());
+                    left = left.and_then(|left| left.checked_sub(bytes));
+                    values.extend(left.map(|_| value));
+                }
+            },
+        );
+        values.retain(|value| left.is_some() && self.cache().peek(value).is_none());
+        values.sort_unstable();
+        let mut reader = self.reader();
+        for value in &values {
+            self.cache().insert(value, reader.read(value)?[..].into());
+            pause(value.place.len as usize);
+        }
+        Ok(())
+    }
+
+    /// Records that a part of `file` is corrupt, so that the next checkpoint replaces the file.
+    pub fn report_faulty(&self, file: FileId) {
+        self.faults.lock().faulty.insert(file);
+        self.request_repair();
+    }
+
+    /// Asks for a checkpoint that tries again to replace the faulty files.
+    pub fn request_repair(&self) {
+        self.faults.needs_repair.store(true, Relaxed);
+    }
+
+    pub fn needs_repair(&self) -> bool {
+        // No file is replaced while a block is corrupt.
+        self.bad_block.is_none() && self.faults.needs_repair.load(Relaxed)
+    }
+
+    pub fn faulty_files(&self) -> BTreeSet<FileId> {
+        self.faults.lock().faulty.clone()
+    }
+
+    /// Finds values in faulty files that this member cannot read, with their keys, up to about
+    /// `bytes_max` of both. Blocks.
+    pub fn lost_values(&self, bytes_max: usize) -> Vec<(Bytes, StoredValue)> {
+        let (faulty, mut suspects) = (self.faulty_files(), Vec::new());
+        let is_faulty = |id| faulty.contains(&self.segments[&id].file);
+        self.visit_stored(is_faulty, |version, value, _| suspects.push((value, version.key)));
+        suspects.sort_unstable();
+        let (mut reader, mut lost, mut bytes) = (self.reader(), Vec::new(), 0);
+        for (value, key) in suspects {
+            if bytes < bytes_max && reader.read(&value).is_err() {
+                bytes += key.len() + value.place.len as usize;
+                lost.push((Bytes::copy_from_slice(key), value));
+            }
+        }
+        lost
+    }
+
+    /// Keeps a peer's copy of a lost value in memory, until a checkpoint has stored it. Returns
+    /// false if `bytes` are not that value.
+    pub fn supply(&self, value: &StoredValue, bytes: Bytes) -> bool {
+        let is_same = value.place.matches(&bytes);
+        if is_same {
+            let (file, _) = self.locate(value.place);
+            self.faults.lock().supplied.insert(value.id(), (file, bytes));
+        }
+        is_same
+    }
+}

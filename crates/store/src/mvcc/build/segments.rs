@@ -1,0 +1,184 @@
+//! Writes a checkpoint's new segments, and chooses the files that it empties.
+//!
+//! A value is written once, in revision order, so that history is read sequentially and the values
+//! of a segment tend to become garbage together. *Cleaning* copies the live values out of the
+//! emptiest segments.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::base::{Base, FileId, ReadError, SegmentRef, ValueSettings};
+use super::super::value::{PLACE_BYTES, Place, StoredValue, Value};
+use super::super::version::{VersionId, VersionRef};
+use super::{Sink, is_garbage};
+use crate::types::Revision;
+
+/// Cleaning keeps the segments at this percentage of their live values. Under uniform updates it
+/// then copies about 0.7 bytes per byte written, and at 125 % it would copy 1.6.
+const SPACE_PERCENT: u64 = 150;
+
+/// Above this percentage, plus `SPACE_SLACK_BYTES`, cleaning does not wait for the next regular
+/// checkpoint.
+const SPACE_PERCENT_MAX: u64 = 175;
+const SPACE_SLACK_BYTES: u64 = 1 << 20;
+
+/// One build may always clean this many full segments, and otherwise twice as much as it adds.
+/// Writes would be throttled during a much longer one.
+const CLEANED_SEGMENTS_MIN: u64 = 4;
+
+/// Above this many block files, or this many segments below a quarter of the full size, the
+/// smallest are merged.
+const SMALL_FILES_MAX: usize = 32;
+
+impl Base {
+    /// The size of the segments, and of the live values in them.
+    pub fn segment_bytes(&self) -> (u64, u64) {
+        let segments = self.segments().values().filter(|it| it.file.segment.is_some());
+        segments.fold((0, 0), |(all, live), it| (all + it.len_bytes(), live + it.live_bytes))
+    }
+
+    /// Whether a checkpoint is worthwhile just to clean the segments.
+    pub fn needs_cleaning(&self) -> bool {
+        let (all, live) = self.segment_bytes();
+        self.fault().is_none() && all > live * SPACE_PERCENT_MAX / 100 + SPACE_SLACK_BYTES
+    }
+
+    /// The files that the next checkpoint should empty. It adds `new_bytes` of values, and cleans
+    /// only if it `has_space`.
+    pub(super) fn files_to_empty(&self, new_bytes: u64, has_space: bool) -> BTreeSet<FileId> {
+        let mut chosen = self.faulty_files();
+        let mut blocks: BTreeMap<FileId, u64> = BTreeMap::new();
+        for row in self.blocks() {
+            *blocks.entry(row.file_id()).or_default() += u64::from(row.len).next_multiple_of(4096);
+        }
+        let is_sparse = |(file, live): &(&FileId, &u64)| 2 * **live < self.file_bytes(**file);
+        chosen.extend(blocks.iter().filter(is_sparse).map(|(file, _)| *file).filter(|_| has_space));
+        chosen.extend(smallest(blocks.into_iter()));
+
+        let full_bytes = u64::from(self.settings().segment_bytes);
+        let mut segments: Vec<_> = self.segments().values().collect();
+        segments.retain(|segment| segment.file.segment.is_some());
+        let small = segments.iter().filter(|segment| segment.len_bytes() < full_bytes / 4);
+        chosen.extend(smallest(small.map(|segment| (segment.file, segment.live_bytes))));
+        segments
+            .sort_by_key(|it| (u128::from(it.live_bytes) << 32) / u128::from(it.len_bytes() | 1));
+        let (mut all, live) = self.segment_bytes();
+        let mut budget = (2 * new_bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
+        for segment in segments {
+            if !has_space || all <= live * SPACE_PERCENT / 100 || budget == 0 {
+                break;
+            }
+            chosen.insert(segment.file);
+            all -= segment.len_bytes().saturating_sub(segment.live_bytes);
+            budget = budget.saturating_sub(segment.live_bytes);
+        }
+        chosen
+    }
+}
+
+/// The files that exceed [`SMALL_FILES_MAX`], given the live bytes of each.
+fn smallest(files: impl Iterator<Item = (FileId, u64)>) -> impl Iterator<Item = FileId> {
+    let mut files: Vec<_> = files.collect();
+    files.sort_unstable_by_key(|(file, live_bytes)| (*live_bytes, *file));
+    files.truncate(files.len().saturating_sub(SMALL_FILES_MAX));
+    files.into_iter().map(|(file, _)| file)
+}
+
+/// Appends values to new segments.
+pub(super) struct SegmentWriter<'a, S> {
+    sink: &'a mut S,
+    settings: &'a ValueSettings,
+    /// The segment that is being written.
+    open: SegmentRef,
+    written: Vec<SegmentRef>,
+    places: Vec<(VersionId, [u8; PLACE_BYTES])>,
+}
+
+/// The places of the values that a build has written, in version ID order.
+#[derive(Default)]
+pub(super) struct NewPlaces(Vec<(VersionId, [u8; PLACE_BYTES])>);
+
+impl NewPlaces {
+    /// Gives `version` the place to which its value was written, if it was.
+    pub(super) fn apply<'a>(&'a self, version: &mut VersionRef<'a>) {
+        if let Ok(at) = self.0.binary_search_by_key(&version.id(), |(id, _)| *id) {
+            version.value = Value::Stored(&self.0[at].1);
+        }
+    }
+}
+
+impl<'a, S: Sink> SegmentWriter<'a, S> {
+    pub(super) fn new(sink: &'a mut S, settings: &'a ValueSettings, base: Option<&Base>) -> Self {
+        let last = base.and_then(|base| base.segments().keys().next_back());
+        let id = last.map_or(1, |last| last + 1);
+        let open = SegmentRef { id, file: 0, offset: 0, len: 0, crc: 0 };
+        SegmentWriter { sink, settings, open, written: Vec::new(), places: Vec::new() }
+    }
+
+    /// Writes a new value. The latest one of a key stays in memory, in the cache.
+    pub(super) fn add(
+        &mut self,
+        id: VersionId,
+        bytes: &[u8],
+        is_latest: bool,
+    ) -> Result<(), S::Error> {
+        let place = Place::of(self.open.id, self.open.len.into(), bytes);
+        if is_latest {
+            self.settings.cache.insert(&StoredValue { place, version: id }, bytes.into());
+        }
+        self.append(id, place, bytes)
+    }
+
+    /// Copies the values that survive `compacted` out of the segments of `base` that `is_emptied`
+    /// selects. A corrupt value keeps its place, so that it cannot keep a member from creating
+    /// checkpoints.
+    pub(super) fn move_values(
+        &mut self,
+        base: &Base,
+        is_emptied: impl Fn(u32) -> bool,
+        compacted: Revision,
+    ) -> Result<(), S::Error> {
+        let mut values = Vec::new();
+        base.visit_stored(is_emptied, |version, value, next| {
+            values.extend((!is_garbage(&version, next.as_ref(), compacted)).then_some(value));
+        });
+        values.sort_unstable();
+        // Values that have survived this long tend to outlive new ones.
+        if !values.is_empty() && self.open.len >= self.settings.segment_bytes / 4 {
+            self.end_segment()?;
+        }
+        let mut reader = base.reader();
+        for value in values {
+            let place =
+                Place { segment: self.open.id, offset: self.open.len.into(), ..value.place };
+            match reader.read(&value) {
+                Ok(bytes) => self.append(value.version, place, &bytes)?,
+                Err(ReadError::Corrupt(_)) if base.image().segments.is_some() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, id: VersionId, place: Place, bytes: &[u8]) -> Result<(), S::Error> {
+        self.sink.append(self.open.id, bytes)?;
+        self.places.push((id, place.encode()));
+        self.open.len = self.open.len.checked_add(place.len).expect("a value is below 2 GiB");
+        self.open.crc = crc32c::crc32c_append(self.open.crc, bytes);
+        if self.open.len >= self.settings.segment_bytes { self.end_segment() } else { Ok(()) }
+    }
+
+    fn end_segment(&mut self) -> Result<(), S::Error> {
+        if self.open.len > 0 {
+            let (file, offset) = self.sink.end_segment()?;
+            self.written.push(SegmentRef { file, offset, ..self.open });
+            self.open = SegmentRef { id: self.open.id + 1, len: 0, crc: 0, ..self.open };
+        }
+        Ok(())
+    }
+
+    pub(super) fn finish(mut self) -> Result<(Vec<SegmentRef>, NewPlaces), S::Error> {
+        self.end_segment()?;
+        self.places.sort_unstable_by_key(|(id, _)| *id);
+        Ok((self.written, NewPlaces(self.places)))
+    }
+}

@@ -1,0 +1,99 @@
+//! The member's cache of the values that are stored in checkpoint files.
+//!
+//! All cores and background threads share it. Its policy (S3-FIFO) admits a new value on probation,
+//! so a scan does not displace the values that are read repeatedly. Nothing depends on a hit: a
+//! cache of size 0 only makes reads slower.
+
+use std::fmt;
+use std::sync::Arc;
+
+use foldhash::fast::FixedState;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{OptionsBuilder, Weighter};
+
+use super::value::{StoredValue, ValueId};
+
+/// The memory of an entry apart from its value, including its share of the evicted IDs that the
+/// policy remembers.
+const ENTRY_BYTES: u64 = 128;
+
+/// Each partition has its own lock.
+const PARTITIONS: usize = 64;
+
+/// How often a core tries a lock that another thread holds before it counts the lookup as a miss.
+/// That takes about as long as an insertion.
+const LOCK_ATTEMPTS: usize = 32;
+
+pub struct ValueCache(Cache<ValueId, Arc<[u8]>, Memory, FixedState>);
+
+#[derive(Clone)]
+struct Memory;
+
+impl Weighter<ValueId, Arc<[u8]>> for Memory {
+    fn weight(&self, _: &ValueId, value: &Arc<[u8]>) -> u64 {
+        ValueCache::entry_bytes(value.len() as u64)
+    }
+}
+
+impl ValueCache {
+    pub fn new(capacity_bytes: u64) -> ValueCache {
+        let mut options = OptionsBuilder::new();
+        // The estimate only reduces the partitions of a small cache, to at least 1 MiB each.
+        let entries = (capacity_bytes >> 15) as usize;
+        options.shards(PARTITIONS).estimated_items_capacity(entries);
+        let options = options.weight_capacity(capacity_bytes).build().expect("valid options");
+        let hasher = FixedState::default();
+        ValueCache(Cache::with_options(options, Memory, hasher, DefaultLifecycle::default()))
+    }
+
+    pub fn capacity_bytes(&self) -> u64 {
+        self.0.capacity()
+    }
+
+    /// Evicts values if necessary. Blocks.
+    pub fn set_capacity(&self, bytes: u64) {
+        self.0.set_capacity(bytes);
+    }
+
+    /// The memory in use. Blocks.
+    pub fn bytes(&self) -> u64 {
+        self.0.weight()
+    }
+
+    pub(super) fn entry_bytes(value_bytes: u64) -> u64 {
+        // The allocator has four size classes for each power of two.
+        let allocated = value_bytes + 2 * size_of::<usize>() as u64;
+        ENTRY_BYTES + allocated.next_multiple_of(allocated.next_power_of_two() / 8)
+    }
+
+    /// The lookup of a core, which never waits for a thread that was preempted with a lock.
+    #[inline]
+    pub(super) fn get(&self, id: ValueId) -> Option<Arc<[u8]>> {
+        for _ in 0..LOCK_ATTEMPTS {
+            match self.0.try_get(&id) {
+                Ok(found) => return found,
+                Err(_) => std::hint::spin_loop(),
+            }
+        }
+        None
+    }
+
+    /// A lookup that blocks, and does not count as a use.
+    pub(super) fn peek(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
+        self.0.peek(&value.id())
+    }
+
+    pub(super) fn insert(&self, value: &StoredValue, bytes: Arc<[u8]>) {
+        self.0.insert(value.id(), bytes);
+    }
+
+    pub(super) fn remove(&self, value: &StoredValue) {
+        self.0.remove(&value.id());
+    }
+}
+
+impl fmt::Debug for ValueCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ValueCache").field("capacity_bytes", &self.capacity_bytes()).finish()
+    }
+}

@@ -1,0 +1,216 @@
+//! How a core gets the values that are stored in checkpoint files, without waiting for the disk.
+//!
+//! An operation runs with the values that are in memory, and the store notes those that are not.
+//! The caller then discards the result, has another thread read them, and runs the operation again:
+//!
+//! ```text
+//! core     load(a) hits, load(b) and load(c) miss ─▶ end_attempt: holds a, and needs two reads
+//! thread   ValueRead::run
+//! core     hold(a, b, c) ─▶ the operation runs again, and all its loads succeed
+//! ```
+//!
+//! An operation can hold its values between attempts, so it completes whatever the cache evicts. A
+//! hot key cannot starve it either, because versions newer than the checkpoint are in memory.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use elsa::FrozenMap;
+use foldhash::fast::FixedState;
+
+use super::base::{Base, ReadError};
+use super::value::{StoredValue, ValueId};
+use super::{Store, VersionRef};
+
+/// One attempt requests at most this many values, and stops requesting at this many bytes.
+const MISSING_MAX: usize = 2048;
+const MISSING_BYTES_MAX: usize = 4 << 20;
+
+/// Values share a read if at most `GAP_BYTES_MAX` lie between them, up to `READ_BYTES_MAX` in all.
+const GAP_BYTES_MAX: u64 = 16 << 10;
+const READ_BYTES_MAX: u64 = 256 << 10;
+
+/// Values that an operation keeps in memory.
+#[derive(Debug, Default)]
+pub struct HeldValues(HashMap<ValueId, Arc<[u8]>, FixedState>);
+
+impl HeldValues {
+    pub fn add(&mut self, more: HeldValues) {
+        self.0.extend(more.0);
+    }
+}
+
+/// What an attempt lacked.
+#[derive(Debug)]
+pub struct MissingValues {
+    /// At least one.
+    pub reads: Vec<ValueRead>,
+    /// The values that it had.
+    pub held: HeldValues,
+    /// Whether it began with values from the disk.
+    pub is_retry: bool,
+}
+
+/// One read from the disk, of values that are close together. It keeps their file on the disk.
+#[derive(Debug)]
+pub struct ValueRead {
+    base: Arc<Base>,
+    /// In file order.
+    values: Vec<StoredValue>,
+    /// Whether the values are added to the cache.
+    pub fills_cache: bool,
+}
+
+impl ValueRead {
+    /// The size of the values.
+    pub fn bytes(&self) -> u64 {
+        self.values.iter().map(|value| u64::from(value.place.len)).sum()
+    }
+
+    /// Reads and verifies the values. Blocks, so a core must not call it. The base records any
+    /// corruption.
+    pub fn run(self) -> Result<HeldValues, ReadError> {
+        let (mut reader, mut held) = (self.base.reader(), HeldValues::default());
+        reader.expect(&self.values);
+        for value in &self.values {
+            let bytes: Arc<[u8]> = reader.read(value)?[..].into();
+            if self.fills_cache {
+                self.base.cache().insert(value, Arc::clone(&bytes));
+            }
+            held.0.insert(value.id(), bytes);
+        }
+        Ok(held)
+    }
+}
+
+/// The state of the current attempt.
+#[derive(Default)]
+pub(super) struct Attempt {
+    held: FrozenMap<ValueId, Arc<[u8]>, FixedState>,
+    missing: RefCell<Vec<StoredValue>>,
+    missing_bytes: Cell<usize>,
+    /// Whether `held` or `missing` may have entries.
+    is_used: Cell<bool>,
+    is_retry: bool,
+    cache_hits: Cell<u64>,
+    cache_misses: Cell<u64>,
+}
+
+impl Store {
+    /// Returns `version` with its value, which stays in memory until [`Store::end_attempt`]. If
+    /// the value is only on the disk, notes it as missing and returns `None`.
+    #[inline]
+    pub fn load<'a>(&'a self, version: VersionRef<'a>) -> Option<VersionRef<'a>> {
+        let Some(value) = version.stored() else { return Some(version) };
+        let held = &self.attempt.held;
+        let cached = || {
+            self.attempt.is_used.set(true);
+            Some(held.insert(value.id(), self.look_up(value)?))
+        };
+        Some(version.with_value(held.get(&value.id()).or_else(cached)?))
+    }
+
+    /// Like [`Store::load`], for a value that is needed only during `read`. This is faster.
+    #[inline]
+    pub fn read_loaded<T>(
+        &self,
+        version: VersionRef<'_>,
+        read: impl FnOnce(VersionRef<'_>) -> T,
+    ) -> Option<T> {
+        let Some(value) = version.stored() else { return Some(read(version)) };
+        if self.attempt.is_used.get()
+            && let Some(bytes) = self.attempt.held.get(&value.id())
+        {
+            return Some(read(version.with_value(bytes)));
+        }
+        Some(read(version.with_value(&self.look_up(value)?)))
+    }
+
+    /// Like [`Store::read_loaded`], for a caller that cannot wait. A missing value is not noted.
+    #[inline]
+    pub fn read_cached<T>(
+        &self,
+        version: VersionRef<'_>,
+        read: impl FnOnce(VersionRef<'_>) -> T,
+    ) -> Option<T> {
+        let Some(value) = version.stored() else { return Some(read(version)) };
+        let bytes = self.base.get()?.cache().get(value.id())?;
+        Some(read(version.with_value(&bytes)))
+    }
+
+    #[inline]
+    fn look_up(&self, value: StoredValue) -> Option<Arc<[u8]>> {
+        let Attempt { missing, missing_bytes, is_used, cache_hits, cache_misses, .. } =
+            &self.attempt;
+        let base = self.base.get().expect("stored values belong to the base");
+        let found = base.cache().get(value.id());
+        if found.is_some() {
+            cache_hits.update(|hits| hits + 1);
+        } else if self.can_miss_more() {
+            missing.borrow_mut().push(value);
+            missing_bytes.update(|bytes| bytes + value.place.len as usize);
+            cache_misses.update(|misses| misses + 1);
+            is_used.set(true);
+        }
+        found
+    }
+
+    /// Whether the current attempt lacks a value.
+    #[inline]
+    pub fn has_missed(&self) -> bool {
+        self.attempt.missing_bytes.get() > 0
+    }
+
+    fn can_miss_more(&self) -> bool {
+        self.attempt.missing.borrow().len() < MISSING_MAX
+            && self.attempt.missing_bytes.get() < MISSING_BYTES_MAX
+    }
+
+    /// Provides values for the next attempt.
+    pub fn hold(&mut self, values: HeldValues) {
+        *self.attempt.held.as_mut() = values.0;
+        self.attempt.is_retry = true;
+        self.attempt.is_used.set(true);
+    }
+
+    /// Releases the values of an attempt, and returns what it lacked. Must follow every operation
+    /// that loads values, before the base changes.
+    #[inline]
+    pub fn end_attempt(&mut self) -> Option<MissingValues> {
+        if self.attempt.is_used.take() { self.take_missing() } else { None }
+    }
+
+    fn take_missing(&mut self) -> Option<MissingValues> {
+        let held = HeldValues(std::mem::take(self.attempt.held.as_mut()));
+        let is_retry = std::mem::take(&mut self.attempt.is_retry);
+        let mut missing = self.attempt.missing.take();
+        self.attempt.missing_bytes.set(0);
+        missing.sort_unstable();
+        missing.dedup();
+        let (base, mut reads) = (self.base.get()?, Vec::<ValueRead>::new());
+        for value in missing {
+            let is_close = |read: &&mut ValueRead| {
+                let (first, last) =
+                    (read.values[0].place, read.values[read.values.len() - 1].place);
+                last.segment == value.place.segment
+                    && value.place.offset <= last.end() + GAP_BYTES_MAX
+                    && value.place.end() <= first.offset + READ_BYTES_MAX
+            };
+            match reads.last_mut().filter(is_close) {
+                Some(read) => read.values.push(value),
+                None => reads.push(ValueRead {
+                    base: Arc::clone(base),
+                    values: vec![value],
+                    fills_cache: true,
+                }),
+            }
+        }
+        (!reads.is_empty()).then_some(MissingValues { reads, held, is_retry })
+    }
+
+    /// How many stored values this store has found in the cache, and how many it has requested.
+    pub fn cache_lookups(&self) -> (u64, u64) {
+        (self.attempt.cache_hits.get(), self.attempt.cache_misses.get())
+    }
+}

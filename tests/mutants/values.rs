@@ -1,0 +1,79 @@
+//! Mutants of the values in segments: how cores get them (R17), and how checkpoints keep them.
+
+use super::Mutant;
+
+pub const SINGLE: &[Mutant] = &[
+    Mutant {
+        name: "a core reads a missing value itself",
+        rule: "R17",
+        file: "crates/store/src/mvcc/loads.rs",
+        replace: "let found = base.cache().get(value.id());",
+        with: "let found = base.reader().read(&value).ok().map(|it| Arc::from(&it[..]));",
+    },
+    Mutant {
+        name: "a transaction is decided without its missing values",
+        rule: "R17",
+        file: "crates/engine/src/shard/evaluate.rs",
+        replace: "if self.store.has_missed() {",
+        with: "if false {",
+    },
+    Mutant {
+        name: "a read responds without its missing values",
+        rule: "R17",
+        file: "crates/engine/src/engine/core/loads.rs",
+        replace: "Some(missing) => Attempt::Missing(found, missing),",
+        with: "Some(_) => Attempt::Done(found),",
+    },
+    Mutant {
+        name: "an operation whose read has failed gets no response",
+        rule: "R17",
+        file: "crates/engine/src/engine/core/loads.rs",
+        replace: "parked.in_flight == 0 && parked.unsent.is_empty()",
+        with: "parked.in_flight == 0 && parked.unsent.is_empty() && parked.held.is_some()",
+    },
+    Mutant {
+        name: "an event silently lacks a previous value that is on the disk",
+        rule: "R17",
+        file: "crates/engine/src/shard/apply.rs",
+        replace: "event.lacks_previous = wants_previous;",
+        with: "event.lacks_previous = false;",
+    },
+    Mutant {
+        name: "a digest skips the values that are on the disk",
+        rule: "R17",
+        file: "crates/store/src/mvcc/hash.rs",
+        replace: "None => walk.unloaded.push((version.id(), version.key.to_vec())),",
+        with: "None => {}",
+    },
+    Mutant {
+        name: "a checkpoint drops a segment that a rewritten block needs",
+        rule: "R16",
+        file: "crates/store/src/mvcc/build/merge.rs",
+        replace: "used.extend(version.stored().map(|value| value.place.segment));",
+        with: "used.extend(version.stored().filter(|_| is_moved).map(|value| value.place.segment));",
+    },
+];
+
+pub const CLUSTER: &[Mutant] = &[
+    Mutant {
+        name: "a write that waits for a value outlives its epoch",
+        rule: "R17",
+        file: "crates/engine/src/engine/dispatch/role_change.rs",
+        replace: "self.core.loads.leave();",
+        with: "",
+    },
+    Mutant {
+        name: "a corrupt value is served",
+        rule: "R17",
+        file: "crates/store/src/mvcc/value.rs",
+        replace: "bytes.len() == self.len as usize && crc32c::crc32c(bytes) == self.crc",
+        with: "bytes.len() == self.len as usize",
+    },
+    Mutant {
+        name: "a copy reuses a segment by its ID alone",
+        rule: "R16",
+        file: "crates/disk/src/checkpoints/transfer/request.rs",
+        replace: "SegmentContent(row.id, row.len.wrapping_add(padding as u32), crc)",
+        with: "SegmentContent(row.id, 0, crc & 0)",
+    },
+];
