@@ -1,4 +1,4 @@
-"""What scaling, control_plane.py and large_cluster.py share: options, servers, loads and the parts of a report."""
+"""What several benchmarks share: options, servers, loads and the parts of a report."""
 
 import argparse
 import contextlib

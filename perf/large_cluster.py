@@ -23,7 +23,8 @@ from stalls import Threads, probe_disk, quantile, read_hlog
 
 KINDS = {"all": "All requests", "lease": "Lease update", "pod": "Pod change", "page": "Page of 500", "compact": "Compaction",
          "event": "Watch event"}  # fmt: skip
-SIZES = {"rss_mib": "resident", "anon_mib": "anonymous", "disk_mib": "disk"}
+SIZES = {"rss_mib": "resident", "anon_mib": "anonymous", "uncached_mib": "anonymous without the cache", "disk_mib": "disk",
+         "used_mib": "live data and history", "wal_mib": "WAL"}  # fmt: skip
 # The report shows the peaks of memory and disk usage in this many equal periods.
 PERIODS = 10
 COUNTERS = {"changed_bytes": "etcd_debugging_mvcc_total_put_size_in_bytes", "wal_bytes": "etcd_disk_wal_write_bytes_total",
@@ -37,8 +38,11 @@ def sample(servers, threads, seconds):
     """Observes the threads for this long, and then reads the sizes and counters."""
     pid, observed, metrics = servers.processes[0].pid, threads.observe(seconds), servers.metrics(0)
     written = re.search(r"^write_bytes: (\d+)", pathlib.Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1]
-    return status_mib(pid) | {ours: metrics.get(name, 0) for ours, name in COUNTERS.items()} | {
+    memory = status_mib(pid)
+    return memory | {ours: metrics.get(name, 0) for ours, name in COUNTERS.items()} | {
         "at": time.time(), "threads": observed, "written_bytes": int(written), "disk_mib": disk_mib(f"{servers.name}-0.data"),
+        "uncached_mib": memory["anon_mib"] - metrics.get("cored_value_cache_bytes", 0) / 2**20,
+        "used_mib": metrics["etcd_mvcc_db_total_size_in_use_in_bytes"] / 2**20, "wal_mib": disk_mib(f"{servers.name}-0.data/member/wal"),
     }  # fmt: skip
 
 
@@ -152,18 +156,21 @@ def text(results, options):
 
     body = (
         f"One member for {options.minutes:g} minutes under the [`k8s-cluster` preset](../README.md#the-load-generator) with "
-        f"{options.keys:,} objects ({options.keys // 10:,} nodes). Latencies count from when a request was due. Resident "
-        f"memory includes mapped files, which the kernel can reclaim.\n\n"
+        f"{options.keys:,} objects ({options.keys // 10:,} nodes). Latencies count from when a request was due. etcd's resident "
+        f"memory includes its mapped file, which the kernel can reclaim.\n\n"
     )
     if cored := results.get("cored"):
+        peaks = cored["peaks"]
         p99 = {phase: quantile(latencies, 0.99) for phase, (_, latencies) in cored["phases"].items()}
         body += table(["cored", "measured", "goal", "met"], [
             goal("p99 of all requests (ms)", cored["kinds"]["all"]["response_ms"]["p99"], "≤", max(25, round(3 * p99["probe"]))),
             goal("p99 during background work / without", ratio(p99["background"], p99["quiet"]), "≤", 1.5),
             goal("Bytes written per byte changed", cored["amplification"], "≤", 5),
             goal("Problems: failed requests, missed events, or a lower rate", len(problems_of("", cored)), "≤", 0),
-            *(goal(f"Peak of {SIZES[size]} memory: second half / first half", growth(cored["peaks"][size]), "≤", 1.1)
-              for size in ("rss_mib", "anon_mib")),
+            goal("Peak of anonymous memory without the cache (MiB)", max(peaks["uncached_mib"]), "≤", 763),
+            goal("The same: second half / first half", growth(peaks["uncached_mib"]), "≤", 1.1),
+            goal("Peak of the disk without the WAL / of live data and history",
+                 (max(peaks["disk_mib"]) - max(peaks["wal_mib"])) / max(peaks["used_mib"]), "≤", 2),
         ]) + "\n" + stalls_text(cored) + "\n"  # fmt: skip
     body += table(["kind", "server", "count", "per second", "p50 (ms)", "p99", "p99.9", "max"], [
         [label, server, f"{row['ok']:,}", number(row["per_s"]), *(number(row["response_ms"][it]) for it in ("p50", "p99", "p999", "max"))]

@@ -8,6 +8,7 @@ every five minutes: no request may take more than a second, and memory and disk 
 """
 
 import argparse
+import contextlib
 import json
 import os
 import shutil
@@ -21,7 +22,7 @@ from report import table
 from soak import disk_mib
 
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../tests"))
-from harness import MEMBERS, ROOT, Cluster
+from harness import MEMBERS, ROOT, Cluster, memory_cgroup
 
 ROW_MINUTES = 5
 VALUE_BYTES = 1000
@@ -33,17 +34,12 @@ COLUMNS = ["minute", "requests", "failed", "p50 (ms)", "p99 (ms)", "longest (ms)
 
 class SmallCluster(Cluster):
     def __init__(self, binary, mib):
-        version_1 = os.path.isdir("/sys/fs/cgroup/memory")
-        root, limit = ("/sys/fs/cgroup/memory", "memory.limit_in_bytes") if version_1 else ("/sys/fs/cgroup", "memory.max")
-        self.groups = [f"{root}/cored-perf-{os.getpid()}-{at}" for at in range(MEMBERS)]
-        for group in self.groups:
-            os.mkdir(group)
-            with open(f"{group}/{limit}", "w") as file:
-                file.write(str(mib << 20))
+        self.groups = contextlib.ExitStack()
+        self.wrappers = [self.groups.enter_context(memory_cgroup(mib)) for _ in range(MEMBERS)]
         super().__init__("cored", binary, auto_compaction_retention="1m", log_level="info")
 
     def command(self, at):
-        return ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', self.groups[at], self.binary]
+        return [*self.wrappers[at], self.binary]
 
     def sample(self):
         """Memory, WAL size and disk usage in MiB, each the maximum over all members."""
@@ -57,8 +53,7 @@ class SmallCluster(Cluster):
 
     def kill(self):
         super().kill()
-        for group in self.groups:
-            os.rmdir(group)
+        self.groups.close()
 
 
 def measure(cluster, options):

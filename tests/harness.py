@@ -9,6 +9,7 @@ Python scripts import this module. Shell scripts run it:
 """
 
 import base64
+import contextlib
 import http.client
 import json
 import os
@@ -17,6 +18,7 @@ import random
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
@@ -150,6 +152,19 @@ class Cluster:
     def kill(self):
         for process in self.processes:
             process.kill_and_wait()
+
+
+@contextlib.contextmanager
+def memory_cgroup(mib):
+    """Yields a prefix for commands that limits their memory, including the page cache. Needs root."""
+    version_1 = os.path.isdir("/sys/fs/cgroup/memory")
+    root, limit = ("/sys/fs/cgroup/memory", "memory.limit_in_bytes") if version_1 else ("/sys/fs/cgroup", "memory.max")
+    group = tempfile.mkdtemp(prefix="cored-", dir=root)
+    try:
+        pathlib.Path(group, limit).write_text(str(mib << 20))
+        yield ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', group]
+    finally:
+        os.rmdir(group)
 
 
 def create_certificates(directory, names, hosts="IP:127.0.0.1", key="rsa:2048", common_name=None):
