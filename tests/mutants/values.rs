@@ -56,6 +56,13 @@ pub const SINGLE: &[Mutant] = &[
 
 pub const CLUSTER: &[Mutant] = &[
     Mutant {
+        name: "a leader whose reads stall keeps leading",
+        rule: "R17",
+        file: "crates/engine/src/engine/reports.rs",
+        replace: "if core.loads.take_progress() {",
+        with: "if true {",
+    },
+    Mutant {
         name: "a write that waits for a value outlives its epoch",
         rule: "R17",
         file: "crates/engine/src/engine/dispatch/role_change.rs",

@@ -31,7 +31,10 @@ impl Reports {
     /// Shows that this core is alive, and reports its load, if any, to the coordinator in the first
     /// tick of each second. Returns whether this is that tick.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        core.order.activity().note_tick(core.id);
+        // A transaction that waits for a value can block all writes, and then none reveals a stall.
+        if core.loads.take_progress() {
+            core.order.activity().note_tick(core.id);
+        }
         if core.now_ms() < self.load_due_ms {
             return false;
         }

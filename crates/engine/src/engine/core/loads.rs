@@ -67,6 +67,8 @@ pub struct Loads {
     last_queue: usize,
     /// Includes the reads of operations that were dropped.
     in_flight: usize,
+    /// Whether a read has completed since the last [`Loads::take_progress`].
+    has_completed: bool,
     ready: VecDeque<ParkedOperation>,
     next_id: u64,
 }
@@ -123,7 +125,7 @@ impl Loads {
 
     /// Adds the result of a read, which is `None` if it has failed.
     pub fn read_done(&mut self, id: LoadId, values: Option<HeldValues>) {
-        self.in_flight -= 1;
+        (self.in_flight, self.has_completed) = (self.in_flight - 1, true);
         let Some(parked) = self.parked.get_mut(&id) else {
             return probe("a value arrives after a role change");
         };
@@ -135,6 +137,11 @@ impl Loads {
         if parked.in_flight == 0 && parked.unsent.is_empty() {
             self.ready.extend(self.parked.remove(&id));
         }
+    }
+
+    /// Whether a read has completed since the last call, or none is in flight.
+    pub fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.has_completed) || self.in_flight == 0
     }
 
     pub fn has_ready(&self) -> bool {

@@ -1,5 +1,5 @@
-//! Detects on the coordinator that another core has stalled, for example because it is starved of
-//! CPU or swapped out.
+//! Detects on the coordinator that a core has stalled, because it is starved of CPU or its reads
+//! from the disk do not complete.
 //!
 //! Lane 0's heartbeats continue in that case, so no other member would campaign. But no write can
 //! finish and no epoch can start or end here, so another voter must lead.
