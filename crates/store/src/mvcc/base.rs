@@ -67,6 +67,7 @@ pub struct Base {
     bytes: u64,
     block_bytes: u64,
     index_bytes: u64,
+    last_deleted_bytes: u64,
     /// The first corrupt block, and the number of reads that have failed on one.
     bad_block: Option<Corruption>,
     bad_reads: AtomicU64,
@@ -155,6 +156,12 @@ impl Base {
     /// The size of all blocks in memory.
     pub fn index_bytes(&self) -> u64 {
         self.index_bytes
+    }
+
+    /// Roughly the part of the index with tombstones at the base's own revision, once all older
+    /// history is gone. No compaction can remove these before another write.
+    pub fn last_deleted_bytes(&self) -> u64 {
+        self.last_deleted_bytes
     }
 
     /// The first corrupt block. Its keys are missing from all results.

@@ -208,10 +208,11 @@ impl CheckpointDirector {
     }
 
     /// Whether the keys have outgrown the memory. The next checkpoint may drop many of the newer
-    /// versions, so those count only beyond half of the limit.
+    /// versions, so those count only beyond half of the limit. Keys that the latest revision has
+    /// deleted do not count, or deleting and compacting would not be enough for puts to resume.
     fn is_index_full(&self, core: &Core) -> bool {
-        let (limit, now) =
-            (core.limits.index_bytes, self.base.as_ref().map_or(0, |it| it.index_bytes()));
+        let needed = |base: &Base| base.index_bytes().saturating_sub(base.last_deleted_bytes());
+        let (limit, now) = (core.limits.index_bytes, self.base.as_deref().map_or(0, needed));
         now + (self.frozen.index_bytes + self.grown.index_bytes).saturating_sub(limit / 2) > limit
     }
 

@@ -57,8 +57,10 @@ fn the_index_is_full_until_a_compaction_has_made_room() {
     let delete =
         pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
     node.call(0, Request::DeleteRange(delete)).expect("a delete");
-    let revision = node.put(0, "a", "1");
+    let revision = node.order.watermark().0;
     node.call(0, Request::Compact { revision, physical: false }).expect("compacted");
+    // The tombstones remain, and no put could move the revision past them.
+    node.engines[0].core.limits.index_bytes = 100;
     fill(&mut node, 0);
     node.finish_build();
     node.tick(100);

@@ -230,6 +230,7 @@ impl<'a> BaseLoader<'a> {
         }
         let mut failures = rows.iter().zip(&loaded);
         let bad_block = failures.find_map(|(row, it)| Some(row.corruption(*it.as_ref().err()?)));
+        let compacted = rows.iter().filter(|row| row.garbage_from > at);
         Base {
             at,
             first_keys: FirstKeys::of(rows),
@@ -239,6 +240,7 @@ impl<'a> BaseLoader<'a> {
             bytes: sum(|row| row.bytes),
             block_bytes: sum(|row| row.len.into()),
             index_bytes: loaded.iter().flatten().map(|block| block.bytes.len() as u64).sum(),
+            last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
             bad_block,
             bad_reads: 0.into(),
             faults: Faults::inherit(previous, &files),

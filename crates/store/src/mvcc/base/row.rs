@@ -74,6 +74,12 @@ impl LongKey {
 }
 
 impl BlockRef {
+    /// The share of the block that belongs to deleted keys, if all keys have the same size.
+    pub(super) fn deleted_bytes(&self) -> u64 {
+        let deleted = u64::from(self.keys.saturating_sub(self.live));
+        u64::from(self.len) * deleted / u64::from(self.keys.max(1))
+    }
+
     /// The block's byte range in its file.
     pub fn part(&self) -> Range<u64> {
         self.offset..self.offset.saturating_add(self.len.into())
