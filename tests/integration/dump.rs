@@ -28,6 +28,8 @@ fn a_data_directory_is_printed_without_secrets() {
     let mut server = Server::start_with(|command| {
         command.args(["--lanes", "2"]);
     });
+    // That record takes a position too.
+    assert!(server.process.output.wait_for("the cluster version changed", 0));
     let first = server.put("first", "value-of-first");
     let user = json!({"name": "ann", "password": "secret-of-ann"});
     assert_eq!(server.call("/v3/auth/user/add", &user).0, 200);
@@ -40,8 +42,8 @@ fn a_data_directory_is_printed_without_secrets() {
     assert_has(&text, r#"name "under-test""#);
     assert_has(&text, "identity: 2 lanes");
     assert_has(&text, "no checkpoint");
-    assert_has(&text, &format!(r#": write at {first}+1: put "first" (14 bytes)"#));
-    assert_has(&text, &format!(r#": write at {last}+2: put "last" (5 bytes)"#));
+    assert_has(&text, &format!(r#": write at {first}+2: put "first" (14 bytes)"#));
+    assert_has(&text, &format!(r#": write at {last}+3: put "last" (5 bytes)"#));
     assert_has(&text, r#"changed: user "ann""#);
     for secret in ["value-of-first", "secret-of-ann", "$2"] {
         assert!(!text.contains(secret), "{secret} in:\n{text}");
