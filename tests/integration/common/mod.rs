@@ -231,6 +231,10 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
+        // A client sees only that its connection was closed.
+        if let (true, Ok(Some(status))) = (std::thread::panicking(), self.child.try_wait()) {
+            eprintln!("a process had ended with {status}:\n{}", self.output.text());
+        }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
