@@ -195,7 +195,7 @@ fn nothing_acknowledged_is_lost() {
         watching.join().expect("the watch saw nothing wrong");
         let checkpoints = |command: &mut Command| {
             if kill % 3 != 2 && !common::is_other_server() {
-                command.args(["--checkpoint-wal-bytes", CHECKPOINT_BYTES]);
+                command.args(["--checkpoint-wal-bytes", CHECKPOINT_BYTES, "--value-cache-bytes=0"]);
             }
         };
         if kill % 7 == 3 {
@@ -244,7 +244,13 @@ fn the_wal_stays_small_however_much_is_written() {
     }
     const MEGABYTES: usize = 400;
     let small = |command: &mut Command| {
-        command.args(["--cores", "1", "--checkpoint-wal-bytes", "1048576"]);
+        command.args([
+            "--cores",
+            "1",
+            "--checkpoint-wal-bytes",
+            "1048576",
+            "--value-cache-bytes=0",
+        ]);
     };
     let mut server = Server::start_with(small);
     let value = |n: usize| format!("{n:08}").repeat(1 << 17);
