@@ -255,7 +255,7 @@ fn engine_limits(memory_bytes: u64) -> cored_store::limits::Limits {
     // A debug build fills a core with a fraction of the load.
     limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
     limits.index_bytes = cache::index_bytes_max(memory_bytes);
-    limits.deleted_key_bytes = (memory_bytes / 4) as usize;
+    limits.deleted_key_bytes = limits.index_bytes as usize;
     limits
 }
 

@@ -31,9 +31,10 @@ pub(crate) struct CacheSize {
     pub configured_bytes: Option<u64>,
 }
 
-/// The size at which the index is full.
+/// The size at which the index is full: a quarter of the memory. Below 256 MiB it is less, because
+/// the process itself then needs a large part.
 pub(crate) fn index_bytes_max(memory_bytes: u64) -> u64 {
-    memory_bytes / 4
+    (memory_bytes.saturating_sub(96 << 20) / 5 * 2).clamp(memory_bytes / 16, memory_bytes / 4)
 }
 
 impl CacheSize {
