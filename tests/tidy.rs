@@ -60,7 +60,7 @@ const EXECUTORS: &[(&str, &[&str])] = &[
         &[
             "crates/net/src/runtime/",
             // Only its semaphore, which works on any executor.
-            "crates/api/src/shares.rs",
+            "crates/api/src/shares/mod.rs",
             // Clients, which run on their own threads.
             "crates/ctl/",
             "crates/http2/src/client.rs",

@@ -32,7 +32,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_api::backup::BoxFuture;
+use cored_api::BoxFuture;
 use cored_api::upstream::{Command, StreamEvent, Upstream};
 use cored_follow::{EngineReply, OperatorRequest, Options, SourceState};
 use cored_proto::Method;

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use cored_api::alarm::{self, AlarmAction};
 use cored_api::request_queue::RequestQueue;
+use cored_api::services::alarm::{self, AlarmAction};
 use cored_engine::request::Error;
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;

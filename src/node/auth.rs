@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::thread;
 
-use cored_api::jwt::Jwt;
-use cored_api::passwords::Passwords;
-use cored_api::sessions::Sessions;
-use cored_api::signatures::Signatures;
-use cored_api::tokens::Issuer;
+use cored_api::auth::jwt::Jwt;
+use cored_api::auth::passwords::Passwords;
+use cored_api::auth::sessions::Sessions;
+use cored_api::auth::signatures::Signatures;
+use cored_api::auth::tokens::Issuer;
 use cored_config::{AuthToken, Config};
 
 use super::{Failure, system};

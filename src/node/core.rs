@@ -12,8 +12,8 @@ use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use cored_api::auth::tokens::Issuer;
 use cored_api::request_queue::{Inbox, RequestQueue};
-use cored_api::tokens::Issuer;
 use cored_disk::disk_reserve::LogReserve;
 use cored_disk::logs::CoreLog;
 use cored_engine::request::{Error, Request, RequestId};

@@ -17,8 +17,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cored_api::alarm::{self, AlarmAction};
 use cored_api::request_queue::RequestQueue;
+use cored_api::services::alarm::{self, AlarmAction};
 use cored_engine::request::{Error, Reply, ReplyBody, Request, StatusReply};
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;

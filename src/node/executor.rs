@@ -6,11 +6,11 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::Duration;
 
-use cored_api::audit::AuditLog;
-use cored_api::passwords::Passwords;
+use cored_api::admission::audit::AuditLog;
+use cored_api::auth::passwords::Passwords;
+use cored_api::auth::signatures::Signatures;
+use cored_api::auth::tokens::Issuer;
 use cored_api::request_queue::{self, RequestQueue};
-use cored_api::signatures::Signatures;
-use cored_api::tokens::Issuer;
 use cored_api::{Api, Settings};
 use cored_config::Config;
 use cored_disk::checkpoints::latest::LatestCheckpoint;

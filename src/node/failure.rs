@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use cored_api::jwt;
+use cored_api::auth::jwt;
 use cored_disk::EXIT_CORRUPT;
 use cored_engine::lane::Contradiction;
 use cored_net::tls;

@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::thread;
 
 use bytes::Bytes;
-use cored_api::backup::{Backup, BoxFuture, Source};
+use cored_api::BoxFuture;
+use cored_api::services::backup::{Backup, Source};
 use cored_api::status::Status;
 use cored_disk::backup::bbolt::{Layout, Writer};
 use cored_disk::backup::{self, etcd};

@@ -7,73 +7,36 @@
 //!
 //! **It must not know** about HTTP, connections, the data directory or other members.
 //!
+//! From top to bottom. A module uses only those below it.
+//!
 //! ```text
-//! gate           admits every call                 methods    the table that it follows
-//! shares         divides a core between clients    budget     bounds memory for requests
-//! audit          the audit log                     signatures, work_queue   slow jobs on threads
-//! kv lease watch auth cluster maintenance lock election health limits   the services
-//! request_queue  passes requests to the engine     stream     messages of a streaming call
-//! guard          authenticates and authorizes      tokens     maps tokens to users
-//! precheck       stateless request validation      sessions   random tokens
-//! quota          the storage quota                 jwt        signed tokens
-//! status         errors returned to clients        passwords  password hashing
-//! read_txn       read-only transactions            backup     Maintenance.Snapshot
-//! large_range    ranges that are read in slices    alarm      raises and clears alarms
-//! memory         bounds memory for responses       endpoints  /health /version …
-//! key_queue      wait queue for locks, elections   debug      /debug/…
-//! timing         records slow requests             wire       scans protobuf fields
-//! sorted_range   sorts a range in bounded memory   upstream   the interface to a standby's source
-//! lazy_response  responses whose rows are read while they are sent
-//! deferred_rows  writes whose responses have too many rows for the engine
-//! proxy          proxies calls from a standby to its source
+//! admission      admits, times and audits every call, and proxies for a standby
+//! methods        the table that admission follows
+//! http           /health, /version, /debug/…
+//! services       the handlers: kv, lease, watch, auth, cluster, maintenance, lock, election, …
+//! ranges         responses that are read in slices
+//! auth           identifies and authorizes callers: tokens, passwords, permissions
+//! request_queue  passes requests to the engine
+//! shares         divides a core's time and memory between clients
+//! validate       stateless request validation
+//! stream         the messages of a streaming call
+//! status         errors returned to clients
 //! ```
 #![forbid(unsafe_code)]
 
-pub mod alarm;
-pub mod audit;
-pub mod backup;
-pub mod budget;
-pub mod endpoints;
-pub mod jwt;
-pub mod memory;
+pub mod admission;
+pub mod auth;
+pub mod http;
 pub mod methods;
-pub mod passwords;
-pub mod quota;
+mod ranges;
 pub mod request_queue;
-pub mod sessions;
+pub mod services;
 pub mod shares;
-pub mod signatures;
-mod sorted_range;
 pub mod status;
 pub mod stream;
-pub mod tokens;
 pub mod upstream;
-
-pub(crate) mod precheck;
+mod validate;
 mod wire;
-
-mod auth;
-mod cluster;
-mod debug;
-mod deferred_rows;
-mod election;
-mod gate;
-mod guard;
-mod health;
-mod key_queue;
-mod kv;
-mod large_range;
-mod lazy_response;
-mod lease;
-mod limits;
-mod lock;
-mod maintenance;
-mod proxy;
-mod read_txn;
-mod repair;
-mod timing;
-mod watch;
-mod work_queue;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -92,16 +55,16 @@ use cored_store::auth::Permit;
 use cored_store::types::Revision;
 use prost::Message;
 
-use backup::Source;
-use memory::Account;
-use passwords::Passwords;
+use admission::timing::SlowFilter;
+use auth::passwords::Passwords;
+use auth::tokens::{Issuer, SignedToken, TokenCache};
 use request_queue::RequestQueue;
+use services::backup::Source;
+use shares::response_memory::Account;
 use status::{Code, Status};
 use stream::Requests;
-use timing::SlowFilter;
-use tokens::{Issuer, SignedToken, TokenCache};
 
-pub use large_range::{LargeResponse, Response};
+pub use ranges::large::{LargeResponse, Response};
 
 /// The cluster and storage version reported to clients: etcd's, with the patch level zeroed.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
@@ -128,6 +91,8 @@ pub struct Caller {
     /// What `token` says, once the gate has verified its signature.
     pub signed: Option<SignedToken>,
 }
+
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// See [`Settings::sleep`].
 pub type Sleep = Pin<Box<dyn Future<Output = ()>>>;
@@ -164,9 +129,9 @@ pub struct Settings {
     /// Issues and verifies tokens as configured by `--auth-token`.
     pub issuer: Arc<Issuer>,
     pub passwords: Arc<Passwords>,
-    pub signatures: Arc<signatures::Signatures>,
+    pub signatures: Arc<auth::signatures::Signatures>,
     /// `--audit-log`.
-    pub audit: Option<Arc<audit::AuditLog>>,
+    pub audit: Option<Arc<admission::audit::AuditLog>>,
     pub cores: Arc<[Arc<cored_metrics::Core>]>,
     /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,

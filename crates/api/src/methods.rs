@@ -7,8 +7,8 @@ use bytes::Bytes;
 use cored_engine::request::ReadLimits;
 use cored_proto::{Method, etcdserverpb as pb};
 
-use crate::backup::BoxFuture;
-use crate::gate::Call;
+use crate::BoxFuture;
+use crate::admission::Call;
 use crate::status::Status;
 use crate::stream::{Requests, Responses};
 use crate::{Api, Response, decode, encode, single_request};
@@ -141,7 +141,11 @@ macro_rules! command {
             Box::pin(async move {
                 let request: pb::$request = decode(request)?;
                 Ok(encode(
-                    &api.change_auth(call, crate::auth::IntoCommand::into_command(request)).await?,
+                    &api.change_auth(
+                        call,
+                        crate::services::auth::IntoCommand::into_command(request),
+                    )
+                    .await?,
                 ))
             })
         })

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 pub use cored_store::watch::MessageRun;
 
-use super::status::Status;
+use crate::status::Status;
 
 /// Backpressure threshold for [`Responses::ready`].
 pub const WAITING_BYTES_MAX: usize = 256 << 10;
@@ -63,7 +63,7 @@ impl Shared {
 }
 
 /// Stores the task's waker in `slot`, without a clone if it is already there.
-pub(super) fn register(slot: &mut Option<Waker>, cx: &Context<'_>) {
+pub(crate) fn register(slot: &mut Option<Waker>, cx: &Context<'_>) {
     match slot {
         Some(waker) => waker.clone_from(cx.waker()),
         None => *slot = Some(cx.waker().clone()),

@@ -1,6 +1,6 @@
-pub(super) mod double;
+pub(crate) mod double;
 mod keepalives;
-pub(super) mod memory;
+pub(crate) mod memory;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use cored_store::redo::Auth;
 use cored_store::txn::TxnError;
 use prost::Message;
 
-use super::Caller;
-use super::status::{Code, Status};
+use crate::Caller;
+use crate::status::{Code, Status};
 use crate::tests::memory::TestMemory;
 use double::{IDENTITY, Stream, TERM, World, settings};
 
@@ -91,7 +91,7 @@ fn engine_errors_have_etcds_codes_and_messages() {
     }
 }
 
-/// The tests in `precheck` only compare `Status` constants, so this one checks their texts.
+/// The tests in `validate` only compare `Status` constants, so this one checks their texts.
 #[test]
 fn validation_errors_have_etcds_codes_and_messages() {
     let invalid = [
@@ -543,7 +543,7 @@ fn a_detached_request_leaves_no_state_in_the_queue() {
 #[test]
 fn received_watch_responses_request_a_turn_only_once_they_add_up() {
     let world = World::new();
-    let stream = world.queue.watch(&crate::memory::Account::default());
+    let stream = world.queue.watch(&crate::shares::response_memory::Account::default());
     world.queue.take(true);
     let wants_turn = || world.queue.poll_arrived(std::task::Waker::noop()).is_ready();
     for _ in 0..2 {

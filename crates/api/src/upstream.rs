@@ -9,9 +9,9 @@ use cored_proto::Method;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
-use super::Caller;
-use super::backup::BoxFuture;
-use super::status::Status;
+use crate::BoxFuture;
+use crate::Caller;
+use crate::status::Status;
 
 /// How much the source may send on a proxied stream that is not being read.
 pub const STREAM_WINDOW_BYTES: u32 = 64 << 10;

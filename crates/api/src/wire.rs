@@ -5,20 +5,20 @@ use bytes::Buf as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Value<'a> {
+pub(crate) enum Value<'a> {
     Number(u64),
     /// Bytes, a string or an embedded message.
     Bytes(&'a [u8]),
 }
 
 /// Iterates over `(field number, value)`, stopping at the first field that [`next`] cannot read.
-pub(super) fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
+pub(crate) fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, Value<'_>)> {
     std::iter::from_fn(move || next(&mut message))
 }
 
 /// Consumes the first field. Returns `None` if it is malformed or has a wire type that the API does
 /// not use.
-pub(super) fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
+pub(crate) fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     let (number, kind) = decode_key(message).ok()?;
     let value = decode_varint(message).ok()?;
     match kind {
@@ -34,7 +34,7 @@ pub(super) fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
 }
 
 /// Returns the first length-delimited field with this number.
-pub(super) fn bytes(message: &[u8], number: u32) -> Option<&[u8]> {
+pub(crate) fn bytes(message: &[u8], number: u32) -> Option<&[u8]> {
     fields(message).find_map(|field| match field {
         (found, Value::Bytes(bytes)) if found == number => Some(bytes),
         _ => None,
@@ -43,7 +43,7 @@ pub(super) fn bytes(message: &[u8], number: u32) -> Option<&[u8]> {
 
 /// Returns a length-delimited field as a decoder does: the last one with this number, after skipping
 /// fields of any wire type. It is empty if there is none.
-pub(super) fn last_bytes(mut message: &[u8], number: u32) -> &[u8] {
+pub(crate) fn last_bytes(mut message: &[u8], number: u32) -> &[u8] {
     let mut found = &[][..];
     while !message.is_empty() {
         let mut rest = message;
@@ -62,7 +62,7 @@ pub(super) fn last_bytes(mut message: &[u8], number: u32) -> &[u8] {
 }
 
 /// Returns the first varint field with this number, or 0 (which protobuf omits).
-pub(super) fn number(message: &[u8], number: u32) -> u64 {
+pub(crate) fn number(message: &[u8], number: u32) -> u64 {
     let found = fields(message).find_map(|field| match field {
         (found, Value::Number(value)) if found == number => Some(value),
         _ => None,

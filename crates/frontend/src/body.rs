@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
-use cored_api::memory::{Account, Reservation};
+use cored_api::shares::response_memory::{Account, Reservation};
 use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use cored_api::memory::Account;
+use cored_api::shares::response_memory::Account;
 use cored_api::shares::{Charge, Pool};
 use cored_http2::PREFACE;
 use futures_lite::future::or;

@@ -9,8 +9,8 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use cored_api::endpoints::Page;
-use cored_api::memory::Reservation;
+use cored_api::http::endpoints::Page;
+use cored_api::shares::response_memory::Reservation;
 use http::header::{
     ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS as NOSNIFF,
 };

@@ -13,7 +13,7 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as HttpBody;
 
 pub use super::body::Chunk;
-use cored_api::budget::PartialRequest;
+use cored_api::shares::request_memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
 use cored_api::{Caller, Response as Message};

@@ -60,9 +60,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-pub use cored_api::endpoints::Page;
-use cored_api::memory::{Account, Memory};
+pub use cored_api::http::endpoints::Page;
 use cored_api::methods::properties;
+use cored_api::shares::response_memory::{Account, Memory};
 use cored_api::shares::{Share, Shares};
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;

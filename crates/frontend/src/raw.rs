@@ -20,7 +20,7 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use cored_api::status::{Code, Status};
-use cored_api::{LargeResponse, Response as Message, endpoints};
+use cored_api::{LargeResponse, Response as Message, http::endpoints};
 use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 
 use bytes::Bytes;
-use cored_api::budget::PartialRequest;
+use cored_api::shares::request_memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use http_body::{Body, Frame};
 

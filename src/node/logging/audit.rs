@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Instant, SystemTime};
 
-use cored_api::audit::{AuditLog, Priority};
+use cored_api::admission::audit::{AuditLog, Priority};
 use cored_config::{Config, Rotation};
 use cored_store::tenants::Meter;
 

@@ -30,14 +30,14 @@ use cored_store::watch::{StreamId, WatchInput};
 use futures_lite::StreamExt as _;
 use prost::Message;
 
-use crate::backup::Source;
-use crate::endpoints::Page;
-use crate::passwords::Passwords;
+use crate::auth::passwords::Passwords;
+use crate::auth::sessions::Sessions;
+use crate::auth::tokens::Issuer;
+use crate::http::endpoints::Page;
 use crate::request_queue::{Identity, Inbox, RequestQueue};
-use crate::sessions::Sessions;
+use crate::services::backup::Source;
 use crate::status::Status;
 use crate::stream::{Requests, Responses, pair};
-use crate::tokens::Issuer;
 use crate::{Api, Caller, Response, Settings};
 
 pub const IDENTITY: Identity = Identity { cluster_id: 0x77, member_id: 0x1234_5678_9abc };

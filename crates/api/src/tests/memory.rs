@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::memory::{Account, Memory};
 use crate::shares::Shares;
+use crate::shares::response_memory::{Account, Memory};
 
 /// A core's memory, whose connections all come from different addresses.
 pub struct TestMemory(pub Memory, std::cell::Cell<u32>);

@@ -1,4 +1,4 @@
-//! The engine's requests and replies. Requests have passed `api::precheck` and are well-formed, so
+//! The engine's requests and replies. Requests have passed `api::validate` and are well-formed, so
 //! only the state of the store can cause a rejection.
 
 mod slice;

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use cored_api::memory::Reservation;
+use cored_api::shares::response_memory::Reservation;
 use cored_api::shares::{Charge, Pool};
 use cored_api::status::{Code, Status};
 use cored_http2::{Connection, End, Head, NewRequest};

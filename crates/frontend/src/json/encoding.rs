@@ -1,7 +1,7 @@
 //! How bytes fields such as keys and values appear in JSON: as base64 like in etcd, or as text with
 //! `?encoding=utf8`.
 
-use cored_api::endpoints;
+use cored_api::http::endpoints;
 use cored_api::status::Status;
 
 use super::invalid;

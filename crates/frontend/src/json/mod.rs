@@ -15,8 +15,8 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::budget::PartialRequest;
-use cored_api::memory;
+use cored_api::shares::request_memory::PartialRequest;
+use cored_api::shares::response_memory;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
 use cored_api::{Caller, Response as Message};
@@ -200,7 +200,8 @@ where
         FirstEvent::Failed(status) => {
             let mut line = BytesMut::new();
             error_line(&status, &mut line);
-            let mut response = json(Body::Whole(line.freeze(), memory::Reservation::default()));
+            let mut response =
+                json(Body::Whole(line.freeze(), response_memory::Reservation::default()));
             *response.status_mut() = http_status(status.code);
             response
         }
@@ -354,7 +355,7 @@ fn succeeded(body: Body) -> Response<Body> {
 pub(super) fn failed(status: &Status) -> Response<Body> {
     let mut out = BytesMut::with_capacity(status.text().len() + 64);
     error_object(status, &mut out);
-    let mut response = json(Body::Whole(out.freeze(), memory::Reservation::default()));
+    let mut response = json(Body::Whole(out.freeze(), response_memory::Reservation::default()));
     *response.status_mut() = http_status(status.code);
     if status.code == Code::Unauthenticated
         && let Ok(value) = HeaderValue::from_str(&status.message)

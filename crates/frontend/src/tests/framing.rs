@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use cored_api::memory::{Account, Memory};
 use cored_api::shares::Shares;
+use cored_api::shares::response_memory::{Account, Memory};
 use cored_api::status::Status;
 use futures_lite::future::block_on;
 use http_body::{Body, Frame};

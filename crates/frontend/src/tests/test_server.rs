@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::endpoints::Page;
+use cored_api::http::endpoints::Page;
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
 use cored_api::{Caller, LargeResponse, Response};

@@ -1,0 +1,407 @@
+//! The gate that every call passes, whatever its transport. It reads the method's
+//! [row](crate::methods), and only the gate has the transport receive a message:
+//!
+//! ```text
+//! identify ─▶ authorize the method ─▶ the user's rate ─▶ receive and decompress, up to the largest
+//! request of this method and caller ─▶ charge it until the call ends ─▶ proxy, or decode and serve
+//! ```
+
+pub mod audit;
+pub(crate) mod proxy;
+mod repair;
+pub(crate) mod timing;
+
+use std::cell::RefCell;
+use std::ops::Deref;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use cored_proto::{Kind, Method};
+use cored_store::auth::{Permit, Store};
+use cored_store::sizes;
+use futures_lite::future;
+
+use crate::admission::audit::AuditEntry;
+use crate::admission::timing::CallTimer;
+use crate::auth::authorize::Credential;
+use crate::methods::{Access, Handler, Place, Size, properties};
+use crate::shares::Charge;
+use crate::shares::request_memory::UNCHARGED_BYTES;
+use crate::status::{Code, Status};
+use crate::stream::{self, Responses};
+use crate::{Api, Caller, Response};
+
+const NAMES_BYTES: usize = 64 << 10;
+
+/// A call that waits is charged for this many times its request: it derives keys and ranges from it.
+const WAITING_COPIES: usize = 6;
+
+/// The response bytes that count as much work as a small request.
+const BYTES_PER_WORK: usize = 16 << 10;
+
+/// A stream that requires a leader fails after this many election timeouts without one.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+const TOO_MANY_STRANGERS: Status =
+    Status::fixed(Code::ResourceExhausted, "too many open calls without valid credentials");
+
+/// A call that has entered the gate.
+pub(crate) struct Call {
+    pub(crate) method: Method,
+    caller: Caller,
+    /// As of its admission. A call that lasts must identify its caller again.
+    pub(crate) who: Credential,
+    /// For which users and roles the method's [`Access`] was checked. `None` before that, and if
+    /// that is left to a standby's source.
+    permit: Option<Permit>,
+    /// Whether a standby's source knows the caller's token.
+    is_known_at_source: bool,
+}
+
+impl Deref for Call {
+    type Target = Caller;
+
+    fn deref(&self) -> &Caller {
+        &self.caller
+    }
+}
+
+impl Call {
+    fn new(method: Method, caller: Caller) -> Call {
+        Call { method, caller, who: Credential::Anonymous, permit: None, is_known_at_source: false }
+    }
+
+    /// Whether the caller has no identity, here or at a standby's source.
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.who.user().is_none() && !self.is_known_at_source
+    }
+
+    fn admit_stranger(&self) -> Result<(), Status> {
+        let is_stream = self.method.kind() != Kind::Unary;
+        match self.who {
+            _ if self.memory.share().is_none_or(|it| it.admit_stranger(is_stream)) => Ok(()),
+            // This makes a client with an expired token log in again.
+            Credential::Invalid if !is_stream => Err(Status::INVALID_AUTH_TOKEN),
+            _ => Err(TOO_MANY_STRANGERS),
+        }
+    }
+
+    /// The permit of a [`Access::User`] or [`Access::Root`] call.
+    pub(crate) fn permit(&self) -> Permit {
+        self.permit.expect("a handler runs after the authorization")
+    }
+}
+
+impl Api {
+    /// Serves a unary call. `receive` must return the encoded request, or fail if it exceeds the
+    /// given number of bytes.
+    pub fn unary(
+        self: Rc<Api>,
+        method: Method,
+        caller: Caller,
+        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
+    ) -> impl Future<Output = Result<Response, Status>> {
+        // An `async fn` would store the caller twice.
+        let mut call = Call::new(method, caller);
+        async move {
+            self.enter(&mut call).await;
+            let mut audit = self.audit(&call);
+            let response = async {
+                self.admit(&mut call).await?;
+                let (bytes_max, unidentified) = self.largest_request(&call, &call.who);
+                let mut receive = pin!(receive(bytes_max));
+                let request = match future::poll_once(&mut receive).await {
+                    Some(request) => request,
+                    None => {
+                        // The client decides how long this takes, so its admission may be outdated.
+                        call.permit = None;
+                        receive.await
+                    }
+                };
+                let request = request.map_err(|status| or_unidentified(status, unidentified))?;
+                self.serve_unary(&mut call, request, &mut audit).await
+            };
+            let response = response.await.map_err(|status| self.or_fenced(status));
+            if let Some(mut audit) = audit {
+                audit.finish(response.as_ref());
+            }
+            response
+        }
+    }
+
+    /// Serves a streaming call until it completes or the client disconnects, then closes
+    /// `responses` with the final status. `receive` is as for [`Api::unary`], and returns `None`
+    /// after the last message. A limit of 0 tells it to discard the rest.
+    pub async fn stream(
+        self: Rc<Api>,
+        method: Method,
+        caller: Caller,
+        mut receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status>,
+        responses: Responses,
+    ) {
+        let mut call = Call::new(method, caller);
+        self.enter(&mut call).await;
+        let audit = RefCell::new(self.audit(&call));
+        let (input, requests) = stream::pair();
+        let end = async {
+            if let Err(rejected) = self.admit(&mut call).await {
+                // As in etcd, the first message is rejected, not the stream: a Go client that
+                // sends on a closed stream reports "EOF" instead of the status.
+                if method.kind() == Kind::BidiStream
+                    && ![Status::NO_LEADER, TOO_MANY_STRANGERS].contains(&rejected)
+                {
+                    let _ = receive(UNCHARGED_BYTES).await;
+                }
+                return Err(rejected);
+            }
+            let pump = async {
+                let pumped = self.pump(&call, &mut receive, &input, &audit).await;
+                input.end(pumped.as_ref().map(drop).map_err(Status::clone));
+                if pumped.is_ok() && method.kind() == Kind::ServerStream {
+                    let _ = receive(0).await;
+                }
+                std::future::pending().await
+            };
+            // The queue wakes nobody, so its reader must be polled after its writer.
+            future::or(pump, self.serve_stream(&call, requests, &responses)).await
+        };
+        let end = end.await.map_err(|status| self.or_fenced(status));
+        if let Some(mut audit) = audit.into_inner() {
+            audit.finish_stream(&end);
+        }
+        responses.end(end);
+    }
+
+    /// Identifies the caller, and charges its connection to that user.
+    async fn enter(&self, call: &mut Call) {
+        let is_stream = call.method.kind() != Kind::Unary;
+        self.metrics.clients.count(call.client_api_version.as_deref(), is_stream);
+        if !self.queue.auth().is_enabled() {
+            return;
+        }
+        // Most tokens that a standby sees were issued by its source, and will never arrive.
+        call.who = self.identify_first(&mut call.caller, !self.may_proxy(call.method)).await;
+        if let (Some(user), Some(share)) = (call.who.user(), call.memory.share()) {
+            share.identify(user);
+        }
+    }
+
+    async fn admit(&self, call: &mut Call) -> Result<(), Status> {
+        let may_proxy = self.may_proxy(call.method);
+        if may_proxy && matches!(call.who, Credential::Invalid) {
+            call.is_known_at_source = Box::pin(self.is_known_at_source(call)).await;
+        }
+        if call.is_stranger() && self.queue.auth().is_enabled() {
+            call.admit_stranger()?;
+        }
+        if !may_proxy {
+            self.require_leader(call)?;
+            call.permit = Some(self.authorize(call, &call.who).await?);
+        }
+        // An administrator can always lift a limit.
+        if call.who.user().is_some() && properties(call.method).access != Access::Root {
+            self.limit_call(call).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the method's [`Access`].
+    async fn authorize(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
+        match properties(call.method).access {
+            Access::Anyone | Access::Checked => Ok(self.queue.auth().permit()),
+            Access::User => Box::pin(self.authorize_user(call, who)).await,
+            Access::Root => Box::pin(self.authorize_root(call, who)).await,
+        }
+    }
+
+    async fn authorize_user(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
+        let permitted = self.permit_latest(who, Store::check_authenticated).await;
+        let permit = permitted.clone().unwrap_or(self.queue.auth().permit());
+        self.or_permitted_at_source(call, Method::MemberList, permitted, false)
+            .await
+            .map(|()| permit)
+    }
+
+    async fn authorize_root(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
+        let permitted = self.permit_latest(who, Store::check_admin).await;
+        let permit = permitted.clone().unwrap_or(self.queue.auth().permit());
+        self.check_root_at_source(call, permitted).await.map(|()| permit)
+    }
+
+    /// The largest message in bytes. If only the lack of an identity limits it, also returns the
+    /// error that says so.
+    fn largest_request(&self, call: &Call, who: &Credential) -> (usize, Option<Status>) {
+        let bytes_max = match properties(call.method).size {
+            Size::Small => return (UNCHARGED_BYTES, None),
+            Size::Names => NAMES_BYTES,
+            Size::Keys => sizes::message_bytes(self.settings.max_request_bytes),
+        };
+        match self.permit(who, Store::check_authenticated) {
+            Err(unidentified) if !call.is_known_at_source => (UNCHARGED_BYTES, Some(unidentified)),
+            _ => (bytes_max, None),
+        }
+    }
+
+    async fn serve_unary(
+        self: &Rc<Api>,
+        call: &mut Call,
+        request: Bytes,
+        audit: &mut Option<Box<AuditEntry>>,
+    ) -> Result<Response, Status> {
+        let handler = properties(call.method).handler;
+        let copies = if matches!(handler, Handler::Waits(_)) { WAITING_COPIES } else { 1 };
+        let _held = call.memory.hold_request(copies * request.len())?;
+        if let Some(audit) = audit {
+            audit.describe(call, &request)?;
+        }
+        if let Some(source) = self.source_for(call, &request)
+            && let Some(response) = Box::pin(self.proxy_unary(source, call, &request)).await
+        {
+            return response;
+        }
+        self.admit_again(call).await?;
+        let mut timed = CallTimer::begin(self, call, &request);
+        match (call.method, handler) {
+            (method, Handler::Keys(serve)) => {
+                let served = match method {
+                    // These are not boxed, because they are the most frequent by far.
+                    Method::Put => timed.run(pin!(self.put(call, request.clone()))).await,
+                    Method::Range => timed.run(pin!(self.range(call, request.clone()))).await,
+                    _ => timed.run(serve(self, call, request.clone()).as_mut()).await,
+                };
+                if !served.as_ref().is_err_and(|status| *status == Status::CORRUPT) {
+                    return served;
+                }
+                drop(served);
+                Box::pin(self.serve_elsewhere(call, request)).await
+            }
+            (_, Handler::Waits(serve)) if call.method != Method::Authenticate => {
+                timed.skip();
+                serve(self, call, request).await.map(Response::from)
+            }
+            (_, Handler::Waits(serve)) => {
+                let served = async { serve(self, call, request).await.map(Response::from) };
+                timed.run(pin!(served)).await
+            }
+            (_, Handler::Unary(bytes, serve)) => {
+                let served = async {
+                    let held = call.memory.reserve(bytes).await;
+                    let _ticket = held.enter(|| 1 + bytes / BYTES_PER_WORK).await;
+                    self.admit_again(call).await?;
+                    Ok(Response::whole(serve(self, call, request).await?, held))
+                };
+                timed.run(Pin::as_mut(&mut Box::pin(served))).await
+            }
+            (_, Handler::Stream(_)) => Err(Status::unimplemented(call.method.name())),
+        }
+    }
+
+    /// Repeats the admission if it is outdated, or was left to the source.
+    async fn admit_again(&self, call: &mut Call) -> Result<(), Status> {
+        if call.permit != Some(self.queue.auth().permit()) {
+            self.require_leader(call)?;
+            call.who = Box::pin(self.identify_first(&mut call.caller, true)).await;
+            call.permit = Some(self.authorize(call, &call.who).await?);
+        }
+        Ok(())
+    }
+
+    /// Passes a stream's messages to its handler, with backpressure. Returns the charge for the
+    /// request of a server stream, which the handler keeps.
+    async fn pump(
+        &self,
+        call: &Call,
+        receive: &mut impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status>,
+        input: &Responses,
+        audit: &RefCell<Option<Box<AuditEntry>>>,
+    ) -> Result<Option<Charge>, Status> {
+        loop {
+            let who = self.identify(call);
+            let (bytes_max, unidentified) = self.largest_request(call, &who);
+            let message = receive(bytes_max).await;
+            let message = message.map_err(|status| or_unidentified(status, unidentified))?;
+            let Some(message) = message else { return Ok(None) };
+            if call.method.kind() == Kind::ServerStream {
+                let held = call.memory.hold_request(WAITING_COPIES * message.len())?;
+                audit.borrow_mut().iter_mut().try_for_each(|it| it.describe(call, &message))?;
+                if self.source_for(call, &Bytes::new()).is_none() {
+                    self.authorize(call, &self.identify(call)).await?;
+                }
+                audit.borrow_mut().iter_mut().for_each(|it| it.start_stream());
+                input.push(message);
+                return Ok(held);
+            }
+            // What waits in the queue is small, or charged.
+            let held = call.memory.hold_request(message.len() + input.queued_bytes())?;
+            self.delay_message(&who).await;
+            input.push(message);
+            if held.is_some() {
+                input.drained().await;
+            }
+        }
+    }
+
+    async fn serve_stream(
+        &self,
+        call: &Call,
+        mut requests: stream::Requests,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        if let Some(source) = self.source_for(call, &Bytes::new()) {
+            return self.proxy_stream(source, call, requests, responses).await;
+        }
+        let Handler::Stream(serve) = properties(call.method).handler else {
+            return Err(Status::unimplemented(call.method.name()));
+        };
+        if call.permit.is_none() {
+            self.require_leader(call)?;
+            self.authorize(call, &self.identify(call)).await?;
+        }
+        let disconnected = async {
+            responses.closed().await;
+            Ok(())
+        };
+        let served = async {
+            match serve(self, call, &mut requests, responses).await {
+                Err(status) if status == Status::CORRUPT => {
+                    Err(Box::pin(self.corrupt_status()).await)
+                }
+                end => end,
+            }
+        };
+        let served = future::or(served, disconnected);
+        match call.requires_leader {
+            true => future::or(served, self.fail_when_leaderless()).await,
+            false => served.await,
+        }
+    }
+
+    /// Whether this cluster is a standby that leaves the method to its source.
+    fn may_proxy(&self, method: Method) -> bool {
+        self.followed().is_some() && properties(method).place != Place::Local
+    }
+
+    fn require_leader(&self, caller: &Caller) -> Result<(), Status> {
+        match self.settings.leader.id() {
+            None if caller.requires_leader => Err(Status::NO_LEADER),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails after [`LEADERLESS_TIMEOUTS`] without a leader, so that the client can try another
+    /// member.
+    async fn fail_when_leaderless(&self) -> Result<(), Status> {
+        let mut timeouts = 0;
+        while timeouts < LEADERLESS_TIMEOUTS {
+            (self.settings.sleep)(self.settings.election).await;
+            timeouts = if self.settings.leader.id().is_some() { 0 } else { timeouts + 1 };
+        }
+        Err(Status::NO_LEADER)
+    }
+}
+
+/// Tells a client whose request is too large for its lack of an identity to authenticate.
+fn or_unidentified(status: Status, unidentified: Option<Status>) -> Status {
+    unidentified.filter(|_| status.code == Code::ResourceExhausted).unwrap_or(status)
+}

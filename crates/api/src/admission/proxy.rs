@@ -1,0 +1,386 @@
+//! While this cluster is a standby, it proxies client calls to its source. Clients can therefore
+//! switch to the standby before the *takeover*, in which the source stops accepting writes and the
+//! standby starts serving them. Calls in progress at that time are handled as follows:
+//!
+//! ```text
+//! write rejected by the source during the takeover    waits, then runs here
+//! read that overlaps the takeover                     is retried here
+//! pending Lock or Campaign                            continues here
+//! stream                                              closes; the client reopens it
+//! ```
+//!
+//! `Status` and the `Cluster`, `Limits` and health services are served locally. With `--follow-reads local`, so
+//! are serializable reads and watches, which then survive the loss of the source.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_engine::request::{Error, ReadLimits, Request};
+use cored_proto::{Method, etcdserverpb as pb};
+use cored_store::auth::Permit;
+use cored_store::standby::SourceRecord;
+use cored_store::txn::cost;
+use futures_lite::future::{or, yield_now};
+use prost::Message as _;
+
+use crate::admission::Call;
+use crate::auth::authorize::Credential;
+use crate::methods::{Effect, Handler, Place, properties};
+use crate::ranges::read_txn::is_pinned_read;
+use crate::shares::request_memory::UNCHARGED_BYTES;
+use crate::status::{Code, Status};
+use crate::stream::{Requests, Responses};
+use crate::upstream::{STREAM_MESSAGE_BYTES, STREAM_WINDOW_BYTES, StreamEvent, Upstream};
+use crate::{Api, Caller, Response, validate};
+
+/// Delay before retrying a write that the source rejected. During a takeover, an alarm makes the
+/// source reject all writes with `Status::CORRUPT`.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// Maximum attempts for a write that the source rejects during a takeover, after which the client
+/// gets the error. A takeover completes in less time than these attempts take.
+const ATTEMPTS_MAX: usize = 2400;
+
+/// What a stream can hold while its client does not read: the window, and a message in each of the
+/// two queues and the task between them.
+const STALLED_STREAM_BYTES: usize = STREAM_WINDOW_BYTES as usize + 3 * STREAM_MESSAGE_BYTES;
+
+const UNREAD: Status = Status::fixed(Code::Unavailable, "the client is not reading its streams");
+
+/// What a fenced cored says where etcd says [`Status::CORRUPT`].
+pub(crate) const FENCED: Status = Status::fixed(
+    Code::FailedPrecondition,
+    "this cluster is fenced: another one is taking over from it, or has done so",
+);
+
+fn is_fenced(status: &Status) -> bool {
+    status.message == FENCED.message || status.message == Status::CORRUPT.message
+}
+
+const SOURCE_LOST: Status = Status::fixed(Code::Unavailable, "the source has no quorum");
+
+/// Makes a call whose purpose is to identify an operator, who must not wait for a lost source.
+async fn ask(
+    source: &dyn Upstream,
+    method: Method,
+    caller: &Caller,
+    request: Bytes,
+) -> Result<Bytes, Status> {
+    let lost = async {
+        source.lost().await;
+        Err(SOURCE_LOST)
+    };
+    or(lost, async { source.call(method, caller, request, false).await }).await
+}
+
+impl Api {
+    /// The source, if this cluster is still a standby.
+    pub(crate) fn followed(&self) -> Option<&dyn Upstream> {
+        self.settings.source.as_deref().filter(|_| self.queue.follows())
+    }
+
+    /// Replaces the error of a call that a fence has rejected.
+    pub(crate) fn or_fenced(&self, status: Status) -> Status {
+        if status == Status::CORRUPT && self.queue.is_fenced() { FENCED } else { status }
+    }
+
+    /// Fails if this is a standby without the latest data of its source.
+    pub(crate) fn check_standby(&self) -> Result<(), Status> {
+        let record = self.queue.source_record();
+        let state = record.state(self.queue.follows(), cored_os::unix_ms());
+        // A leader of release 0.3 writes no record, and a rolling upgrade waits for each member.
+        if state.is_healthy() || *record == SourceRecord::default() {
+            return Ok(());
+        }
+        Err(Status { code: Code::Unavailable, message: state.name().into() })
+    }
+
+    /// Returns the source if this call must be proxied. `request` is empty for a streaming call.
+    pub(crate) fn source_for(&self, call: &Call, request: &Bytes) -> Option<&dyn Upstream> {
+        let source = self.followed()?;
+        let is_own = properties(call.method).place == Place::Local
+            || self.settings.follow_reads_locally && self.can_read(call.method, call, request);
+        (!is_own).then_some(source)
+    }
+
+    /// Whether this member can serve the call from its own, possibly stale, data. It must also
+    /// recognize the caller, and most tokens are known only to the source.
+    fn can_read(&self, method: Method, caller: &Caller, request: &Bytes) -> bool {
+        let may_be_stale = match method {
+            Method::Watch => true,
+            Method::Range => {
+                pb::RangeRequest::decode(request.clone()).is_ok_and(|range| range.serializable)
+            }
+            // Any other transaction would rely on latches, which imports ignore.
+            Method::Txn => {
+                self.is_txn(request, |it| cost::is_serializable(it) && is_pinned_read(it))
+            }
+            _ => false,
+        };
+        let is_known = || matches!(self.identify(caller), Credential::User(_));
+        may_be_stale && (!self.queue.auth().is_enabled() || is_known())
+    }
+
+    /// Proxies a unary call. Returns `None` if the call must be served locally instead, e.g.
+    /// because this cluster has taken over in the meantime.
+    pub(crate) async fn proxy_unary(
+        &self,
+        source: &dyn Upstream,
+        caller: &Call,
+        request: &Bytes,
+    ) -> Option<Result<Response, Status>> {
+        let (method, row) = (caller.method, properties(caller.method));
+        let bytes = match row.handler {
+            Handler::Keys(_) if method != Method::Put => ReadLimits::RANGE.bytes,
+            Handler::Unary(bytes, _) => bytes,
+            _ => 0,
+        };
+        let waits = matches!(row.handler, Handler::Waits(_)) && method != Method::Authenticate;
+        // A large request is copied on its way to the source, and what it writes on the way back.
+        let copies_bytes = if waits { 0 } else { cost::write_reservation(request.len()) };
+        let held = caller.memory.reserve(bytes + copies_bytes).await;
+        let is_read_txn = method == Method::Txn && self.is_txn(request, cost::is_read_only);
+        let is_read = row.effect == Effect::Read || is_read_txn;
+        for _ in 0..ATTEMPTS_MAX {
+            let response = async {
+                Some(match method {
+                    Method::Authenticate => ask(source, method, caller, request.clone()).await,
+                    _ => source.call(method, caller, request.clone(), is_read).await,
+                })
+            };
+            let taken_over = async {
+                match waits {
+                    true => self.queue.taken_over().await,
+                    false => std::future::pending().await,
+                }
+                None
+            };
+            let response = or(pin!(response), pin!(taken_over)).await?;
+            match response {
+                Err(status) if is_fenced(&status) => {
+                    or(self.queue.taken_over(), (self.settings.sleep)(RETRY_DELAY)).await;
+                    if !self.queue.follows() {
+                        return None;
+                    }
+                }
+                // Operators must be able to authenticate even if the source is down.
+                Err(status)
+                    if method == Method::Authenticate && status.code == Code::Unavailable =>
+                {
+                    return None;
+                }
+                response => {
+                    // After a takeover, the source still serves reads and accepts user changes.
+                    // Such a response is valid only if this cluster is still a standby.
+                    let needs_confirmation = is_read_txn || row.place == Place::Confirmed;
+                    if needs_confirmation && response.is_ok() {
+                        match self.confirm_standby().await {
+                            Ok(true) => {}
+                            Ok(false) => return None,
+                            Err(status) => return Some(Err(status)),
+                        }
+                    }
+                    if let (Method::Authenticate, Ok(response)) = (method, &response) {
+                        self.note_proxied_login(request, response);
+                    }
+                    return Some(response.map(|message| Response::whole(message, held)));
+                }
+            }
+        }
+        Some(Err(Status::CORRUPT))
+    }
+
+    /// Whether `request` is a transaction that passes `test`.
+    fn is_txn(&self, request: &Bytes, test: fn(&pb::TxnRequest) -> bool) -> bool {
+        validate::encoded_txn(request, self.settings.max_txn_ops).is_ok()
+            && pb::TxnRequest::decode(request.clone()).is_ok_and(|txn| test(&txn))
+    }
+
+    /// Whether the source accepts the caller's token, which this member does not know.
+    pub(crate) async fn is_known_at_source(&self, caller: &Caller) -> bool {
+        let (Some(source), Some(token)) = (self.followed(), &caller.token) else { return false };
+        if self.tokens.is_known_at_source(token, self.queue.now_ms()) {
+            return true;
+        }
+        let (key, serializable) = (Bytes::from_static(b"\0"), true);
+        let range = pb::RangeRequest { key, serializable, count_only: true, ..Default::default() };
+        let read = source.call(Method::Range, caller, range.encode_to_vec().into(), true).await;
+        let is_known = read.map_or_else(|status| status.code == Code::PermissionDenied, |_| true);
+        if is_known {
+            self.tokens.set_known_at_source(token, self.queue.now_ms());
+        }
+        is_known
+    }
+
+    /// Whether this cluster is still a standby. Another member may have completed a takeover
+    /// without this one knowing, so this first catches up with the leader.
+    async fn confirm_standby(&self) -> Result<bool, Status> {
+        while self.queue.follows() && !self.queue.is_alone() {
+            match self.queue.call(Permit::MEMBER, Request::ReadIndex).await {
+                // This member just lost leadership. Retry with the next leader.
+                Err(Error::LeaderChanged) => {}
+                confirmed => {
+                    confirmed?;
+                    break;
+                }
+            }
+        }
+        Ok(self.queue.follows())
+    }
+
+    /// Proxies a streaming call until this cluster takes over.
+    pub(crate) async fn proxy_stream(
+        &self,
+        source: &dyn Upstream,
+        caller: &Call,
+        mut requests: Requests,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        let (input, mut output) = source.stream(caller.method, caller);
+        // After a takeover, the source would still serve ranges and renew leases that have expired
+        // here. So check before each such response that this cluster is still a standby.
+        let needs_confirmation = properties(caller.method).place == Place::Confirmed;
+        let call = async {
+            let mut _sending = None;
+            while let Some(request) = requests.next().await {
+                // The channel has one place, which is freed once the previous message was sent. So a
+                // message stays charged while it waits there, and while it is being sent.
+                let request = request?;
+                let held = caller.memory.hold_request(request.len())?;
+                self.audit_proxied_watch(caller, &request);
+                if input.send(request).await.is_err() || input.reserve().await.is_err() {
+                    break;
+                }
+                _sending = held;
+            }
+            drop(input);
+            std::future::pending::<Result<(), Status>>().await
+        };
+        let response = async {
+            let stalled = || caller.memory.hold_request(STALLED_STREAM_BYTES).map_err(|_| UNREAD);
+            let mut held = None;
+            while let Some(event) = output.recv().await {
+                let message = match event {
+                    StreamEvent::Message(message) => message,
+                    StreamEvent::Large { len_bytes, reserved } => {
+                        let _waiting = stalled()?;
+                        held = Some(
+                            caller.memory.reserve(len_bytes.min(ReadLimits::RANGE.bytes)).await,
+                        );
+                        // This fails only if the call has been canceled.
+                        let _ = reserved.send(());
+                        continue;
+                    }
+                    // The client reopens its stream here, and by then this cluster usually serves.
+                    StreamEvent::Failed(status) if status.message == FENCED.message => {
+                        return Err(Status::STOPPED);
+                    }
+                    StreamEvent::Failed(status) => return Err(status),
+                };
+                if needs_confirmation && !self.confirm_standby().await? {
+                    return Err(Status::STOPPED);
+                }
+                let _sending = held.take().map(|held| held.start_sending(message.len()));
+                responses.push(message);
+                if responses.queued_bytes() > UNCHARGED_BYTES {
+                    // The frontend resumes this task once it has sent the queue.
+                    let _waiting = stalled()?;
+                    yield_now().await;
+                }
+            }
+            Ok(())
+        };
+        let taken_over = async {
+            self.queue.taken_over().await;
+            Err(Status::STOPPED)
+        };
+        let disconnected = async {
+            responses.closed().await;
+            Ok(())
+        };
+        or(or(disconnected, taken_over), or(response, call)).await
+    }
+
+    /// Probes the source with a read, if this cluster is a standby. A rejection for lack of a token
+    /// counts as success.
+    pub(crate) async fn read_at_source(
+        &self,
+        range: &pb::RangeRequest,
+    ) -> Option<Result<(), Status>> {
+        let source = self.followed()?;
+        let read = source
+            .call(Method::Range, &Caller::default(), range.encode_to_vec().into(), true)
+            .await;
+        Some(match read {
+            Err(status) if status.message == Status::USER_EMPTY.message => Ok(()),
+            read => read.map(drop),
+        })
+    }
+
+    /// Lets the source overrule a permission error in `permitted`, because a standby may not know
+    /// the tokens that the source has issued.
+    ///
+    /// The source is asked by calling `method` with an empty request as the caller. With
+    /// `must_proxy`, it is asked even if `permitted` is `Ok`. If it is down, `permitted` stands.
+    pub(crate) async fn or_permitted_at_source(
+        &self,
+        caller: &Caller,
+        method: Method,
+        permitted: Result<Permit, Status>,
+        must_proxy: bool,
+    ) -> Result<(), Status> {
+        let permitted = permitted.map(drop);
+        let requests = permitted.is_err() || must_proxy;
+        let Some(source) = self.followed().filter(|_| requests) else { return permitted };
+        match ask(source, method, caller, Bytes::new()).await {
+            Err(status) if status.code == Code::Unavailable => permitted,
+            response => response.map(drop),
+        }
+    }
+
+    /// Lets the source decide whether the caller has the root role, by calling `UserList`, which
+    /// only root may call; see [`Api::or_permitted_at_source`]. If auth is disabled here, the
+    /// source is always asked, because it may have enabled auth since its users were copied.
+    pub(crate) async fn check_root_at_source(
+        &self,
+        caller: &Caller,
+        permitted: Result<Permit, Status>,
+    ) -> Result<(), Status> {
+        let must_proxy = !self.queue.auth().is_enabled();
+        self.or_permitted_at_source(caller, Method::UserList, permitted, must_proxy).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+    use crate::tests::double::World;
+
+    /// Another member completed a takeover while this one, the leader, was paused.
+    #[test]
+    fn a_deposed_leader_does_not_assume_it_is_still_a_standby() {
+        let World { api, queue, .. } = World::new();
+        queue.set_alone(false);
+        queue.set_follows(true);
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut confirm_after = |error, follows| {
+            let mut confirmation = pin!(api.confirm_standby());
+            assert!(confirmation.as_mut().poll(&mut cx).is_pending());
+            for (id, _) in queue.take(true).requests {
+                queue.deliver(id, Err(error));
+            }
+            queue.set_follows(follows);
+            confirmation.as_mut().poll(&mut cx)
+        };
+        assert_eq!(
+            confirm_after(Error::LeaderChanged, true),
+            Poll::Pending,
+            "retries with the next leader"
+        );
+        assert_eq!(confirm_after(Error::Timeout, true), Poll::Ready(Err(Status::TIMEOUT)));
+        assert_eq!(confirm_after(Error::LeaderChanged, false), Poll::Ready(Ok(false)));
+    }
+}

@@ -1,0 +1,128 @@
+//! Serves requests that need corrupt data from another member, while this one repairs itself.
+//!
+//! A corrupt member gives up its leadership, and the leader executes all writes and transactions.
+//! So a failed write is retried, and a failed read is retried as a transaction. Its response must
+//! then fit into one message between members. Larger responses and streams fail with `Unavailable`,
+//! which makes etcd's clients retry or resume them at their next endpoint.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_proto::{Method, etcdserverpb as pb};
+use cored_store::txn::cost;
+
+use crate::admission::Call;
+use crate::ranges::read_txn::is_pinned_read;
+use crate::status::{Code, Status};
+use crate::{Api, Response, decode, encode};
+
+/// Together, these allow for two leadership transfers.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+const ATTEMPTS_MAX: usize = 200;
+
+const REPAIRING: Status =
+    Status::fixed(Code::Unavailable, "this member is repairing corrupt data; use another member");
+
+impl Api {
+    /// Whether another member can serve what is corrupt here.
+    async fn has_intact_peer(&self) -> Result<bool, Status> {
+        Ok(!self.queue.is_alone() && !self.alarms().await?.is_raised(pb::AlarmType::Corrupt))
+    }
+
+    /// The status for a call that needs corrupt data, and that only its client can retry.
+    pub(crate) async fn corrupt_status(&self) -> Status {
+        match self.has_intact_peer().await {
+            Ok(true) => REPAIRING,
+            Ok(false) => Status::CORRUPT,
+            Err(status) => status,
+        }
+    }
+
+    /// Retries a call that has failed with [`Status::CORRUPT`], and so has changed nothing.
+    pub(crate) async fn serve_elsewhere(
+        &self,
+        call: &Call,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        for _ in 0..ATTEMPTS_MAX {
+            if !self.has_intact_peer().await? {
+                break;
+            }
+            let served = match call.method {
+                Method::Put => self.put(call, request.clone()).await,
+                Method::DeleteRange => self.serve_delete(call, request.clone()).await,
+                Method::Range => self.range_at_leader(call, decode(request.clone())?).await,
+                Method::Txn => match decode(request.clone())? {
+                    txn if is_pinned_read(&txn) => {
+                        self.read_at_leader(call, txn, |it| encode(&it)).await
+                    }
+                    _ => self.serve_txn(call, request.clone()).await,
+                },
+                _ => break,
+            };
+            match served {
+                Err(status) if status == Status::CORRUPT => {
+                    (self.settings.sleep)(RETRY_DELAY).await
+                }
+                Err(status) if status == Status::RESPONSE_TOO_LARGE => break,
+                served => return served,
+            }
+        }
+        Err(self.corrupt_status().await)
+    }
+
+    async fn range_at_leader(
+        &self,
+        call: &Call,
+        range: pb::RangeRequest,
+    ) -> Result<Response, Status> {
+        let request = Some(pb::request_op::Request::RequestRange(range));
+        let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
+        let unwrap = |mut txn: pb::TxnResponse| match txn.responses.pop().and_then(|op| op.response)
+        {
+            Some(pb::response_op::Response::ResponseRange(range)) => {
+                encode(&pb::RangeResponse { header: txn.header, ..range })
+            }
+            other => unreachable!("{other:?} is not a range response"),
+        };
+        self.read_at_leader(call, txn, unwrap).await
+    }
+
+    async fn read_at_leader(
+        &self,
+        call: &Call,
+        txn: pb::TxnRequest,
+        respond: impl FnOnce(pb::TxnResponse) -> Bytes,
+    ) -> Result<Response, Status> {
+        let held = call.memory.reserve(cost::txn_response(&txn)).await;
+        let (response, held) = self.txn(&call.who, txn, held).await?;
+        Ok(Response::whole(respond(response), held))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_engine::request::Error;
+
+    use super::*;
+    use crate::Caller;
+    use crate::tests::double::World;
+
+    #[test]
+    fn a_stream_is_sent_to_another_member_only_if_one_is_intact() {
+        for (is_alone, has_alarm, expected) in [
+            (false, false, REPAIRING),
+            (false, true, Status::CORRUPT),
+            (true, false, Status::CORRUPT),
+        ] {
+            let mut world = World::new();
+            world.queue.set_alone(is_alone);
+            world.model.alarms.set(pb::AlarmType::Corrupt as i32, 1, has_alarm);
+            world.model.rejects = Some(Error::Corrupt);
+            let mut stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());
+            world.send(&stream, &pb::RangeRequest { key: "a".into(), ..Default::default() });
+            assert_eq!(world.receive_or_end::<pb::RangeStreamResponse>(&mut stream), None);
+            assert_eq!(stream.end, Some(expected));
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Identifies a call's user and checks their permissions, reporting errors in etcd's order. The
+//! rules are in [`cored_store::auth`].
+//!
+//! A check is valid for one auth revision, which the request carries as a [`Permit`]. The engine
+//! rejects the request if users or roles change before it is evaluated.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cored_engine::request::Request;
+use cored_store::auth::{Access, AuthError, ForbiddenKeys, Permit, Principal, Store};
+use cored_store::types::LeaseId;
+use futures_lite::future;
+
+use crate::auth::tokens::SignedToken;
+use crate::status::Status;
+use crate::{Api, Caller};
+
+/// The caller's identity, from its token or certificate.
+#[derive(Clone, Debug)]
+pub(crate) enum Credential {
+    /// No token or certificate was given, or authentication is disabled.
+    Anonymous,
+    Invalid,
+    /// The user may have been deleted since authenticating.
+    User(Principal),
+}
+
+impl Credential {
+    /// Fails with [`Status::INVALID_AUTH_TOKEN`], which takes precedence over permission errors.
+    pub(crate) fn principal(&self) -> Result<Option<&Principal>, Status> {
+        match self {
+            Credential::Anonymous => Ok(None),
+            Credential::Invalid => Err(Status::INVALID_AUTH_TOKEN),
+            Credential::User(principal) => Ok(Some(principal)),
+        }
+    }
+
+    pub(crate) fn user(&self) -> Option<&Arc<str>> {
+        match self {
+            Credential::Anonymous | Credential::Invalid => None,
+            Credential::User(principal) => Some(&principal.user),
+        }
+    }
+}
+
+impl Api {
+    /// Identifies the caller. A certificate's common name is used only if there is no token, and
+    /// never in the JSON gateway, where in etcd it would be the gateway's own certificate
+    /// (CVE-2018-16886, CVE-2020-15136).
+    pub(crate) fn identify(&self, caller: &Caller) -> Credential {
+        let auth = self.queue.auth();
+        if !auth.is_enabled() {
+            return Credential::Anonymous;
+        }
+        match (&caller.token, &caller.common_name) {
+            (Some(token), _) => {
+                let principal = match &caller.signed {
+                    Some(signed) => signed.principal(&auth, self.queue.now_ms()),
+                    None => self.tokens.principal(token, &auth, self.queue.now_ms()),
+                };
+                principal.map_or(Credential::Invalid, Credential::User)
+            }
+            (None, Some(name)) if !caller.json => {
+                Credential::User(Principal { user: Arc::clone(name), revision: auth.revision() })
+            }
+            _ => Credential::Anonymous,
+        }
+    }
+
+    /// Like [`Api::identify`], for a call's first use of its token, whose signature it verifies. An
+    /// unknown token may have just been issued by another member, so with `waits`, this waits for it
+    /// to arrive.
+    pub(crate) async fn identify_first(&self, caller: &mut Caller, waits: bool) -> Credential {
+        if let Some(token) = &caller.token
+            && self.queue.auth().is_enabled()
+        {
+            caller.signed = match self.tokens.verified(token, self.queue.now_ms()) {
+                Some(signed) => signed,
+                None => Box::pin(self.verify(token, caller.client)).await,
+            };
+        }
+        match self.identify(caller) {
+            Credential::Invalid if waits && !self.queue.is_alone() => {
+                Box::pin(self.identify_later(caller)).await
+            }
+            who => who,
+        }
+    }
+
+    async fn verify(&self, token: &str, client: Option<SocketAddr>) -> Option<SignedToken> {
+        let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.now_ms());
+        let signed = if issuer.is_slow() {
+            // A job that outlives its call does not keep the token.
+            let token = Arc::new(token.to_owned());
+            let held = Arc::downgrade(&token);
+            let verify = move || issuer.verify(&held.upgrade()?, now_ms);
+            self.settings.signatures.run(client, verify).await.ok()?
+        } else {
+            issuer.verify(token, now_ms)
+        };
+        self.tokens.set_verified(token, signed.clone());
+        signed
+    }
+
+    async fn identify_later(&self, caller: &Caller) -> Credential {
+        let token = caller.token.as_deref().unwrap_or_default();
+        let Some(arrival) = self.tokens.issuer().arrival(token) else { return Credential::Invalid };
+        let timeout = async {
+            let timeout_ms = self.settings.timeouts().token_arrival_ms;
+            (self.settings.sleep)(Duration::from_millis(timeout_ms)).await;
+            false
+        };
+        let has_arrived = future::or(arrival, timeout).await;
+        match self.identify(caller) {
+            Credential::Invalid if has_arrived => {
+                // The token has arrived, but this member may not have applied the creation of its
+                // user yet. Catch up with the leader and try again.
+                drop(self.read_index().await);
+                self.identify(caller)
+            }
+            who => who,
+        }
+    }
+
+    /// Validates the token, then runs `check` against this core's view of users and roles.
+    pub(crate) fn permit(
+        &self,
+        who: &Credential,
+        check: impl FnOnce(&Store, Option<&Principal>) -> Result<(), AuthError>,
+    ) -> Result<Permit, Status> {
+        let principal = who.principal()?;
+        let auth = self.queue.auth();
+        check(&auth, principal)?;
+        Ok(auth.permit())
+    }
+
+    /// Like [`Api::permit`], but catches up with the latest users and roles before denying access.
+    /// Another member may have just acknowledged a change.
+    pub(crate) async fn permit_latest(
+        &self,
+        who: &Credential,
+        check: impl Fn(&Store, Option<&Principal>) -> Result<(), AuthError>,
+    ) -> Result<Permit, Status> {
+        let can_catch_up = || !self.queue.is_alone() && self.settings.leader.id().is_some();
+        match self.permit(who, &check) {
+            Err(rejected) if rejected != Status::INVALID_AUTH_TOKEN && can_catch_up() => {
+                Box::pin(self.permit_later(who, check, rejected)).await
+            }
+            permitted => permitted,
+        }
+    }
+
+    async fn permit_later(
+        &self,
+        who: &Credential,
+        check: impl Fn(&Store, Option<&Principal>) -> Result<(), AuthError>,
+        rejected: Status,
+    ) -> Result<Permit, Status> {
+        let known = self.queue.auth().permit();
+        drop(self.read_index().await);
+        let auth = self.queue.auth();
+        match who {
+            _ if auth.permit() == known => Err(rejected),
+            // Users or roles have changed, but the caller's credential is still valid. Repeat the
+            // check as if the caller had been identified at the new auth revision.
+            Credential::User(Principal { user, revision })
+                if auth.is_token_valid(user, *revision) =>
+            {
+                let (user, revision) = (Arc::clone(user), auth.revision());
+                self.permit(&Credential::User(Principal { user, revision }), check)
+            }
+            who => self.permit(who, check),
+        }
+    }
+
+    /// Authorizes a put, delete or transaction, including the keys attached to its leases. If an
+    /// alarm would also reject the request, the alarm takes precedence.
+    pub(crate) async fn permit_write(
+        &self,
+        who: &Credential,
+        request: &Request,
+    ) -> Result<Permit, Status> {
+        let check = |auth: &Store, by: Option<&Principal>| match request {
+            Request::Put(put) => auth.check_put(by, put),
+            Request::DeleteRange(delete) => auth.check_delete(by, delete),
+            // One that names no key needs no permission, but it still takes the engine's time.
+            Request::Txn(txn) => auth
+                .check_authenticated(by)
+                .and_then(|()| auth.check_txn(by, txn))
+                .or_else(|denied| if *txn == Default::default() { Ok(()) } else { Err(denied) }),
+            other => unreachable!("{other:?} is not a write"),
+        };
+        let permitted = self.permit_latest(who, check).await;
+        match permitted {
+            Ok(permit) if matches!(who, Credential::Anonymous) => Ok(permit),
+            Ok(permit) if request.attached_leases().is_empty() => Ok(permit),
+            permitted => Box::pin(self.permit_leases(who, request, permitted)).await,
+        }
+    }
+
+    /// The slow path of [`Api::permit_write`]. A user who attaches a key to a lease can also revoke
+    /// the lease, deleting all its keys, so they need write access to all of them.
+    async fn permit_leases(
+        &self,
+        who: &Credential,
+        request: &Request,
+        permitted: Result<Permit, Status>,
+    ) -> Result<Permit, Status> {
+        let leases = request.attached_leases();
+        let permitted = match permitted {
+            Ok(permit) if !leases.is_empty() => {
+                self.check_lease_keys(who, Access::Write, Some(leases)).await.map(|_| permit)
+            }
+            permitted => permitted,
+        };
+        match permitted {
+            Err(status) if status != Status::INVALID_AUTH_TOKEN => {
+                let rejected = self.alarms().await?.rejection(request);
+                Err(rejected.map_or(status, Status::from))
+            }
+            permitted => permitted,
+        }
+    }
+
+    /// Checks that the caller has `access` to all keys of `leases` (of all leases if `None`). Also
+    /// returns the key ranges that the caller may not access.
+    ///
+    /// Fails with [`Status::PERMISSION_DENIED`] if a key is forbidden. Other permission errors are
+    /// reported only if the leases have keys.
+    pub(crate) async fn check_lease_keys(
+        &self,
+        who: &Credential,
+        access: Access,
+        leases: Option<Vec<LeaseId>>,
+    ) -> Result<(Permit, Arc<ForbiddenKeys>), Status> {
+        let (permit, forbidden) = self.forbidden(who, access)?;
+        if !forbidden.ranges.is_empty() {
+            let forbidden = Arc::clone(&forbidden);
+            self.call_for_header(permit, Request::CheckLeaseKeys { leases, forbidden }).await?;
+            self.queue.auth().admit(permit)?;
+        }
+        Ok((permit, forbidden))
+    }
+
+    /// Returns the key ranges to which the caller does not have `access`.
+    pub(crate) fn forbidden(
+        &self,
+        who: &Credential,
+        access: Access,
+    ) -> Result<(Permit, Arc<ForbiddenKeys>), Status> {
+        let principal = who.principal()?;
+        let auth = self.queue.auth();
+        Ok((auth.permit(), Arc::new(auth.forbidden(principal, access))))
+    }
+}

@@ -1,0 +1,286 @@
+//! JSON Web Tokens (RFC 7519) with etcd's claims: user name, auth revision at authentication, and
+//! expiry. Verification needs only the public key, so other systems can issue tokens too.
+//!
+//! This file implements the format. The cryptography comes from a library.
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
+
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaKeyPair};
+use aws_lc_rs::{error::KeyRejected, hmac};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use cored_config::JwtOptions;
+use cored_store::auth::Principal;
+use rustls_pki_types::PrivateKeyDer;
+use rustls_pki_types::pem::{self, PemObject as _};
+use serde_json::Value;
+use signature::{EcdsaSigningAlgorithm, ParsedPublicKey, RsaEncoding, VerificationAlgorithm};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::pem::{Pem, parse_x509_pem};
+use x509_parser::prelude::FromDer as _;
+
+use crate::status::{Code, Status};
+
+/// Verifies tokens, and issues them if there is a private key.
+pub struct Jwt {
+    method: &'static str,
+    signer: Option<Signer>,
+    verifier: Verifier,
+    ttl: Duration,
+}
+
+enum Signer {
+    Hmac(hmac::Key),
+    Rsa(RsaKeyPair, &'static dyn RsaEncoding),
+    Ecdsa(EcdsaKeyPair),
+    Ed25519(Ed25519KeyPair),
+}
+
+enum Verifier {
+    Hmac(hmac::Key),
+    Key(ParsedPublicKey),
+}
+
+/// Invalid `--auth-token` options. Where etcd has the same check, the message matches etcd's.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("auth: invalid auth signature method")]
+    Method,
+    /// There is no key, or no private key for HMAC.
+    #[error("auth: missing key data")]
+    NoKey,
+    #[error("auth: public and private keys don't match")]
+    Mismatch,
+    #[error("open {path}: {source}")]
+    File { path: PathBuf, source: io::Error },
+    /// The file contains no PEM-encoded key.
+    #[error("{path} contains no key: {source}")]
+    Pem { path: PathBuf, source: pem::Error },
+    #[error("{path}: invalid key for {method}: {source}")]
+    Key { path: PathBuf, method: &'static str, source: KeyRejected },
+}
+
+/// A family of signature methods, with the crypto library's parameters.
+enum Family {
+    Hmac(hmac::Algorithm),
+    Rsa(&'static dyn RsaEncoding),
+    Ecdsa(&'static EcdsaSigningAlgorithm),
+    Ed25519,
+}
+
+fn method(name: &str) -> Option<(&'static str, Family, &'static dyn VerificationAlgorithm)> {
+    use Family::{Ecdsa, Ed25519, Hmac, Rsa};
+    // HMAC has no public key, so its verification algorithm is an unused placeholder.
+    Some(match name {
+        "HS256" => ("HS256", Hmac(hmac::HMAC_SHA256), &signature::ED25519),
+        "HS384" => ("HS384", Hmac(hmac::HMAC_SHA384), &signature::ED25519),
+        "HS512" => ("HS512", Hmac(hmac::HMAC_SHA512), &signature::ED25519),
+        "RS256" => {
+            ("RS256", Rsa(&signature::RSA_PKCS1_SHA256), &signature::RSA_PKCS1_2048_8192_SHA256)
+        }
+        "RS384" => {
+            ("RS384", Rsa(&signature::RSA_PKCS1_SHA384), &signature::RSA_PKCS1_2048_8192_SHA384)
+        }
+        "RS512" => {
+            ("RS512", Rsa(&signature::RSA_PKCS1_SHA512), &signature::RSA_PKCS1_2048_8192_SHA512)
+        }
+        "PS256" => ("PS256", Rsa(&signature::RSA_PSS_SHA256), &signature::RSA_PSS_2048_8192_SHA256),
+        "PS384" => ("PS384", Rsa(&signature::RSA_PSS_SHA384), &signature::RSA_PSS_2048_8192_SHA384),
+        "PS512" => ("PS512", Rsa(&signature::RSA_PSS_SHA512), &signature::RSA_PSS_2048_8192_SHA512),
+        "ES256" => (
+            "ES256",
+            Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
+            &signature::ECDSA_P256_SHA256_FIXED,
+        ),
+        "ES384" => (
+            "ES384",
+            Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
+            &signature::ECDSA_P384_SHA384_FIXED,
+        ),
+        "ES512" => (
+            "ES512",
+            Ecdsa(&signature::ECDSA_P521_SHA512_FIXED_SIGNING),
+            &signature::ECDSA_P521_SHA512_FIXED,
+        ),
+        "EdDSA" => ("EdDSA", Ed25519, &signature::ED25519),
+        _ => return None,
+    })
+}
+
+impl Jwt {
+    pub fn open(options: &JwtOptions) -> Result<Jwt, Error> {
+        let (method, family, verification) = method(&options.method).ok_or(Error::Method)?;
+        let ttl = options.ttl;
+        let read = |path: &PathBuf| {
+            fs::read(path).map_err(|source| Error::File { path: path.clone(), source })
+        };
+        let private =
+            options.private_key.as_ref().map(|path| Ok((path, read(path)?))).transpose()?;
+        let public = options.public_key.as_ref().map(|path| Ok((path, read(path)?))).transpose()?;
+        if let Family::Hmac(algorithm) = family {
+            let secret = private.map(|(_, secret)| secret).filter(|secret| !secret.is_empty());
+            let key = hmac::Key::new(algorithm, &secret.ok_or(Error::NoKey)?);
+            let (signer, verifier) = (Some(Signer::Hmac(key.clone())), Verifier::Hmac(key));
+            return Ok(Jwt { method, signer, verifier, ttl });
+        }
+        let rejected = |path: &PathBuf| {
+            let path = path.clone();
+            move |source| Error::Key { path, method, source }
+        };
+        let signer = match private {
+            Some((path, pem)) => Some(family.signer(&pem).map_err(|error| match error {
+                KeyError::Pem(source) => Error::Pem { path: path.clone(), source },
+                KeyError::Key(source) => rejected(path)(source),
+            })?),
+            None => None,
+        };
+        let own = signer.as_ref().and_then(Signer::public_key);
+        let given = match public {
+            Some((path, pem)) => {
+                let source = pem::Error::NoItemsFound;
+                let der =
+                    public_key(&pem).ok_or_else(|| Error::Pem { path: path.clone(), source })?;
+                Some(ParsedPublicKey::new(verification, &der).map_err(rejected(path))?)
+            }
+            None => None,
+        };
+        let derived = own.map(|own| ParsedPublicKey::new(verification, own));
+        let derived = derived.transpose().expect("the public part of a valid key is valid");
+        let jwt = |verifier| Jwt { method, signer, verifier: Verifier::Key(verifier), ttl };
+        match (derived, given) {
+            (None, None) => Err(Error::NoKey),
+            (Some(key), None) | (None, Some(key)) => Ok(jwt(key)),
+            (Some(_), Some(given)) => {
+                let jwt = jwt(given);
+                let matches = jwt.sign("", 0).is_ok_and(|token| jwt.verify(&token).is_some());
+                if matches { Ok(jwt) } else { Err(Error::Mismatch) }
+            }
+        }
+    }
+
+    /// Whether signatures need a key pair. An HMAC costs about as much as reading the token.
+    pub fn is_slow(&self) -> bool {
+        matches!(self.verifier, Verifier::Key(_))
+    }
+
+    /// Issues a token for `user`. Fails if there is no private key.
+    pub fn sign(&self, user: &str, auth_revision: u64) -> Result<String, Status> {
+        let verify_only = "auth: token signing attempted with verify-only key";
+        let signer = self.signer.as_ref().ok_or(Status::fixed(Code::Unknown, verify_only))?;
+        let header = serde_json::json!({ "alg": self.method, "typ": "JWT" });
+        let expiry_s = (unix_time() + self.ttl).as_secs();
+        let claims =
+            serde_json::json!({ "username": user, "revision": auth_revision, "exp": expiry_s });
+        let mut token =
+            BASE64.encode(header.to_string()) + "." + &BASE64.encode(claims.to_string());
+        let signature = signer.sign(token.as_bytes());
+        token.push('.');
+        token.push_str(&BASE64.encode(signature));
+        Ok(token)
+    }
+
+    /// Returns the token's user and remaining lifetime, or `None` if the token is invalid.
+    pub fn verify(&self, token: &str) -> Option<(Principal, Duration)> {
+        let (message, signature) = token.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        let json = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
+        // The cheap checks come first.
+        if json(header)?.get("alg")? != self.method {
+            return None;
+        }
+        let claims = json(claims)?;
+        let user = claims.get("username")?.as_str()?;
+        // Other issuers may write integers with a decimal point.
+        let revision = claims.get("revision")?.as_f64()? as u64;
+        let now = unix_time();
+        let has_started = |name| match claims.get(name) {
+            Some(at) => at.as_f64().is_some_and(|at| at <= now.as_secs_f64()),
+            None => true,
+        };
+        let left = match claims.get("exp") {
+            Some(end) => Duration::try_from_secs_f64(end.as_f64()?).ok()?.checked_sub(now)?,
+            None => Duration::MAX,
+        };
+        if left.is_zero() || !has_started("nbf") {
+            return None;
+        }
+        let signature = BASE64.decode(signature).ok()?;
+        let genuine = match &self.verifier {
+            Verifier::Hmac(key) => hmac::verify(key, message.as_bytes(), &signature).is_ok(),
+            Verifier::Key(key) => key.verify_sig(message.as_bytes(), &signature).is_ok(),
+        };
+        genuine.then(|| (Principal { user: user.into(), revision }, left))
+    }
+}
+
+/// Extracts the public key from a PEM file. Like etcd, accepts PKIX, PKCS #1 or a certificate.
+fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
+    let (_, Pem { contents, .. }) = parse_x509_pem(pem).ok()?;
+    let certificate = X509Certificate::from_der(&contents).ok();
+    Some(certificate.map_or_else(|| contents.clone(), |(_, it)| it.public_key().raw.to_vec()))
+}
+
+enum KeyError {
+    Pem(pem::Error),
+    Key(KeyRejected),
+}
+
+impl Family {
+    fn signer(&self, pem: &[u8]) -> Result<Signer, KeyError> {
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(KeyError::Pem)?;
+        let der = key.secret_der();
+        let is_pkcs8 = matches!(key, PrivateKeyDer::Pkcs8(_));
+        let signer = match self {
+            Family::Hmac(_) => unreachable!("an HMAC key is not in PEM format"),
+            Family::Rsa(encoding) => {
+                let pair = match is_pkcs8 {
+                    true => RsaKeyPair::from_pkcs8(der),
+                    false => RsaKeyPair::from_der(der),
+                };
+                pair.map(|pair| Signer::Rsa(pair, *encoding))
+            }
+            Family::Ecdsa(algorithm) => match is_pkcs8 {
+                true => EcdsaKeyPair::from_pkcs8(algorithm, der),
+                false => EcdsaKeyPair::from_private_key_der(algorithm, der),
+            }
+            .map(Signer::Ecdsa),
+            Family::Ed25519 => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(Signer::Ed25519),
+        };
+        signer.map_err(KeyError::Key)
+    }
+}
+
+impl Signer {
+    fn sign(&self, message: &[u8]) -> Vec<u8> {
+        let random = SystemRandom::new();
+        let signed = match self {
+            Signer::Hmac(key) => return hmac::sign(key, message).as_ref().to_vec(),
+            Signer::Ed25519(pair) => return pair.sign(message).as_ref().to_vec(),
+            Signer::Ecdsa(pair) => pair.sign(&random, message).map(|it| it.as_ref().to_vec()),
+            Signer::Rsa(pair, encoding) => {
+                let mut signature = vec![0; pair.public_modulus_len()];
+                pair.sign(*encoding, &random, message, &mut signature).map(|()| signature)
+            }
+        };
+        signed.expect("the key was validated on load")
+    }
+
+    fn public_key(&self) -> Option<&[u8]> {
+        match self {
+            Signer::Hmac(_) => None,
+            Signer::Rsa(pair, _) => Some(pair.public_key().as_ref()),
+            Signer::Ecdsa(pair) => Some(pair.public_key().as_ref()),
+            Signer::Ed25519(pair) => Some(pair.public_key().as_ref()),
+        }
+    }
+}
+
+fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,207 @@
+//! Auth tokens, which clients send with every call. Each core caches the token-to-user mapping, so
+//! most requests need neither a lock nor a signature check.
+
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+
+use cored_store::auth::{IssuedToken, Principal, Store};
+
+use crate::auth::jwt::Jwt;
+use crate::auth::sessions::{self, Sessions, TokenArrival};
+use crate::status::Status;
+
+/// The cache is cleared when it exceeds this many tokens.
+const CACHED_MAX: usize = 100_000;
+
+/// How long a standby remembers that its source has accepted a token. That only allows large
+/// requests, which the source still authorizes.
+const AT_SOURCE_MS: u64 = 60_000;
+
+/// Issues and verifies tokens for all cores, as configured by `--auth-token`.
+pub enum Issuer {
+    /// No tokens. Only certificates identify clients.
+    None,
+    /// Random tokens that the member stores.
+    Simple(Sessions),
+    Jwt(Jwt),
+}
+
+impl Issuer {
+    /// Issues a token for a user who authenticated at `auth_revision`. Also returns an
+    /// [`IssuedToken`] if the token must be broadcast to the other members. Fails if tokens are
+    /// disabled or there is no private key.
+    pub fn issue(
+        &self,
+        user: &str,
+        auth_revision: u64,
+        revision: i64,
+        now_ms: u64,
+    ) -> Result<(String, Option<IssuedToken>), Status> {
+        match self {
+            Issuer::None => Err(Status::AUTH_FAILED),
+            Issuer::Simple(_) => {
+                let token = sessions::token(revision);
+                let issued =
+                    IssuedToken { token: token.clone(), user: user.into(), since: auth_revision };
+                self.learn(issued.clone(), now_ms);
+                Ok((token, Some(issued)))
+            }
+            Issuer::Jwt(jwt) => Ok((jwt.sign(user, auth_revision)?, None)),
+        }
+    }
+
+    /// Registers a simple token issued by this or another member.
+    pub fn learn(&self, issued: IssuedToken, now_ms: u64) {
+        if let Issuer::Simple(sessions) = self {
+            sessions.add(issued.token, &issued.user, issued.since, now_ms);
+        }
+    }
+
+    /// Waits for another member to send this token; see [`TokenArrival`]. Returns `None` if it is
+    /// not the kind of token that members broadcast.
+    pub(crate) fn arrival<'a>(&'a self, token: &'a str) -> Option<TokenArrival<'a>> {
+        match self {
+            Issuer::Simple(sessions) => sessions.arrival(token),
+            Issuer::None | Issuer::Jwt(_) => None,
+        }
+    }
+
+    /// Whether issuing or verifying a token must not run on a core.
+    pub fn is_slow(&self) -> bool {
+        matches!(self, Issuer::Jwt(jwt) if jwt.is_slow())
+    }
+
+    /// Checks a JWT's signature and expiry.
+    pub(crate) fn verify(&self, token: &str, now_ms: u64) -> Option<SignedToken> {
+        let Issuer::Jwt(jwt) = self else { return None };
+        let (principal, left) = jwt.verify(token)?;
+        let left_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+        Some(SignedToken { principal, until_ms: now_ms.saturating_add(left_ms) })
+    }
+}
+
+/// The claims of a JWT whose signature is valid.
+#[derive(Clone, Debug)]
+pub struct SignedToken {
+    principal: Principal,
+    until_ms: u64,
+}
+
+impl SignedToken {
+    pub(crate) fn principal(&self, auth: &Store, now_ms: u64) -> Option<Principal> {
+        // A token from a later auth revision cannot be checked against this member's users yet, so
+        // only older tokens can be rejected here.
+        let Principal { user, revision } = &self.principal;
+        let is_valid = *revision > auth.revision() || auth.is_token_valid(user, *revision);
+        (is_valid && now_ms < self.until_ms).then(|| self.principal.clone())
+    }
+}
+
+pub(crate) struct TokenCache {
+    issuer: Arc<Issuer>,
+    known: RefCell<CacheState>,
+    salts: RandomState,
+}
+
+#[derive(Default)]
+struct CacheState {
+    /// The auth revision at which `tokens` were looked up.
+    revision: u64,
+    /// Simple tokens, each with the time until which it may be cached.
+    tokens: HashMap<String, (Principal, u64)>,
+    signed: HashMap<String, SignedToken>,
+    /// Hashes of signed tokens rejected in the current second. Verifying them again would be
+    /// expensive.
+    rejected: HashSet<u64>,
+    second: u64,
+    /// Hashes of tokens that a standby's source has accepted, and when that must be checked again.
+    at_source: HashMap<u64, u64>,
+    /// Hashes of tokens that the source has issued through this core, and their users.
+    source_users: HashMap<u64, Arc<str>>,
+}
+
+impl TokenCache {
+    pub(crate) fn new(issuer: Arc<Issuer>) -> TokenCache {
+        TokenCache { issuer, known: RefCell::default(), salts: RandomState::new() }
+    }
+
+    pub(crate) fn issuer(&self) -> &Arc<Issuer> {
+        &self.issuer
+    }
+
+    /// Looks up a simple token.
+    pub(crate) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
+        let Issuer::Simple(sessions) = &*self.issuer else { return None };
+        let mut known = self.known.borrow_mut();
+        if known.revision != auth.revision() || known.tokens.len() > CACHED_MAX {
+            (known.revision, known.tokens) = (auth.revision(), HashMap::new());
+        }
+        if let Some((principal, until_ms)) = known.tokens.get(token)
+            && now_ms < *until_ms
+        {
+            return Some(principal.clone());
+        }
+        known.tokens.remove(token);
+        let user = sessions.find(token, auth, now_ms)?.user;
+        let principal = Principal { user, revision: auth.revision() };
+        known.tokens.insert(token.to_owned(), (principal.clone(), now_ms + sessions.grace_ms()));
+        Some(principal)
+    }
+
+    /// Returns the result of [`Issuer::verify`], or `None` if that must be called.
+    pub(crate) fn verified(&self, token: &str, now_ms: u64) -> Option<Option<SignedToken>> {
+        if !matches!(*self.issuer, Issuer::Jwt(_)) {
+            return Some(None);
+        }
+        let mut known = self.known.borrow_mut();
+        if let Some(signed) = known.signed.get(token) {
+            return Some(Some(signed.clone()));
+        }
+        if std::mem::replace(&mut known.second, now_ms / 1000) != now_ms / 1000 {
+            known.rejected.clear();
+        }
+        known.rejected.contains(&self.salts.hash_one(token)).then_some(None)
+    }
+
+    pub(crate) fn set_verified(&self, token: &str, signed: Option<SignedToken>) {
+        let mut known = self.known.borrow_mut();
+        if known.signed.len() > CACHED_MAX {
+            known.signed.clear();
+        }
+        match signed {
+            Some(signed) => drop(known.signed.insert(token.to_owned(), signed)),
+            None => drop(known.rejected.insert(self.salts.hash_one(token))),
+        }
+    }
+
+    pub(crate) fn is_known_at_source(&self, token: &str, now_ms: u64) -> bool {
+        let until_ms = self.known.borrow().at_source.get(&self.salts.hash_one(token)).copied();
+        until_ms.is_some_and(|until_ms| now_ms < until_ms)
+    }
+
+    pub(crate) fn set_known_at_source(&self, token: &str, now_ms: u64) {
+        let at_source = &mut self.known.borrow_mut().at_source;
+        if at_source.len() > CACHED_MAX {
+            at_source.clear();
+        }
+        at_source.insert(self.salts.hash_one(token), now_ms + AT_SOURCE_MS);
+    }
+
+    /// The user who got this token from the source. It may have expired, so it authorizes nothing.
+    pub(crate) fn source_user(&self, token: &str) -> Option<Arc<str>> {
+        self.known.borrow().source_users.get(&self.salts.hash_one(token)).cloned()
+    }
+
+    pub(crate) fn set_source_user(&self, token: &str, user: &str) {
+        let users = &mut self.known.borrow_mut().source_users;
+        if users.len() > CACHED_MAX {
+            users.clear();
+        }
+        users.insert(self.salts.hash_one(token), user.into());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,226 @@
+//! The `/debug` endpoints.
+//!
+//! - `/debug/hot`: the most requested keys, as JSON.
+//! - `/debug/slow`: the slowest requests, as JSON.
+//! - `/debug/pprof/profile`: a CPU profile.
+//! - `/debug/follow` and `/debug/take-over`: see [`Command`].
+//! - `/debug/reseed?cluster=ID&members=LIST`: restarts a member of this standby without its data.
+//! - `/debug/archived`: tells the metrics that an archive or a native backup is up to date.
+//!
+//! Keys and addresses are sensitive, so these require the root role if auth is enabled.
+
+use std::cmp::Reverse;
+use std::time::{Duration, Instant, SystemTime};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use cored_metrics::hot_keys::{self, Rate};
+use cored_metrics::slow_requests::{self, SlowRequest};
+use cored_store::auth::Store;
+use serde_json::{Value, json};
+
+use crate::http::endpoints::{JSON, Page, TEXT, decoded, values};
+use crate::status::{Code, Status};
+use crate::upstream::Command;
+use crate::{Api, Caller, ProfileFormat, ProfileFuture};
+
+/// Default and maximum profile duration.
+const PROFILE_S: u64 = 30;
+const PROFILE_MAX_S: u64 = 300;
+
+impl Api {
+    /// Serves `/debug/<name>`. Returns `None` if there is no such endpoint.
+    pub(crate) async fn debug_page(
+        &self,
+        name: &str,
+        query: &str,
+        caller: &Caller,
+    ) -> Option<Page> {
+        let profile = self.settings.profile.filter(|_| name == "pprof/profile");
+        let command = self.settings.source.as_ref().and_then(|_| follow_command(name, query));
+        if profile.is_none()
+            && command.is_none()
+            && !matches!(name, "hot" | "slow" | "reseed" | "archived")
+        {
+            return None;
+        }
+        let (status, body) = match self.check_operator(name, caller).await {
+            Ok(()) if name == "hot" => (200, self.hot_page(query)),
+            Ok(()) if name == "slow" => (200, self.slow_page(query)),
+            Ok(()) if name == "archived" => {
+                self.note_backup();
+                (200, json!({}))
+            }
+            Ok(()) if name == "reseed" => match self.reseed(query).await {
+                Ok(()) => (200, json!({})),
+                Err(message) => {
+                    rejection(&Status { code: Code::FailedPrecondition, message: message.into() })
+                }
+            },
+            Ok(()) => match (command, &self.settings.source) {
+                (Some(command), Some(source)) => match source.command(command).await {
+                    Some(report) => (200, report),
+                    None => rejection(&Status::TOO_MANY_REQUESTS),
+                },
+                _ => return Some(profile_page(profile?, query).await),
+            },
+            Err(status) => rejection(&status),
+        };
+        Some(Page { status, content_type: JSON, body: body.to_string().into() })
+    }
+
+    async fn reseed(&self, query: &str) -> Result<(), String> {
+        let source = self.followed().ok_or("this cluster is not a standby")?;
+        // The other members may have been reseeded by an earlier run of the command.
+        if values(query, "cluster").next() != Some(self.queue.identity().cluster_id.to_string()) {
+            return Err("this member belongs to another cluster now".into());
+        }
+        source.reseed(values(query, "members").next().unwrap_or_default()).await
+    }
+
+    /// Checks that the caller has the root role. Unlike the JSON gateway, this accepts client
+    /// certificates, because root may have no password.
+    ///
+    /// A takeover and a reseeding are always audited. The other endpoints are polled.
+    async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
+        let who = self.identify_first(&mut Caller { json: false, ..caller.clone() }, false).await;
+        let checked =
+            self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await;
+        let (method, is_admin) = match name {
+            "take-over" => ("/debug/take-over", true),
+            "reseed" => ("/debug/reseed", true),
+            _ => ("/debug", false),
+        };
+        if let Some(mut entry) = self.audit_action(method, caller, who.user(), is_admin) {
+            entry.finish_stream(&checked);
+        }
+        checked
+    }
+
+    /// Serves `/debug/hot`. The `prefix` parameter restricts the report to keys with that prefix.
+    fn hot_page(&self, query: &str) -> Value {
+        let cores = self.settings.cores.iter().map(|core| &core.hot);
+        let prefix = decoded(query, "prefix").next().unwrap_or_default();
+        let found = hot_keys::report(cores, &prefix, Instant::now());
+        let list = |rates: &[Rate]| rates.iter().map(rate).collect::<Vec<_>>();
+        json!({
+            "reads": rounded(found.all.reads),
+            "writes": rounded(found.all.writes),
+            "keys": list(&found.keys),
+            "ranges": list(&found.ranges),
+        })
+    }
+
+    /// Serves `/debug/slow`. The `since` and `until` parameters (in seconds ago) select requests
+    /// that were running in that window. `limit` keeps only the slowest.
+    fn slow_page(&self, query: &str) -> Value {
+        let cores = self.settings.cores.iter().map(|core| &core.slow);
+        let mut found =
+            slow_requests::report(cores, self.queue.now_ms() / slow_requests::INTERVAL_MS);
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let ago = |name| {
+            let seconds = values(query, name).next()?.parse().ok()?;
+            Some(now.saturating_sub(Duration::try_from_secs_f64(seconds).ok()?))
+        };
+        let (since, until) = (ago("since"), ago("until"));
+        found.retain(|request| {
+            let arrived = Duration::from_millis(request.since_1970_ms);
+            since.is_none_or(|since| arrived + request.took >= since)
+                && until.is_none_or(|until| arrived <= until)
+        });
+        let limit = values(query, "limit").next();
+        if let Some(limit) = limit.and_then(|text| text.parse().ok()) {
+            found.sort_by_key(|request| Reverse(request.took));
+            found.truncate(limit);
+        }
+        json!({ "requests": found.iter().map(request).collect::<Vec<_>>() })
+    }
+}
+
+/// Parses a `follow` or `take-over` request. The frontend accepts the latter only as a POST.
+fn follow_command(name: &str, query: &str) -> Option<Command> {
+    let has = |name| values(query, name).next().is_some();
+    match name {
+        "follow" if has("check") => Some(Command::Check),
+        "follow" => Some(Command::Status),
+        "take-over" if has("without-source") => Some(Command::WithoutSource),
+        "take-over" => Some(Command::TakeOver),
+        _ => None,
+    }
+}
+
+/// Serves a CPU profile. As in Go, `seconds` sets the duration and `debug` selects the text format.
+async fn profile_page(take: fn(Duration, ProfileFormat) -> ProfileFuture, query: &str) -> Page {
+    let seconds = values(query, "seconds").next().and_then(|text| text.parse().ok());
+    let seconds = seconds.filter(|seconds| *seconds > 0).unwrap_or(PROFILE_S).min(PROFILE_MAX_S);
+    let (form, content_type) = match values(query, "debug").next().as_deref() {
+        None | Some("0") => (ProfileFormat::Pprof, "application/octet-stream"),
+        Some(_) => (ProfileFormat::Text, TEXT),
+    };
+    match take(Duration::from_secs(seconds), form).await {
+        Ok(profile) => Page { status: 200, content_type, body: profile.into() },
+        Err(error) => {
+            let body = format!("Could not enable CPU profiling: {error}\n").into();
+            Page { status: 500, content_type: TEXT, body }
+        }
+    }
+}
+
+fn rejection(status: &Status) -> (u16, Value) {
+    let http = match status.code {
+        Code::Unauthenticated => 401,
+        Code::PermissionDenied => 403,
+        _ => 400,
+    };
+    (http, json!({ "code": status.code as u8, "message": status.message }))
+}
+
+fn rate(rate: &Rate) -> Value {
+    let mut fields = json!({
+        "key": BASE64_STANDARD.encode(&rate.key),
+        "reads": rounded(rate.rate.reads),
+        "writes": rounded(rate.rate.writes),
+    });
+    if !rate.range_end.is_empty() {
+        fields["range_end"] = BASE64_STANDARD.encode(&rate.range_end).into();
+    }
+    fields
+}
+
+fn request(request: &SlowRequest) -> Value {
+    let ms = |time: Duration| rounded(time.as_secs_f64() * 1000.0);
+    let parts = request.parts;
+    let mut fields = json!({
+        "time_ms": request.since_1970_ms,
+        "took_ms": ms(request.took),
+        "method": request.method.name(),
+        "key": BASE64_STANDARD.encode(&request.key),
+        "range_end": BASE64_STANDARD.encode(&request.range_end),
+        "request_bytes": request.request_bytes,
+        "answer_bytes": request.response_bytes,
+        "queue_ms": ms(parts.queue),
+        "disk_ms": ms(parts.disk),
+        "replication_ms": ms(parts.replication),
+        "read_ms": ms(parts.read),
+        "reply_ms": ms(parts.reply),
+        "other_ms": ms(parts.other),
+    });
+    let texts = [
+        ("client", request.client.map(|client| client.to_string())),
+        ("user", request.user.as_deref().map(str::to_owned)),
+        ("error", request.error.clone()),
+    ];
+    for (name, text) in texts {
+        if let Some(text) = text {
+            fields[name] = text.into();
+        }
+    }
+    if let Some(keys) = request.keys {
+        fields["keys"] = keys.into();
+    }
+    fields
+}
+
+fn rounded(number: f64) -> f64 {
+    (number * 100.0).round() / 100.0
+}

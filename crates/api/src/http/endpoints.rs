@@ -1,0 +1,278 @@
+//! The `/health`, `/livez`, `/readyz` and `/version` endpoints, with etcd's check names. Also
+//! dispatches `/debug/`. The frontend serves them over HTTP.
+
+use std::fmt::Write as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_config::{ETCD_VERSION, VERSION};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Permit;
+use cored_store::format_version::Release;
+use cored_store::standby::is_fence;
+
+use crate::admission::proxy::FENCED;
+use crate::services::maintenance::{FULL_DISK, alarm_name, is_raised};
+use crate::status::{Code, Status};
+use crate::{Api, Caller, ETCD_CLUSTER_VERSION};
+
+pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
+pub(crate) const JSON: &str = "application/json";
+
+/// An endpoint's HTTP response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    pub status: u16,
+    pub content_type: &'static str,
+    pub body: Bytes,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Check {
+    /// Specific to cored, so it is listed only when it fails.
+    DiskWrite,
+    /// Likewise.
+    Standby,
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+}
+
+impl Check {
+    fn name(self) -> &'static str {
+        match self {
+            Check::DiskWrite => "disk_write",
+            Check::Standby => "standby",
+            Check::DataCorruption => "data_corruption",
+            Check::SerializableRead => "serializable_read",
+            Check::LinearizableRead => "linearizable_read",
+            Check::NonLearner => "non_learner",
+        }
+    }
+}
+
+const LIVE: &[Check] = &[Check::SerializableRead];
+const READY: &[Check] = &[
+    Check::DiskWrite,
+    Check::Standby,
+    Check::DataCorruption,
+    Check::SerializableRead,
+    Check::LinearizableRead,
+    Check::NonLearner,
+];
+
+impl Api {
+    /// Serves `path`. Returns `None` if there is no such endpoint.
+    pub async fn page(self: Rc<Api>, path: String, query: String, caller: Caller) -> Option<Page> {
+        match path.as_str() {
+            "/health" => Some(self.health_page(&query).await),
+            "/version" => Some(version_page(self.queue.version().release)),
+            _ => {
+                let (root, check) = match path.strip_prefix('/')?.split_once('/') {
+                    None => (&path[1..], None),
+                    Some((root, check)) => (root, Some(check)),
+                };
+                let all = match root {
+                    "livez" => LIVE,
+                    "readyz" => READY,
+                    "debug" => return self.debug_page(check?, &query, &caller).await,
+                    _ => return None,
+                };
+                let wanted: Vec<Check> = match check {
+                    Some(name) => vec![*all.iter().find(|check| check.name() == name)?],
+                    None => {
+                        let excluded: Vec<String> = values(&query, "exclude").collect();
+                        let is_included =
+                            |check: &&Check| !excluded.iter().any(|x| x == check.name());
+                        all.iter().filter(is_included).copied().collect()
+                    }
+                };
+                let verbose = values(&query, "verbose").next().is_some();
+                Some(self.checks_page(root, &wanted, verbose).await)
+            }
+        }
+    }
+
+    /// Serves `/health`. Like etcd, checks alarms, then the leader, then a read.
+    async fn health_page(&self, query: &str) -> Page {
+        let serializable = values(query, "serializable").next().as_deref() == Some("true");
+        let excluded: Vec<String> = values(query, "exclude").collect();
+        let status = self.engine_status().await.map(|(_, status)| status).unwrap_or_default();
+        let is_included = |name: &str| !excluded.iter().any(|excluded| excluded == name);
+        let alarm = status.alarms.iter().find(|alarm| is_included(&alarm_name(alarm.alarm)));
+        let reason = if alarm.is_some_and(is_fence) {
+            Some("ALARM FENCED".to_owned())
+        } else if let Some(alarm) = alarm {
+            let known = pb::AlarmType::try_from(alarm.alarm);
+            Some(format!("ALARM {}", known.map_or("UNKNOWN", |known| known.as_str_name())))
+        } else if !serializable && status.leader == 0 {
+            Some("RAFT NO LEADER".to_owned())
+        } else if let Some(stall) = self.disk_stall().filter(|_| !serializable) {
+            Some(format!("DISK ERROR:{stall}"))
+        } else {
+            let failed = self.read(serializable).await.err();
+            failed.map(|status| format!("RANGE ERROR:{}", status.message))
+        };
+        let healthy = reason.is_none();
+        let reason = reason.or_else(|| status.is_disk_full.then(|| FULL_DISK.to_owned()));
+        let counts = &self.metrics.health;
+        if healthy {
+            counts.success.add(1)
+        } else {
+            counts.error.add(1)
+        }
+        let mut body = serde_json::json!({
+            "health": if healthy { "true" } else { "false" },
+            "reason": reason.unwrap_or_default(),
+        })
+        .to_string();
+        if !healthy {
+            body.push('\n');
+        }
+        Page { status: if healthy { 200 } else { 503 }, content_type: TEXT, body: body.into() }
+    }
+
+    async fn checks_page(&self, root: &str, checks: &[Check], verbose: bool) -> Page {
+        let (mut lines, mut status) = (String::new(), 200);
+        for &check in checks {
+            // Without a leader, a member that crashed mid-write may be unable to serve even
+            // serializable reads. `/livez` must still pass, because a restart would not help.
+            let is_skipped = root == "livez" && self.has_no_leader().await;
+            let result = if is_skipped { Ok(()) } else { self.run_check(check).await };
+            if matches!(check, Check::DiskWrite | Check::Standby) && result.is_ok() {
+                continue;
+            }
+            self.count(root, check, result.is_ok());
+            let line = match result {
+                Ok(()) => writeln!(lines, "[+]{} ok", check.name()),
+                Err(error) => {
+                    status = 503;
+                    writeln!(lines, "[-]{} failed: {}", check.name(), error.message)
+                }
+            };
+            line.expect("a String grows");
+            if matches!(check, Check::DiskWrite | Check::Standby) {
+                // The other checks could wait for the disk or the source until the client times out,
+                // and it would never see this failure.
+                break;
+            }
+        }
+        let body = match (status, verbose) {
+            (200, true) => lines + "ok\n",
+            (200, false) => "ok\n".to_owned(),
+            // After a failure, the list is followed by an empty line.
+            _ => lines + "\n",
+        };
+        Page { status, content_type: TEXT, body: body.into() }
+    }
+
+    fn count(&self, root: &str, check: Check, holds: bool) {
+        let at = cored_metrics::CHECKS.iter().position(|known| *known == (root, check.name()));
+        let counts = &self.metrics.checks[at.expect("every check has a metric")];
+        if holds { counts.success.add(1) } else { counts.error.add(1) }
+    }
+
+    async fn has_no_leader(&self) -> bool {
+        self.engine_status().await.is_ok_and(|(_, status)| status.leader == 0)
+    }
+
+    async fn run_check(&self, check: Check) -> Result<(), Status> {
+        match check {
+            Check::DiskWrite => match self.disk_stall() {
+                Some(stall) => Err(Status { code: Code::Unavailable, message: stall.into() }),
+                None => Ok(()),
+            },
+            Check::Standby => self.check_standby(),
+            Check::DataCorruption if self.queue.is_fenced() => Err(FENCED),
+            Check::SerializableRead => self.read(true).await,
+            Check::LinearizableRead => self.read(false).await,
+            Check::DataCorruption => {
+                let status =
+                    self.engine_status().await.map(|(_, status)| status).unwrap_or_default();
+                let corrupt = pb::AlarmType::Corrupt;
+                if is_raised(&status.alarms, corrupt) {
+                    let message = format!("alarm activated: {}", corrupt.as_str_name());
+                    return Err(Status { code: Code::DataLoss, message: message.into() });
+                }
+                Ok(())
+            }
+            Check::NonLearner => {
+                let status =
+                    self.engine_status().await.map(|(_, status)| status).unwrap_or_default();
+                match self.is_learner(&status) {
+                    true => Err(Status::fixed(Code::FailedPrecondition, "member is a learner")),
+                    false => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Returns an error message if a WAL write has been pending for an election timeout.
+    pub(crate) fn disk_stall(&self) -> Option<String> {
+        let took_ms = cored_metrics::unfinished_write_ms(&self.settings.cores, self.queue.now_ms());
+        let took = Duration::from_millis(took_ms);
+        (took >= self.settings.election)
+            .then(|| format!("a disk write on this member has been stalled for {took:.1?}"))
+    }
+
+    async fn read(&self, serializable: bool) -> Result<(), Status> {
+        let key = Bytes::from_static(b"\0");
+        let range =
+            pb::RangeRequest { key, limit: 1, keys_only: true, serializable, ..Default::default() };
+        match self.read_at_source(&range).await {
+            Some(read) => read,
+            None => self.call_range(Permit::MEMBER, range).await.map(drop),
+        }
+    }
+}
+
+fn version_page(cluster: Release) -> Page {
+    let body = serde_json::json!({
+        "etcdserver": ETCD_VERSION,
+        "etcdcluster": ETCD_CLUSTER_VERSION,
+        "storage": ETCD_CLUSTER_VERSION,
+        "cored": VERSION,
+        "coredcluster": cluster.to_string(),
+    });
+    Page { status: 200, content_type: JSON, body: body.to_string().into() }
+}
+
+/// Returns a query parameter's values, skipping those that are not UTF-8.
+pub fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = String> + 'a {
+    decoded(query, name).filter_map(|value| String::from_utf8(value).ok())
+}
+
+/// Returns a query parameter's percent-decoded values.
+pub(crate) fn decoded<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = Vec<u8>> + 'a {
+    query.split('&').filter_map(move |pair| {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (unescape(key)? == name.as_bytes()).then_some(())?;
+        unescape(value)
+    })
+}
+
+/// Decodes percent escapes and `+`. Returns `None` for an invalid escape; Go also ignores such
+/// parameters.
+fn unescape(text: &str) -> Option<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [first, tail @ ..] = rest {
+        rest = tail;
+        match first {
+            b'+' => bytes.push(b' '),
+            b'%' => {
+                let digits = std::str::from_utf8(rest.get(..2)?).ok()?;
+                let proper = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+                bytes.push(proper.then(|| u8::from_str_radix(digits, 16).ok())??);
+                rest = &rest[2..];
+            }
+            other => bytes.push(*other),
+        }
+    }
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,271 @@
+//! Serves ranges that are too large to read in one turn. The range is read in *slices*, one engine
+//! request each, at a revision that is pinned against garbage collection. There are two passes over
+//! the *rows* (key-value pairs): one to compute the response length for the gRPC frame header, and
+//! one while the client receives them. Even the largest response thus needs little memory, and
+//! other clients are served between slices. [`Sorter`] handles sort orders other than key order.
+
+use std::fmt;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use cored_engine::request::{
+    Error, LargeRange, RangeReply, ReadLimits, ReplyBody, Request, Slice, SliceOutput, SliceReply,
+};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Permit;
+use cored_store::sizes::MESSAGE_BYTES_MAX;
+use cored_store::txn::{self, TxnError};
+use cored_store::types::KeyRange;
+use futures_lite::stream::{self, Stream, StreamExt};
+
+use crate::ranges::sorted::{Sorter, WINDOW_BYTES_MIN};
+use crate::request_queue::RequestQueue;
+use crate::shares::response_memory::{Account, Reservation};
+use crate::status::{PIN_REVOKED, Status};
+
+/// Memory reserved for a range once the engine reports an unusually large row in it. The size
+/// limits a core to sending five such ranges at a time.
+const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
+
+/// Time limit for receiving a large response, whose pinned revision blocks garbage collection.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The encoded response to a unary call.
+#[derive(Debug)]
+pub enum Response {
+    /// A single buffer, with the memory reserved until it has been sent.
+    Whole(Bytes, Reservation),
+    /// Chunks that are produced as the client receives them.
+    Large(LargeResponse),
+}
+
+impl From<Bytes> for Response {
+    fn from(message: Bytes) -> Response {
+        Response::Whole(message, Reservation::default())
+    }
+}
+
+impl Response {
+    /// Wraps a message and resizes its reservation to fit.
+    pub(crate) fn whole(message: Bytes, held: Reservation) -> Response {
+        let held = held.start_sending(message.len());
+        Response::Whole(message, held)
+    }
+}
+
+/// An encoded response that is streamed in chunks.
+pub struct LargeResponse {
+    pub len_bytes: u32,
+    /// Chunks end after a field (at any depth) or after an embedded message's length prefix, never
+    /// inside a row. The items of a repeated field are contiguous. An error terminates the stream.
+    pub chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+}
+
+impl fmt::Debug for LargeResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LargeResponse").field("len_bytes", &self.len_bytes).finish_non_exhaustive()
+    }
+}
+
+/// The rows of a range that is read in slices.
+pub(crate) struct Rows {
+    reader: Reader,
+    rest: Remainder,
+    /// Replaces `rest` for a sorted range, once the first pass is done.
+    sorter: Option<Sorter>,
+}
+
+/// Reads slices of a range at its pinned revision.
+pub(crate) struct Reader {
+    queue: Rc<RequestQueue>,
+    range: LargeRange,
+    pub(crate) held: Reservation,
+    /// Whether `held` has grown to [`LARGE_ROW_RESERVATION_BYTES`].
+    allows_large_rows: bool,
+    began: Instant,
+}
+
+#[derive(Clone)]
+struct Remainder {
+    /// The remaining keys; `None` at the end of the range.
+    keys: Option<KeyRange>,
+    /// Rows left until the limit.
+    rows: usize,
+}
+
+/// A response's `count` and `more` fields, and the encoded size of its rows.
+pub(crate) struct RangeSummary {
+    pub(crate) count: i64,
+    pub(crate) more: bool,
+    pub(crate) rows_bytes: u64,
+}
+
+impl Rows {
+    /// Starts reading a range, first reserving memory for its slices with [`Account::reserve`].
+    pub(crate) async fn new(
+        queue: &Rc<RequestQueue>,
+        range: LargeRange,
+        memory: &Account,
+    ) -> Result<Rows, Status> {
+        let bytes =
+            if needs_sorting(&range.request) { WINDOW_BYTES_MIN } else { ReadLimits::RANGE.bytes };
+        let held = memory.reserve(bytes).await;
+        Ok(Rows::with(queue, range, held))
+    }
+
+    pub(crate) fn with(queue: &Rc<RequestQueue>, range: LargeRange, held: Reservation) -> Rows {
+        let request = &range.request;
+        let rows = match request.limit {
+            _ if request.count_only => 0,
+            limit @ 1.. => limit as usize,
+            _ => usize::MAX,
+        };
+        let keys = Some(KeyRange::from_request(&request.key, &request.range_end));
+        let reader = Reader {
+            queue: Rc::clone(queue),
+            range,
+            held,
+            allows_large_rows: false,
+            began: Instant::now(),
+        };
+        Rows { reader, rest: Remainder { keys, rows }, sorter: None }
+    }
+
+    pub(crate) fn into_held(self) -> Reservation {
+        self.reader.held
+    }
+
+    /// The first pass: computes the range's summary. `rows_bytes` is valid only if `lengths` is
+    /// set. Fails with [`Status::RESPONSE_TOO_LARGE`] if the rows do not fit in one message.
+    pub(crate) async fn measure(&mut self, lengths: bool) -> Result<RangeSummary, Status> {
+        let (request, count) = (self.reader.request(), self.reader.range.count);
+        if needs_sorting(request) {
+            return self.measure_sorted(lengths).await;
+        }
+        let (mut rest, limit) = (self.rest.clone(), self.rest.rows);
+        let filters = txn::is_filtered(request);
+        let (mut keys, mut rows, mut rows_bytes) = (0, 0, 0);
+        // With a filter, `more` is known only after finding one row beyond `limit`.
+        while rest.keys.is_some()
+            && (count.is_none() || lengths && (rows < limit || filters && rows == limit))
+        {
+            let sliced = self.reader.slice(&mut rest.keys, rest.rows, SliceOutput::Length).await?;
+            keys += sliced.keys;
+            rows += sliced.rows;
+            rows_bytes += sliced.bytes;
+            rest.rows = rest.rows.saturating_sub(sliced.rows);
+            if lengths && rows_bytes > MESSAGE_BYTES_MAX as u64 {
+                return Err(Status::RESPONSE_TOO_LARGE);
+            }
+        }
+        let count = count.unwrap_or(keys as i64);
+        let found = if filters { rows } else { count as usize };
+        Ok(RangeSummary { count, more: limit > 0 && found > limit, rows_bytes })
+    }
+
+    async fn measure_sorted(&mut self, lengths: bool) -> Result<RangeSummary, Status> {
+        let keys = self.rest.keys.clone().expect("a sorted range is read by its sorter");
+        let (sorter, mut measured) = Sorter::new(&mut self.reader, keys, self.rest.rows).await?;
+        if lengths && measured.more {
+            // We have to sort to know which rows fall within the limit.
+            let mut trial = sorter.clone();
+            measured.rows_bytes = 0;
+            while measured.rows_bytes <= MESSAGE_BYTES_MAX as u64
+                && let Some(kvs) = trial.next(&mut self.reader).await?
+            {
+                measured.rows_bytes += kvs.len() as u64;
+            }
+        }
+        self.sorter = Some(sorter);
+        if lengths && measured.rows_bytes > MESSAGE_BYTES_MAX as u64 {
+            return Err(Status::RESPONSE_TOO_LARGE);
+        }
+        Ok(measured)
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.sorter.is_none() && needs_sorting(self.reader.request()) {
+            self.measure_sorted(false).await?;
+        }
+        if let Some(sorter) = &mut self.sorter {
+            return Ok(sorter.next(&mut self.reader).await?.map(BytesMut::freeze));
+        }
+        let rest = &mut self.rest;
+        while rest.rows > 0 && rest.keys.is_some() {
+            let sliced = self.reader.slice(&mut rest.keys, rest.rows, SliceOutput::Encoded).await?;
+            rest.rows -= sliced.rows;
+            if !sliced.kvs.is_empty() {
+                return Ok(Some(sliced.kvs.freeze()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Builds the client's response. `head` encodes everything but the rows.
+    pub(crate) async fn respond(
+        mut self,
+        head: impl FnOnce(RangeReply) -> Bytes,
+    ) -> Result<Response, Status> {
+        let RangeSummary { count, more, rows_bytes } = self.measure(true).await?;
+        let head = head(RangeReply { kvs: BytesMut::new(), more, count });
+        let len_bytes = head.len() as u64 + rows_bytes;
+        if len_bytes > MESSAGE_BYTES_MAX as u64 {
+            return Err(Status::RESPONSE_TOO_LARGE);
+        }
+        let rows = stream::try_unfold(self, |mut rows| async move {
+            Ok::<_, Status>(rows.next().await?.map(|chunk| (chunk, rows)))
+        });
+        let chunks = Box::pin(stream::once(Ok(head)).chain(rows));
+        Ok(Response::Large(LargeResponse { len_bytes: len_bytes as u32, chunks }))
+    }
+}
+
+impl Reader {
+    pub(crate) fn request(&self) -> &pb::RangeRequest {
+        &self.range.request
+    }
+
+    /// Reads the next slice and advances `rest`, which becomes `None` at the end of the range. A
+    /// slice can be empty even if more rows follow. Fails with [`Status::TIMEOUT`] after
+    /// [`RECEIVE_TIMEOUT`].
+    pub(crate) async fn slice(
+        &mut self,
+        rest: &mut Option<KeyRange>,
+        rows_max: usize,
+        output: SliceOutput,
+    ) -> Result<SliceReply, Status> {
+        let Some(keys) = rest.clone() else { return Ok(SliceReply::default()) };
+        if self.began.elapsed() > RECEIVE_TIMEOUT {
+            return Err(Status::TIMEOUT);
+        }
+        self.held.record_progress();
+        let (end, allows_large_rows) = (keys.end.clone(), self.allows_large_rows);
+        let slice = Slice { rows_max, output, allows_large_rows, ..self.range.slice(keys) };
+        // The revision was confirmed when it was pinned, so it can be read under any leader.
+        let slice = Request::Slice(Box::new(slice));
+        let ticket = self.held.enter(|| slice.work()).await;
+        let reply = match self.queue.call_any_leader(Permit::MEMBER, slice).await {
+            Err(Error::Rejected(TxnError::Compacted)) => return Err(PIN_REVOKED),
+            reply => reply?,
+        };
+        drop(ticket);
+        let ReplyBody::Slice(mut sliced) = reply.body else {
+            unreachable!("expected Reply::Slice")
+        };
+        if sliced.has_large_row {
+            self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await;
+            self.allows_large_rows = true;
+            return Ok(SliceReply::default());
+        }
+        let next = sliced.next.take().filter(|next| end.as_ref().is_none_or(|end| next < end));
+        *rest = next.map(|start| KeyRange { start, end });
+        Ok(sliced)
+    }
+}
+
+/// Whether the request can return several rows in an order other than ascending by key.
+fn needs_sorting(request: &pb::RangeRequest) -> bool {
+    txn::is_sorted(request) && !request.count_only && !request.range_end.is_empty()
+}

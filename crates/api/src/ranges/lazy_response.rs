@@ -1,0 +1,188 @@
+//! Assembles a response from *parts*: bytes that are already encoded, and ranges whose rows
+//! (key-value pairs) are read only while the response is sent. The response's length is known in
+//! advance, and it needs little memory regardless of size.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use cored_engine::request::{LargeRange, RangeReply};
+use cored_proto::etcdserverpb as pb;
+use cored_store::sizes::MESSAGE_BYTES_MAX;
+use futures_lite::stream;
+use prost::encoding::{WireType, decode_varint, encode_varint};
+
+use crate::ranges::large::{LargeResponse, RangeSummary, Response, Rows};
+use crate::request_queue::RequestQueue;
+use crate::services::kv::range_response;
+use crate::shares::response_memory::Reservation;
+use crate::status::Status;
+
+/// Rows that were already read are buffered up to this size. Responses up to this size are sent in
+/// one chunk.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+
+/// The protobuf field key of an embedded message.
+const fn field(number: u8) -> u8 {
+    number << 3 | WireType::LengthDelimited as u8
+}
+
+/// `TxnResponse.responses`.
+const RESPONSES: u8 = field(3);
+/// The variants of `ResponseOp`.
+pub(crate) const RESPONSE_RANGE: u8 = field(1);
+pub(crate) const RESPONSE_PUT: u8 = field(2);
+pub(crate) const RESPONSE_DELETE: u8 = field(3);
+pub(crate) const RESPONSE_TXN: u8 = field(4);
+/// The field key of `RangeResponse.kvs` and `PutResponse.prev_kv`. Shards encode all rows with it.
+pub(crate) const KVS: u8 = field(2);
+/// `DeleteRangeResponse.prev_kvs`.
+pub(crate) const PREV_KVS: u8 = field(3);
+
+/// An encoded message, as a sequence of parts in wire order.
+#[derive(Default)]
+pub(crate) struct Parts {
+    parts: VecDeque<Part>,
+    len_bytes: u64,
+    /// How much of `len_bytes` is buffered in memory.
+    kept_bytes: usize,
+}
+
+enum Part {
+    Bytes(Bytes),
+    /// A range's rows, to be encoded with this field key.
+    Rows(u8, LargeRange),
+}
+
+impl Parts {
+    pub(crate) fn of(bytes: Bytes) -> Parts {
+        let (len_bytes, kept_bytes) = (bytes.len() as u64, bytes.len());
+        Parts { parts: [Part::Bytes(bytes)].into(), len_bytes, kept_bytes }
+    }
+
+    pub(crate) async fn range(
+        queue: &Rc<RequestQueue>,
+        header: Option<pb::ResponseHeader>,
+        range: LargeRange,
+        held: &mut Reservation,
+    ) -> Result<Parts, Status> {
+        let mut rows = Parts::default();
+        let RangeSummary { count, more, .. } = rows.add_rows(queue, KVS, range, held).await?;
+        let head = RangeReply { kvs: BytesMut::new(), more, count };
+        let mut response = Parts::of(range_response(header, head));
+        response.append(rows);
+        Ok(response)
+    }
+
+    pub(crate) fn can_keep(&self, bytes: usize) -> bool {
+        self.kept_bytes + bytes <= KEPT_BYTES_MAX
+    }
+
+    /// Appends a range's rows with field key `key`. Reads them once to measure their size.
+    pub(crate) async fn add_rows(
+        &mut self,
+        queue: &Rc<RequestQueue>,
+        key: u8,
+        range: LargeRange,
+        held: &mut Reservation,
+    ) -> Result<RangeSummary, Status> {
+        let mut rows = Rows::with(queue, range.clone(), std::mem::take(held));
+        let measured = rows.measure(true).await?;
+        *held = rows.into_held();
+        self.len_bytes += measured.rows_bytes;
+        self.parts.push_back(Part::Rows(key, range));
+        Ok(measured)
+    }
+
+    /// Appends an operation's response to a `TxnResponse`. `variant` is its field key in
+    /// `ResponseOp`.
+    pub(crate) fn add_operation(&mut self, variant: u8, response: Parts) {
+        self.append(response.embed(variant).embed(RESPONSES));
+    }
+
+    /// Wraps this message in a field with `key`.
+    fn embed(self, key: u8) -> Parts {
+        let mut prefix = BytesMut::new();
+        prefix.put_u8(key);
+        encode_varint(self.len_bytes, &mut prefix);
+        let mut field = Parts::of(prefix.freeze());
+        field.append(self);
+        field
+    }
+
+    fn append(&mut self, mut other: Parts) {
+        self.parts.append(&mut other.parts);
+        self.len_bytes += other.len_bytes;
+        self.kept_bytes += other.kept_bytes;
+    }
+
+    /// Turns the parts into a response. Fails with [`Status::RESPONSE_TOO_LARGE`] if it exceeds
+    /// gRPC's limit.
+    pub(crate) async fn respond(
+        self,
+        queue: &Rc<RequestQueue>,
+        held: Reservation,
+    ) -> Result<Response, Status> {
+        let Parts { parts, len_bytes, .. } = self;
+        if len_bytes > MESSAGE_BYTES_MAX as u64 {
+            return Err(Status::RESPONSE_TOO_LARGE);
+        }
+        let mut reader = PartReader { queue: Rc::clone(queue), parts, rows: None, held };
+        if len_bytes > KEPT_BYTES_MAX as u64 {
+            let chunks = stream::try_unfold(reader, |mut reader| async move {
+                Ok::<_, Status>(reader.next().await?.map(|chunk| (chunk, reader)))
+            });
+            let len_bytes = len_bytes as u32;
+            return Ok(Response::Large(LargeResponse { len_bytes, chunks: Box::pin(chunks) }));
+        }
+        let mut message = BytesMut::with_capacity(len_bytes as usize);
+        while let Some(chunk) = reader.next().await? {
+            message.extend_from_slice(&chunk);
+        }
+        Ok(Response::whole(message.freeze(), reader.held))
+    }
+}
+
+struct PartReader {
+    queue: Rc<RequestQueue>,
+    parts: VecDeque<Part>,
+    /// The rows being sent, and their field key. `held` is moved into them until they are done.
+    rows: Option<(u8, Rows)>,
+    held: Reservation,
+}
+
+impl PartReader {
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some((key, rows)) = &mut self.rows {
+                if let Some(chunk) = rows.next().await? {
+                    return Ok(Some(if *key == KVS { chunk } else { with_key(chunk, *key) }));
+                }
+                self.held = self.rows.take().expect("just seen").1.into_held();
+            }
+            match self.parts.pop_front() {
+                Some(Part::Bytes(bytes)) => {
+                    self.held.record_progress();
+                    return Ok(Some(bytes));
+                }
+                Some(Part::Rows(key, range)) => {
+                    let held = std::mem::take(&mut self.held);
+                    self.rows = Some((key, Rows::with(&self.queue, range, held)));
+                }
+                None => return Ok(None),
+            }
+        }
+    }
+}
+
+/// Replaces the protobuf field key of each length-delimited field in `fields`.
+fn with_key(fields: Bytes, key: u8) -> Bytes {
+    let (mut fields, mut at) = (BytesMut::from(fields), 0);
+    while at < fields.len() {
+        fields[at] = key;
+        let mut rest = &fields[at + 1..];
+        let len = decode_varint(&mut rest).expect("encoded by a shard of this member");
+        at = fields.len() - rest.len() + len as usize;
+    }
+    fields.freeze()
+}

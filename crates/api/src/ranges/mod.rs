@@ -1,0 +1,6 @@
+//! Responses with more rows than the engine reads in one turn.
+
+pub(crate) mod large;
+pub(crate) mod lazy_response;
+pub(crate) mod read_txn;
+mod sorted;

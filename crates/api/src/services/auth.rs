@@ -1,0 +1,233 @@
+//! The Auth service: authentication, users and roles. The rules for changing them are in
+//! [`cored_store::auth`].
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use cored_engine::request::Request;
+use cored_proto::authpb::{Permission, permission::Type};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{AuthError, Command, Hash, Permit, ROOT, Store};
+
+use crate::Api;
+use crate::admission::Call;
+use crate::auth::passwords::truncate_password;
+use crate::status::Status;
+
+impl Api {
+    pub(crate) async fn auth_status(
+        &self,
+        call: &Call,
+        _: pb::AuthStatusRequest,
+    ) -> Result<pb::AuthStatusResponse, Status> {
+        call.who.principal()?;
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        let auth = self.queue.auth();
+        Ok(pb::AuthStatusResponse {
+            header,
+            enabled: auth.is_enabled(),
+            auth_revision: auth.revision(),
+        })
+    }
+
+    pub(crate) async fn authenticate(
+        &self,
+        call: &Call,
+        request: pb::AuthenticateRequest,
+    ) -> Result<pb::AuthenticateResponse, Status> {
+        let pb::AuthenticateRequest { name, password } = request;
+        let (password, client) = (truncate_password(password), call.client);
+        self.read_index().await?;
+        let known = || {
+            let auth = self.queue.auth();
+            if !auth.is_enabled() {
+                return Err(Status::AUTH_NOT_ENABLED);
+            }
+            let password = match auth.user(&name) {
+                Some(user) if user.has_no_password() => {
+                    return Err(AuthError::NoPasswordUser.into());
+                }
+                Some(user) => user.record().password.clone(),
+                None => self.settings.passwords.dummy_hash(&name),
+            };
+            Ok((password, auth.revision()))
+        };
+        let (mut hash, mut auth_revision) = known()?;
+        loop {
+            let passwords = &self.settings.passwords;
+            if !passwords.matches(&name, client, password.clone(), hash).await? {
+                // Don't log unknown names: they could be passwords typed into the wrong field.
+                let user = self.queue.auth().user(&name).map(|_| name.as_str());
+                tracing::warn!(user, "authentication failed: wrong user name or password");
+                return Err(Status::AUTH_FAILED);
+            }
+            let revision = self.read_index().await?;
+            // The password may have changed during the comparison.
+            let checked = auth_revision;
+            (hash, auth_revision) = known()?;
+            if self.queue.auth().is_token_valid(&name, checked) {
+                let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.now_ms());
+                let is_slow = issuer.is_slow();
+                let issue = move || issuer.issue(&name, auth_revision, revision.0, now_ms);
+                let (token, credentials) = match is_slow {
+                    true => self.settings.signatures.run(client, issue).await??,
+                    false => issue()?,
+                };
+                credentials.into_iter().for_each(|credentials| self.queue.announce(credentials));
+                let header = Some(self.queue.header(revision.0));
+                return Ok(pb::AuthenticateResponse { header, token });
+            }
+        }
+    }
+
+    /// Changes users or roles. The responses of all such methods have the same encoding.
+    pub(crate) async fn change_auth(
+        &self,
+        call: &Call,
+        command: Command,
+    ) -> Result<pb::AuthEnableResponse, Status> {
+        let by = call.who.principal()?.cloned();
+        let header = self.call_for_header(Permit::MEMBER, Request::Auth { by, command }).await?;
+        // Wait until this member has applied the change too, since it will authorize the client's
+        // next call. The change stands even if the wait fails.
+        drop(self.read_index().await);
+        Ok(pb::AuthEnableResponse { header: Some(header) })
+    }
+
+    pub(crate) async fn user_add(
+        &self,
+        call: &Call,
+        request: pb::AuthUserAddRequest,
+    ) -> Result<pb::AuthEnableResponse, Status> {
+        let pb::AuthUserAddRequest { name, password, options, .. } = request;
+        let has_none = options.is_some_and(|options| options.no_password);
+        let password =
+            if has_none { Hash::default() } else { self.hash_password(call, password).await? };
+        self.change_auth(call, Command::UserAdd { name, password, options }).await
+    }
+
+    pub(crate) async fn change_password(
+        &self,
+        call: &Call,
+        request: pb::AuthUserChangePasswordRequest,
+    ) -> Result<pb::AuthEnableResponse, Status> {
+        let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request;
+        let password = if password.is_empty() {
+            BASE64_STANDARD.decode(hashed_password).ok().map(|hash| Hash(hash.into()))
+        } else {
+            Some(self.hash_password(call, password).await?)
+        };
+        self.change_auth(call, Command::UserChangePassword { name, password }).await
+    }
+
+    async fn hash_password(&self, call: &Call, password: String) -> Result<Hash, Status> {
+        let user = call.who.user().map_or("", |user| user);
+        self.settings.passwords.hash(user, call.client, password).await
+    }
+
+    pub(crate) async fn user_list(
+        &self,
+        call: &Call,
+        _: pb::AuthUserListRequest,
+    ) -> Result<pb::AuthUserListResponse, Status> {
+        let (header, users) = self
+            .list_names(call, |auth| auth.users().map(|user| text(&user.name)).collect())
+            .await?;
+        Ok(pb::AuthUserListResponse { header, users })
+    }
+
+    pub(crate) async fn role_list(
+        &self,
+        call: &Call,
+        _: pb::AuthRoleListRequest,
+    ) -> Result<pb::AuthRoleListResponse, Status> {
+        let (header, roles) = self
+            .list_names(call, |auth| auth.roles().map(|role| text(&role.name)).collect())
+            .await?;
+        Ok(pb::AuthRoleListResponse { header, roles })
+    }
+
+    /// Returns a user's roles. Only administrators and the user themselves may call this.
+    pub(crate) async fn user_get(
+        &self,
+        call: &Call,
+        request: pb::AuthUserGetRequest,
+    ) -> Result<pb::AuthUserGetResponse, Status> {
+        let principal = call.who.principal()?;
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        let auth = self.queue.auth();
+        let own = principal.map_or("", |principal| &*principal.user);
+        auth.check_admin(principal)
+            .or_else(|denied| if request.name == own { Ok(()) } else { Err(denied) })?;
+        let user = auth.user(&request.name).ok_or(AuthError::UserNotFound)?;
+        Ok(pb::AuthUserGetResponse { header, roles: user.record().roles.clone() })
+    }
+
+    /// Returns a role's permissions. Only administrators and holders of the role may call this.
+    pub(crate) async fn role_get(
+        &self,
+        call: &Call,
+        request: pb::AuthRoleGetRequest,
+    ) -> Result<pb::AuthRoleGetResponse, Status> {
+        let principal = call.who.principal()?;
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        let auth = self.queue.auth();
+        let user = principal.and_then(|principal| auth.user(&principal.user));
+        let is_own = user.is_some_and(|user| user.has_role(&request.role));
+        auth.check_admin(principal).or_else(|denied| if is_own { Ok(()) } else { Err(denied) })?;
+        let role = auth.role(&request.role).ok_or(AuthError::RoleNotFound)?;
+        let perm = if request.role == ROOT {
+            let (perm_type, range_end) = (Type::Readwrite as i32, Bytes::from_static(b"\0"));
+            vec![Permission { perm_type, key: Bytes::new(), range_end }]
+        } else {
+            role.key_permission.clone()
+        };
+        Ok(pb::AuthRoleGetResponse { header, perm })
+    }
+
+    /// Lists user or role names. Only administrators may call this.
+    async fn list_names(
+        &self,
+        call: &Call,
+        names: impl FnOnce(&Store) -> Vec<String>,
+    ) -> Result<(Option<pb::ResponseHeader>, Vec<String>), Status> {
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        self.permit(&call.who, Store::check_admin)?;
+        Ok((header, names(&self.queue.auth())))
+    }
+}
+
+/// A request that changes users or roles, and needs no password to be hashed.
+pub(crate) trait IntoCommand {
+    fn into_command(self) -> Command;
+}
+
+macro_rules! commands {
+    ($($request:ident $fields:tt => $command:expr;)*) => {$(
+        impl IntoCommand for pb::$request {
+            fn into_command(self) -> Command {
+                let pb::$request $fields = self;
+                $command
+            }
+        }
+    )*};
+}
+
+commands! {
+    AuthEnableRequest {} => Command::Enable;
+    AuthDisableRequest {} => Command::Disable;
+    AuthUserDeleteRequest { name } => Command::UserDelete { name };
+    AuthUserGrantRoleRequest { user, role } => Command::UserGrantRole { user, role };
+    AuthUserRevokeRoleRequest { name, role } => Command::UserRevokeRole { user: name, role };
+    AuthRoleAddRequest { name } => Command::RoleAdd { name };
+    AuthRoleDeleteRequest { role } => Command::RoleDelete { name: role };
+    AuthRoleGrantPermissionRequest { name, perm } => Command::RoleGrantPermission { role: name, permission: perm };
+    AuthRoleRevokePermissionRequest { role, key, range_end } => Command::RoleRevokePermission { role, key, range_end };
+}
+
+/// The conversion is lossless in practice: every name was a string in the request that created it.
+fn text(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}

@@ -1,0 +1,115 @@
+//! The Cluster service: lists members and changes the membership.
+
+use std::time::SystemTime;
+
+use cored_config::Url;
+use cored_engine::request::{
+    Error, MemberChange, MemberError, Reply, ReplyBody, Request, StatusReply,
+};
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster;
+
+use crate::Api;
+use crate::admission::Call;
+use crate::status::Status;
+
+impl Api {
+    pub(crate) async fn member_add(
+        &self,
+        call: &Call,
+        request: pb::MemberAddRequest,
+    ) -> Result<pb::MemberAddResponse, Status> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos());
+        let member = cluster::joining(peer_urls(&request.peer_ur_ls)?, request.is_learner, now);
+        let (header, members) =
+            self.change_members(call, MemberChange::Add(member.clone())).await?;
+        Ok(pb::MemberAddResponse { header, member: Some(member), members })
+    }
+
+    pub(crate) async fn member_remove(
+        &self,
+        call: &Call,
+        request: pb::MemberRemoveRequest,
+    ) -> Result<pb::MemberRemoveResponse, Status> {
+        let (header, members) = self.change_members(call, MemberChange::Remove(request.id)).await?;
+        Ok(pb::MemberRemoveResponse { header, members })
+    }
+
+    pub(crate) async fn member_update(
+        &self,
+        call: &Call,
+        request: pb::MemberUpdateRequest,
+    ) -> Result<pb::MemberUpdateResponse, Status> {
+        let peer_ur_ls = match peer_urls(&request.peer_ur_ls) {
+            Ok(urls) => urls,
+            // An unknown member takes precedence.
+            Err(status) => {
+                let (_, StatusReply { members, .. }) = self.engine_status().await?;
+                let is_known = members.iter().any(|member| member.id == request.id);
+                return Err(if is_known { status } else { MemberError::NotFound.into() });
+            }
+        };
+        let member = pb::Member { id: request.id, peer_ur_ls, ..Default::default() };
+        let (header, members) = self.change_members(call, MemberChange::Update(member)).await?;
+        Ok(pb::MemberUpdateResponse { header, members })
+    }
+
+    pub(crate) async fn member_promote(
+        &self,
+        call: &Call,
+        request: pb::MemberPromoteRequest,
+    ) -> Result<pb::MemberPromoteResponse, Status> {
+        let (header, members) =
+            self.change_members(call, MemberChange::Promote(request.id)).await?;
+        Ok(pb::MemberPromoteResponse { header, members })
+    }
+
+    /// Changes the membership. It is not part of the key space, so the header has no revision.
+    async fn change_members(
+        &self,
+        call: &Call,
+        change: MemberChange,
+    ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
+        let permit = call.permit();
+        let own_id = self.queue.identity().member_id;
+        let removes_this = matches!(change, MemberChange::Remove(id) if id == own_id);
+        let request = Request::Members(change);
+        let reply = match self.queue.call(permit, request.clone()).await {
+            // This member is the leader and is transferring leadership before its removal.
+            Err(Error::NoLeader) if removes_this => {
+                self.wait_for_leader(|leader| leader != own_id).await?;
+                self.queue.call(permit, request).await?
+            }
+            reply => reply?,
+        };
+        let Reply { body: ReplyBody::Members(members), .. } = reply else {
+            unreachable!("expected Reply::Members")
+        };
+        Ok((Some(self.queue.header(0)), members))
+    }
+
+    pub(crate) async fn member_list(
+        &self,
+        _: &Call,
+        list: pb::MemberListRequest,
+    ) -> Result<pb::MemberListResponse, Status> {
+        if list.linearizable {
+            self.read_index().await?;
+        }
+        let (_, StatusReply { mut members, .. }) = self.engine_status().await?;
+        let own_id = self.queue.identity().member_id;
+        if let Some(own) = members.iter_mut().find(|member| member.id == own_id) {
+            // After a restart, the membership may not have this member's new client URLs yet.
+            own.client_ur_ls.clone_from(&self.settings.client_urls);
+        }
+        let header = Some(self.queue.header(0));
+        Ok(pb::MemberListResponse { header, members })
+    }
+}
+
+/// Sorts and normalizes peer URLs, which is how the membership stores them.
+fn peer_urls(texts: &[String]) -> Result<Vec<String>, Status> {
+    let urls = Url::parse_all(texts).filter(|urls| !urls.is_empty());
+    let urls = urls.ok_or(Status::MEMBER_BAD_URLS)?;
+    Ok(urls.iter().map(ToString::to_string).collect())
+}

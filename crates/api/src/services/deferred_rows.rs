@@ -1,0 +1,287 @@
+//! Handles writes whose response has too many rows (key-value pairs) for the engine, which builds
+//! responses in memory within one turn.
+//!
+//! The engine rejects such a request without side effects. We resend it without asking for the
+//! rows, which *defers* them. Once it has committed at revision R, the deferred rows are read from
+//! the history and streamed to the client:
+//!
+//! ```text
+//! prev_kv                                          at R − 1, minus keys already deleted
+//! a range that no earlier operation overlaps       at R − 1
+//! a range that no later operation overlaps         at R
+//! ```
+//!
+//! Any other operation sees an intermediate state within R that cannot be read later, so the engine
+//! still returns its rows.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_engine::order::Pin;
+use cored_engine::request::{LargeRange, Request};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Permit;
+use cored_store::txn::WriteSet;
+use cored_store::types::{KeyRange, Revision};
+use pb::request_op::Request as Op;
+use pb::response_op::Response as OpResponse;
+
+use crate::auth::authorize::Credential;
+use crate::ranges::large::Response;
+use crate::ranges::lazy_response::{
+    KVS, PREV_KVS, Parts, RESPONSE_DELETE, RESPONSE_PUT, RESPONSE_RANGE, RESPONSE_TXN,
+};
+use crate::shares::response_memory::Reservation;
+use crate::status::{PIN_REVOKED, Status};
+use crate::{Api, encode};
+
+/// Adds the deferred rows to a write's response.
+struct ResponseBuilder<'a> {
+    api: &'a Api,
+    /// The revisions before and after the write. Equal if it changed nothing.
+    before: Pin,
+    after: Pin,
+    /// Keys written by the operations processed so far.
+    written: WriteSet,
+    held: Reservation,
+}
+
+impl Api {
+    /// Runs an already validated `DeleteRange` with `prev_kv`.
+    pub(crate) async fn delete_range_deferred(
+        &self,
+        who: &Credential,
+        delete: pb::DeleteRangeRequest,
+        held: Reservation,
+    ) -> Result<Response, Status> {
+        let permit = self.permit_write(who, &Request::DeleteRange(delete.clone())).await?;
+        let _history = self.pin_history().await?;
+        let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+        let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
+        let (response, held) = self.call_delete(permit, Request::DeleteRange(delete), held).await?;
+        let mut completion =
+            ResponseBuilder::new(self, response.header, response.deleted > 0, held)?;
+        let parts = completion.with_previous(encode(&response), PREV_KVS, &keys).await?;
+        parts.respond(&self.queue, completion.held).await
+    }
+
+    /// Runs an already validated transaction.
+    pub(crate) async fn txn_deferred(
+        &self,
+        who: &Credential,
+        txn: pb::TxnRequest,
+        held: Reservation,
+    ) -> Result<Response, Status> {
+        let permit = self.permit_write(who, &Request::Txn(txn.clone())).await?;
+        let mut pins = vec![self.pin_history().await?];
+        let mut sent = txn.clone();
+        for branch in [&mut sent.success, &mut sent.failure] {
+            defer_rows(branch, &mut |at| {
+                self.settings.pins.pin(at).map(|it| pins.push(it)).is_some()
+            });
+        }
+        let (response, held) = self.call_txn(who, permit, Request::Txn(sent.clone()), held).await?;
+        let mut completion =
+            ResponseBuilder::new(self, response.header, has_written(&response), held)?;
+        completion.written = WriteSet::for_txn(&txn);
+        let parts = completion.txn(&txn, &sent, response).await?;
+        parts.respond(&self.queue, completion.held).await
+    }
+
+    /// Keeps the current revision and all later ones readable.
+    async fn pin_history(&self) -> Result<Pin, Status> {
+        loop {
+            let revision = self.queue.call(Permit::MEMBER, Request::Watermark).await?.revision;
+            if let Some(pin) = self.settings.pins.pin(revision) {
+                return Ok(pin);
+            }
+        }
+    }
+}
+
+/// Rewrites a branch's operations so that they do not return rows that can be read from the history
+/// afterwards. We don't know yet which nested branches will run, so assume all do. `pin` pins the
+/// revision of a historical range, or returns false if that revision is compacted.
+fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> bool) {
+    let mut operations = Vec::new();
+    flatten(branch, &mut operations);
+    let empty = WriteSet::for_operations(operations.iter().map(|operation| &**operation));
+    let mut written = empty.clone();
+    let mut is_written_later = Vec::new();
+    for operation in operations.iter().rev() {
+        is_written_later.push(written.overlaps(&keys_of(operation)));
+        add_write(&mut written, operation);
+    }
+    let (mut written, mut put_keys) = (empty.clone(), empty);
+    for (operation, is_written_later) in
+        operations.into_iter().zip(is_written_later.into_iter().rev())
+    {
+        let keys = keys_of(operation);
+        match operation {
+            Op::RequestRange(range) if range.revision > 0 => {
+                range.count_only |= pin(Revision(range.revision));
+            }
+            Op::RequestRange(range) => {
+                range.count_only |= !is_written_later || !written.overlaps(&keys);
+            }
+            Op::RequestPut(put) => {
+                put.prev_kv = false;
+                put_keys.add(&put.key, b"");
+            }
+            Op::RequestDeleteRange(delete) => {
+                delete.prev_kv &= put_keys.overlaps(&keys);
+            }
+            Op::RequestTxn(_) => unreachable!("nested txns were flattened"),
+        }
+        add_write(&mut written, operation);
+    }
+}
+
+fn flatten<'a>(branch: &'a mut [pb::RequestOp], out: &mut Vec<&'a mut Op>) {
+    for operation in branch.iter_mut().filter_map(|op| op.request.as_mut()) {
+        if let Op::RequestTxn(nested) = operation {
+            flatten(&mut nested.success, out);
+            flatten(&mut nested.failure, out);
+        } else {
+            out.push(operation);
+        }
+    }
+}
+
+fn add_write(written: &mut WriteSet, operation: &Op) {
+    match operation {
+        Op::RequestPut(put) => written.add(&put.key, b""),
+        Op::RequestDeleteRange(delete) => written.add(&delete.key, &delete.range_end),
+        Op::RequestRange(_) | Op::RequestTxn(_) => {}
+    }
+}
+
+fn keys_of(operation: &Op) -> KeyRange {
+    match operation {
+        Op::RequestRange(range) => KeyRange::from_request(&range.key, &range.range_end),
+        Op::RequestPut(put) => KeyRange::single(&put.key),
+        Op::RequestDeleteRange(delete) => KeyRange::from_request(&delete.key, &delete.range_end),
+        Op::RequestTxn(_) => unreachable!("a txn has no key range of its own"),
+    }
+}
+
+fn has_written(response: &pb::TxnResponse) -> bool {
+    response.responses.iter().any(|op| match &op.response {
+        Some(OpResponse::ResponsePut(_)) => true,
+        Some(OpResponse::ResponseDeleteRange(delete)) => delete.deleted > 0,
+        Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
+        Some(OpResponse::ResponseRange(_)) | None => false,
+    })
+}
+
+impl ResponseBuilder<'_> {
+    /// `header` is the write's response header. The history must have been pinned before the write.
+    fn new(
+        api: &Api,
+        header: Option<pb::ResponseHeader>,
+        has_written: bool,
+        held: Reservation,
+    ) -> Result<ResponseBuilder<'_>, Status> {
+        let after = Revision(header.map_or(0, |header| header.revision));
+        let before = if has_written { after.prev() } else { after };
+        let (before, after) = (Self::pin(api, before)?, Self::pin(api, after)?);
+        Ok(ResponseBuilder { api, before, after, written: WriteSet::default(), held })
+    }
+
+    fn pin(api: &Api, at: Revision) -> Result<Pin, Status> {
+        // This or an older revision was pinned.
+        api.settings.pins.pin(at).ok_or(PIN_REVOKED)
+    }
+
+    /// Builds the response to the client's `original` transaction. `sent` is that transaction as
+    /// rewritten by `defer_rows`, and `response` is the engine's response to `sent`.
+    async fn txn(
+        &mut self,
+        original: &pb::TxnRequest,
+        sent: &pb::TxnRequest,
+        mut response: pb::TxnResponse,
+    ) -> Result<Parts, Status> {
+        let responses = std::mem::take(&mut response.responses);
+        let mut parts = Parts::of(encode(&response));
+        let operations = match response.succeeded {
+            true => original.success.iter().zip(&sent.success),
+            false => original.failure.iter().zip(&sent.failure),
+        };
+        for ((original, sent), response) in operations.zip(responses) {
+            let (Some(original), Some(sent), Some(response)) =
+                (&original.request, &sent.request, response.response)
+            else {
+                unreachable!("an empty operation is rejected")
+            };
+            let (variant, response) = Box::pin(self.operation(original, sent, response)).await?;
+            parts.add_operation(variant, response);
+        }
+        Ok(parts)
+    }
+
+    /// Like [`ResponseBuilder::txn`], for one operation. Also returns its field key in
+    /// `ResponseOp`.
+    async fn operation(
+        &mut self,
+        original: &Op,
+        sent: &Op,
+        response: OpResponse,
+    ) -> Result<(u8, Parts), Status> {
+        let (variant, rows_key, head) = match (original, sent, response) {
+            (Op::RequestTxn(original), Op::RequestTxn(sent), OpResponse::ResponseTxn(response)) => {
+                return Ok((RESPONSE_TXN, self.txn(original, sent, response).await?));
+            }
+            (Op::RequestRange(range), _, OpResponse::ResponseRange(response)) => {
+                let parts = match original == sent {
+                    true => Parts::of(encode(&response)),
+                    false => self.range(range, &response).await?,
+                };
+                return Ok((RESPONSE_RANGE, parts));
+            }
+            (.., OpResponse::ResponsePut(put)) => (RESPONSE_PUT, KVS, encode(&put)),
+            (.., OpResponse::ResponseDeleteRange(it)) => (RESPONSE_DELETE, PREV_KVS, encode(&it)),
+            _ => unreachable!("response type does not match the operation"),
+        };
+        let keys = keys_of(original);
+        let parts = match original == sent {
+            true => Parts::of(head),
+            false => self.with_previous(head, rows_key, &keys).await?,
+        };
+        add_write(&mut self.written, original);
+        Ok((variant, parts))
+    }
+
+    async fn range(
+        &mut self,
+        request: &pb::RangeRequest,
+        counted: &pb::RangeResponse,
+    ) -> Result<Parts, Status> {
+        let keys = KeyRange::from_request(&request.key, &request.range_end);
+        let pin = match request.revision {
+            ..=0 if self.written.overlaps(&keys) => Arc::clone(&self.after),
+            ..=0 => Arc::clone(&self.before),
+            at => ResponseBuilder::pin(self.api, Revision(at))?,
+        };
+        let rows =
+            LargeRange { request: Arc::new(request.clone()), pin, count: Some(counted.count) };
+        Parts::range(&self.api.queue, counted.header, rows, &mut self.held).await
+    }
+
+    /// Returns `head` followed by the previous versions of `keys`, encoded with field key
+    /// `rows_key`.
+    async fn with_previous(
+        &mut self,
+        head: Bytes,
+        rows_key: u8,
+        keys: &KeyRange,
+    ) -> Result<Parts, Status> {
+        let mut parts = Parts::of(head);
+        for KeyRange { start, end } in self.written.outside(keys).collect::<Vec<_>>() {
+            let (key, range_end) = (start.into(), end.unwrap_or_else(|| vec![0]).into());
+            let request = Arc::new(pb::RangeRequest { key, range_end, ..Default::default() });
+            let rows = LargeRange { request, pin: Arc::clone(&self.before), count: None };
+            parts.add_rows(&self.api.queue, rows_key, rows, &mut self.held).await?;
+        }
+        Ok(parts)
+    }
+}

@@ -1,0 +1,321 @@
+//! The wait queue behind locks and elections. Each client puts a key under a common prefix,
+//! attached to its lease. The oldest key holds the lock or leadership. Every other client watches
+//! its predecessor's key, so a deletion wakes only one client. The key format is that of etcd's
+//! client library, so clients that implement locks with that library wait in the same queue.
+
+use bytes::Bytes;
+use cored_engine::request::{ReadLimits, Request};
+use cored_proto::etcdserverpb as pb;
+use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
+use cored_store::auth::Access;
+use cored_store::txn::cost;
+use cored_store::types::{LeaseId, Revision, prefix_end};
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request as Op;
+use pb::watch_create_request::FilterType;
+use pb::watch_request::RequestUnion;
+use prost::Message;
+
+use crate::request_queue::{RequestQueue, WatchStream};
+use crate::shares::Charge;
+use crate::shares::response_memory::Reservation;
+use crate::status::{Code, Status};
+use crate::{Api, Caller, validate};
+
+/// TTL of the lease granted to a caller that supplies none.
+const SESSION_TTL_S: i64 = 60;
+
+/// All keys with the prefix `<name>/`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KeyQueue {
+    prefix: Bytes,
+}
+
+impl KeyQueue {
+    pub(crate) fn new(name: &[u8]) -> KeyQueue {
+        KeyQueue { prefix: [name, b"/"].concat().into() }
+    }
+
+    /// A lease's key: the prefix followed by the lease ID in signed hexadecimal.
+    pub(crate) fn key_of(&self, lease: LeaseId) -> Bytes {
+        let sign = if lease.0 < 0 { "-" } else { "" };
+        let hex = format!("{sign}{:x}", lease.0.unsigned_abs());
+        [&self.prefix[..], hex.as_bytes()].concat().into()
+    }
+
+    /// Returns `(key, range_end)` for the whole queue.
+    pub(crate) fn range(&self) -> (Bytes, Bytes) {
+        (self.prefix.clone(), prefix_end(&self.prefix).into())
+    }
+
+    /// A request for the oldest key.
+    pub(crate) fn first(&self) -> pb::RangeRequest {
+        self.by_creation(SortOrder::Ascend)
+    }
+
+    /// A request for the most recent key created at or before `max_create`.
+    fn last(&self, max_create: Revision) -> pb::RangeRequest {
+        let max_create_revision = max_create.0;
+        pb::RangeRequest {
+            max_create_revision,
+            keys_only: true,
+            ..self.by_creation(SortOrder::Descend)
+        }
+    }
+
+    fn by_creation(&self, order: SortOrder) -> pb::RangeRequest {
+        let (key, range_end) = self.range();
+        pb::RangeRequest {
+            key,
+            range_end,
+            limit: 1,
+            sort_order: order as i32,
+            sort_target: SortTarget::Create as i32,
+            ..Default::default()
+        }
+    }
+}
+
+/// A compare that holds if the key was created at `create_revision`, or for 0, if it does not
+/// exist.
+pub(crate) fn created_at(key: &Bytes, create_revision: i64) -> pb::Compare {
+    pb::Compare {
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Create as i32,
+        key: key.clone(),
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::CreateRevision(create_revision)),
+    }
+}
+
+pub(crate) fn op(request: Op) -> pb::RequestOp {
+    pb::RequestOp { request: Some(request) }
+}
+
+/// Deletes the compared key if the compare holds.
+pub(crate) fn delete_if(compare: pb::Compare) -> pb::TxnRequest {
+    let delete = pb::DeleteRangeRequest { key: compare.key.clone(), ..Default::default() };
+    let success = vec![op(Op::RequestDeleteRange(delete))];
+    pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() }
+}
+
+fn modified_at(key: &Bytes, mod_revision: i64) -> pb::Compare {
+    let target_union = Some(TargetUnion::ModRevision(mod_revision));
+    pb::Compare { target: CompareTarget::Mod as i32, target_union, ..created_at(key, 0) }
+}
+
+/// A key that is at the head of its queue.
+pub(crate) struct Head {
+    pub(crate) key: Bytes,
+    pub(crate) created: Revision,
+    /// When the call wrote the key, and when it saw the key at the head.
+    pub(crate) entered: Revision,
+    pub(crate) seen: Revision,
+}
+
+/// Returns the first row read by the operation at `index`, if any.
+fn read_at(response: &pb::TxnResponse, index: usize) -> Option<&KeyValue> {
+    match response.responses.get(index)?.response.as_ref()? {
+        pb::response_op::Response::ResponseRange(range) => range.kvs.first(),
+        _ => None,
+    }
+}
+
+impl Api {
+    /// Returns the caller's lease, granting a new one if it has none.
+    pub(crate) async fn session(&self, caller: &Caller, lease: LeaseId) -> Result<LeaseId, Status> {
+        if lease.is_some() {
+            return Ok(lease);
+        }
+        Ok(LeaseId(self.grant(caller, LeaseId::NONE, SESSION_TTL_S).await?.id))
+    }
+
+    /// Runs a transaction with the same checks as a client's.
+    pub(crate) async fn checked_txn(
+        &self,
+        caller: &Caller,
+        txn: pb::TxnRequest,
+    ) -> Result<pb::TxnResponse, Status> {
+        let (who, len_bytes) = (self.identify(caller), txn.encoded_len());
+        if !self.has_space_for_keys(cost::txn(&txn)) {
+            return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
+        }
+        validate::txn(&txn, self.settings.max_txn_ops)?;
+        validate::size(len_bytes, self.settings.max_request_bytes)?;
+        // It reads at most two rows.
+        let bytes = cost::txn_response(&txn).min(ReadLimits::KEY.bytes)
+            + cost::write_reservation(len_bytes);
+        Ok(self.txn(&who, txn, caller.memory.reserve(bytes).await).await?.0)
+    }
+
+    /// Returns the first key of a range, the revision at which it was read, and its memory.
+    pub(crate) async fn read_one(
+        &self,
+        caller: &Caller,
+        range: pb::RangeRequest,
+    ) -> Result<(Revision, Option<KeyValue>, Reservation), Status> {
+        // Only a key that the caller names is known to be covered by its request.
+        let is_own = range.keys_only && range.range_end.is_empty();
+        let limits = if is_own { ReadLimits::KEY } else { ReadLimits::RANGE };
+        let held = caller.memory.reserve(limits.bytes).await;
+        let _ticket = held.enter(|| cost::scan_work(&range.range_end)).await;
+        let who = self.identify(caller);
+        let permit = self.permit(&who, |auth, by| auth.check_range(by, &range))?;
+        let (revision, reply) = self.call_range(permit, range).await?;
+        let response = pb::RangeResponse::decode(reply.kvs).expect("a valid message");
+        Ok((revision, response.kvs.into_iter().next(), held))
+    }
+
+    /// Puts the key of `lease` into the queue, where it keeps its place if it exists, and waits until
+    /// it is at the head. Returns `None` if it was deleted in the meantime, for example because its
+    /// lease expired.
+    ///
+    /// A call that fails or is cancelled deletes the key, so that the others need not wait for its
+    /// lease. That can happen at any later time, when a retry on another member may hold the lock.
+    /// So a call deletes the key only if it was the last to write it, and succeeds only after a
+    /// write that disarms all other calls that could be waiting.
+    pub(crate) async fn acquire(
+        &self,
+        caller: &Caller,
+        keys: &KeyQueue,
+        lease: LeaseId,
+        value: Bytes,
+    ) -> Result<Option<Head>, Status> {
+        let key = keys.key_of(lease);
+        let put = pb::PutRequest { key: key.clone(), lease: lease.0, ..Default::default() };
+        let get = pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
+        let first = pb::RangeRequest { keys_only: true, ..keys.first() };
+        let enter = Op::RequestPut(pb::PutRequest { value, ..put.clone() });
+        let success =
+            [enter, Op::RequestRange(get.clone()), Op::RequestRange(first)].map(op).into();
+        let txn = pb::TxnRequest { success, ..Default::default() };
+        let response = self.checked_txn(caller, txn).await?;
+        let entered = Revision(response.header.unwrap_or_default().revision);
+        let [created, oldest] = [1, 2].map(|index| {
+            read_at(&response, index).map_or(entered, |kv| Revision(kv.create_revision))
+        });
+        drop(response);
+        if oldest == created {
+            return Ok(Some(Head { key, created, entered, seen: entered }));
+        }
+
+        let leave = Request::Txn(delete_if(modified_at(&key, entered.0)));
+        let on_disconnect = SendOnDrop { queue: &self.queue, request: Some(leave) };
+        self.wait_for_older_keys(caller, keys, created).await?;
+        let (seen, own, _) = self.read_one(caller, get).await?;
+        // Another call with the same lease may have recreated the key further back in the queue.
+        let is_head = match own.filter(|own| own.create_revision == created.0) {
+            Some(own) if own.mod_revision != entered.0 => {
+                let touch = Op::RequestPut(pb::PutRequest { ignore_value: true, ..put });
+                let (compare, success) = (vec![created_at(&key, created.0)], vec![op(touch)]);
+                let txn = pb::TxnRequest { compare, success, failure: Vec::new() };
+                self.checked_txn(caller, txn).await?.succeeded
+            }
+            own => own.is_some(),
+        };
+        on_disconnect.cancel();
+        Ok(is_head.then_some(Head { key, created, entered, seen }))
+    }
+
+    /// Waits until no key in the queue was created before revision `mine`.
+    async fn wait_for_older_keys(
+        &self,
+        caller: &Caller,
+        keys: &KeyQueue,
+        mine: Revision,
+    ) -> Result<(), Status> {
+        loop {
+            let (revision, predecessor, _) = self.read_one(caller, keys.last(mine.prev())).await?;
+            let Some(predecessor) = predecessor else { return Ok(()) };
+            let (key, next) = (predecessor.key, revision.next());
+            let mut changes = self.changes(caller, key, Bytes::new(), next, true)?;
+            // If the watch is cancelled by a compaction, read again.
+            while let Some((_, events)) = changes.next().await? {
+                if events.iter().any(|event| event.r#type() == EventType::Delete) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Watches a range from revision `start`.
+    pub(crate) fn changes(
+        &self,
+        caller: &Caller,
+        key: Bytes,
+        range_end: Bytes,
+        start: Revision,
+        only_deletes: bool,
+    ) -> Result<Changes, Status> {
+        // The key may be another client's, and much longer than the request. The hub copies it.
+        let _held = caller.memory.hold_request(3 * key.len())?;
+        let stream = self.queue.watch(&caller.memory);
+        let filters = if only_deletes { vec![FilterType::Noput as i32] } else { Vec::new() };
+        let start_revision = start.0;
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            filters,
+            ..Default::default()
+        };
+        let who = self.identify(caller);
+        self.permit(&who, |auth, by| auth.check(by, Access::Read, &create.key, &create.range_end))?;
+        if let Some(principal) = who.principal()? {
+            stream.identify(principal.clone());
+        }
+        stream.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+        Ok(Changes { stream, _held })
+    }
+}
+
+/// The event stream of a watched range.
+pub(crate) struct Changes {
+    stream: WatchStream,
+    _held: Option<Charge>,
+}
+
+impl Changes {
+    /// Returns the next batch of events, or `None` if it was compacted before it could be read.
+    pub(crate) async fn next(
+        &mut self,
+    ) -> Result<Option<(pb::ResponseHeader, Vec<Event>)>, Status> {
+        loop {
+            // The stream has one watcher, so a run has one response.
+            let (response, _) = self.stream.next().await?.split_first();
+            self.stream.received(response.len());
+            let response = pb::WatchResponse::decode(response).expect("a valid message");
+            if response.compact_revision != 0 {
+                return Ok(None);
+            }
+            if response.canceled {
+                let message = response.cancel_reason.into();
+                return Err(Status { code: Code::Unknown, message });
+            }
+            if !response.events.is_empty() {
+                return Ok(Some((response.header.unwrap_or_default(), response.events)));
+            }
+        }
+    }
+}
+
+/// Sends a request to the engine on drop, unless it was cancelled.
+struct SendOnDrop<'a> {
+    queue: &'a RequestQueue,
+    request: Option<Request>,
+}
+
+impl SendOnDrop<'_> {
+    fn cancel(mut self) {
+        self.request = None;
+    }
+}
+
+impl Drop for SendOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(request) = self.request.take() {
+            self.queue.send_detached(request);
+        }
+    }
+}

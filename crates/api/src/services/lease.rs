@@ -1,0 +1,200 @@
+//! The Lease service. It generates an ID if the client supplies none; the engine does the rest.
+
+use std::iter;
+
+use bytes::Bytes;
+use cored_engine::request::{Error, Reply, ReplyBody, Request};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{Access, Store};
+use cored_store::tenants::Kind;
+use cored_store::txn::{TxnError, cost};
+use cored_store::types::{LeaseId, Revision};
+
+use crate::admission::Call;
+use crate::auth::authorize::Credential;
+use crate::request_queue::KEEP_ALIVE_BATCH_MAX;
+use crate::status::Status;
+use crate::stream::{Requests, Responses};
+use crate::{Api, Caller, Response, decode, decode_streamed, encode, validate};
+
+/// Reserved for the keys of a lease, whose size is known only once they are copied. A core thus
+/// copies only two or three leases' keys at a time.
+const LEASE_KEYS_BYTES: usize = 24 << 20;
+
+impl Api {
+    pub(crate) async fn lease_grant(
+        &self,
+        call: &Call,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Status> {
+        self.grant(call, LeaseId(request.id), request.ttl).await
+    }
+
+    pub(crate) async fn lease_revoke(
+        &self,
+        call: &Call,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Status> {
+        let id = LeaseId(request.id);
+        // Check the caller's access to the lease's keys before the revocation starts, so that a denied
+        // request leaves the lease untouched.
+        let (permit, forbidden) =
+            self.check_lease_keys(&call.who, Access::Write, Some(vec![id])).await?;
+        let header = self.call_for_header(permit, Request::LeaseRevoke { id, forbidden }).await?;
+        Ok(pb::LeaseRevokeResponse { header: Some(header) })
+    }
+
+    pub(crate) async fn time_to_live(
+        &self,
+        call: &Call,
+        request: Bytes,
+    ) -> Result<Response, Status> {
+        let request: pb::LeaseTimeToLiveRequest = decode(request)?;
+        if request.keys {
+            // So that a denied caller costs no copy of the keys.
+            self.check_lease_keys(&call.who, Access::Read, Some(vec![LeaseId(request.id)])).await?;
+        }
+        let held = call.memory.reserve(if request.keys { LEASE_KEYS_BYTES } else { 0 }).await;
+        let _ticket = held.enter(|| if request.keys { cost::SCAN_WORK } else { 1 }).await;
+        let (permit, forbidden) = self.forbidden(&call.who, Access::Read)?;
+        let query = Request::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys };
+        let Reply { revision, body: ReplyBody::TimeToLive { ttl_s, granted_s, keys } } =
+            self.queue.call(permit, query).await?
+        else {
+            unreachable!("expected Reply::TimeToLive")
+        };
+        if !keys.is_empty() {
+            forbidden.check(&keys)?;
+            self.queue.auth().admit(permit)?;
+        }
+        let header = Some(self.queue.header(revision.0));
+        let response = pb::LeaseTimeToLiveResponse {
+            header,
+            id: request.id,
+            ttl: ttl_s,
+            granted_ttl: granted_s,
+            keys,
+        };
+        Ok(Response::whole(encode(&response), held))
+    }
+
+    pub(crate) async fn leases(
+        &self,
+        call: &Call,
+        _: pb::LeaseLeasesRequest,
+    ) -> Result<pb::LeaseLeasesResponse, Status> {
+        let (permit, _) = self.check_lease_keys(&call.who, Access::Read, None).await?;
+        let Reply { revision, body: ReplyBody::Leases(ids) } =
+            self.queue.call(permit, Request::LeaseLeases).await?
+        else {
+            unreachable!("expected Reply::Leases")
+        };
+        Ok(pb::LeaseLeasesResponse {
+            header: Some(self.queue.header(revision.0)),
+            leases: ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
+        })
+    }
+
+    /// Renews leases and responds in request order. Requests that arrive together are batched. An
+    /// unknown lease gets a TTL of 0, and the stream stays open.
+    pub(crate) async fn lease_keep_alive(
+        &self,
+        caller: &Caller,
+        requests: &mut Requests,
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        loop {
+            let Some(first) = requests.next().await else { return Ok(()) };
+            let messages = iter::once(first?).chain(iter::from_fn(|| requests.pop()));
+            let (mut ids, mut end) = (Vec::new(), Ok(()));
+            for message in messages.take(KEEP_ALIVE_BATCH_MAX) {
+                match decode_streamed::<pb::LeaseKeepAliveRequest>(message) {
+                    Ok(keep) => ids.push(LeaseId(keep.id)),
+                    Err(status) => {
+                        end = Err(status);
+                        break;
+                    }
+                }
+            }
+            if let Err(rejected) = self.renew(caller, &ids, responses).await {
+                if ids.len() == 1 {
+                    return Err(rejected);
+                }
+                // Retry one lease at a time, to still renew those before the rejected one.
+                for id in ids {
+                    self.renew(caller, &[id], responses).await?;
+                }
+            }
+            end?;
+            responses.ready().await;
+        }
+    }
+
+    async fn renew(
+        &self,
+        caller: &Caller,
+        ids: &[LeaseId],
+        responses: &Responses,
+    ) -> Result<(), Status> {
+        let who = self.identify(caller);
+        let mut permit = self.permit(&who, Store::check_authenticated)?;
+        // An anonymous caller gets this far only if authentication is disabled.
+        if !matches!(who, Credential::Anonymous) {
+            let _ticket = caller.memory.reserve(0).await.enter(|| ids.len()).await;
+            (permit, _) = self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
+        }
+        let respond = |revision: Revision, id: LeaseId, ttl| {
+            let header = Some(self.queue.header(revision.0));
+            responses.push(encode(&pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
+        };
+        Ok(self.queue.keep_alive(permit, ids, respond).await?)
+    }
+
+    /// Grants a lease, raising its TTL to the minimum and generating an ID if the caller gave none.
+    pub(crate) async fn grant(
+        &self,
+        caller: &Caller,
+        wanted: LeaseId,
+        ttl_s: i64,
+    ) -> Result<pb::LeaseGrantResponse, Status> {
+        let who = self.identify(caller);
+        let permit = self.permit(&who, Store::check_authenticated);
+        if !self.has_space(cost::LEASE_BYTES) {
+            let may_write = who.user().is_none_or(|user| self.queue.auth().may_write_any(user));
+            if permit.is_ok() && may_write {
+                self.raise_no_space().await;
+            }
+            return Err(Status::NO_SPACE);
+        }
+        let permit = permit?;
+        let ttl_s = match validate::lease_ttl_s(ttl_s, self.settings.min_lease_ttl_s) {
+            Ok(ttl_s) => ttl_s,
+            // etcd checks the alarms before the TTL.
+            Err(status) => {
+                let rejected = self.alarms().await?.rejection(&Request::LeaseGrant {
+                    id: wanted,
+                    ttl_s,
+                    user: None,
+                });
+                return Err(rejected.map_or(status, Status::from));
+            }
+        };
+        let id = if wanted.is_some() { wanted } else { random_lease_id() };
+        let grant = Request::LeaseGrant { id, ttl_s, user: who.user().cloned() };
+        let reply = self.queue.call(permit, grant).await.map_err(|error| match error {
+            Error::Rejected(TxnError::TooManyLeases) => self.exceeded_by(&who, Kind::Leases),
+            error => error.into(),
+        })?;
+        let Reply { revision, body: ReplyBody::Ttl(ttl) } = reply else {
+            unreachable!("expected Reply::Ttl")
+        };
+        let header = Some(self.queue.header(revision.0));
+        Ok(pb::LeaseGrantResponse { header, id: id.0, ttl, error: String::new() })
+    }
+}
+
+/// Returns a random positive ID. With 63 bits, collisions are negligible.
+fn random_lease_id() -> LeaseId {
+    let number = getrandom::u64().expect("the OS random source works");
+    LeaseId((number >> 1).max(1).cast_signed())
+}

@@ -1,0 +1,260 @@
+//! The Limits service, and the rates of users. See [`cored_store::tenants`] for the other limits.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_engine::request::{Error, Reply, Request};
+use cored_proto::{Method, coredpb, etcdserverpb as pb};
+use cored_store::auth::{AuthError, Permit};
+use cored_store::tenants::{self, Kind, PREFIX_KINDS, Tenant};
+use cored_store::txn::{KEPT_BYTES_MAX, TxnError, cost};
+use cored_store::types::Revision;
+use prost::Message as _;
+
+use crate::Api;
+use crate::admission::Call;
+use crate::auth::authorize::Credential;
+use crate::shares::Ticket;
+use crate::shares::response_memory::Reservation;
+use crate::status::{Code, Status};
+
+/// A request waits at most this long for its user's rate, and is otherwise rejected.
+const DELAY_MAX: Duration = Duration::from_millis(250);
+
+/// A stream's message may wait longer, so that its user's calls cannot starve it.
+const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Every shard holds each limited prefix.
+const PREFIX_BYTES_MAX: usize = 1024;
+
+/// A user whose requests wait this long for a rate is [throttled](crate::shares::Share::throttle).
+const THROTTLED_WAIT_NS: u64 = 10_000_000;
+
+fn now_ns() -> u64 {
+    cored_os::monotonic_ns(true) as u64
+}
+
+/// Bytes that are charged to a rate on drop. Until they are measured, they are the most that they
+/// can be, so that cancelling the call saves nothing.
+struct Debt {
+    limit: Option<(Tenant, i64)>,
+    bytes: u64,
+    _turn: Ticket,
+}
+
+impl Drop for Debt {
+    fn drop(&mut self) {
+        if let Some((tenant, max)) = self.limit.as_ref().filter(|_| self.bytes > 0) {
+            tenant.meters[Kind::WriteBytes].pace(self.bytes, *max, now_ns(), u64::MAX);
+        }
+    }
+}
+
+impl Api {
+    pub(crate) async fn limit_set(
+        &self,
+        call: &Call,
+        mut request: coredpb::LimitSetRequest,
+    ) -> Result<coredpb::LimitSetResponse, Status> {
+        self.read_index().await?;
+        if let Some(source) = self.followed() {
+            // A standby copies the limits of a cored, which would undo a change made only here.
+            match source.call(Method::LimitSet, call, request.encode_to_vec().into(), false).await {
+                Err(status) if status.code == Code::Unimplemented => {}
+                Err(status) => return Err(status),
+                // The limits of a user who has not been copied yet arrive with the next poll.
+                Ok(_) => request.limits.retain(|limit| self.validated(limit.clone()).is_ok()),
+            }
+        }
+        let limits = request.limits.into_iter().map(|limit| self.validated(limit));
+        let limits = Request::Limits(limits.collect::<Result<_, _>>()?);
+        let header = Some(self.call_for_header(call.permit(), limits).await?);
+        // The limits stand even if this member fails to catch up with them.
+        drop(self.read_index().await);
+        Ok(coredpb::LimitSetResponse { header })
+    }
+
+    pub(crate) async fn limit_list(
+        &self,
+        _: &Call,
+        _: coredpb::LimitListRequest,
+    ) -> Result<coredpb::LimitListResponse, Status> {
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        Ok(coredpb::LimitListResponse { header, limits: self.queue.tenants().report() })
+    }
+
+    fn validated(&self, limit: coredpb::Limit) -> Result<coredpb::Limit, Status> {
+        let invalid = |message| Status::fixed(Code::InvalidArgument, message);
+        let kind = Kind::try_from(limit.kind).map_err(|_| invalid("unknown kind of limit"))?;
+        let is_user = |name| self.queue.auth().user(name).is_some();
+        if limit.max < -1 {
+            Err(invalid("a limit must not be negative"))
+        } else if PREFIX_KINDS.contains(&kind) && limit.subject.len() > PREFIX_BYTES_MAX {
+            Err(invalid("a limited prefix must not exceed 1024 bytes"))
+        } else if PREFIX_KINDS.contains(&kind)
+            || limit.max < 0
+            || limit.subject == tenants::DEFAULT_USER
+            || std::str::from_utf8(&limit.subject).is_ok_and(is_user)
+        {
+            Ok(coredpb::Limit { used: 0, rejected: 0, ..limit })
+        } else {
+            Err(AuthError::UserNotFound.into())
+        }
+    }
+
+    /// The caller's limit of this kind, if it has one.
+    pub(crate) fn limit_of(&self, who: &Credential, kind: Kind) -> Option<(Tenant, i64)> {
+        let tenants = self.queue.tenants();
+        let tenant = tenants.get(who.user()?.as_bytes())?;
+        Some((tenant.clone(), tenant.max(kind)?))
+    }
+
+    /// Charges a call to its user's rate of requests. Waits briefly, or fails.
+    pub(crate) async fn limit_call(&self, call: &Call) -> Result<(), Status> {
+        let is_exceeded = |tenant: &Tenant| {
+            let waits = |kind| tenant.meters[kind].wait_ns(now_ns()) >= THROTTLED_WAIT_NS;
+            waits(Kind::Requests) || waits(Kind::WriteBytes)
+        };
+        if let (Some(user), Some(share)) = (call.who.user(), call.memory.share())
+            && self.queue.tenants().get(user.as_bytes()).is_some_and(is_exceeded)
+        {
+            share.throttle();
+        }
+        self.limit_rate(&call.who, Kind::Requests, 1, ()).await
+    }
+
+    /// Charges `amount` to the caller's rate of this kind. Waits briefly, or fails. `held` is
+    /// kept only by a call that succeeds.
+    async fn limit_rate<T>(
+        &self,
+        who: &Credential,
+        kind: Kind,
+        amount: u64,
+        held: T,
+    ) -> Result<T, Status> {
+        let wait = self.pace(who, kind, amount, DELAY_MAX);
+        let held = wait.map(|_| held);
+        // A rejection waits too, or a client that retries immediately would keep the core busy.
+        self.delay(wait.unwrap_or(DELAY_MAX)).await;
+        held.ok_or_else(|| self.exceeded_by(who, kind))
+    }
+
+    /// Long waits end together, so that their responses share a system call.
+    async fn delay(&self, wait: Duration) {
+        let wait_ns = match wait.as_nanos() as u64 {
+            ..1_000_000 => return,
+            short @ ..THROTTLED_WAIT_NS => short,
+            long => {
+                let now_ns = now_ns();
+                (now_ns + long).next_multiple_of(THROTTLED_WAIT_NS) - now_ns
+            }
+        };
+        (self.settings.sleep)(Duration::from_nanos(wait_ns)).await;
+    }
+
+    /// Delays a stream's message until the caller's rate allows it. Rejecting it would close the
+    /// stream, with its watchers or the renewals of its leases.
+    pub(crate) async fn delay_message(&self, who: &Credential) {
+        loop {
+            match self.pace(who, Kind::Requests, 1, MESSAGE_DELAY_MAX) {
+                Some(wait) => return self.delay(wait).await,
+                None => self.delay(DELAY_MAX).await,
+            }
+        }
+    }
+
+    /// Returns how long to wait, or `None` if that would exceed `wait_max`.
+    fn pace(
+        &self,
+        who: &Credential,
+        kind: Kind,
+        amount: u64,
+        wait_max: Duration,
+    ) -> Option<Duration> {
+        let Some((tenant, max)) = self.limit_of(who, kind) else { return Some(Duration::ZERO) };
+        let wait_ns_max = wait_max.as_nanos() as u64;
+        tenant.meters[kind].pace(amount, max, now_ns(), wait_ns_max).map(Duration::from_nanos)
+    }
+
+    /// Runs a write of a user with a rate of bytes. The keys and values in the request are charged
+    /// before it runs. The size of those that `ignore_value` keeps is known only afterwards, so an
+    /// owner's writes of that kind run one at a time on each core.
+    pub(crate) async fn call_limited(
+        &self,
+        who: &Credential,
+        permit: Permit,
+        write: Request,
+        held: Reservation,
+    ) -> Result<Result<(Reply, Reservation), Error>, Status> {
+        let (bytes, kept) = match &write {
+            Request::Put(put) => {
+                (cost::put_bytes(put), Vec::from_iter(put.ignore_value.then_some(put)))
+            }
+            Request::Txn(txn) => (cost::txn_bytes(txn), cost::kept_puts(txn)),
+            _ => (0, Vec::new()),
+        };
+        // A key is written once, however many branches put it.
+        let kept = BTreeSet::from_iter(kept.into_iter().map(|put| put.key.clone()));
+        let mut turn = None;
+        if let Some(share) = held.share().filter(|_| !kept.is_empty()) {
+            turn = share.keep_values().await;
+        }
+        if bytes > 0 {
+            turn = self.limit_rate(who, Kind::WriteBytes, bytes, turn).await?;
+        }
+        let largest = self.settings.max_request_bytes;
+        let bytes = kept.len().saturating_mul(largest).min(KEPT_BYTES_MAX + largest) as u64;
+        let mut debt = Debt { limit: self.limit_of(who, Kind::WriteBytes), bytes, _turn: turn };
+        let replied = self.queue.call_with_reservation(permit, write, held).await;
+        match &replied {
+            Ok((reply, _)) => debt.bytes = self.stored(kept, reply.revision).await.unwrap_or(bytes),
+            Err(Error::Timeout | Error::LeaderChanged) => {}
+            Err(_) => debt.bytes = 0,
+        }
+        Ok(replied)
+    }
+
+    /// The size of the values that the write at revision `at` has stored under `keys`.
+    async fn stored(&self, keys: BTreeSet<Bytes>, at: Revision) -> Result<u64, Status> {
+        let mut bytes = 0;
+        for key in keys {
+            let range =
+                pb::RangeRequest { key, revision: at.0, serializable: true, ..<_>::default() };
+            let rows = self.call_range(Permit::MEMBER, range).await?.1.kvs;
+            let found = pb::RangeResponse::decode(rows).expect("a valid message");
+            let written = found.kvs.first().filter(|kv| kv.mod_revision == at.0);
+            bytes += written.map_or(0, |kv| kv.value.len() as u64);
+        }
+        Ok(bytes)
+    }
+
+    /// Converts the engine's error for a write. It names and counts an exceeded limit, and raises
+    /// the alarm for an exceeded quota.
+    pub(crate) async fn write_error(&self, error: Error) -> Status {
+        match error {
+            Error::Rejected(TxnError::OverQuota) => Box::pin(self.raise_no_space()).await,
+            Error::Rejected(TxnError::PrefixFull { crc, of_keys }) => {
+                if let Some((prefix, tenant)) = self.queue.tenants().prefix_by_crc(crc) {
+                    return exceeded(PREFIX_KINDS[usize::from(of_keys)], prefix, tenant);
+                }
+            }
+            _ => {}
+        }
+        error.into()
+    }
+
+    /// Counts a rejection by a limit of the caller, and returns its error.
+    pub(crate) fn exceeded_by(&self, who: &Credential, kind: Kind) -> Status {
+        match (who.user(), self.limit_of(who, kind)) {
+            (Some(user), Some((tenant, _))) => exceeded(kind, user.as_bytes(), &tenant),
+            _ => TxnError::TooManyLeases.into(),
+        }
+    }
+}
+
+fn exceeded(kind: Kind, subject: &[u8], tenant: &Tenant) -> Status {
+    tenant.meters[kind].count_rejection();
+    let message = tenants::rejection(kind, subject, tenant.max(kind).unwrap_or(0));
+    Status { code: Code::ResourceExhausted, message: message.into() }
+}

@@ -1,0 +1,267 @@
+//! The Maintenance service: status, alarms, data hashes, leadership transfer and defragmentation.
+//! Defragmenting just takes a checkpoint, which does not block clients.
+
+use std::borrow::Cow;
+use std::time::{Duration, Instant};
+
+use cored_config::{ETCD_VERSION, VERSION};
+use cored_engine::control_state::Alarms;
+use cored_engine::request::{Reply, ReplyBody, Request, StatusReply};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{Permit, Store};
+use cored_store::format_version::{ClusterVersion, Downgrade, Release};
+use cored_store::redo::is_internal_alarm;
+use pb::alarm_request::AlarmAction;
+use pb::downgrade_request::DowngradeAction;
+
+use crate::admission::Call;
+use crate::status::{Code, Status};
+use crate::{Api, ETCD_CLUSTER_VERSION, Settings};
+
+/// How often to poll for a leader change.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Reported while this member's disk is full. That alone is not a failure: others may have space.
+pub(crate) const FULL_DISK: &str = "the disk of this member is full";
+
+impl Api {
+    pub(crate) async fn hash_kv(
+        &self,
+        _: &Call,
+        request: pb::HashKvRequest,
+    ) -> Result<pb::HashKvResponse, Status> {
+        let began = Instant::now();
+        let hash = self.digest(Request::HashKv { revision: request.revision }).await?;
+        self.metrics.durations.hash_kv.observe(began.elapsed());
+        Ok(hash)
+    }
+
+    pub(crate) async fn hash(
+        &self,
+        _: &Call,
+        _: pb::HashRequest,
+    ) -> Result<pb::HashResponse, Status> {
+        let began = Instant::now();
+        let pb::HashKvResponse { header, hash, .. } = self.digest(Request::Hash).await?;
+        self.metrics.durations.hash.observe(began.elapsed());
+        Ok(pb::HashResponse { header, hash })
+    }
+
+    pub(crate) async fn defragment(
+        &self,
+        _: &Call,
+        _: pb::DefragmentRequest,
+    ) -> Result<pb::DefragmentResponse, Status> {
+        // The new checkpoint omits compacted versions.
+        self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
+        // Like etcd, send no header.
+        Ok(pb::DefragmentResponse { header: None })
+    }
+
+    /// Transfers leadership from this member to another voter and waits for completion.
+    pub(crate) async fn move_leader(
+        &self,
+        _: &Call,
+        request: pb::MoveLeaderRequest,
+    ) -> Result<pb::MoveLeaderResponse, Status> {
+        // Like etcd, send no header.
+        let (to, done) = (request.target_id, pb::MoveLeaderResponse { header: None });
+        let leader = &self.settings.leader;
+        let own_id = self.queue.identity().member_id;
+        if leader.id() != Some(own_id) {
+            return Err(Status::NOT_LEADER);
+        }
+        let (_, StatusReply { members, .. }) = self.engine_status().await?;
+        if !members.iter().any(|member| member.id == to && !member.is_learner) {
+            return Err(Status::BAD_LEADER_TRANSFEREE);
+        }
+        if to == own_id {
+            return Ok(done);
+        }
+        leader.hand_to(Some(to));
+        // `hand_to` only records the target. A status request triggers a turn on every core, so
+        // that core 0 notices it and starts the transfer.
+        self.engine_status().await?;
+        self.wait_for_leader(|leader| leader == to).await.map(|()| done)
+    }
+
+    /// Waits for a leader whose ID satisfies `is_new`.
+    pub(crate) async fn wait_for_leader(&self, is_new: impl Fn(u64) -> bool) -> Result<(), Status> {
+        let Settings { leader, sleep, .. } = &self.settings;
+        let tries = self.settings.timeouts().request_ms / POLL_INTERVAL.as_millis() as u64;
+        for _ in 0..tries {
+            if leader.id().is_some_and(&is_new) {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(Status::MOVE_TOO_LONG)
+    }
+
+    /// Validates, enables or cancels a downgrade to the previous cored release, with etcd's errors.
+    /// As in etcd, cancelling when there is no downgrade succeeds.
+    pub(crate) async fn downgrade(
+        &self,
+        _: &Call,
+        request: pb::DowngradeRequest,
+    ) -> Result<pb::DowngradeResponse, Status> {
+        let action =
+            DowngradeAction::try_from(request.action).map_err(|_| Status::UNKNOWN_METHOD)?;
+        let text = &request.version;
+        if action != DowngradeAction::Cancel
+            && !is_version(text)
+            && !is_version(&format!("{text}.0"))
+        {
+            return Err(Status::WRONG_DOWNGRADE_VERSION_FORMAT);
+        }
+        let revision = self.read_index().await?;
+        let ClusterVersion { mut release, downgrade } = self.queue.version();
+        let change = if action == DowngradeAction::Cancel {
+            (downgrade != Downgrade::No).then_some(Request::Downgrade { to: None })
+        } else if downgrade != Downgrade::No {
+            return Err(Status::DOWNGRADE_IN_PROCESS);
+        } else {
+            let is_named = |it: &Release| [it.to_string(), format!("{it}.0")].contains(text);
+            let to = release.previous().filter(is_named).ok_or(Status::INVALID_DOWNGRADE_TARGET)?;
+            (action == DowngradeAction::Enable).then(|| {
+                release = to;
+                Request::Downgrade { to: Some(to) }
+            })
+        };
+        if let Some(change) = change {
+            self.call_for_header(Permit::MEMBER, change).await?;
+        }
+        let header = Some(self.queue.header(revision.0));
+        Ok(pb::DowngradeResponse { header, version: release.to_string() })
+    }
+
+    pub(crate) async fn status(
+        &self,
+        _: &Call,
+        _: pb::StatusRequest,
+    ) -> Result<pb::StatusResponse, Status> {
+        let (header, status) = self.engine_status().await?;
+        let is_learner = self.is_learner(&status);
+        let mut errors = Vec::new();
+        if status.leader == 0 {
+            errors.push(Status::NO_LEADER.message.into_owned());
+        }
+        if status.is_disk_full {
+            errors.push(FULL_DISK.to_owned());
+        }
+        errors.extend(status.alarms.iter().map(format_alarm));
+        let ClusterVersion { release, downgrade } = self.queue.version();
+        let is_enabled = downgrade != Downgrade::No;
+        let readable_by = if status.has_newer_formats { Release::OWN } else { release };
+        Ok(pb::StatusResponse {
+            header: Some(header),
+            version: ETCD_VERSION.to_owned(),
+            db_size: status.db_bytes,
+            leader: status.leader,
+            raft_index: status.raft_index,
+            raft_term: status.raft_term,
+            raft_applied_index: status.raft_applied_index,
+            errors,
+            db_size_in_use: status.db_in_use_bytes,
+            is_learner,
+            storage_version: ETCD_CLUSTER_VERSION.to_owned(),
+            db_size_quota: self.settings.quota_bytes,
+            downgrade_info: Some(pb::DowngradeInfo {
+                enabled: is_enabled,
+                target_version: if is_enabled { release.to_string() } else { String::new() },
+            }),
+            cored_version: VERSION.to_owned(),
+            cored_cluster_version: release.to_string(),
+            cored_storage_version: readable_by.to_string(),
+        })
+    }
+
+    pub(crate) fn is_learner(&self, status: &StatusReply) -> bool {
+        let own_id = self.queue.identity().member_id;
+        status.members.iter().any(|member| member.id == own_id && member.is_learner)
+    }
+
+    /// Fetches the engine's status, which is available even while it is not serving.
+    pub(crate) async fn engine_status(&self) -> Result<(pb::ResponseHeader, StatusReply), Status> {
+        let reply = self.queue.call(Permit::MEMBER, Request::Status).await?;
+        let Reply { revision, body: ReplyBody::Status(status) } = reply else {
+            unreachable!("expected Reply::Status")
+        };
+        Ok((self.queue.header(revision.0), status))
+    }
+
+    pub(crate) async fn alarms(&self) -> Result<Alarms, Status> {
+        let (_, StatusReply { alarms, .. }) = self.engine_status().await?;
+        Ok(alarms.into_iter().collect())
+    }
+
+    async fn digest(&self, request: Request) -> Result<pb::HashKvResponse, Status> {
+        let reply = self.queue.call_any_leader(Permit::MEMBER, request).await?;
+        let Reply { revision, body: ReplyBody::Hash { hash, compact_revision, hash_revision } } =
+            reply
+        else {
+            unreachable!("expected Reply::Hash")
+        };
+        let header = Some(self.queue.header(revision.0));
+        Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision })
+    }
+
+    /// Lists, raises or clears alarms. Rejects unknown actions; in etcd 3.7 they cause a panic that
+    /// recurs on every restart.
+    pub(crate) async fn alarm(
+        &self,
+        call: &Call,
+        request: pb::AlarmRequest,
+    ) -> Result<pb::AlarmResponse, Status> {
+        let check = match request.action() {
+            AlarmAction::Get => Store::check_authenticated,
+            AlarmAction::Activate | AlarmAction::Deactivate => Store::check_admin,
+        };
+        self.permit(&call.who, check)?;
+        if AlarmAction::try_from(request.action).is_err() {
+            return Err(Status::fixed(Code::InvalidArgument, "unknown alarm action"));
+        }
+        if is_internal_alarm(request.alarm) {
+            return Err(Status::fixed(Code::InvalidArgument, "this alarm type is reserved"));
+        }
+        let reply = self.queue.call(Permit::MEMBER, Request::Alarm(request)).await?;
+        let Reply { revision, body: ReplyBody::Alarms(alarms) } = reply else {
+            unreachable!("expected Reply::Alarms")
+        };
+        Ok(pb::AlarmResponse { header: Some(self.queue.header(revision.0)), alarms })
+    }
+}
+
+/// Whether `text` is a three-part version such as `3.6.0` or `3.6.0-rc.1+linux`.
+fn is_version(text: &str) -> bool {
+    let (text, metadata) = text.split_once('+').unwrap_or((text, "0"));
+    let (numbers, release) = text.split_once('-').unwrap_or((text, "0"));
+    let is_part = |c: char| c.is_ascii_alphanumeric() || "-.".contains(c);
+    let is_number =
+        |part: &str| part.parse::<i64>().is_ok() && part.bytes().all(|byte| byte.is_ascii_digit());
+    numbers.split('.').count() == 3
+        && numbers.split('.').all(is_number)
+        && [release, metadata].into_iter().all(|part| part.chars().all(is_part))
+}
+
+pub(crate) fn is_raised(alarms: &[pb::AlarmMember], kind: pb::AlarmType) -> bool {
+    alarms.iter().any(|alarm| alarm.alarm == kind as i32)
+}
+
+/// Formats an alarm as Go does, omitting a member ID or type of 0.
+fn format_alarm(alarm: &pb::AlarmMember) -> String {
+    if cored_store::standby::is_fence(alarm) {
+        return crate::admission::proxy::FENCED.message.into_owned();
+    }
+    let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
+    let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));
+    member.into_iter().chain(kind).collect::<Vec<_>>().join(" ")
+}
+
+/// The name of an alarm type, or its number if etcd has no name for it.
+pub(crate) fn alarm_name(alarm: i32) -> Cow<'static, str> {
+    match pb::AlarmType::try_from(alarm) {
+        Ok(known) => known.as_str_name().into(),
+        Err(_) => alarm.to_string().into(),
+    }
+}

@@ -1,0 +1,170 @@
+//! The storage quota. As in etcd, it is checked before anything else, and a request that would
+//! exceed it is rejected. If the request is otherwise valid and permitted, it also raises the
+//! `NOSPACE` alarm. (In etcd even an unauthorized client can raise it, stopping all writes.) Until
+//! an operator clears the alarm, the engine rejects all writes that need space, regardless of
+//! usage.
+//!
+//! Such writes are also rejected while the member's keys have outgrown its memory. That needs no
+//! alarm, and ends once a compaction has made room.
+
+use cored_engine::control_state::cost_bytes;
+use cored_engine::request::Request;
+use cored_proto::etcdserverpb::AlarmType;
+
+use crate::Api;
+use crate::auth::authorize::Credential;
+use crate::services::alarm::{self, AlarmAction};
+use crate::status::{Code, Status};
+use crate::validate;
+
+const INDEX_FULL: Status = Status::fixed(
+    Code::ResourceExhausted,
+    "the keys have outgrown this member's memory; delete keys and compact, or add memory",
+);
+
+impl Api {
+    /// Whether `cost_bytes` fit within the quota. A zero cost always fits. What readers keep from
+    /// being collected does not count against writers.
+    pub(crate) fn has_space(&self, cost_bytes: u64) -> bool {
+        let cost_bytes = i64::try_from(cost_bytes).unwrap_or(i64::MAX);
+        let wanted = self.settings.usage.bytes_in_use().saturating_add(cost_bytes);
+        cost_bytes == 0 || self.settings.pins.make_space(wanted, self.settings.quota_bytes)
+    }
+
+    /// Like [`Api::has_space`], for a write that adds keys or versions.
+    pub(crate) fn has_space_for_keys(&self, cost_bytes: u64) -> bool {
+        (cost_bytes == 0 || !self.settings.usage.is_index_full()) && self.has_space(cost_bytes)
+    }
+
+    /// Handles a write of `len_bytes` that exceeds the quota: raises the alarm if the write is
+    /// valid and permitted, and returns [`Status::NO_SPACE`]. If only the index is full, says so.
+    pub(crate) async fn out_of_space(
+        &self,
+        who: &Credential,
+        write: Request,
+        len_bytes: usize,
+    ) -> Status {
+        if self.has_space(cost_bytes(&write).unwrap_or(0)) {
+            return INDEX_FULL;
+        }
+        let checked = match &write {
+            Request::Put(put) => validate::put(put),
+            Request::Txn(txn) => validate::txn(txn, self.settings.max_txn_ops),
+            other => unreachable!("{other:?} has no cost"),
+        };
+        let sized = checked
+            .map_err(Status::from)
+            .and_then(|()| validate::size(len_bytes, self.settings.max_request_bytes));
+        if sized.is_ok() && self.permit_write(who, &write).await.is_ok() {
+            self.raise_no_space().await;
+        }
+        Status::NO_SPACE
+    }
+
+    pub(crate) async fn raise_no_space(&self) {
+        let (member, alarm) = (self.queue.identity().member_id, AlarmType::Nospace);
+        // An error means there is no leader, in which case writes are impossible anyway.
+        let _ = alarm::change(&self.queue, member, alarm, AlarmAction::Activate).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::{etcdserverpb as pb, v3lockpb};
+    use pb::request_op::Request as Op;
+
+    use super::*;
+    use crate::Settings;
+    use crate::status::Code;
+    use crate::tests::double::{IDENTITY, World, settings};
+
+    fn world(quota_bytes: i64) -> World {
+        World::with(Settings { quota_bytes, ..settings() })
+    }
+
+    fn put(world: &mut World, key: &str, value_bytes: usize) -> Result<(), Status> {
+        let value = vec![b'v'; value_bytes].into();
+        let put = pb::PutRequest { key: key.to_owned().into(), value, ..Default::default() };
+        world.call::<pb::PutResponse>("etcdserverpb.KV/Put", &put).map(drop)
+    }
+
+    fn alarms(world: &World) -> Vec<pb::AlarmMember> {
+        world.model.alarms.of(0).collect()
+    }
+
+    #[test]
+    fn a_write_that_reaches_the_quota_is_rejected_and_raises_the_alarm() {
+        let mut world = world(10_000);
+        world.api.settings.usage.changed(0, 9_000);
+        assert_eq!(put(&mut world, "a", 742), Ok(()), "9,999 bytes");
+        assert_eq!(alarms(&world), []);
+        assert_eq!(put(&mut world, "a", 743), Err(Status::NO_SPACE));
+        let member_id = IDENTITY.member_id;
+        let raised = pb::AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
+        assert_eq!(alarms(&world), [raised]);
+        world.api.settings.usage.changed(9_000, 0);
+        assert_eq!(put(&mut world, "a", 1), Err(Status::NO_SPACE), "until the alarm is cleared");
+        world.model.alarms = Default::default();
+        assert_eq!(put(&mut world, "a", 1), Ok(()));
+    }
+
+    #[test]
+    fn the_quota_is_checked_before_request_validation() {
+        let mut world = world(10_000);
+        world.api.settings.usage.changed(0, 20_000);
+        assert_eq!(put(&mut world, "", 1), Err(Status::NO_SPACE));
+        assert_eq!(put(&mut world, "a", 4 << 20), Err(Status::NO_SPACE));
+        let op = pb::RequestOp { request: Some(Op::RequestPut(pb::PutRequest::default())) };
+        let txn = pb::TxnRequest { success: vec![op; 200], ..Default::default() };
+        let rejected = world.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn);
+        assert_eq!(rejected, Err(Status::NO_SPACE));
+        let grant = pb::LeaseGrantRequest { id: 1, ttl: i64::MAX };
+        let rejected =
+            world.call::<pb::LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", &grant);
+        assert_eq!(rejected, Err(Status::NO_SPACE));
+        let lock = v3lockpb::LockRequest { name: "l".into(), lease: 0 };
+        let rejected = world.call::<v3lockpb::LockResponse>("v3lockpb.Lock/Lock", &lock);
+        assert_eq!(rejected, Err(Status { code: Code::Unknown, ..Status::NO_SPACE }));
+    }
+
+    /// Otherwise an unauthorized client could stop all writes.
+    #[test]
+    fn an_invalid_write_raises_no_alarm() {
+        let mut world = world(10_000);
+        world.api.settings.usage.changed(0, 20_000);
+        assert_eq!(put(&mut world, "", 1), Err(Status::NO_SPACE));
+        assert_eq!(put(&mut world, "a", 4 << 20), Err(Status::NO_SPACE));
+        assert_eq!(alarms(&world), []);
+    }
+
+    #[test]
+    fn deletes_are_exempt_and_a_negative_quota_is_unlimited() {
+        let mut full = world(10_000);
+        full.api.settings.usage.changed(0, 20_000);
+        let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
+        let response = full.call::<pb::DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", &delete);
+        assert!(response.is_ok());
+        let op = pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
+        let txn = pb::TxnRequest { success: vec![op], ..Default::default() };
+        assert!(full.call::<pb::TxnResponse>("etcdserverpb.KV/Txn", &txn).is_ok());
+        assert_eq!(alarms(&full), []);
+        let mut unlimited = world(-1);
+        unlimited.api.settings.usage.changed(0, i64::MAX);
+        assert_eq!(put(&mut unlimited, "a", 1), Ok(()));
+    }
+
+    #[test]
+    fn alarms_take_precedence_over_an_excessive_lease_ttl() {
+        let mut world = world(-1);
+        let grant = pb::LeaseGrantRequest { id: 1, ttl: i64::MAX };
+        let path = "etcdserverpb.Lease/LeaseGrant";
+        let mut rejected = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
+        assert_eq!(rejected(), Some(Status::LEASE_TTL_TOO_LARGE));
+        world.model.alarms.set(AlarmType::Nospace as i32, 1, true);
+        let mut rejected = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
+        assert_eq!(rejected(), Some(Status::NO_SPACE));
+        world.model.alarms.set(AlarmType::Corrupt as i32, 1, true);
+        let mut rejected = || world.call::<pb::LeaseGrantResponse>(path, &grant).err();
+        assert_eq!(rejected(), Some(Status::CORRUPT));
+    }
+}

@@ -1,0 +1,505 @@
+//! Bounds the response memory that all connections of a core share. A request reserves memory
+//! before it is evaluated, and releases it once the client has received the response.
+//!
+//! **No connection may reserve more than remains free for all others.** A single connection thus
+//! gets almost half of the memory, and ten get a twelfth each. An eighth is set aside for
+//! connections without a reservation, so that a new one finds room even after many others have
+//! taken their share. A request that needs more waits, which delays only its own connection.
+//! The connections of one [owner](crate::shares) are also limited together.
+//!
+//! Stalls are measured in *rounds*, the ticks of a per-connection timer. A client that receives too
+//! slowly is disconnected, and sooner if it keeps other connections waiting for memory; see
+//! [`Account::begin_round`].
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::Bound::{self, Excluded, Unbounded};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use cored_store::sizes::fair_share;
+use futures_channel::oneshot;
+
+use crate::shares::request_memory::{PartialRequest, PartialRequests, UNCHARGED_BYTES};
+use crate::shares::{Charge, Owner, Pool, Share, Shares, Ticket};
+use crate::status::Status;
+
+/// While others wait for memory, a client has this many rounds to receive each quarter of a
+/// response before it is disconnected; see [`Account::begin_round`].
+const ROUNDS_MAX: u32 = 6;
+
+/// Replaces `ROUNDS_MAX` when no other connection is waiting for memory. Watches and backups always
+/// get this longer limit, because their clients may pause to store what they have received.
+const STALL_ROUNDS_MAX: u32 = 10 * ROUNDS_MAX;
+
+/// Small requests may overtake a large waiting one for at most this many rounds.
+const OVERTAKEN_ROUNDS_MAX: u32 = 3;
+
+/// Maximum connections that a request can overtake. Bounds the cost of scanning the queue.
+const OVERTAKEN_MAX: usize = 100;
+
+/// A connection without a reservation immediately gets up to `1 / SMALL_DIVISOR` of the memory (1
+/// KiB), even if none is free. Health checks and other small responses thus never wait.
+const SMALL_DIVISOR: usize = 1 << 16;
+
+/// A connection that holds more than `1 / LARGE_DIVISOR` of the memory is assumed to be blocked by
+/// its own slow client. Its waiting requests therefore do not shorten other connections' timeouts.
+const LARGE_DIVISOR: usize = 16;
+
+/// An owner that holds more than `1 / LARGE_OWNER_DIVISOR` of the memory is assumed to wait for its own
+/// share. Its waiting requests come last, and take nothing from other owners.
+const LARGE_OWNER_DIVISOR: usize = 4;
+
+/// One core's memory for requests and responses.
+pub struct Memory(Rc<Shared>);
+
+struct Shared {
+    bytes_max: usize,
+    round_time: Duration,
+    shares: Rc<Shares>,
+    partial: Rc<PartialRequests>,
+    /// Bytes set aside for requests that have waited long, so that smaller ones cannot starve them.
+    kept: Cell<usize>,
+    /// The large owners that have set bytes of their own share aside.
+    keepers: RefCell<Vec<Rc<Owner>>>,
+    /// A lower bound on the free bytes that any waiting request needs. While fewer bytes are free,
+    /// no request can be served, so the scan of the queue stops early.
+    least: Cell<usize>,
+    /// The connections with waiting requests.
+    queue: RefCell<BTreeMap<QueuePosition, Rc<Client>>>,
+}
+
+/// A queue position: whether the owner is large, whether the connection holds memory, then the ID of
+/// its first waiting request.
+type QueuePosition = (bool, bool, u64);
+
+/// One connection's share of the memory. Clones refer to the same connection. The default account
+/// is unlimited.
+#[derive(Clone, Debug, Default)]
+pub struct Account(Option<Rc<Client>>);
+
+struct Client {
+    share: Rc<Share>,
+    memory: Rc<Shared>,
+    /// Keyed by request ID.
+    waiting: RefCell<BTreeMap<u64, Waiter>>,
+    place: Cell<Option<QueuePosition>>,
+    /// The current round, see [`Account::begin_round`].
+    round: Cell<u32>,
+    /// In-flight responses, indexed by the number of rounds since they last made progress.
+    sending: RefCell<VecDeque<InFlight>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct InFlight {
+    responses: usize,
+    backups: usize,
+}
+
+impl InFlight {
+    const NOTHING: InFlight = InFlight { responses: 0, backups: 0 };
+
+    fn of(&mut self, held: &Reservation) -> &mut usize {
+        if held.may_stall { &mut self.backups } else { &mut self.responses }
+    }
+}
+
+struct Waiter {
+    bytes: usize,
+    since: Instant,
+    served: oneshot::Sender<Reservation>,
+}
+
+/// A memory reservation, released on drop.
+#[derive(Debug, Default)]
+pub struct Reservation {
+    client: Option<Rc<Client>>,
+    /// The connection, also if nothing is reserved.
+    account: Account,
+    bytes: usize,
+    /// Set for backups and watch events, which always get the longer timeout, [`STALL_ROUNDS_MAX`].
+    may_stall: bool,
+    /// The round in which the response last made progress, or 0 before sending starts.
+    round: Cell<u32>,
+    /// Bytes the client has received since it last completed a quarter of the response.
+    received: Cell<u32>,
+}
+
+impl Memory {
+    /// While others wait for memory, a client must receive each quarter of a response within
+    /// `timeout`. A partial request may be evicted if it stalls for `pause_max`.
+    pub fn new(shares: Rc<Shares>, timeout: Duration, pause_max: Duration) -> Memory {
+        Memory(Rc::new(Shared {
+            bytes_max: shares.size(Pool::Responses),
+            round_time: timeout / ROUNDS_MAX,
+            shares,
+            partial: Rc::new(PartialRequests::new(pause_max)),
+            kept: Cell::new(0),
+            keepers: RefCell::default(),
+            least: Cell::new(usize::MAX),
+            queue: RefCell::default(),
+        }))
+    }
+
+    /// The duration of a round; see [`Account::begin_round`].
+    pub fn round(&self) -> Duration {
+        self.0.round_time
+    }
+
+    /// The account of a new connection. `client` is `None` for a Unix socket.
+    pub fn account(&self, client: Option<SocketAddr>) -> Account {
+        Account(Some(Rc::new(Client {
+            share: self.0.shares.connect(client),
+            memory: Rc::clone(&self.0),
+            waiting: RefCell::default(),
+            place: Cell::new(None),
+            round: Cell::new(1),
+            sending: RefCell::new([InFlight::NOTHING].into()),
+        })))
+    }
+}
+
+impl Shared {
+    fn free(&self) -> usize {
+        self.bytes_max.saturating_sub(self.shares.held(Pool::Responses) + self.kept.get())
+    }
+
+    /// Grants memory to waiting requests in queue order, skipping those that do not fit.
+    fn serve(&self) {
+        self.kept.set(0);
+        self.keepers.borrow_mut().drain(..).for_each(|owner| owner.kept.set(0));
+        let (mut last, mut overtaken, mut least) = (Unbounded, 0, usize::MAX);
+        while overtaken < OVERTAKEN_MAX
+            && let Some((place, client)) = self.next(last)
+        {
+            last = Excluded(place);
+            if let Some(needs) = client.serve_first() {
+                overtaken += 1;
+                least = least.min(needs);
+                if client.used() == 0 && client.has_waited(OVERTAKEN_ROUNDS_MAX) {
+                    self.keep_for(&client, needs);
+                }
+                if self.free() < self.least.get() {
+                    // Nobody else can be served.
+                    return;
+                }
+            }
+        }
+        self.least.set(least);
+    }
+
+    /// Sets `bytes` aside, from the share of the client's owner if that is large.
+    fn keep_for(&self, client: &Client, bytes: usize) {
+        if !client.has_large_owner() {
+            return self.kept.update(|kept| kept + bytes);
+        }
+        let owner = client.share.owner();
+        owner.kept.update(|kept| (kept + bytes).min(self.bytes_max));
+        self.keepers.borrow_mut().push(owner);
+    }
+
+    /// The next connection in the queue after `last`.
+    fn next(&self, last: Bound<QueuePosition>) -> Option<(QueuePosition, Rc<Client>)> {
+        let queue = self.queue.borrow();
+        let next = queue.range((last, Unbounded)).next();
+        next.map(|(place, client)| (*place, Rc::clone(client)))
+    }
+}
+
+impl Account {
+    /// `None` for the default account.
+    pub fn share(&self) -> Option<&Rc<Share>> {
+        self.0.as_ref().map(|client| &client.share)
+    }
+
+    /// An empty charge for a request that is being received.
+    pub fn partial_request(&self) -> PartialRequest {
+        let charged = |it: &Rc<Client>| PartialRequest::new(&it.memory.partial, &it.share);
+        self.0.as_ref().map_or_else(PartialRequest::default, charged)
+    }
+
+    /// Charges what a call holds of its request. Fails if that exceeds the connection's share.
+    pub fn hold_request(&self, bytes: usize) -> Result<Option<Charge>, Status> {
+        let Some(client) = self.0.as_ref().filter(|_| bytes > UNCHARGED_BYTES) else {
+            return Ok(None);
+        };
+        let mut charge = client.share.charge(Pool::Requests);
+        client.memory.partial.grow(&mut charge, bytes).map(|()| Some(charge))
+    }
+
+    /// Reserves `bytes` for a response. Waits behind this connection's earlier requests, and until
+    /// enough would remain free for other connections.
+    pub async fn reserve(&self, bytes: usize) -> Reservation {
+        let Some(client) = self.0.as_ref().filter(|_| bytes > 0) else {
+            let mut nothing = Reservation::default();
+            nothing.account = self.clone();
+            return nothing;
+        };
+        if client.waiting.borrow().is_empty() && client.needs(bytes) <= client.memory.free() {
+            return Reservation::new(client, bytes);
+        }
+        let waits = WaitGuard { client, number: client.memory.shares.number() };
+        let (served, held) = oneshot::channel();
+        let waiting = Waiter { bytes, since: Instant::now(), served };
+        client.waiting.borrow_mut().insert(waits.number, waiting);
+        client.requeue();
+        held.await.expect("a request waits until it is served or dropped")
+    }
+
+    /// Starts the stall timer for watch events that are being sent. It reserves nothing, because
+    /// events have a separate memory pool. The timeout is the same as for a backup.
+    pub fn start_sending_events(&self) -> Reservation {
+        self.0.as_ref().map_or_else(Reservation::default, |client| {
+            Reservation::new(client, 0).start_sending_backup()
+        })
+    }
+
+    pub fn is_sending(&self) -> bool {
+        let Some(client) = &self.0 else { return false };
+        client.sending.borrow().iter().any(|counts| *counts != InFlight::NOTHING)
+    }
+
+    /// Starts a new round. Returns true if the connection must be closed because its client has
+    /// taken too long to receive a quarter of some response. The limit is:
+    ///
+    /// - 1 round, if a connection that holds less memory has waited for a round;
+    /// - 6 rounds, if any other connection has waited for a round;
+    /// - 60 rounds otherwise, and always for a backup, which holds no memory.
+    pub fn begin_round(&self) -> bool {
+        let Some(client) = &self.0 else { return false };
+        client.round.update(|round| round + 1);
+        let mut sending = client.sending.borrow_mut();
+        sending.push_front(InFlight::NOTHING);
+        while sending.len() > 1 && sending.back() == Some(&InFlight::NOTHING) {
+            sending.pop_back();
+        }
+        // Convert the oldest occupied index to the number of full rounds without progress.
+        let complete = |oldest: Option<usize>| oldest.map_or(0, |oldest| oldest as u32 - 1);
+        let rounds = complete(sending.iter().rposition(|counts| counts.responses > 0));
+        let backup_rounds = complete(sending.iter().rposition(|counts| counts.backups > 0));
+        backup_rounds >= STALL_ROUNDS_MAX || rounds >= client.rounds_max()
+    }
+}
+
+impl Client {
+    /// How many bytes must be free before this connection may reserve `bytes`.
+    fn needs(&self, bytes: usize) -> usize {
+        let (own, owner) = self.share.held(Pool::Responses);
+        // What is kept counts in full, although the owner's bytes count only by a third.
+        let needs = fair_share(own + bytes, owner + bytes + 3 * self.share.owner().kept.get());
+        match own {
+            0 if bytes <= self.memory.bytes_max / SMALL_DIVISOR => 0,
+            0 => needs,
+            _ => needs + self.memory.bytes_max / 8,
+        }
+    }
+
+    fn used(&self) -> usize {
+        self.share.held(Pool::Responses).0
+    }
+
+    fn has_large_owner(&self) -> bool {
+        self.share.held(Pool::Responses).1 > self.memory.bytes_max / LARGE_OWNER_DIVISOR
+    }
+
+    /// Whether the first waiting request is at least `rounds` rounds old.
+    fn has_waited(&self, rounds: u32) -> bool {
+        let waiting = self.waiting.borrow();
+        let first = waiting.values().next();
+        first.is_some_and(|first| first.since.elapsed() >= rounds * self.memory.round_time)
+    }
+
+    /// How many rounds without progress this connection is currently allowed.
+    fn rounds_max(self: &Rc<Client>) -> u32 {
+        let large = self.memory.bytes_max / LARGE_DIVISOR;
+        let queue = self.memory.queue.borrow();
+        let others = queue.values().take(OVERTAKEN_MAX).filter(|other| !Rc::ptr_eq(other, self));
+        let others = others
+            .filter(|it| it.share.owner_id() == self.share.owner_id() || !it.has_large_owner());
+        let blocked = others.filter(|other| other.used() <= large && other.has_waited(1));
+        let rounds = blocked.map(|other| if other.used() < self.used() { 1 } else { ROUNDS_MAX });
+        rounds.min().unwrap_or(STALL_ROUNDS_MAX)
+    }
+
+    /// Updates this connection's queue position after its first waiter or its reservation has
+    /// changed.
+    fn requeue(self: &Rc<Client>) {
+        let waiting = self.waiting.borrow();
+        let place = waiting.first_key_value().map(|(&number, first)| {
+            self.memory.least.update(|least| least.min(self.needs(first.bytes)));
+            (self.has_large_owner(), self.used() > 0, number)
+        });
+        drop(waiting);
+        let before = self.place.replace(place);
+        if before == place {
+            return;
+        }
+        let mut queue = self.memory.queue.borrow_mut();
+        if let Some(before) = before {
+            queue.remove(&before);
+        }
+        if let Some(place) = place {
+            queue.insert(place, Rc::clone(self));
+        }
+    }
+
+    /// Grants memory to the first waiting request, or returns how many free bytes it needs.
+    fn serve_first(self: &Rc<Client>) -> Option<usize> {
+        let mut waiting = self.waiting.borrow_mut();
+        let first = waiting.first_entry().expect("this connection is in the queue");
+        let needs = self.needs(first.get().bytes);
+        if needs > self.memory.free() {
+            return Some(needs);
+        }
+        let Waiter { bytes, served, .. } = first.remove();
+        drop(waiting);
+        let held = Reservation::new(self, bytes);
+        self.requeue();
+        served.send(held).expect("dropped requests leave the queue");
+        None
+    }
+}
+
+/// Omits the shared state, which refers back to other connections.
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("used", &self.used()).finish_non_exhaustive()
+    }
+}
+
+/// Dequeues a waiting request if it is cancelled.
+struct WaitGuard<'a> {
+    client: &'a Rc<Client>,
+    number: u64,
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        let &mut WaitGuard { client, number } = self;
+        let waited = client.waiting.borrow_mut().remove(&number);
+        if waited.is_some() {
+            client.requeue();
+            client.memory.serve();
+        }
+    }
+}
+
+impl Reservation {
+    pub fn is_none(&self) -> bool {
+        self.client.is_none()
+    }
+
+    fn new(client: &Rc<Client>, bytes: usize) -> Reservation {
+        let (client, round, received) = (Some(Rc::clone(client)), Cell::new(0), Cell::new(0));
+        let mut held = Reservation {
+            account: Account(client.clone()),
+            client,
+            bytes: 0,
+            may_stall: false,
+            round,
+            received,
+        };
+        held.resize(bytes);
+        held
+    }
+
+    /// Resizes the reservation. This may exceed the limits, since a response can be larger than
+    /// expected.
+    fn resize(&mut self, bytes: usize) {
+        let Some(client) = &self.client else { return };
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        client.share.change(Pool::Responses, before, bytes);
+        if bytes < before {
+            // The other connections of the owner need less now.
+            client.memory.least.update(|least| least.saturating_sub((before - bytes).div_ceil(3)));
+            client.requeue();
+            client.memory.serve();
+        }
+    }
+
+    /// Grows the reservation to at least `bytes` if nobody is waiting and enough memory remains
+    /// free for other connections. Returns whether that much is now reserved.
+    pub fn try_grow_to(&mut self, bytes: usize) -> bool {
+        let Some(client) = self.client.as_ref().filter(|_| bytes > self.bytes) else { return true };
+        let memory = &client.memory;
+        let fits =
+            memory.queue.borrow().is_empty() && client.needs(bytes - self.bytes) <= memory.free();
+        if fits {
+            self.resize(bytes);
+        }
+        fits
+    }
+
+    /// Grows the reservation to at least `bytes`. To avoid deadlock, the old reservation is
+    /// released while waiting.
+    pub async fn grow_to(&mut self, bytes: usize) {
+        if !self.try_grow_to(bytes) {
+            let account = std::mem::take(self).account.clone();
+            *self = account.reserve(bytes).await;
+        }
+    }
+
+    pub(crate) fn share(&self) -> Option<&Rc<Share>> {
+        self.account.share()
+    }
+
+    /// Waits until the window of the connection's owner has room; see [`Share::enter`].
+    pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
+        self.account.share()?.enter(work).await
+    }
+
+    /// Resizes the reservation to the response's actual size and starts the stall timer.
+    pub fn start_sending(mut self, bytes: usize) -> Reservation {
+        self.resize(bytes);
+        self.record_progress();
+        self
+    }
+
+    /// Starts the stall timer for a backup and releases the memory. Few backups run concurrently,
+    /// and the connection's other requests must not wait for one to finish.
+    pub fn start_sending_backup(mut self) -> Reservation {
+        self.may_stall = true;
+        self.start_sending(0)
+    }
+
+    /// Records that the client has received `bytes` more. Each quarter of the response counts as
+    /// progress.
+    pub fn received(&self, bytes: usize) {
+        let received = self.received.get().saturating_add(bytes as u32);
+        self.received.set(received);
+        if 4 * received as usize >= self.bytes {
+            self.received.set(0);
+            self.record_progress();
+        }
+    }
+
+    /// Records progress, which resets the stall timer.
+    pub fn record_progress(&self) {
+        let Some(client) = &self.client else { return };
+        let round = client.round.get();
+        let before = self.round.replace(round);
+        if before != round {
+            let mut sending = client.sending.borrow_mut();
+            if before > 0 {
+                *sending[(round - before) as usize].of(self) -= 1;
+            }
+            *sending[0].of(self) += 1;
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.resize(0);
+        let round = self.round.get();
+        if let Some(client) = self.client.take().filter(|_| round > 0) {
+            let age = client.round.get() - round;
+            *client.sending.borrow_mut()[age as usize].of(self) -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
