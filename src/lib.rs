@@ -1,7 +1,7 @@
 //! The cored server: a distributed key-value store that implements the etcd v3 API.
 //!
 //! This crate only assembles a member from the crates in `crates/`, which `ARCHITECTURE.md` maps.
-//! [`node`] starts the threads, runs each core's drive loop and shuts down; [`follow`] replicates
+//! [`node`] starts the threads, runs each core's drive loop and shuts down; [`standby`] replicates
 //! from another cluster until the takeover.
 //!
 //! **Invariants.** The drive loop carries out the engine's effects in order and never blocks. After
@@ -9,9 +9,9 @@
 //!
 //! **This crate must not decide** the content or order of data: that is the engine's job.
 
-pub mod follow;
+mod background;
 pub mod node;
-mod storage;
+pub mod standby;
 
 /// How long this member waits for the others.
 fn timeouts(config: &cored_config::Config) -> cored_engine::timeouts::Timeouts {

@@ -68,7 +68,7 @@ const EXECUTORS: &[(&str, &[&str])] = &[
             "crates/net/src/testing.rs",
             "loadgen/",
             // The standby's replicator, which is also a client, and the channel to it.
-            "src/follow/",
+            "src/standby/",
             "crates/api/src/upstream.rs",
         ],
     ),

@@ -9,7 +9,7 @@ use cored_engine::request::Error;
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
 
-use crate::storage::background::{Background, Job};
+use crate::background::worker::{Background, Job};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -32,8 +32,8 @@ use super::load::Load;
 use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
 use super::shutdown::Shutdown;
-use crate::storage::background::Background;
-use crate::storage::readers::Readers;
+use crate::background::readers::Readers;
+use crate::background::worker::Background;
 
 /// A turn stops taking requests after this long, so that with the remaining work it lasts about a
 /// millisecond. The budget does not apply to messages from other cores (R11).

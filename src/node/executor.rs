@@ -46,10 +46,10 @@ use super::limits::ClientPools;
 use super::mesh::Mesh;
 use super::profile;
 use super::shutdown::Shutdown;
-use crate::follow;
-use crate::storage::background::Background;
-use crate::storage::backups::Backups;
-use crate::storage::cache;
+use crate::background::backups::Backups;
+use crate::background::cache;
+use crate::background::worker::Background;
+use crate::standby;
 
 /// A checkpoint is due once the versions written since the last one occupy this fraction (1/n) of
 /// the process's memory. Until it completes, in-memory versions may grow to three times that (see
@@ -110,7 +110,7 @@ pub(super) struct Shared {
     pub signatures: Arc<Signatures>,
     pub audit: Option<Arc<AuditLog>>,
     /// The source cluster, if this is a standby.
-    pub source: Option<Arc<follow::Source>>,
+    pub source: Option<Arc<standby::Source>>,
     pub config: Config,
 }
 
@@ -125,7 +125,7 @@ pub(super) struct CoreSetup {
     /// Only for core 0, which schedules checkpoints.
     pub background: Option<Background>,
     /// Only for core 0: requests from the standby thread.
-    pub engine_requests: Option<follow::EngineRequests>,
+    pub engine_requests: Option<standby::EngineRequests>,
     pub reserve: DiskReserve,
 }
 
@@ -282,11 +282,11 @@ fn front_config(
 fn start_tasks(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
-    (background, engine_requests): (Option<Background>, Option<follow::EngineRequests>),
+    (background, engine_requests): (Option<Background>, Option<standby::EngineRequests>),
     events: &Sender<Event>,
 ) {
     if let Some(engine_requests) = engine_requests {
-        runtime::spawn(follow::serve(Rc::clone(queue), engine_requests));
+        runtime::spawn(standby::serve(Rc::clone(queue), engine_requests));
     }
     shared.metrics[0].note_members(shared.identity.member, &shared.members.configuration.members);
     corruption_check::start(queue, shared);

@@ -47,7 +47,7 @@ pub enum Failure {
     Cluster(#[from] super::bootstrap::Error),
     /// The `--follow` source could not be copied.
     #[error("--follow: {0}")]
-    Follow(Box<crate::follow::Error>),
+    Follow(Box<crate::standby::Error>),
     /// The `InitialCorruptCheck` feature gate found that this member's data differs from its
     /// peers', as in etcd.
     #[error("{member:x} found data inconsistency with peers.{advice}", advice = REPLACE_ADVICE)]
@@ -101,7 +101,7 @@ fn user(holder: &Option<String>) -> String {
 }
 
 impl Failure {
-    pub(crate) fn follow(error: crate::follow::Error) -> Failure {
+    pub(crate) fn follow(error: crate::standby::Error) -> Failure {
         Failure::Follow(Box::new(error))
     }
 

@@ -20,7 +20,7 @@ use cored_engine::timeouts::Timeouts;
 use cored_store::cluster::Members;
 
 use super::Failure;
-use crate::storage::background;
+use crate::background::worker;
 
 /// Bounds of the exponential backoff between rounds, for example during an election.
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -45,7 +45,7 @@ pub(super) fn copy_checkpoint(
                 !follows && began.elapsed() < Duration::from_millis(timeouts.leaders_checkpoint_ms);
             let from = format!("{:016x}", member.id);
             let peer = (member.id, &member.peer_ur_ls[..]);
-            let copied = background::copy(checkpoints, peers, Purpose::Join { must_lead }, peer);
+            let copied = worker::copy(checkpoints, peers, Purpose::Join { must_lead }, peer);
             match copied.map_err(|error| error.to_string()) {
                 Ok(None) => {}
                 Ok(Some(revision)) => {

@@ -76,17 +76,15 @@ use cored_peer::LinksSetup;
 use cored_store::cluster::Members;
 use cored_wal::disk::direct::DirectDisk;
 
-use crate::follow;
-use crate::storage::background::{self, Background};
-use crate::storage::cache::CacheSize;
+use crate::background::cache::CacheSize;
+use crate::background::worker::{self, Background};
+use crate::standby;
 use barrier::Barrier;
 use executor::{CoreSetup, Event, Shared};
 use io_methods::IoMethods;
 use mesh::{CoreWaker, Mesh};
 use shutdown::Shutdown;
 use stored_state::StoredState;
-
-use crate::follow::{reseed, startup as standby};
 
 pub use failure::{Failure, exit_on_panic};
 
@@ -140,7 +138,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
 
     let StoredState { data_dir, checkpoints, logs, members, took } =
         StoredState::read(data_dir, &config, io, &peer_tls, &reserve)?;
-    reseed::finish(&config)?;
+    standby::reseed::finish(&config)?;
     banner(&config, data_dir.identity(), &machine);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
@@ -155,7 +153,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let uploads = checkpoints.source(Arc::clone(&order));
     let background = start_background(checkpoints, (&reserve, &config), peers, &events, bell())?;
     let (source, requests) =
-        standby::start(&config, data_dir.identity().cluster, reseeder(&events))?;
+        standby::startup::start(&config, data_dir.identity().cluster, reseeder(&events))?;
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: config.features.has(INITIAL_CORRUPT_CHECK)
             && members.others().next().is_some(),
@@ -194,8 +192,8 @@ fn prepare_directory(config: Config) -> Result<Config, Failure> {
     listen::check_certificates(&config)?;
     certificates::watch(&config);
     convert(&config)?;
-    let config = reseed::prepare(config)?;
-    standby::copy(&config)?;
+    let config = standby::reseed::prepare(config)?;
+    standby::startup::copy(&config)?;
     Ok(config)
 }
 
@@ -295,7 +293,7 @@ fn start_cores(
     shared: &Arc<Shared>,
     logs: Logs<DirectDisk>,
     connections: impl Iterator<Item = ((Mesh<CoreMessage>, LinksSetup), Incoming)>,
-    (background, mut requests, reserve): (Background, Option<follow::EngineRequests>, DiskReserve),
+    (background, mut requests, reserve): (Background, Option<standby::EngineRequests>, DiskReserve),
     events: &Sender<Event>,
 ) -> Result<(), Failure> {
     let mut background = Some(background);
@@ -328,7 +326,7 @@ fn front_limits(
     let others = members.others().count().max(OTHERS_MIN);
     let peer_files = cored_peer::files_max(peer_listeners, config.cores, others)
         + SEGMENT_FILES
-        + config.follow.as_ref().map_or(0, |_| follow::FILES_MAX);
+        + config.follow.as_ref().map_or(0, |_| standby::FILES_MAX);
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
     let memory_bytes = cored_os::memory_bytes();
@@ -449,7 +447,7 @@ fn supervise(
     tracing::info!(data_dir = %shared.config.data_dir.display(), "closed the member");
     if restarts {
         profile::stop_timer();
-        let source = background::restart();
+        let source = worker::restart();
         return Err(Failure::System { what: "restart the process".to_owned(), source });
     }
     Ok(())

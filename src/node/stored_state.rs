@@ -19,8 +19,8 @@ use cored_wal::disk::direct::DirectDisk;
 use super::failure::Failure;
 use super::io_methods::IoMethods;
 use super::join;
-use crate::follow::startup as standby;
-use crate::storage::force_new_cluster;
+use crate::background::force_new_cluster;
+use crate::standby;
 
 /// A member's state as recovered from disk.
 pub(super) struct StoredState {
@@ -57,7 +57,7 @@ impl StoredState {
             )
         };
         let mut checkpoints = open(&data_dir).map_err(|error| corrupt(error.into()))?;
-        let follows = standby::needs_checkpoint(config, data_dir.has_data());
+        let follows = standby::startup::needs_checkpoint(config, data_dir.has_data());
         if data_dir.joins_cluster() || follows {
             let members = data_dir.members(config, &InitialState::default())?;
             let lanes = data_dir.identity().lanes;

@@ -14,7 +14,7 @@ use cored_metrics::Core;
 use cored_store::mvcc::base::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
 
-use super::background::yield_to_cores;
+use super::worker::yield_to_cores;
 
 /// A read with the time at which it was requested, and its result.
 type Job = (LoadId, Instant, ValueRead);

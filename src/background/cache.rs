@@ -16,7 +16,7 @@ use std::time::Instant;
 use cored_disk::checkpoints::{Throttle, ThrottleOverride};
 use cored_store::mvcc::base::{Base, ValueSettings};
 
-use super::background::yield_to_cores;
+use super::worker::yield_to_cores;
 
 /// What a busy member needs whatever its size, mostly for the buffers of logs and connections.
 const FIXED_BYTES: u64 = 256 << 20;

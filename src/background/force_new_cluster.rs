@@ -91,5 +91,5 @@ fn responds_otherwise(config: &Config, cluster_id: u64, member: &pb::Member) -> 
         }
         false
     };
-    crate::follow::client_runtime().is_ok_and(|runtime| runtime.block_on(responds))
+    crate::standby::client_runtime().is_ok_and(|runtime| runtime.block_on(responds))
 }
