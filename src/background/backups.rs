@@ -24,7 +24,7 @@ use cored_api::status::Status;
 use cored_disk::backup::bbolt::{Layout, Writer};
 use cored_disk::backup::{self, etcd};
 use cored_disk::checkpoints::latest::LatestCheckpoint;
-use cored_disk::checkpoints::{Checkpoint, PartStream};
+use cored_disk::checkpoints::{PartStream, StoredCheckpoint};
 use cored_engine::checkpoint_format::Snapshot;
 use cored_net::client::snapshot::Format;
 use cored_store::types::{KeyRange, Revision};
@@ -107,14 +107,14 @@ type Sender = mpsc::Sender<io::Result<Bytes>>;
 
 /// Sends the size of the file to `measured`, and then the file to `chunks`.
 fn write_native(
-    found: &Checkpoint,
+    found: &StoredCheckpoint,
     measured: oneshot::Sender<u64>,
     chunks: &mut Sender,
 ) -> io::Result<()> {
     let snapshot = Snapshot::of(&found.manifest);
     measured.send(snapshot.bytes).map_err(|_| cancelled())?;
     send(chunks, Ok(snapshot.head().into()))?;
-    let mut parts = PartStream::new(Arc::clone(&found.base), |_| true);
+    let mut parts = PartStream::new(Arc::clone(&found.checkpoint), |_| true);
     while let Some(chunk) = parts.next_chunk()? {
         send(chunks, Ok(chunk))?;
     }
@@ -123,15 +123,15 @@ fn write_native(
 
 /// Like [`write_native`].
 fn write_etcd(
-    found: &Checkpoint,
+    found: &StoredCheckpoint,
     measured: oneshot::Sender<u64>,
     chunks: &mut Sender,
 ) -> io::Result<()> {
-    let Checkpoint { manifest, base } = found;
+    let StoredCheckpoint { manifest, checkpoint } = found;
     let backup = backup::Backup::of_control(&manifest.control, manifest.at, manifest.compacted)
         .map_err(io::Error::other)?;
     let versions = || {
-        let all = base.history(&[KeyRange::all()], Revision::ZERO, base.at());
+        let all = checkpoint.history(&[KeyRange::all()], Revision::ZERO, checkpoint.at());
         all.map(|version| version.map_err(io::Error::other))
     };
     let is_wanted = || if measured.is_canceled() { Err(cancelled()) } else { Ok(()) };
@@ -140,7 +140,7 @@ fn write_etcd(
     })?;
     measured.send(layout.len_bytes()).map_err(|_| cancelled())?;
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, Chunks(chunks));
-    layout.write(&mut out, |file| etcd::write(file, &backup, versions(), Some(base.reader())))
+    layout.write(&mut out, |file| etcd::write(file, &backup, versions(), Some(checkpoint.reader())))
 }
 
 /// A writer that sends its bytes to the core in chunks.

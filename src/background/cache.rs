@@ -14,7 +14,7 @@ use std::thread;
 use std::time::Instant;
 
 use cored_disk::checkpoints::{Throttle, ThrottleOverride};
-use cored_store::mvcc::base::{Base, ValueSettings};
+use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
 
 use super::worker::yield_to_cores;
 
@@ -46,8 +46,8 @@ impl CacheSize {
     }
 
     /// Adapts the cache to an index of this size.
-    pub(crate) fn adapt(self, settings: &ValueSettings, base: Option<&Base>) {
-        settings.cache.set_capacity(self.bytes(base.map_or(0, Base::index_bytes)));
+    pub(crate) fn adapt(self, settings: &ValueSettings, checkpoint: Option<&Checkpoint>) {
+        settings.cache.set_capacity(self.bytes(checkpoint.map_or(0, Checkpoint::index_bytes)));
     }
 
     fn bytes(self, index_bytes: u64) -> u64 {
@@ -58,12 +58,12 @@ impl CacheSize {
 }
 
 /// Starts a thread that reads the latest values into the cache, if they all fit.
-pub(super) fn warm(base: Arc<Base>) {
+pub(super) fn warm(checkpoint: Arc<Checkpoint>) {
     let work = move || {
         yield_to_cores();
         let (began, mut pace, mut bytes) =
             (Instant::now(), Throttle::new(ThrottleOverride::default()), 0);
-        let warmed = base.warm_cache(&mut |value_bytes| {
+        let warmed = checkpoint.warm_cache(&mut |value_bytes| {
             if (bytes + value_bytes) / STEP_BYTES > bytes / STEP_BYTES {
                 pace.pause(0);
             }

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use cored_engine::{Input, LoadId};
 use cored_metrics::Core;
-use cored_store::mvcc::base::ReadError;
+use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
 
 use super::worker::yield_to_cores;

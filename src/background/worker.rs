@@ -23,7 +23,7 @@ use cored_disk::disk_reserve::DiskReserve;
 use cored_engine::{CheckpointBuild, Effects, NeedsCheckpoint};
 use cored_peer::{CheckpointClient, Links};
 use cored_store::mvcc;
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
 use super::cache::{self, CacheSize};
@@ -54,8 +54,8 @@ pub(crate) enum Job {
     ClearRepairMarker,
 }
 
-/// The result of a [`Job::Build`]: the new image, or `None` if it failed.
-pub(crate) type BuildResult = Option<Arc<Base>>;
+/// The result of a [`Job::Build`]: the new checkpoint, or `None` if it failed.
+pub(crate) type BuildResult = Option<Arc<Checkpoint>>;
 
 #[derive(Clone)]
 pub(crate) struct Background {
@@ -82,9 +82,9 @@ impl Background {
         let queue = Arc::clone(&built);
         let latest = checkpoints.shared();
         let hurry = checkpoints.hurry();
-        let base = checkpoints.latest().map(|found| Arc::clone(&found.base));
-        cache_size.adapt(checkpoints.settings(), base.as_deref());
-        base.into_iter().for_each(cache::warm);
+        let checkpoint = checkpoints.latest().map(|found| Arc::clone(&found.checkpoint));
+        cache_size.adapt(checkpoints.settings(), checkpoint.as_deref());
+        checkpoint.into_iter().for_each(cache::warm);
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
         thread::Builder::new().name("background".to_owned()).spawn(move || {
@@ -106,7 +106,7 @@ impl Background {
                         drop(build);
                         cache_size.adapt(
                             checkpoints.settings(),
-                            checkpoints.latest().map(|it| &*it.base),
+                            checkpoints.latest().map(|it| &*it.checkpoint),
                         );
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
@@ -121,8 +121,8 @@ impl Background {
                     Job::ClearRepairMarker => checkpoints.clear_repair_marker(),
                     Job::Drop(layers) => {
                         drop(layers);
-                        // All cores use the new image now, so files that only the old one needs can
-                        // be removed.
+                        // All cores use the new checkpoint now, so files that only the old one
+                        // needs can be removed.
                         checkpoints.tidy_up();
                     }
                 }
@@ -192,7 +192,7 @@ pub(super) fn yield_to_cores() {
 }
 
 struct Scrub {
-    /// Index of the last verified block or segment in the latest image.
+    /// Index of the last verified block or segment in the latest checkpoint.
     part: usize,
     due: Instant,
 }
@@ -204,11 +204,12 @@ impl Scrub {
         // A checkpoint that is small now may soon be large.
         let (mut checked_bytes, pause_max) = (0, SCRUB_INTERVAL / 10);
         while checked_bytes < SCRUB_BURST_BYTES && self.due <= Instant::now() {
-            let Some(base) = checkpoints.latest().map(|it| &it.base).filter(|it| it.keys() > 0)
+            let Some(checkpoint) =
+                checkpoints.latest().map(|it| &it.checkpoint).filter(|it| it.keys() > 0)
             else {
                 return self.due = Instant::now() + pause_max;
             };
-            let (blocks, segments) = (base.blocks(), base.image().segments());
+            let (blocks, segments) = (checkpoint.blocks(), checkpoint.contents().segments());
             self.part = (self.part + 1) % (blocks.len() + segments.len());
             if self.part == 0 {
                 checkpoints.report_missing_files();
@@ -216,9 +217,9 @@ impl Scrub {
             let segment = || Part::segment(&segments[self.part - blocks.len()]);
             let part = blocks.get(self.part).map_or_else(segment, Part::block);
             let (bytes, all_bytes) =
-                (part.len_bytes(), base.block_bytes() + base.segment_bytes().0);
+                (part.len_bytes(), checkpoint.block_bytes() + checkpoint.segment_bytes().0);
             let mut pace = Throttle::new(ThrottleOverride::default());
-            if let Err(error) = part.check(base, &mut || pace.pause(0)) {
+            if let Err(error) = part.check(checkpoint, &mut || pace.pause(0)) {
                 tracing::error!(error = %error, "cannot read the checkpoint");
             }
             checked_bytes += bytes;
@@ -308,14 +309,14 @@ fn run(
             tracing::info!(
                 revision = found.manifest.at.0,
                 compact_revision = found.manifest.compacted.0,
-                keys = found.base.keys(),
-                versions = found.base.versions(),
-                bytes = found.base.block_bytes() + found.base.segment_bytes().0,
-                index_bytes = found.base.index_bytes(),
+                keys = found.checkpoint.keys(),
+                versions = found.checkpoint.versions(),
+                bytes = found.checkpoint.block_bytes() + found.checkpoint.segment_bytes().0,
+                index_bytes = found.checkpoint.index_bytes(),
                 took = ?began.elapsed(),
                 "created a checkpoint"
             );
-            Some(found.base)
+            Some(found.checkpoint)
         }
         Err(BuildError::Replaced) => None,
         Err(error) => {

@@ -377,14 +377,15 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
 }
 
 fn storage_use(shared: &Shared) -> StorageUse {
-    let base = shared.latest.get().map(|found| found.base);
-    let (segment_bytes, live_bytes) = base.as_ref().map_or((0, 0), |base| base.segment_bytes());
+    let checkpoint = shared.latest.get().map(|found| found.checkpoint);
+    let (segment_bytes, live_bytes) =
+        checkpoint.as_ref().map_or((0, 0), |checkpoint| checkpoint.segment_bytes());
     StorageUse {
-        index_bytes: base.as_ref().map_or(0, |base| base.index_bytes()),
+        index_bytes: checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.index_bytes()),
         index_bytes_max: cache::index_bytes_max(shared.memory_bytes),
         segment_bytes,
         garbage_bytes: segment_bytes.saturating_sub(live_bytes),
-        cache_bytes: base.as_ref().map_or(0, |base| base.cache().bytes()),
+        cache_bytes: checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.cache().bytes()),
     }
 }
 

@@ -13,7 +13,7 @@ use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{Logs, WalDirectory};
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::disk::direct::DirectDisk;
 
 use super::failure::Failure;
@@ -73,13 +73,13 @@ impl StoredState {
             began = Instant::now();
             checkpoints = open(&data_dir)?;
         }
-        let checkpoint = checkpoints.state().map_err(|error| corrupt(error.into()))?;
-        let base = checkpoints.latest().map(|found| Arc::clone(&found.base));
+        let state = checkpoints.state().map_err(|error| corrupt(error.into()))?;
+        let checkpoint = checkpoints.latest().map(|found| Arc::clone(&found.checkpoint));
         // As in etcd, the flag has no effect on a member's first startup.
         let is_forced = config.force_new_cluster && data_dir.has_data();
         let directory = WalDirectory::open(&config.wal_dir, io.log)?;
         let mut open = || {
-            open_logs(&mut data_dir, config, &directory, (&checkpoint, base.as_ref()), is_forced)
+            open_logs(&mut data_dir, config, &directory, (&state, checkpoint.as_ref()), is_forced)
         };
         let logs = match open() {
             Err(Failure::Disk(cored_disk::Error::Rewrite { source }))
@@ -103,10 +103,10 @@ fn open_logs(
     data_dir: &mut DataDirectory,
     config: &Config,
     directory: &WalDirectory,
-    (checkpoint, base): (&CheckpointState, Option<&Arc<Base>>),
+    (state, checkpoint): (&CheckpointState, Option<&Arc<Checkpoint>>),
     is_forced: bool,
 ) -> Result<Logs<DirectDisk>, Failure> {
-    let logs = data_dir.startup(config, directory, checkpoint, base).open()?;
+    let logs = data_dir.startup(config, directory, state, checkpoint).open()?;
     if !is_forced {
         return Ok(logs);
     }
@@ -115,6 +115,6 @@ fn open_logs(
     if !force_new_cluster::check(config, &Members { configuration, ..members.clone() })? {
         return Ok(logs);
     }
-    let mut startup = data_dir.startup(config, directory, checkpoint, base);
+    let mut startup = data_dir.startup(config, directory, state, checkpoint);
     Ok(startup.force_new_cluster(logs, &members.configuration, data_dir::random())?)
 }

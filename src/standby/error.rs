@@ -4,7 +4,7 @@ use std::io;
 
 use cored_disk::backup::{etcd, native};
 use cored_net::client;
-use cored_store::mvcc::base::Corruption;
+use cored_store::mvcc::checkpoint::Corruption;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

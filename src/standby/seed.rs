@@ -17,8 +17,8 @@ use cored_disk::restore::{Blocks, InitialState, restore};
 use cored_net::client::{Client, Settings, revisions, snapshot};
 use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
-use cored_store::mvcc::base::Image;
 use cored_store::mvcc::build::Builder;
+use cored_store::mvcc::checkpoint::Contents;
 use cored_store::redo::{Control, FOLLOWS};
 use cored_store::types::Revision;
 use memmap2::Mmap;
@@ -115,7 +115,7 @@ fn create_data_dir(
     config: &Config,
     backup: &Backup,
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
-    fill: impl FnOnce(&mut Blocks) -> Result<Image, Error>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Contents, Error>,
 ) -> Result<(), Error> {
     let Backup { revision: at, mut control } = backup.clone();
     // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
@@ -130,8 +130,8 @@ fn create_data_dir(
     let records = Backup { revision: at, control }.records();
     let beginning = InitialState { at, compacted, control: records, fingerprint: None };
     restore(config, beginning, |blocks| {
-        let image = fill(blocks)?;
-        if is_readable(at)? { Ok(image) } else { Err(Error::Compacted) }
+        let contents = fill(blocks)?;
+        if is_readable(at)? { Ok(contents) } else { Err(Error::Compacted) }
     })?;
     Ok(())
 }

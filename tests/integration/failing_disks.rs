@@ -151,7 +151,7 @@ fn falsify(data: &Path, value: &[u8]) {
     let path = files.filter(|path| path.extension().is_some_and(|it| it == "manifest")).max();
     let path = path.expect("a checkpoint");
     let mut manifest = Manifest::decode(&fs::read(&path).expect("readable")).expect("intact");
-    let [block] = &mut manifest.image.blocks[..] else { panic!("not one block") };
+    let [block] = &mut manifest.contents.blocks[..] else { panic!("not one block") };
     let blocks = path.with_file_name(format!("{:012}.blocks", block.file));
     let mut file = fs::read(&blocks).expect("readable");
     let bytes = &mut file[block.offset as usize..][..block.len as usize];

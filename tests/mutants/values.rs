@@ -7,8 +7,8 @@ pub const SINGLE: &[Mutant] = &[
         name: "a core reads a missing value itself",
         rule: "R17",
         file: "crates/store/src/mvcc/loads.rs",
-        replace: "let found = base.cache().get(value.id());",
-        with: "let found = base.reader().read(&value).ok().map(|it| Arc::from(&it[..]));",
+        replace: "let found = checkpoint.cache().get(value.id());",
+        with: "let found = checkpoint.reader().read(&value).ok().map(|it| Arc::from(&it[..]));",
     },
     Mutant {
         name: "a transaction is decided without its missing values",

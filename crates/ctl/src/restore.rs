@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
-use cored_store::mvcc::base::Image;
 use cored_store::mvcc::build::Builder;
+use cored_store::mvcc::checkpoint::Contents;
 use cored_store::types::Revision;
 
 use super::archive::{LaterChanges, MergedKeys};
@@ -122,7 +122,7 @@ fn build(
     backup: &Backup,
     config: &Config,
     blocks: &mut Blocks,
-) -> Result<Image, Failure> {
+) -> Result<Contents, Failure> {
     let mut builder = Builder::new(blocks, backup.control.compacted);
     while let versions @ [first, ..] = keys.next_key()? {
         builder.add(first.key, versions).map_err(Failure::file(&config.data_dir))?;

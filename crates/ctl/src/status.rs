@@ -39,7 +39,7 @@ pub fn status(path: &Path) -> Result<Status, Failure> {
             Ok(Status {
                 hash: hash.map_err(Failure::own(path))?,
                 revision: snapshot.backup.revision,
-                keys: snapshot.base().live(),
+                keys: snapshot.checkpoint().live(),
                 bytes: snapshot.bytes(),
                 version: OWN_VERSION.into(),
             })

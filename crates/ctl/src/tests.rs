@@ -11,8 +11,8 @@ use cored_engine::checkpoint_format::{Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
 use cored_store::format_version::Release;
 use cored_store::mvcc::Layer;
-use cored_store::mvcc::base::{Base, BaseLoader, FileId, Source, ValueSettings};
 use cored_store::mvcc::build::{Build, Builder, MemorySink};
+use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, FileId, Source, ValueSettings};
 use cored_store::redo::Auth;
 use cored_store::types::{KeyRange, Revision};
 use sha2::{Digest as _, Sha256};
@@ -60,7 +60,7 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     while let Some(key) = by_key.next_into(&mut versions) {
         builder.add(key, &versions).expect("memory");
     }
-    let image = builder.finish().expect("memory");
+    let contents = builder.finish().expect("memory");
     let mut backup = snapshot.backup.clone();
     change(&mut backup);
     let manifest = Manifest {
@@ -72,22 +72,23 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
         compacted: COMPACTED,
         cuts: Vec::new(),
         control: backup.records(),
-        image,
+        contents,
     };
     stream_of(&manifest, load(&manifest, |_| memory.bytes.clone()))
 }
 
 /// Loads a checkpoint, given the content of each file.
-fn load(manifest: &Manifest, read: impl Fn(FileId) -> Vec<u8>) -> Base {
+fn load(manifest: &Manifest, read: impl Fn(FileId) -> Vec<u8>) -> Checkpoint {
     let open = |file| Ok(Arc::new(read(file)) as Arc<dyn Source>);
     let settings = ValueSettings::default();
-    let loader = BaseLoader::new(manifest.at, manifest.image.clone(), (&settings, None), &open);
-    loader.and_then(BaseLoader::finish).expect("valid")
+    let loader =
+        CheckpointLoader::new(manifest.at, manifest.contents.clone(), (&settings, None), &open);
+    loader.and_then(CheckpointLoader::finish).expect("valid")
 }
 
 /// A checkpoint as a cored backup, without the checksum.
-fn stream_of(manifest: &Manifest, base: Base) -> Vec<u8> {
-    let mut parts = PartStream::new(Arc::new(base), |_| true);
+fn stream_of(manifest: &Manifest, checkpoint: Checkpoint) -> Vec<u8> {
+    let mut parts = PartStream::new(Arc::new(checkpoint), |_| true);
     let chunks = std::iter::from_fn(|| parts.next_chunk().expect("valid"));
     Snapshot::of(manifest).head().into_iter().chain(chunks.flatten()).collect()
 }
@@ -96,9 +97,9 @@ fn stream_of(manifest: &Manifest, base: Base) -> Vec<u8> {
 fn convert(from: &Path, to: &Path) {
     let snapshot = BackupFile::open(from).and_then(|file| file.own()).expect("a backup");
     let fill = |file: &mut bbolt::Writer<'_>| {
-        let versions = snapshot.base().history(&[KeyRange::all()], Revision::ZERO, REVISION);
+        let versions = snapshot.checkpoint().history(&[KeyRange::all()], Revision::ZERO, REVISION);
         let versions = versions.map(|version| Ok(version.expect("valid")));
-        etcd::write(file, &snapshot.backup, versions, Some(snapshot.base().reader()))
+        etcd::write(file, &snapshot.backup, versions, Some(snapshot.checkpoint().reader()))
     };
     let mut bytes = Vec::new();
     bbolt::Layout::of(fill).and_then(|layout| layout.write(&mut bytes, fill)).expect("memory");
@@ -121,13 +122,14 @@ fn without_auth() -> Options {
 }
 
 /// Reads the checkpoint in a data directory.
-fn found(data_dir: &Path) -> (Manifest, Base) {
+fn found(data_dir: &Path) -> (Manifest, Checkpoint) {
     let directory = data_dir.join("member/checkpoint");
     let manifest = fs::read(directory.join("000000000001.manifest")).expect("a manifest");
     let manifest = Manifest::decode(&manifest).expect("valid");
-    let base = load(&manifest, |file| fs::read(directory.join(file.to_string())).expect("a file"));
-    base.touch(&KeyRange::all()).expect("valid");
-    (manifest, base)
+    let checkpoint =
+        load(&manifest, |file| fs::read(directory.join(file.to_string())).expect("a file"));
+    checkpoint.touch(&KeyRange::all()).expect("valid");
+    (manifest, checkpoint)
 }
 
 #[test]
@@ -163,10 +165,10 @@ fn a_cored_backup_is_summarized_converted_and_restored() {
         let data_dir = directory.path().join(number.to_string());
         let file = BackupFile::open(path).expect("a backup");
         let restored = restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
-        let (manifest, base) = found(&data_dir);
+        let (manifest, checkpoint) = found(&data_dir);
         assert_eq!((manifest.at, manifest.compacted), (REVISION, COMPACTED));
         assert_eq!((manifest.cluster, manifest.member), (restored.cluster, restored.member));
-        assert_eq!((base.live(), manifest.cuts.len()), (13, 32));
+        assert_eq!((checkpoint.live(), manifest.cuts.len()), (13, 32));
         let backup = Backup::of_control(&manifest.control, REVISION, COMPACTED).expect("valid");
         assert_eq!(backup, original.backup);
         members.push(restored);
@@ -180,13 +182,13 @@ fn a_backup_with_segments_is_restored_with_the_same_hash() {
     let (path, data_dir) = (directory.path().join("b"), directory.path().join("d"));
     let stream = cored_backup();
     let manifest = Snapshot::decode(&stream).expect("valid").manifest;
-    let (base, mut memory) = (load(&manifest, |_| stream.clone()), MemorySink::new(1));
+    let (checkpoint, mut memory) = (load(&manifest, |_| stream.clone()), MemorySink::new(1));
     let settings = ValueSettings::default();
-    let build = Build::<Layer>::new(Some(&base), &[], COMPACTED, &settings);
-    let manifest = Manifest { image: build.run(&mut memory).expect("memory"), ..manifest };
-    let hash_of = |manifest: &Manifest, base| {
-        assert!(!manifest.image.segments().is_empty());
-        fs::write(&path, with_checksum(stream_of(manifest, base))).expect("written");
+    let build = Build::<Layer>::new(Some(&checkpoint), &[], COMPACTED, &settings);
+    let manifest = Manifest { contents: build.run(&mut memory).expect("memory"), ..manifest };
+    let hash_of = |manifest: &Manifest, checkpoint| {
+        assert!(!manifest.contents.segments().is_empty());
+        fs::write(&path, with_checksum(stream_of(manifest, checkpoint))).expect("written");
         status(&path).expect("valid").hash
     };
     assert_eq!(hash_of(&manifest, load(&manifest, |_| memory.bytes.clone())), HASH_KV);
@@ -195,10 +197,10 @@ fn a_backup_with_segments_is_restored_with_the_same_hash() {
     restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
     drop(file);
     verify(&data_dir, None).expect("valid");
-    let (manifest, base) = found(&data_dir);
+    let (manifest, checkpoint) = found(&data_dir);
     let version = CheckpointState::of(&manifest).expect("valid").control.version;
     assert_eq!(version.release, Release::SEGMENTS);
-    assert_eq!(hash_of(&manifest, base), HASH_KV);
+    assert_eq!(hash_of(&manifest, checkpoint), HASH_KV);
 
     let segment = data_dir.join("member/checkpoint/000000000001.1.values");
     fs::write(&segment, vec![0; fs::read(&segment).expect("a segment").len()]).expect("written");
@@ -225,8 +227,8 @@ fn leases_keep_their_granted_and_remaining_ttl() {
         let data_dir = path.with_extension("d");
         let file = BackupFile::open(&path).expect("a backup");
         restore(&file, &flags(&data_dir), &Options::default()).expect("restored");
-        let checkpoint = CheckpointState::of(&found(&data_dir).0).expect("valid");
-        let leases: Vec<_> = checkpoint.control.leases.iter().collect();
+        let state = CheckpointState::of(&found(&data_dir).0).expect("valid");
+        let leases: Vec<_> = state.control.leases.iter().collect();
         assert_eq!(leases, expected, "{path:?}");
     }
 }
@@ -268,9 +270,9 @@ fn a_bumped_revision_is_marked_compacted() {
     let options = Options { bump_revision: 1000, mark_compacted: true, ..without_auth() };
     let data_dir = directory.path().join("d");
     restore(&file, &flags(&data_dir), &options).expect("restored");
-    let (manifest, base) = found(&data_dir);
+    let (manifest, checkpoint) = found(&data_dir);
     assert_eq!((manifest.at, manifest.compacted), (Revision(1021), Revision(1021)));
-    assert_eq!((base.keys(), base.versions(), base.live()), (13, 13, 13));
+    assert_eq!((checkpoint.keys(), checkpoint.versions(), checkpoint.live()), (13, 13, 13));
     let backup = Backup::of_control(&manifest.control, manifest.at, Revision::ZERO);
     assert_eq!(backup.expect("valid").control.compacted, Revision(1021));
 

@@ -8,9 +8,9 @@
 //! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced files
 //! ```
 //!
-//! A checkpoint's *base* is its key-value data. Readers may keep using an older base after a new
-//! checkpoint is built. A file is immutable once a manifest refers to it. A file that the latest
-//! manifest does not refer to is removed once no base has it open.
+//! Readers may keep using an older checkpoint after a new one is built. A file is immutable once a
+//! manifest refers to it. A file that the latest manifest does not refer to is removed once no
+//! checkpoint has it open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,8 +22,8 @@ use std::thread;
 use cored_engine::CheckpointBuild;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
 use cored_engine::replay::CheckpointState;
-use cored_store::mvcc::base::{
-    Base, BaseLoader, Corruption, FileId, ReadError, Source, ValueSettings,
+use cored_store::mvcc::checkpoint::{
+    Checkpoint, CheckpointLoader, Corruption, FileId, ReadError, Source, ValueSettings,
 };
 use cored_store::probe::probe;
 use cored_store::redo::DecodeError;
@@ -58,11 +58,11 @@ const NEW: &str = "manifest.new";
 const BLOCKS_PER_LOADER: usize = 16;
 const LOADERS_MAX: usize = 8;
 
-/// A checkpoint whose index is in memory, and whose files are open.
+/// A checkpoint of the data directory, with the manifest that describes it.
 #[derive(Clone, Debug)]
-pub struct Checkpoint {
+pub struct StoredCheckpoint {
     pub manifest: Arc<Manifest>,
-    pub base: Arc<Base>,
+    pub checkpoint: Arc<Checkpoint>,
 }
 
 /// An error building a checkpoint. The previous one remains valid.
@@ -104,15 +104,15 @@ pub struct Checkpoints {
     opened: Box<dyn File>,
     path: PathBuf,
     identity: Identity,
-    latest: Option<Checkpoint>,
+    latest: Option<StoredCheckpoint>,
     /// `latest`, for other threads.
     shared: LatestCheckpoint,
     /// Whether a peer's checkpoint has superseded `latest`. A build would start from the old,
-    /// possibly corrupt image, and supersede the peer's in turn.
+    /// possibly corrupt checkpoint, and supersede the peer's in turn.
     is_replaced: bool,
     next: u64,
     settings: ValueSettings,
-    /// Files that only earlier bases use. They must not be truncated while those exist.
+    /// Files that only earlier checkpoints use. They must not be truncated while those exist.
     retired: BTreeMap<FileId, Weak<dyn Source>>,
     /// The segments that an interrupted copy has completed.
     copied: transfer::CopiedSegments,
@@ -193,7 +193,7 @@ impl Checkpoints {
 
     /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
     pub fn state(&self) -> Result<CheckpointState, Error> {
-        let Some(Checkpoint { manifest, .. }) = &self.latest else {
+        let Some(StoredCheckpoint { manifest, .. }) = &self.latest else {
             return Ok(CheckpointState::default());
         };
         CheckpointState::of(manifest).map_err(|error| {
@@ -207,7 +207,7 @@ impl Checkpoints {
         })
     }
 
-    pub fn latest(&self) -> Option<&Checkpoint> {
+    pub fn latest(&self) -> Option<&StoredCheckpoint> {
         self.latest.as_ref()
     }
 
@@ -223,18 +223,19 @@ impl Checkpoints {
     /// Has the next checkpoint replace the files that were removed from the directory. They stay
     /// readable while they are open, but the next startup would fail.
     pub fn report_missing_files(&self) {
-        let (Some(Checkpoint { base, .. }), Ok(names)) = (&self.latest, self.fs.list(&self.path))
+        let (Some(StoredCheckpoint { checkpoint, .. }), Ok(names)) =
+            (&self.latest, self.fs.list(&self.path))
         else {
             return;
         };
         let names: BTreeSet<_> = names.into_iter().collect();
-        for file in base.files().keys().filter(|file| !names.contains(&file.to_string())) {
+        for file in checkpoint.files().keys().filter(|file| !names.contains(&file.to_string())) {
             tracing::error!(path = %self.file(*file).display(), "a checkpoint file is missing");
-            base.report_faulty(*file);
+            checkpoint.report_faulty(*file);
         }
     }
 
-    fn load(&self, number: u64) -> Result<Checkpoint, Error> {
+    fn load(&self, number: u64) -> Result<StoredCheckpoint, Error> {
         let path = self.name(number, MANIFEST);
         let corrupt = |why: String| Error::Checkpoint { path: path.clone(), why };
         let manifest = read_manifest(&*self.fs, &path)?;
@@ -262,29 +263,34 @@ impl Checkpoints {
                 let _ = thread::Builder::new().name("load-index".into()).spawn_scoped(scope, load);
             }
         });
-        let base = loader.finish().map_err(|error| corrupt(error.to_string()))?;
-        Ok(Checkpoint { manifest: Arc::new(manifest), base: Arc::new(base) })
+        let checkpoint = loader.finish().map_err(|error| corrupt(error.to_string()))?;
+        Ok(StoredCheckpoint { manifest: Arc::new(manifest), checkpoint: Arc::new(checkpoint) })
     }
 
     fn loader<'a>(
         &'a self,
         manifest: &Manifest,
-        previous: Option<&'a Base>,
-    ) -> Result<BaseLoader<'a>, ReadError> {
+        previous: Option<&'a Checkpoint>,
+    ) -> Result<CheckpointLoader<'a>, ReadError> {
         let open = |file| DirectFile::open(&*self.fs, &self.file(file));
-        BaseLoader::new(manifest.at, manifest.image.clone(), (&self.settings, previous), &open)
+        CheckpointLoader::new(
+            manifest.at,
+            manifest.contents.clone(),
+            (&self.settings, previous),
+            &open,
+        )
     }
 
     /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
     /// and any leftovers of a failed attempt, stay until [`Checkpoints::tidy_up`].
-    pub fn build(&mut self, build: &CheckpointBuild) -> Result<Checkpoint, BuildError> {
+    pub fn build(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
         let built = self.build_next(build);
         // Also after a failure, so that a waiting peer requests another build.
         self.shared.set(self.latest.clone());
         built
     }
 
-    fn build_next(&mut self, build: &CheckpointBuild) -> Result<Checkpoint, BuildError> {
+    fn build_next(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
         if self.is_replaced {
             probe("a build follows a copied checkpoint");
             return Err(BuildError::Replaced);
@@ -298,10 +304,10 @@ impl Checkpoints {
         }?;
         if let Some(before) = self.latest.replace(found.clone()) {
             let unused = before
-                .base
+                .checkpoint
                 .files()
                 .iter()
-                .filter(|(file, _)| !found.base.files().contains_key(file));
+                .filter(|(file, _)| !found.checkpoint.files().contains_key(file));
             self.retired.extend(unused.map(|(file, source)| (*file, Arc::downgrade(source))));
         }
         // The checkpoint is published even if this fails, so cleanup must already know it.
@@ -313,7 +319,7 @@ impl Checkpoints {
         &mut self,
         build: &CheckpointBuild,
         cleans: bool,
-    ) -> Result<Checkpoint, BuildError> {
+    ) -> Result<StoredCheckpoint, BuildError> {
         // Never reuse a number: a failed attempt may have left its manifest behind.
         let number = self.next;
         self.next += 1;
@@ -353,47 +359,54 @@ impl Checkpoints {
         number: u64,
         build: &CheckpointBuild,
         cleans: bool,
-    ) -> Result<Checkpoint, BuildError> {
+    ) -> Result<StoredCheckpoint, BuildError> {
         let new_bytes: usize = build.layers.iter().map(|layer| layer.logical_bytes()).sum();
         let expected_bytes =
-            build.base.as_ref().map_or(0, |base| base.block_bytes()) + new_bytes as u64;
+            build.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.block_bytes())
+                + new_bytes as u64;
         let mut writer =
             CheckpointWriter::new(&*self.fs, (&self.path, number), self.pace(), expected_bytes);
-        let image = build.image(&mut writer, &self.settings, cleans)?;
+        let contents = build.contents(&mut writer, &self.settings, cleans)?;
         writer.finish()?;
         let Identity { cluster, member, .. } = self.identity;
-        let manifest = build.manifest(number, cluster, member, image);
+        let manifest = build.manifest(number, cluster, member, contents);
         // Everything that can fail comes before the manifest is published.
-        let base =
-            self.read_back(&manifest, build.base.as_deref()).map_err(|error| match error {
+        let checkpoint = self.read_back(&manifest, build.checkpoint.as_deref()).map_err(
+            |error| match error {
                 ReadError::Corrupt(corruption) => BuildError::ReadBack(corruption),
                 error => error.into(),
-            })?;
+            },
+        )?;
         self.publish(&manifest)?;
-        Ok(Checkpoint { manifest: Arc::new(manifest), base: Arc::new(base) })
+        Ok(StoredCheckpoint { manifest: Arc::new(manifest), checkpoint: Arc::new(checkpoint) })
     }
 
     /// Loads the new blocks and verifies the new segments. They were written with `O_DIRECT`, so this
     /// reads from the disk.
-    fn read_back(&self, manifest: &Manifest, previous: Option<&Base>) -> Result<Base, ReadError> {
+    fn read_back(
+        &self,
+        manifest: &Manifest,
+        previous: Option<&Checkpoint>,
+    ) -> Result<Checkpoint, ReadError> {
         let (loader, mut pace) = (self.loader(manifest, previous)?, self.pace());
         let new = loader.unloaded();
         for (done, number) in new.iter().enumerate() {
             loader.load(*number)?;
             pace.pause((50 + 25 * done / new.len()) as u8);
         }
-        let base = loader.finish()?;
-        if let Some(bad) = base.bad_block().filter(|_| previous.and_then(Base::bad_block).is_none())
+        let checkpoint = loader.finish()?;
+        if let Some(bad) =
+            checkpoint.bad_block().filter(|_| previous.and_then(Checkpoint::bad_block).is_none())
         {
             return Err(bad.into());
         }
         let new: Vec<_> =
-            manifest.image.segments().iter().filter(|row| row.file == manifest.number).collect();
+            manifest.contents.segments().iter().filter(|row| row.file == manifest.number).collect();
         for (done, row) in new.iter().enumerate() {
             Part::segment(row)
-                .check(&base, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;
+                .check(&checkpoint, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;
         }
-        Ok(base)
+        Ok(checkpoint)
     }
 
     /// Writes the manifest and renames it into place. All its files must be durable.

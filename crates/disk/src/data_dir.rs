@@ -39,7 +39,7 @@ use cored_engine::replay::{CheckpointState, InitialState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::{IDENTITIES, Release};
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::redo::Configuration;
 use cored_wal::Owner;
 use cored_wal::disk::direct::FileLock;
@@ -240,16 +240,16 @@ impl DataDirectory {
         &'a mut self,
         config: &Config,
         directory: &'a WalDirectory,
-        checkpoint: &'a CheckpointState,
-        base: Option<&'a Arc<Base>>,
+        state: &'a CheckpointState,
+        checkpoint: Option<&'a Arc<Checkpoint>>,
     ) -> Startup<'a, WalDirectory> {
         Startup {
             directory,
             fs: &OsFileSystem,
             path: &self.path,
             identity: &mut self.identity,
+            state,
             checkpoint,
-            base,
             cores: config.cores,
             options: logs::options(config),
             memory_bytes: cored_os::memory_bytes(),

@@ -150,8 +150,8 @@ impl<W: Write> Dump<W> {
     }
 
     fn manifest(&mut self, directory: &Path, manifest: &Manifest) {
-        let Manifest { number, at, compacted, cuts, control, image, .. } = manifest;
-        let blocks = &image.blocks;
+        let Manifest { number, at, compacted, cuts, control, contents, .. } = manifest;
+        let blocks = &contents.blocks;
         let live: u64 = blocks.iter().map(|block| u64::from(block.live)).sum();
         let compacted = match *compacted {
             Revision::NEVER => "never compacted".to_owned(),
@@ -175,8 +175,10 @@ impl<W: Write> Dump<W> {
         let blocks = files
             .into_iter()
             .map(|(file, (count, bytes))| (file, format!("{count} blocks"), bytes));
-        let segments =
-            image.segments().iter().map(|row| (row.file_id(), "values".to_owned(), row.len.into()));
+        let segments = contents
+            .segments()
+            .iter()
+            .map(|row| (row.file_id(), "values".to_owned(), row.len.into()));
         for (file, what, bytes) in blocks.chain(segments) {
             let path = directory.join(file.to_string());
             let missing = if path.exists() { "" } else { ", MISSING" };

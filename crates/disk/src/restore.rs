@@ -14,8 +14,8 @@ use cored_engine::checkpoint_format::Manifest;
 use cored_engine::lane::Cut;
 use cored_store::cluster::Members;
 use cored_store::format_version::{ClusterVersion, Release};
-use cored_store::mvcc::base::Image;
 use cored_store::mvcc::build::Sink;
+use cored_store::mvcc::checkpoint::Contents;
 use cored_store::redo::{self, Control, Epoch};
 use cored_store::types::Revision;
 use sha2::{Digest as _, Sha256};
@@ -68,11 +68,11 @@ pub struct RestoredIds {
 }
 
 /// Creates the `member` directory in `config.data_dir`, which must not contain member data. `fill`
-/// writes all keys and returns their image. On failure, the new files are removed.
+/// writes all keys and returns where they are. On failure, the new files are removed.
 pub fn restore<E: From<Error>>(
     config: &Config,
     initial: InitialState,
-    fill: impl FnOnce(&mut Blocks) -> Result<Image, E>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
     let mut of_backup = config.clone();
     if let Some(hash) = initial.hash() {
@@ -92,7 +92,7 @@ pub(super) fn restore_as<E: From<Error>>(
     config: &Config,
     members: Members,
     initial: InitialState,
-    fill: impl FnOnce(&mut Blocks) -> Result<Image, E>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
     let existed = config.data_dir.is_dir();
     let mut data_dir = DataDirectory::create(config, members)?;
@@ -122,7 +122,7 @@ fn write<E: From<Error>>(
     data_dir: &mut DataDirectory,
     directory: &Path,
     initial: InitialState,
-    fill: impl FnOnce(&mut Blocks) -> Result<Image, E>,
+    fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
     let failed = |path: &Path| {
         let path = path.to_owned();
@@ -137,7 +137,7 @@ fn write<E: From<Error>>(
         Throttle::new(hurry),
         0,
     ));
-    let image = fill(&mut blocks)?;
+    let contents = fill(&mut blocks)?;
     blocks.0.finish().map_err(io_error).map_err(failed(directory))?;
     let identity = data_dir.identity().clone();
     let InitialState { at, compacted, mut control, .. } = initial;
@@ -147,7 +147,7 @@ fn write<E: From<Error>>(
     let epoch = Epoch { number: CUT.term, resume: at.into(), barriers: vec![CUT.index; lanes] };
     let position = epoch.resume.next_control();
     redo::encode_control(&mut control, position, &Control::Epoch(epoch), Release::OLDEST);
-    if image.segments.is_some() {
+    if contents.segments.is_some() {
         // Otherwise the cluster would start at the oldest version, and convert the checkpoint back.
         let version = ClusterVersion { release: Release::SEGMENTS, ..ClusterVersion::default() };
         redo::encode_control(&mut control, position, &Control::Version(version), Release::OLDEST);
@@ -161,7 +161,7 @@ fn write<E: From<Error>>(
         compacted,
         cuts: vec![CUT; lanes],
         control,
-        image,
+        contents,
     };
     let path = manifest_file(directory, CHECKPOINT_NUMBER);
     let publish = || -> io::Result<()> {

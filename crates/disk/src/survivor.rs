@@ -20,7 +20,7 @@ pub struct Survivor {
     config: Config,
     data_dir: DataDirectory,
     checkpoints: Checkpoints,
-    checkpoint: CheckpointState,
+    state: CheckpointState,
     directory: WalDirectory,
     logs: Logs<DirectDisk>,
     /// The last membership that it knows.
@@ -40,12 +40,12 @@ impl Survivor {
             data_dir.identity(),
             &Default::default(),
         )?;
-        let checkpoint = checkpoints.state()?;
+        let state = checkpoints.state()?;
         let directory = WalDirectory::open(&config.wal_dir, IoBackend::Threads)?;
-        let base = checkpoints.latest().map(|found| &found.base);
-        let logs = data_dir.startup(&config, &directory, &checkpoint, base).open()?;
+        let checkpoint = checkpoints.latest().map(|found| &found.checkpoint);
+        let logs = data_dir.startup(&config, &directory, &state, checkpoint).open()?;
         let members = data_dir.members(&config, &logs.recovery.start)?.configuration;
-        Ok(Survivor { config, data_dir, checkpoints, checkpoint, directory, logs, members })
+        Ok(Survivor { config, data_dir, checkpoints, state, directory, logs, members })
     }
 
     pub fn identity(&self) -> &Identity {
@@ -65,9 +65,9 @@ impl Survivor {
 
     /// Atomically removes all other members.
     pub fn continue_alone(mut self) -> Result<(), Error> {
-        let base = self.checkpoints.latest().map(|found| &found.base);
+        let checkpoint = self.checkpoints.latest().map(|found| &found.checkpoint);
         let mut startup =
-            self.data_dir.startup(&self.config, &self.directory, &self.checkpoint, base);
+            self.data_dir.startup(&self.config, &self.directory, &self.state, checkpoint);
         startup.force_new_cluster(self.logs, &self.members, data_dir::random()).map(drop)
     }
 }

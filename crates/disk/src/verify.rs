@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cored_config::WAL_DIR;
-use cored_store::mvcc::base::{ReadError, ValueSettings};
+use cored_store::mvcc::checkpoint::{ReadError, ValueSettings};
 use cored_store::types::Revision;
 
 use super::checkpoints::{Checkpoints, Part};
@@ -71,10 +71,11 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
     )?;
     checkpoints.state()?;
     if let Some(found) = checkpoints.latest() {
-        let base = &found.base;
-        let checked = match base.bad_block() {
+        let checkpoint = &found.checkpoint;
+        let checked = match checkpoint.bad_block() {
             Some(corruption) => Err(corruption.into()),
-            None => Part::all(base.image()).try_for_each(|part| part.check(base, &mut || ())),
+            None => Part::all(checkpoint.contents())
+                .try_for_each(|part| part.check(checkpoint, &mut || ())),
         };
         checked.map_err(|error| match error {
             ReadError::Corrupt(it) => {
@@ -84,8 +85,8 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
                 Error::Directory { path: checkpoints.file(file), source }
             }
         })?;
-        verified.checkpoint = Some(base.at());
-        (verified.blocks, verified.keys) = (base.blocks().len(), base.live());
+        verified.checkpoint = Some(checkpoint.at());
+        (verified.blocks, verified.keys) = (checkpoint.blocks().len(), checkpoint.live());
     }
     let inside = data_dir.join(WAL_DIR);
     (verified.records, verified.bytes) = logs::verify(&opened, wal_dir.unwrap_or(&inside))?;

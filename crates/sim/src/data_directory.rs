@@ -12,7 +12,7 @@ use cored_disk::checkpoints::Checkpoints;
 use cored_disk::data_dir::{self, Identity};
 use cored_disk::logs::{LogDirectory, Logs, Startup};
 use cored_engine::replay::CheckpointState;
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::Options;
 use cored_wal::disk::memory::{Crash, Fault, FaultRates, MemoryDisk, Pace};
 
@@ -39,8 +39,8 @@ struct LogFiles {
 /// What a startup needs besides the directory.
 #[derive(Clone, Copy)]
 pub(super) struct StartupInput<'a> {
-    pub(super) checkpoint: &'a CheckpointState,
-    pub(super) base: Option<&'a Arc<Base>>,
+    pub(super) state: &'a CheckpointState,
+    pub(super) checkpoint: Option<&'a Arc<Checkpoint>>,
     pub(super) cores: u16,
     pub(super) sizes: Sizes,
     /// `--force-new-cluster`.
@@ -111,8 +111,8 @@ impl DataDirectory {
             fs: &self.fs,
             path: Path::new(MEMBER_DIR),
             identity: &mut identity,
+            state: input.state,
             checkpoint: input.checkpoint,
-            base: input.base,
             cores: input.cores,
             options: Options {
                 segment_bytes: input.sizes.segment_bytes as u64,

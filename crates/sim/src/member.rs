@@ -366,9 +366,9 @@ impl Member {
             };
             self.checkpoints =
                 self.directory.checkpoints(self.sizes).expect("the checkpoint is valid");
-            let checkpoint = &self.checkpoints.state().expect("the checkpoint is valid");
-            let base = self.checkpoints.latest().map(|found| &found.base);
-            let input = StartupInput { checkpoint, base, cores, sizes, is_forced };
+            let state = &self.checkpoints.state().expect("the checkpoint is valid");
+            let checkpoint = self.checkpoints.latest().map(|found| &found.checkpoint);
+            let input = StartupInput { state, checkpoint, cores, sizes, is_forced };
             if !plan.crashes || !random.one_in(3) {
                 return self.directory.start(input);
             }
@@ -453,10 +453,10 @@ impl Member {
         let directory = self.directory.crash(Crash::Kill);
         let started = self.binary.run(|| {
             let checkpoints = directory.checkpoints(self.sizes)?;
-            let base = checkpoints.latest().map(|found| &found.base);
-            let (checkpoint, cores, sizes) =
+            let checkpoint = checkpoints.latest().map(|found| &found.checkpoint);
+            let (state, cores, sizes) =
                 (&checkpoints.state()?, self.disks.len() as u16, self.sizes);
-            directory.start(StartupInput { checkpoint, base, cores, sizes, is_forced: false })
+            directory.start(StartupInput { state, checkpoint, cores, sizes, is_forced: false })
         });
         !started.is_err_and(|error| error.code() == 16)
     }

@@ -1,8 +1,8 @@
 use cored_disk::backup::etcd::Snapshot as EtcdSnapshot;
 use cored_engine::checkpoint_format::Manifest;
 use cored_net::testing::wait::wait_until;
-use cored_store::mvcc::base::{self, BaseLoader, ValueSettings};
 use cored_store::mvcc::build::{Builder, MemorySink};
+use cored_store::mvcc::checkpoint::{self, CheckpointLoader, ValueSettings};
 use cored_store::mvcc::{Value, VersionRef};
 use cored_store::types::{LeaseId, Revision};
 use futures_lite::future::{block_on, poll_once};
@@ -23,15 +23,16 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
         let second = VersionRef { modified: Revision(create.0 + KEYS), version: 2, ..first };
         builder.add(key, &[first, second]).expect("memory");
     }
-    let image = builder.finish().expect("memory");
+    let contents = builder.finish().expect("memory");
     change(&mut memory.bytes);
-    let file: Arc<dyn base::Source> = Arc::new(memory.bytes);
+    let file: Arc<dyn checkpoint::Source> = Arc::new(memory.bytes);
     let (at, settings) = (Revision(1 + 2 * KEYS), ValueSettings::default());
-    let loader = BaseLoader::new(at, image.clone(), (&settings, None), &|_| Ok(file.clone()));
-    let base = Arc::new(loader.and_then(BaseLoader::finish).expect("valid rows"));
+    let loader =
+        CheckpointLoader::new(at, contents.clone(), (&settings, None), &|_| Ok(file.clone()));
+    let checkpoint = Arc::new(loader.and_then(CheckpointLoader::finish).expect("valid rows"));
     let latest = LatestCheckpoint::default();
-    let manifest = Arc::new(Manifest { at, image, ..Manifest::default() });
-    latest.set(Some(Checkpoint { manifest, base }));
+    let manifest = Arc::new(Manifest { at, contents, ..Manifest::default() });
+    latest.set(Some(StoredCheckpoint { manifest, checkpoint }));
     latest
 }
 
@@ -50,9 +51,11 @@ fn etcd_format_has_all_versions_in_revision_order() {
     snapshot.check().expect("valid");
     let found: Vec<_> = snapshot.versions().map(|version| version.expect("valid")).collect();
     assert!(found.iter().map(|version| version.modified.0).eq(2..2 + 2 * KEYS));
-    let base = latest.get().expect("a checkpoint").base;
-    let (mut reader, versions) =
-        (base.reader(), base.history(&[KeyRange::all()], Revision::ZERO, base.at()));
+    let checkpoint = latest.get().expect("a checkpoint").checkpoint;
+    let (mut reader, versions) = (
+        checkpoint.reader(),
+        checkpoint.history(&[KeyRange::all()], Revision::ZERO, checkpoint.at()),
+    );
     for (version, found) in versions.zip(found) {
         reader.read_loaded(version.expect("valid"), |it| assert_eq!(it, found)).expect("intact");
     }

@@ -46,7 +46,7 @@ impl<'a> MergedKeys<'a> {
         snapshot: &'a native::Snapshot,
         later: LaterChanges<'a>,
     ) -> MergedKeys<'a> {
-        let mut cursor = snapshot.base().cursor(&KeyRange::all());
+        let mut cursor = snapshot.checkpoint().cursor(&KeyRange::all());
         let read: KeyReader<'a> = Box::new(move |versions| {
             if let Some(key) = cursor.peek().map_err(Failure::own(file.path()))? {
                 for version in key.versions() {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
-use cored_store::mvcc::base::{
-    Base, BaseLoader, Corruption, CorruptionKind, Image, ReadError, Source, ValueSettings,
-};
 use cored_store::mvcc::build::Sink;
+use cored_store::mvcc::checkpoint::{
+    Checkpoint, CheckpointLoader, Contents, Corruption, CorruptionKind, ReadError, Source,
+    ValueSettings,
+};
 use cored_store::mvcc::{Digest, VersionRef, push_record};
 use cored_store::redo::DecodeError;
 use cored_store::types::{KeyRange, Revision};
@@ -21,7 +22,7 @@ use crate::checkpoints::Part;
 #[derive(Debug)]
 pub struct Snapshot {
     pub backup: Backup,
-    base: Base,
+    checkpoint: Checkpoint,
     /// The file without its checksum.
     file: Bytes,
 }
@@ -66,17 +67,18 @@ impl Snapshot {
         if found != bytes {
             return Err(Error::Length { found, expected: bytes });
         }
-        let Manifest { control, at, compacted, image, .. } = manifest;
+        let Manifest { control, at, compacted, contents, .. } = manifest;
         let backup = Backup::of_control(&control, at, compacted)?;
         let source: Arc<dyn Source> = Arc::new(file.clone());
         let settings = ValueSettings::default();
-        let base =
-            BaseLoader::new(at, image, (&settings, None), &|_| Ok(source.clone()))?.finish()?;
-        Ok(Snapshot { backup, base, file })
+        let checkpoint =
+            CheckpointLoader::new(at, contents, (&settings, None), &|_| Ok(source.clone()))?
+                .finish()?;
+        Ok(Snapshot { backup, checkpoint, file })
     }
 
-    pub fn base(&self) -> &Base {
-        &self.base
+    pub fn checkpoint(&self) -> &Checkpoint {
+        &self.checkpoint
     }
 
     /// The size of the backup, excluding its checksum.
@@ -86,38 +88,39 @@ impl Snapshot {
 
     /// Verifies all blocks and segments.
     pub fn check(&self) -> Result<(), Error> {
-        self.base.bad_block().map_or(Ok(()), Err)?;
-        Ok(Part::all(self.base.image()).try_for_each(|part| part.check(&self.base, &mut || ()))?)
+        self.checkpoint.bad_block().map_or(Ok(()), Err)?;
+        Ok(Part::all(self.checkpoint.contents())
+            .try_for_each(|part| part.check(&self.checkpoint, &mut || ()))?)
     }
 
     /// Returns a version of this backup with its value.
     pub fn load<'a>(&'a self, version: VersionRef<'a>) -> Result<VersionRef<'a>, Corruption> {
         let Some(value) = version.stored() else { return Ok(version) };
-        let (file, part) = self.base.locate(value.place);
+        let (file, part) = self.checkpoint.locate(value.place);
         match self.file.get(part.start as usize..part.end as usize) {
             Some(bytes) if value.place.matches(bytes) => Ok(version.with_value(bytes)),
             _ => Err(Corruption { file, offset: part.start, why: CorruptionKind::Checksum }),
         }
     }
 
-    /// Verifies the segments and blocks, and copies them to `sink`. Returns their image there. Only
-    /// the sink causes [`Error::Io`].
-    pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Image, Error> {
-        self.base.bad_block().map_or(Ok(()), Err)?;
-        let mut image = self.base.image().clone();
-        for row in image.segments.iter_mut().flatten() {
+    /// Verifies the segments and blocks, and copies them to `sink`. Returns where they are there.
+    /// Only the sink causes [`Error::Io`].
+    pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Contents, Error> {
+        self.checkpoint.bad_block().map_or(Ok(()), Err)?;
+        let mut contents = self.checkpoint.contents().clone();
+        for row in contents.segments.iter_mut().flatten() {
             let mut part = Part::segment(row);
             sink.append(row.id, &[])?;
-            while let Some(chunk) = part.next(&self.base)? {
+            while let Some(chunk) = part.next(&self.checkpoint)? {
                 sink.append(row.id, &chunk)?;
             }
             (row.file, row.offset) = sink.end_segment()?;
         }
-        for row in &mut image.blocks {
-            let block = Part::block(row).next(&self.base)?.unwrap_or_default();
+        for row in &mut contents.blocks {
+            let block = Part::block(row).next(&self.checkpoint)?.unwrap_or_default();
             (row.file, row.offset) = sink.block(&block)?;
         }
-        Ok(image)
+        Ok(contents)
     }
 
     /// Computes the HashKV that the member would have returned at the backup's revision.
@@ -125,13 +128,13 @@ impl Snapshot {
         let (revision, compacted) = (self.backup.revision, self.backup.control.compacted);
         // Decide which compacted versions count in the same way as `Store::hash_records`, which
         // imitates a quirk of etcd.
-        let kept_at = if self.base.live() == 0 { compacted } else { revision };
+        let kept_at = if self.checkpoint.live() == 0 { compacted } else { revision };
         let mut digest = Digest::new();
         let mut record = Vec::new();
-        for version in self.base.history(&[KeyRange::all()], Revision::ZERO, revision) {
+        for version in self.checkpoint.history(&[KeyRange::all()], Revision::ZERO, revision) {
             let version = version?;
             if version.modified <= compacted {
-                let kept = self.base.get_at(version.key, kept_at)?;
+                let kept = self.checkpoint.get_at(version.key, kept_at)?;
                 let kept = kept.filter(|kept| !kept.is_tombstone());
                 if kept.map(|kept| kept.id()) != Some(version.id()) {
                     continue;

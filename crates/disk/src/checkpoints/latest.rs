@@ -3,7 +3,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use super::Checkpoint;
+use super::StoredCheckpoint;
 
 /// A token that counts its holder as a reader of the checkpoint until it is dropped.
 pub type Slot = Weak<(Mutex<Published>, Condvar)>;
@@ -15,13 +15,13 @@ pub struct LatestCheckpoint(Arc<(Mutex<Published>, Condvar)>);
 
 #[derive(Debug, Default)]
 pub struct Published {
-    found: Option<Checkpoint>,
+    found: Option<StoredCheckpoint>,
     /// Counts the calls of [`LatestCheckpoint::set`], which follows every build, even a failed one.
     builds: u64,
 }
 
 impl LatestCheckpoint {
-    pub fn set(&self, found: Option<Checkpoint>) {
+    pub fn set(&self, found: Option<StoredCheckpoint>) {
         let mut published = self.lock();
         *published = Published { found, builds: published.builds + 1 };
         self.0.1.notify_all();
@@ -33,7 +33,7 @@ impl LatestCheckpoint {
         (Arc::weak_count(&self.0) <= readers_max).then_some(slot)
     }
 
-    pub fn get(&self) -> Option<Checkpoint> {
+    pub fn get(&self) -> Option<StoredCheckpoint> {
         self.lock().found.clone()
     }
 

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::checkpoint_format::ALIGN_BYTES;
-use cored_store::mvcc::base::{
-    Base, BlockRef, Corruption, CorruptionKind, FileId, Image, ReadError, SegmentRef, Source,
+use cored_store::mvcc::checkpoint::{
+    BlockRef, Checkpoint, Contents, Corruption, CorruptionKind, FileId, ReadError, SegmentRef,
+    Source,
 };
 
 use crate::file_system::{Access, Advice, File, FileSystem};
@@ -49,8 +50,8 @@ impl Part {
     }
 
     /// The blocks and then the segments, as in a backup.
-    pub fn all(image: &Image) -> impl DoubleEndedIterator<Item = Part> {
-        image.blocks.iter().map(Part::block).chain(image.segments().iter().map(Part::segment))
+    pub fn all(contents: &Contents) -> impl DoubleEndedIterator<Item = Part> {
+        contents.blocks.iter().map(Part::block).chain(contents.segments().iter().map(Part::segment))
     }
 
     pub fn len_bytes(&self) -> u64 {
@@ -58,15 +59,15 @@ impl Part {
     }
 
     /// Reads the next chunk, or returns `None` at the end. A block is a single chunk. Only the last
-    /// chunk can fail the checksum. A corrupt file is reported to `base`.
-    pub fn next(&mut self, base: &Base) -> Result<Option<Bytes>, ReadError> {
+    /// chunk can fail the checksum. A corrupt file is reported to `checkpoint`.
+    pub fn next(&mut self, checkpoint: &Checkpoint) -> Result<Option<Bytes>, ReadError> {
         let start = self.bytes.start + self.read_bytes;
         let end =
             self.file.segment.map_or(self.bytes.end, |_| self.bytes.end.min(start + CHUNK_BYTES));
         if start == end {
             return Ok(None);
         }
-        let chunk = base.read_file(self.file, start..end).and_then(|chunk| {
+        let chunk = checkpoint.read_file(self.file, start..end).and_then(|chunk| {
             (self.read_bytes, self.crc) =
                 (end - self.bytes.start, crc32c::crc32c_append(self.crc, &chunk));
             let (file, offset, why) = (self.file, self.bytes.start, CorruptionKind::Checksum);
@@ -76,14 +77,18 @@ impl Part {
             }
         });
         if let Err(ReadError::Corrupt(_)) = chunk {
-            base.report_faulty(self.file);
+            checkpoint.report_faulty(self.file);
         }
         chunk
     }
 
     /// Reads and verifies the rest, and calls `pause` after each chunk.
-    pub fn check(mut self, base: &Base, pause: &mut dyn FnMut()) -> Result<(), ReadError> {
-        while self.next(base)?.is_some() {
+    pub fn check(
+        mut self,
+        checkpoint: &Checkpoint,
+        pause: &mut dyn FnMut(),
+    ) -> Result<(), ReadError> {
+        while self.next(checkpoint)?.is_some() {
             pause();
         }
         Ok(())
@@ -92,22 +97,22 @@ impl Part {
 
 /// Parts one after the other, each padded as in a backup.
 pub struct PartStream {
-    base: Arc<Base>,
+    checkpoint: Arc<Checkpoint>,
     /// In reverse order.
     left: Vec<Part>,
 }
 
 impl PartStream {
-    /// The blocks of `base`, and its segments for which `is_wanted` is true.
-    pub fn new(base: Arc<Base>, is_wanted: impl Fn(&SegmentRef) -> bool) -> PartStream {
-        let segments = base.image().segments().iter().filter(|row| is_wanted(row));
-        let parts = base.blocks().iter().map(Part::block).chain(segments.map(Part::segment));
-        PartStream { left: parts.rev().collect(), base }
+    /// The blocks of `checkpoint`, and its segments for which `is_wanted` is true.
+    pub fn new(checkpoint: Arc<Checkpoint>, is_wanted: impl Fn(&SegmentRef) -> bool) -> PartStream {
+        let segments = checkpoint.contents().segments().iter().filter(|row| is_wanted(row));
+        let parts = checkpoint.blocks().iter().map(Part::block).chain(segments.map(Part::segment));
+        PartStream { left: parts.rev().collect(), checkpoint }
     }
 
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, ReadError> {
         while let Some(part) = self.left.last_mut() {
-            let Some(chunk) = part.next(&self.base)? else {
+            let Some(chunk) = part.next(&self.checkpoint)? else {
                 self.left.pop();
                 continue;
             };

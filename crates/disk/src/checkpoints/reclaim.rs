@@ -48,7 +48,7 @@ impl Checkpoints {
 
     fn is_used(&self, number: u64, kind: &str) -> bool {
         file_id(number, kind).is_some_and(|file| {
-            self.latest.as_ref().is_some_and(|found| found.base.files().contains_key(&file))
+            self.latest.as_ref().is_some_and(|found| found.checkpoint.files().contains_key(&file))
                 || self.retired.contains_key(&file)
                 || self.copied.has(file)
         })
@@ -74,7 +74,7 @@ impl Checkpoints {
     }
 }
 
-/// Removes a file. No base may have it open.
+/// Removes a file. No checkpoint may have it open.
 pub(super) fn remove_in_steps(
     fs: &dyn FileSystem,
     path: &Path,

@@ -171,7 +171,7 @@ fn changes(
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
         control,
         layers: store.frozen().cloned().into_iter().collect(),
-        base: latest.map(|found| Arc::clone(&found.base)),
+        checkpoint: latest.map(|found| Arc::clone(&found.checkpoint)),
     }
 }
 
@@ -181,7 +181,7 @@ pub(super) fn write(
     checkpoints: &mut Checkpoints,
     keys: impl IntoIterator<Item = usize>,
     value: u8,
-) -> Result<Checkpoint, BuildError> {
+) -> Result<StoredCheckpoint, BuildError> {
     let build = changes(checkpoints, keys, value, true);
     let found = checkpoints.build(&build);
     drop(build);
@@ -189,19 +189,19 @@ pub(super) fn write(
     found
 }
 
-pub(super) fn value(found: &Checkpoint, number: usize) -> Option<u8> {
-    let latest = found.base.latest(key(number).as_bytes()).expect("a whole block");
-    let first = found.base.reader().read_loaded(latest?, |version| version.value.bytes()[0]);
+pub(super) fn value(found: &StoredCheckpoint, number: usize) -> Option<u8> {
+    let latest = found.checkpoint.latest(key(number).as_bytes()).expect("a whole block");
+    let first = found.checkpoint.reader().read_loaded(latest?, |version| version.value.bytes()[0]);
     Some(first.expect("an intact value"))
 }
 
 /// Verifies all blocks and segments of the latest checkpoint.
 pub(super) fn scrub(checkpoints: &Checkpoints) -> Result<(), ReadError> {
-    let base = &latest(checkpoints).base;
-    Part::all(base.image()).try_for_each(|part| part.check(base, &mut || ()))
+    let checkpoint = &latest(checkpoints).checkpoint;
+    Part::all(checkpoint.contents()).try_for_each(|part| part.check(checkpoint, &mut || ()))
 }
 
-pub(super) fn latest(checkpoints: &Checkpoints) -> &Checkpoint {
+pub(super) fn latest(checkpoints: &Checkpoints) -> &StoredCheckpoint {
     checkpoints.latest().expect("a checkpoint")
 }
 
@@ -226,7 +226,7 @@ fn a_built_checkpoint_can_be_reopened() {
         (checkpoint.at.revision, checkpoint.lanes),
         (Revision(5_001), built.manifest.cuts.clone())
     );
-    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
     assert_eq!((value(latest(&again), 0), value(latest(&again), 4_999)), (Some(1), Some(1)));
     assert_eq!(value(latest(&again), 5_000), None);
 }
@@ -234,7 +234,7 @@ fn a_built_checkpoint_can_be_reopened() {
 #[test]
 fn an_empty_store_can_be_checkpointed() {
     let (disk, checkpoints) = TestDirectory::with(0);
-    assert_eq!(latest(&checkpoints).base.keys(), 0);
+    assert_eq!(latest(&checkpoints).checkpoint.keys(), 0);
     assert_eq!(disk.names(), [MANIFEST_1], "an empty block file is removed");
     assert_eq!(latest(&disk.open()).manifest, latest(&checkpoints).manifest);
 }
@@ -301,22 +301,22 @@ fn a_missing_or_truncated_block_file_fails_on_open() {
     fs::remove_file(disk.file(BLOCKS_1)).expect("removed");
     disk.assert_open_fails(19, &[MANIFEST_1, "No such file"]);
     fs::write(disk.file(BLOCKS_1), whole).expect("written");
-    assert_eq!(latest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&disk.open()).checkpoint.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
 fn a_corrupt_block_fails_reads_and_builds_that_need_it() {
     let (_disk, mut checkpoints) = TestDirectory::with_corrupt_block(5_000);
-    let base = Arc::clone(&latest(&checkpoints).base);
+    let checkpoint = Arc::clone(&latest(&checkpoints).checkpoint);
     assert_eq!(value(latest(&checkpoints), 4_999), Some(1));
-    let corrupt = base.latest(key(0).as_bytes()).expect_err("a flipped bit");
+    let corrupt = checkpoint.latest(key(0).as_bytes()).expect_err("a flipped bit");
     assert_eq!((corrupt.file.to_string(), corrupt.offset), (BLOCKS_1.to_owned(), 0));
     let error = write(&mut checkpoints, [0], 2).expect_err("it has to be read");
     assert!(matches!(&error, BuildError::Corrupt(found) if *found == corrupt), "{error}");
     // Unchanged blocks are not read.
     let found = write(&mut checkpoints, [4_999], 2).expect("other blocks");
     assert_eq!(value(&found, 4_999), Some(2));
-    assert_eq!(found.base.latest(key(0).as_bytes()).expect_err("still").offset, 0);
+    assert_eq!(found.checkpoint.latest(key(0).as_bytes()).expect_err("still").offset, 0);
 }
 
 #[test]
@@ -346,10 +346,18 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     let (disk, mut checkpoints) = TestDirectory::with(10_000);
     let first = latest(&checkpoints).manifest.clone();
     let found = write(&mut checkpoints, [5_000], 2).expect("a checkpoint");
-    let reused =
-        found.manifest.image.blocks.iter().filter(|row| first.image.blocks.contains(row)).count();
-    let new = found.manifest.image.blocks.iter().filter(|row| row.file == 2).count();
-    assert!(reused >= first.image.blocks.len() - 2 && (1..=2).contains(&new), "{reused} and {new}");
+    let reused = found
+        .manifest
+        .contents
+        .blocks
+        .iter()
+        .filter(|row| first.contents.blocks.contains(row))
+        .count();
+    let new = found.manifest.contents.blocks.iter().filter(|row| row.file == 2).count();
+    assert!(
+        reused >= first.contents.blocks.len() - 2 && (1..=2).contains(&new),
+        "{reused} and {new}"
+    );
     let written = fs::metadata(disk.file("000000000002.blocks")).expect("a file").len();
     assert!(written <= 2 << 20, "{written} bytes for one key");
     assert_eq!(
@@ -359,13 +367,13 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     );
     drop(checkpoints);
     let again = disk.open();
-    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
     assert_eq!((value(latest(&again), 5_000), value(latest(&again), 5_001)), (Some(2), Some(1)));
     // All keys have changed, so no block of the first file is needed any more.
     let mut checkpoints = again;
-    let reader = Arc::clone(&latest(&checkpoints).base);
+    let reader = Arc::clone(&latest(&checkpoints).checkpoint);
     write(&mut checkpoints, 0..10_000, 3).expect("a checkpoint");
-    Part::block(&first.image.blocks[5]).check(&reader, &mut || ()).expect("it is not truncated");
+    Part::block(&first.contents.blocks[5]).check(&reader, &mut || ()).expect("it is not truncated");
     drop(reader);
     checkpoints.tidy_up();
     assert_eq!(disk.names(), ["000000000003.blocks", "000000000003.manifest"]);
@@ -375,15 +383,20 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
 fn a_verified_block_stays_verified_in_the_next_checkpoint() {
     let (disk, mut checkpoints) = TestDirectory::with(3_000);
     let before = latest(&checkpoints).clone();
-    assert_eq!(before.base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(before.checkpoint.touch(&KeyRange::all()), Ok(()));
     // Corrupt a byte of a value in a verified block. It is noticed only if the block is verified
     // again.
-    let last = before.manifest.image.blocks.last().expect("some").offset as usize;
+    let last = before.manifest.contents.blocks.last().expect("some").offset as usize;
     disk.change(BLOCKS_1, |bytes| bytes[last + 100] ^= 1);
     let found = write(&mut checkpoints, [0], 2).expect("the last block is reused");
-    assert_eq!(found.base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(found.checkpoint.touch(&KeyRange::all()), Ok(()));
     drop((before, found, checkpoints));
-    disk.open().latest().expect("made").base.touch(&KeyRange::all()).expect_err("a flipped bit");
+    disk.open()
+        .latest()
+        .expect("made")
+        .checkpoint
+        .touch(&KeyRange::all())
+        .expect_err("a flipped bit");
 }
 
 /// Makes two builds fail by placing a directory where the file of this `kind` belongs. Startup must
@@ -401,14 +414,14 @@ fn assert_survives(kind: &str) {
         assert_eq!(latest(&checkpoints).manifest, before);
         let found = disk.read();
         assert_eq!(latest(&found).manifest, before);
-        assert_eq!(latest(&found).base.touch(&KeyRange::all()), Ok(()));
+        assert_eq!(latest(&found).checkpoint.touch(&KeyRange::all()), Ok(()));
         fs::remove_dir(disk.file(&name)).expect("empty");
     }
     let found = checkpoints.build(&build).expect("nothing is in the way now");
     assert_eq!((found.manifest.number, value(&found, 3_000)), (4, Some(2)));
     let again = disk.open();
     assert_eq!(latest(&again).manifest, found.manifest);
-    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
@@ -454,7 +467,7 @@ fn the_number_of_block_files_is_bounded() {
     assert!(files > FILES_MAX / 2, "{files} files: the test never approached the limit");
     drop(checkpoints);
     let again = disk.open();
-    assert_eq!(latest(&again).base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
     for round in 0..FILES_MAX + 8 {
         assert_eq!(value(latest(&again), round * 1_400), Some(2));
         assert_eq!(value(latest(&again), round * 1_400 + 1), Some(1));
@@ -465,17 +478,20 @@ fn the_number_of_block_files_is_bounded() {
 fn scrubbing_detects_bit_rot() {
     let (disk, mut checkpoints) = TestDirectory::with(3_000);
     scrub(&checkpoints).expect("intact");
-    assert!(!latest(&checkpoints).base.needs_repair());
+    assert!(!latest(&checkpoints).checkpoint.needs_repair());
 
-    let offset = latest(&checkpoints).base.blocks()[1].offset;
+    let offset = latest(&checkpoints).checkpoint.blocks()[1].offset;
     disk.change(BLOCKS_1, |bytes| bytes[offset as usize + 100] ^= 4);
     let error = scrub(&checkpoints).expect_err("a bit has flipped").to_string();
     assert!(error.contains(BLOCKS_1) && error.contains(&offset.to_string()), "{error}");
-    let base = &latest(&checkpoints).base;
-    assert!(base.needs_repair() && base.fault().is_none(), "the block is intact in memory");
+    let checkpoint = &latest(&checkpoints).checkpoint;
+    assert!(
+        checkpoint.needs_repair() && checkpoint.fault().is_none(),
+        "the block is intact in memory"
+    );
 
     let found = write(&mut checkpoints, [], 0).expect("a checkpoint");
-    assert!(!found.base.needs_repair() && !disk.file(BLOCKS_1).exists());
+    assert!(!found.checkpoint.needs_repair() && !disk.file(BLOCKS_1).exists());
     scrub(&disk.open()).expect("the file was replaced");
 }
 
@@ -484,10 +500,10 @@ fn a_file_that_was_removed_while_open_is_replaced() {
     for name in [BLOCKS_1, SEGMENT_1] {
         let (disk, mut checkpoints) = TestDirectory::with_segments(100);
         checkpoints.report_missing_files();
-        assert!(!latest(&checkpoints).base.needs_repair());
+        assert!(!latest(&checkpoints).checkpoint.needs_repair());
         fs::remove_file(disk.file(name)).expect("it was there");
         checkpoints.report_missing_files();
-        assert!(latest(&checkpoints).base.needs_repair());
+        assert!(latest(&checkpoints).checkpoint.needs_repair());
         write(&mut checkpoints, [], 0).expect("a checkpoint");
         assert_eq!(value(latest(&disk.open()), 0), Some(1));
     }

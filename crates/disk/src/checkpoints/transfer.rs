@@ -27,7 +27,7 @@ use std::path::Path;
 
 use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
-use cored_store::mvcc::base::{Base, FileId};
+use cored_store::mvcc::checkpoint::{Checkpoint, FileId};
 use cored_store::probe::{probe, probe_if};
 use cored_store::types::Revision;
 
@@ -115,15 +115,15 @@ impl Checkpoints {
             return None;
         }
         request.segments = self.reusable_segments(purpose).into_keys().collect();
-        if let Some(base) = self.latest().map(|found| &found.base)
+        if let Some(checkpoint) = self.latest().map(|found| &found.checkpoint)
             && purpose == Purpose::Repair
-            && base.bad_block().is_none()
+            && checkpoint.bad_block().is_none()
         {
-            let lost = base.lost_values(LOST_BYTES_MAX).into_iter();
+            let lost = checkpoint.lost_values(LOST_BYTES_MAX).into_iter();
             request.values = lost.map(|(key, value)| (value.version, key)).collect();
             if request.values.is_empty() {
                 // The peers have supplied everything, or the error was transient.
-                base.fault().inspect(|_| base.request_repair());
+                checkpoint.fault().inspect(|_| checkpoint.request_repair());
                 return None;
             }
         }
@@ -139,12 +139,15 @@ impl Checkpoints {
     fn reusable_segments(&self, purpose: Purpose) -> BTreeMap<SegmentContent, FileId> {
         let mut files = self.copied.files.clone();
         // A disk that has lost something may have lost more.
-        if let Some(base) =
-            self.latest().map(|found| &found.base).filter(|_| purpose != Purpose::Repair)
+        if let Some(checkpoint) =
+            self.latest().map(|found| &found.checkpoint).filter(|_| purpose != Purpose::Repair)
         {
-            let faulty = base.faulty_files();
-            let intact =
-                base.image().segments().iter().filter(|row| !faulty.contains(&row.file_id()));
+            let faulty = checkpoint.faulty_files();
+            let intact = checkpoint
+                .contents()
+                .segments()
+                .iter()
+                .filter(|row| !faulty.contains(&row.file_id()));
             files.extend(intact.map(|row| (SegmentContent::of(row), row.file_id())));
         }
         files
@@ -184,7 +187,7 @@ impl Checkpoints {
             return Ok(None);
         }
         if let Some(found) = self.latest().filter(|_| !request.values.is_empty()) {
-            return receive_values(&found.base, request, from)
+            return receive_values(&found.checkpoint, request, from)
                 .map(|()| None)
                 .map_err(failed_in(&self.path));
         }
@@ -243,7 +246,7 @@ impl Checkpoints {
         CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
         let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
         let mut file = Download::create(self, &path)?;
-        for row in &mut manifest.image.blocks {
+        for row in &mut manifest.contents.blocks {
             (row.file, row.offset) = (number, file.receive(from, row.len, row.crc)?);
         }
         // Skip the read-back: it would double the transfer time, and corrupt data can be repaired
@@ -265,14 +268,14 @@ impl Checkpoints {
         let (number, mut reusable) = (manifest.number, self.reusable_segments(request.purpose));
         reusable.retain(|content, _| request.segments.contains(content));
         let wanted: BTreeSet<_> =
-            manifest.image.segments().iter().map(SegmentContent::of).collect();
+            manifest.contents.segments().iter().map(SegmentContent::of).collect();
         let outdated: Vec<_> =
             self.copied.files.extract_if(.., |content, _| !wanted.contains(content)).collect();
         for (_, file) in outdated {
             let path = self.file(file);
             remove_in_steps(&*self.fs, &path, &mut self.pace()).map_err(failed_in(&path))?;
         }
-        for row in manifest.image.segments.iter_mut().flatten() {
+        for row in manifest.contents.segments.iter_mut().flatten() {
             let content = SegmentContent::of(row);
             (row.file, row.offset) = (number, 0);
             if request.segments.contains(&content) {
@@ -293,20 +296,25 @@ impl Checkpoints {
     }
 }
 
-/// Supplies `base` with the values that a peer sends for `request`.
-fn receive_values(base: &Base, request: &Request, from: &mut impl Read) -> io::Result<()> {
+/// Supplies `checkpoint` with the values that a peer sends for `request`.
+fn receive_values(
+    checkpoint: &Checkpoint,
+    request: &Request,
+    from: &mut impl Read,
+) -> io::Result<()> {
     let mut supplied = 0;
     for (id, key) in &request.values {
         let (mut len, mut bytes) = ([0; 4], Vec::new());
         from.read_exact(&mut len)?;
         from.take(u32::from_le_bytes(len).into()).read_to_end(&mut bytes)?;
-        let value = base.version_at(key, *id).ok().flatten().and_then(|version| version.stored());
-        supplied += usize::from(value.is_some_and(|value| base.supply(&value, bytes.into())));
+        let value =
+            checkpoint.version_at(key, *id).ok().flatten().and_then(|version| version.stored());
+        supplied += usize::from(value.is_some_and(|value| checkpoint.supply(&value, bytes.into())));
     }
     probe_if("a peer supplies a lost value", supplied > 0);
     tracing::info!(lost = request.values.len(), supplied, "fetched values from another member");
     // What the peer has compacted, the next checkpoint drops too.
-    base.request_repair();
+    checkpoint.request_repair();
     Ok(())
 }
 

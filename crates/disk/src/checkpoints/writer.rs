@@ -7,8 +7,8 @@ use std::thread;
 use std::time::Instant;
 
 use cored_engine::checkpoint_format::ALIGN_BYTES;
-use cored_store::mvcc::base::FileId;
 use cored_store::mvcc::build::Sink;
+use cored_store::mvcc::checkpoint::FileId;
 use cored_wal::Buffer;
 
 use super::{BuildError, failed_in};

@@ -12,7 +12,7 @@ use cored_engine::order::Order;
 use cored_engine::replay::{CheckpointState, RecoverError, Recovery, new_cluster};
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
-use cored_store::mvcc::{self, base::Base};
+use cored_store::mvcc::{self, checkpoint::Checkpoint};
 use cored_store::probe::probe;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Retention};
@@ -41,8 +41,8 @@ pub struct Startup<'a, L> {
     /// The contents of its identity file. Startup keeps both equal.
     pub identity: &'a mut Identity,
     /// The state and the keys of the latest checkpoint.
-    pub checkpoint: &'a CheckpointState,
-    pub base: Option<&'a Arc<Base>>,
+    pub state: &'a CheckpointState,
+    pub checkpoint: Option<&'a Arc<Checkpoint>>,
     pub cores: u16,
     /// The options of all logs, apart from ID and owner.
     pub options: Options,
@@ -55,7 +55,7 @@ pub struct Startup<'a, L> {
 /// One open log per core, and the state recovered from them.
 pub struct Logs<D> {
     open: Vec<CoreLog<D>>,
-    base: Option<Arc<Base>>,
+    checkpoint: Option<Arc<Checkpoint>>,
     pub recovery: Recovery,
     pub records: u64,
     /// Total size of those records.
@@ -205,11 +205,10 @@ impl<L: LogDirectory> Startup<'_, L> {
         memory.check()?;
         let mut lanes: Vec<_> = logs.iter_mut().flat_map(|log| log.lanes.drain(..)).collect();
         lanes.sort_by_key(|(lane, _)| *lane);
-        let recovery =
-            Recovery::new(lanes.into_iter().map(|(_, it)| it).collect(), self.checkpoint)?;
+        let recovery = Recovery::new(lanes.into_iter().map(|(_, it)| it).collect(), self.state)?;
         let recovery = if was_single { recovery.check_complete()? } else { recovery };
         self.directory.retain(generation)?;
-        Ok(Logs::new(logs, recovery, self.base.cloned()))
+        Ok(Logs::new(logs, recovery, self.checkpoint.cloned()))
     }
 
     /// Reads one log of a generation. Once `memory` runs out, further entries are only counted.
@@ -220,7 +219,7 @@ impl<L: LogDirectory> Startup<'_, L> {
         memory: &VersionsMemory,
     ) -> Result<LogRead<L::Disk>, Error> {
         let own = (id - generation.start..self.identity.lanes).step_by(generation.len());
-        let empty = |lane| (lane, RecoveredLane::new(self.checkpoint.cut(lane)));
+        let empty = |lane| (lane, RecoveredLane::new(self.state.cut(lane)));
         let mut lanes: Vec<_> = own.map(LaneId).map(empty).collect();
         let mut retained = SegmentRetention::default();
         let mut add = |Record { lane, kind, segment, payload, .. }: Record<'_>| {
@@ -270,7 +269,11 @@ impl<L: LogDirectory> Startup<'_, L> {
 }
 
 impl<D: cored_wal::Disk> Logs<D> {
-    fn new(read: Vec<LogRead<D>>, recovery: Recovery, base: Option<Arc<Base>>) -> Logs<D> {
+    fn new(
+        read: Vec<LogRead<D>>,
+        recovery: Recovery,
+        checkpoint: Option<Arc<Checkpoint>>,
+    ) -> Logs<D> {
         let sum = |of: fn(&RecoverySummary) -> u64| read.iter().map(|it| of(&it.summary)).sum();
         let (records, bytes) = (sum(|it| it.records), sum(|it| it.bytes));
         let has_entries =
@@ -282,12 +285,13 @@ impl<D: cored_wal::Disk> Logs<D> {
             let hard_state = past.records().next_back().expect("the last record");
             open[usize::from(lane.0) % count].carry(lane, &hard_state);
         }
-        Logs { open, base, recovery, records, bytes, used_bytes }
+        Logs { open, checkpoint, recovery, records, bytes, used_bytes }
     }
 
     /// Gives each core its lanes and its log.
     pub fn into_cores(self, settings: &EngineSettings) -> Vec<(Setup, CoreLog<D>)> {
-        let Logs { open, base, recovery: Recovery { start, lanes, .. }, used_bytes, .. } = self;
+        let Logs { open, checkpoint, recovery: Recovery { start, lanes, .. }, used_bytes, .. } =
+            self;
         let (cores, lane_count) = (open.len() as u16, lanes.len() as u16);
         let mut lanes: Vec<_> = (0..).map(LaneId).zip(lanes).collect();
         let setup = |core| Setup {
@@ -296,7 +300,7 @@ impl<D: cored_wal::Disk> Logs<D> {
             lanes: lane_count,
             start: start.clone(),
             groups: lanes.extract_if(.., |(lane, _)| lane.0 % cores == core).collect(),
-            base: base.clone(),
+            checkpoint: checkpoint.clone(),
             log_bytes: used_bytes,
             member: settings.member,
             session: settings.session,

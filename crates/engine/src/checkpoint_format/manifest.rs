@@ -27,7 +27,7 @@
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
-use cored_store::mvcc::base::{BlockRef, Image, LongKey, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, LongKey, SegmentRef};
 use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::{Position, Revision};
 
@@ -63,7 +63,7 @@ pub struct Manifest {
     pub cuts: Vec<Cut>,
     /// Redo records that rebuild the control state at that position from empty.
     pub control: Vec<u8>,
-    pub image: Image,
+    pub contents: Contents,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -96,12 +96,12 @@ impl Manifest {
     }
 
     fn format_release(&self) -> Release {
-        if self.image.segments.is_some() { Release::SEGMENTS } else { Release::OLDEST }
+        if self.contents.segments.is_some() { Release::SEGMENTS } else { Release::OLDEST }
     }
 
     pub fn encode(&self) -> Vec<u8> {
         let mut out =
-            Vec::with_capacity(HEAD_BYTES + 256 + self.image.blocks.len() * 2 * BLOCK_BYTES);
+            Vec::with_capacity(HEAD_BYTES + 256 + self.contents.blocks.len() * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
         let format = self.format_release().latest(MANIFESTS);
@@ -118,12 +118,12 @@ impl Manifest {
             out.put_u64_le(cut.term);
         }
         put_string(&mut out, &self.control);
-        out.put_u32_le(count(self.image.blocks.len()));
-        for block in &self.image.blocks {
+        out.put_u32_le(count(self.contents.blocks.len()));
+        for block in &self.contents.blocks {
             put_block(&mut out, block);
         }
         out.put_u64_le(self.others);
-        if let Some(segments) = &self.image.segments {
+        if let Some(segments) = &self.contents.segments {
             out.put_u32_le(count(segments.len()));
             segments.iter().for_each(|segment| put_segment(&mut out, segment));
         }
@@ -164,11 +164,11 @@ impl Manifest {
             compacted: Revision(reader.i64()?),
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
             control: reader.string()?.to_vec(),
-            image: Image { blocks: reader.many(BLOCK_BYTES, block)?, segments: None },
+            contents: Contents { blocks: reader.many(BLOCK_BYTES, block)?, segments: None },
             others: if version > 1 { reader.u64()? } else { 0 },
         };
         if version > 2 {
-            manifest.image.segments = Some(reader.many(SEGMENT_BYTES, segment)?);
+            manifest.contents.segments = Some(reader.many(SEGMENT_BYTES, segment)?);
         }
         reader.end()?;
         Ok(manifest)

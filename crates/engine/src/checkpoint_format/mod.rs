@@ -1,6 +1,6 @@
 //! The checkpoint manifest and the backup format.
 //!
-//! The block format is defined in [`mvcc::base`](cored_store::mvcc). The engine
+//! The block format is defined in [`mvcc::checkpoint`](cored_store::mvcc). The engine
 //! (`engine::checkpoint`) decides when to take a checkpoint, and `cored_disk` writes the files.
 
 mod coding;

@@ -48,11 +48,11 @@ impl Snapshot {
         // Offsets have a fixed size, so the length of the manifest does not depend on them.
         let manifest_bytes = manifest.encode().len() as u64;
         let mut at = (HEAD_BYTES as u64 + manifest_bytes).next_multiple_of(ALIGN_BYTES);
-        for block in &mut manifest.image.blocks {
+        for block in &mut manifest.contents.blocks {
             (block.file, block.offset) = (0, at);
             at = (at + u64::from(block.len)).next_multiple_of(ALIGN_BYTES);
         }
-        for segment in manifest.image.segments.iter_mut().flatten() {
+        for segment in manifest.contents.segments.iter_mut().flatten() {
             (segment.file, segment.offset) = (0, at);
             at = (at + u64::from(segment.len)).next_multiple_of(ALIGN_BYTES);
         }

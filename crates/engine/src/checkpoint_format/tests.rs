@@ -1,4 +1,4 @@
-use cored_store::mvcc::base::{BlockRef, Image, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, SegmentRef};
 use cored_store::types::Revision;
 
 use super::{Manifest, ManifestError, Snapshot};
@@ -30,7 +30,7 @@ fn manifest() -> Manifest {
         compacted: Revision(5),
         cuts: vec![Cut { index: 9, term: 2 }, Cut { index: 0, term: 0 }],
         control: b"records".to_vec(),
-        image: Image {
+        contents: Contents {
             blocks: vec![block(b""), block(b"m")],
             segments: Some(vec![SegmentRef { id: 4, file: 2, offset: 0, len: 5_000, crc: 8 }]),
         },
@@ -75,10 +75,11 @@ fn a_backup_header_locates_its_blocks() {
     let snapshot = Snapshot::of(&manifest());
     let head = snapshot.head();
     assert_eq!(Snapshot::decode(&head), Ok(snapshot.clone()));
-    let (first, second) = (&snapshot.manifest.image.blocks[0], &snapshot.manifest.image.blocks[1]);
+    let (first, second) =
+        (&snapshot.manifest.contents.blocks[0], &snapshot.manifest.contents.blocks[1]);
     assert_eq!((first.file, first.offset), (0, head.len() as u64));
     assert_eq!(second.offset, (first.offset + 70_000).next_multiple_of(4096));
-    let segment = snapshot.manifest.image.segments()[0];
+    let segment = snapshot.manifest.contents.segments()[0];
     assert_eq!(
         (segment.file, segment.offset),
         (0, (second.offset + 70_000).next_multiple_of(4096))

@@ -19,7 +19,7 @@
 //! (`tests/tidy.rs`). A protocol's module holds both its coordinator and its per-core side.
 //!
 //! ```text
-//! base        peer_message  messages between members   stats         sizes and counters
+//! bottom      peer_message  messages between members   stats         sizes and counters
 //!             message       messages between cores     turn          inputs and effects
 //!             core          state shared by all protocols, whose methods take it as an argument
 //! protocols   requests      single-shard requests      reads         cross-shard reads
@@ -134,12 +134,12 @@ impl Engine {
         let InitialState { at, control, cuts, members: known, committed } = setup.start;
         let members = known.filter(|known| known.replaces(&setup.members));
         let members = Membership::new(setup.member, Arc::new(members.unwrap_or(setup.members)));
-        let base = setup.base;
+        let checkpoint = setup.checkpoint;
         let (in_use, mut are_keys_known) = (control.map.lanes(), true);
         let lanes = setup.groups.into_iter().map(|(lane, group)| {
             let mut shard = Shard::new(setup.limits);
             let owned = control.map.of_lane(lane).collect();
-            shard.begin(owned, base.as_ref());
+            shard.begin(owned, checkpoint.as_ref());
             if lane == LaneId(0) || in_use.contains(&lane) {
                 // Loading fails if a checkpoint block with leased keys is corrupt; the alarm is
                 // raised later. Lane 0 reads all such blocks, so the coordinator knows.
@@ -169,11 +169,11 @@ impl Engine {
                 memory_bytes: setup.memory_bytes_max,
                 index_bytes: 0,
             };
-            let checkpoint = CheckpointDirector::new(base, due, setup.scales_wal_limit);
+            let director = CheckpointDirector::new(checkpoint, due, setup.scales_wal_limit);
             let leases = Leases::new(are_keys_known);
             let (member_id, follower) =
                 (setup.hub.member_id, Follower::new(merge, &committed, setup.cores));
-            Box::new(Coordinator::new(&core, member_id, compaction, leases, checkpoint, follower))
+            Box::new(Coordinator::new(&core, member_id, compaction, leases, director, follower))
         });
         Engine {
             coordinator,
@@ -233,8 +233,10 @@ impl Engine {
             Input::Move { range, to } => {
                 self.coordinate(|coordinator, core| coordinator.move_range(core, range, to, fx));
             }
-            Input::Built(base) => {
-                self.coordinate(|coordinator, core| coordinator.checkpoint.built(core, base, fx));
+            Input::Built(checkpoint) => {
+                self.coordinate(|coordinator, core| {
+                    coordinator.checkpoint.built(core, checkpoint, fx)
+                });
             }
             Input::Full(is_full) => {
                 self.coordinate(|coordinator, core| coordinator.disk_changed(core, is_full, fx));

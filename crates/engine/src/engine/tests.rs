@@ -29,8 +29,10 @@ mod roles;
 mod tenants;
 
 use cored_store::mvcc::ValueRead;
-use cored_store::mvcc::base::{Base, BaseLoader, BlockRef, Source, ValueSettings};
 use cored_store::mvcc::build::MemorySink;
+use cored_store::mvcc::checkpoint::{
+    BlockRef, Checkpoint, CheckpointLoader, Source, ValueSettings,
+};
 use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId};
 use cored_store::watch::{HubConfig, StreamId, WatchInput};
@@ -80,8 +82,13 @@ impl Node {
         Node::start(cores, lanes, vec![Vec::new(); usize::from(lanes)], None)
     }
 
-    fn start(cores: u16, lanes: u16, log: Vec<Vec<(u8, Bytes)>>, base: Option<Arc<Base>>) -> Node {
-        let node = Node::start_among(Configuration::single(1), cores, lanes, log, base);
+    fn start(
+        cores: u16,
+        lanes: u16,
+        log: Vec<Vec<(u8, Bytes)>>,
+        checkpoint: Option<Arc<Checkpoint>>,
+    ) -> Node {
+        let node = Node::start_among(Configuration::single(1), cores, lanes, log, checkpoint);
         assert!(node.engines.iter().all(Engine::is_serving));
         node
     }
@@ -92,7 +99,7 @@ impl Node {
         cores: u16,
         lanes: u16,
         log: Vec<Vec<(u8, Bytes)>>,
-        base: Option<Arc<Base>>,
+        checkpoint: Option<Arc<Checkpoint>>,
     ) -> Node {
         let recovery = recover(log.clone(), &CheckpointState::default()).expect("a complete log");
         let order = Arc::new(Order::new(lanes, cores, recovery.start.at));
@@ -111,7 +118,7 @@ impl Node {
                 members: members.clone(),
                 start: recovery.start.clone(),
                 groups,
-                base: base.clone(),
+                checkpoint: checkpoint.clone(),
                 log_bytes: 0,
                 checkpoint_bytes: u64::MAX,
                 scales_wal_limit: true,
@@ -336,16 +343,17 @@ fn put_op(key: &str, lease: i64) -> pb::RequestOp {
 fn build_checkpoint(
     build: &CheckpointBuild,
     corrupt_file: impl FnOnce(&mut [u8], &[BlockRef]),
-) -> Arc<Base> {
-    let (settings, previous) = (ValueSettings::default(), build.base.as_deref());
-    let last = previous.and_then(|base| base.files().keys().last());
+) -> Arc<Checkpoint> {
+    let (settings, previous) = (ValueSettings::default(), build.checkpoint.as_deref());
+    let last = previous.and_then(|checkpoint| checkpoint.files().keys().last());
     let mut file = MemorySink::new(last.map_or(1, |last| last.checkpoint + 1));
-    let image = build.image(&mut file, &settings, true).expect("memory has no errors");
-    corrupt_file(&mut file.bytes, &image.blocks);
+    let contents = build.contents(&mut file, &settings, true).expect("memory has no errors");
+    corrupt_file(&mut file.bytes, &contents.blocks);
     let file: Arc<dyn Source> = Arc::new(file.bytes);
-    let loader =
-        BaseLoader::new(build.at.revision, image, (&settings, previous), &|_| Ok(file.clone()));
-    Arc::new(loader.and_then(BaseLoader::finish).expect("valid rows"))
+    let loader = CheckpointLoader::new(build.at.revision, contents, (&settings, previous), &|_| {
+        Ok(file.clone())
+    });
+    Arc::new(loader.and_then(CheckpointLoader::finish).expect("valid rows"))
 }
 
 fn two() -> Node {

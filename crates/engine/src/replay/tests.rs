@@ -170,12 +170,12 @@ fn each_record_after_the_checkpoint_is_applied_once() {
         (at(5, 2), [4, 1], "y"),
         (at(6, 2), [4, 2], ""),
     ] {
-        let base = checkpoint(position, &cuts, first_epoch());
-        assert_eq!(replayed_from(two_lanes(), &base), (expected.into(), at(6, 2)));
+        let state = checkpoint(position, &cuts, first_epoch());
+        assert_eq!(replayed_from(two_lanes(), &state), (expected.into(), at(6, 2)));
     }
     // The missing position is in the checkpoint.
-    let base = checkpoint(at(7, 2), &[4, 2], first_epoch());
-    assert_eq!(replayed_from(two_lanes(), &base), ("z".into(), at(8, 2)));
+    let state = checkpoint(at(7, 2), &[4, 2], first_epoch());
+    assert_eq!(replayed_from(two_lanes(), &state), ("z".into(), at(8, 2)));
 }
 
 #[test]
@@ -189,10 +189,10 @@ fn an_epoch_voids_what_is_above_its_resume_position() {
     };
     let all = format!("{UP_TO_THE_GAP} epoch2 u v");
     assert_eq!(replayed_from(lanes(), &<_>::default()), (all, at(8, 3)));
-    let base = checkpoint(at(6, 3), &[7, 4], second_epoch());
-    assert_eq!(replayed_from(lanes(), &base), ("u v".into(), at(8, 3)));
+    let state = checkpoint(at(6, 3), &[7, 4], second_epoch());
+    assert_eq!(replayed_from(lanes(), &state), ("u v".into(), at(8, 3)));
     // Even without logs, lane 0 starts in the epoch's term.
-    let recovery = read([Lane::from(8), Lane::from(5)], &base).expect("valid logs");
+    let recovery = read([Lane::from(8), Lane::from(5)], &state).expect("valid logs");
     assert_eq!((recovery.lanes[0].term(), replayed(&recovery).1), (2, at(6, 3)));
 
     // Without its record, or without its barrier in every lane, the epoch has not begun here.
@@ -248,15 +248,15 @@ fn mismatched_files_are_rejected() {
         error(later(at(8, 2)), &<_>::default()),
         "positions up to 8+2 were served, checkpoint and logs hold those up to 6+2"
     );
-    let base = checkpoint(at(6, 2), &[4, 2], first_epoch());
-    assert_eq!(error(later(at(5, 2)), &base), "epoch 2 cannot follow epoch 1");
+    let state = checkpoint(at(6, 2), &[4, 2], first_epoch());
+    assert_eq!(error(later(at(5, 2)), &state), "epoch 2 cannot follow epoch 1");
     let restored = checkpoint(at(6, 1), &[1, 1], epoch(1, at(6, 0), &[1, 1]));
     assert_eq!(error(two_lanes(), &restored), "epoch 1 cannot follow epoch 1");
     let lanes =
         [Lane::from(5).entry(&[write(9, 2, "a")]).entry(&[write(7, 2, "b")]), Lane::from(3)];
-    assert_eq!(error(lanes, &base), "lane 0, entry 6: position 7+2 is not above those before it");
+    assert_eq!(error(lanes, &state), "lane 0, entry 6: position 7+2 is not above those before it");
     let lanes = [Lane::from(6).entry(&[write(7, 2, "a")]), Lane::from(3)];
-    assert_eq!(error(lanes, &base), "lane 0: entry 6 follows entry 4");
+    assert_eq!(error(lanes, &state), "lane 0: entry 6 follows entry 4");
 }
 
 #[test]

@@ -169,7 +169,7 @@ impl Request {
     /// The approximate memory for the request and its reply.
     pub fn memory_bytes(&self) -> usize {
         /// The size of a request without keys and values.
-        const BASE_BYTES: usize = 256;
+        const FIXED_BYTES: usize = 256;
         let more = match self {
             Request::Put(put) => put.key.len() + put.value.len() + cost::put_response(put),
             Request::DeleteRange(delete) => cost::delete_response(delete),
@@ -177,7 +177,7 @@ impl Request {
             Request::LeaseTimeToLive { keys: true, .. } => ReadLimits::RANGE.bytes,
             _ => 0,
         };
-        BASE_BYTES + more
+        FIXED_BYTES + more
     }
 }
 

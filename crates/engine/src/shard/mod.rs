@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use cored_store::lease;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, Corruption};
+use cored_store::mvcc::checkpoint::{Checkpoint, Corruption};
 use cored_store::mvcc::{HeldValues, KeyChunk, MissingValues, ReplacedLayers, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::{KeyRange, LeaseId, Revision};
@@ -167,9 +167,11 @@ impl Shard {
     ///
     /// # Panics
     /// If anything was applied before.
-    pub fn begin(&mut self, owned: Vec<KeyRange>, base: Option<&Arc<Base>>) {
+    pub fn begin(&mut self, owned: Vec<KeyRange>, checkpoint: Option<&Arc<Checkpoint>>) {
         self.own(owned);
-        base.into_iter().for_each(|base| self.store.set_base(Arc::clone(base)));
+        checkpoint
+            .into_iter()
+            .for_each(|checkpoint| self.store.set_checkpoint(Arc::clone(checkpoint)));
     }
 
     /// Loads the leases of the owned keys from the checkpoint.
@@ -180,8 +182,9 @@ impl Shard {
     /// even if the `CORRUPT` alarm is cleared.
     pub fn load_leases(&mut self) -> Result<(), Corruption> {
         self.store.leased(&mut |key, lease| {
-            let base = self.store.base().filter(|_| key.len() > self.limits.copied_key_bytes);
-            match base.and_then(|base| base.held_key(key)) {
+            let checkpoint =
+                self.store.checkpoint().filter(|_| key.len() > self.limits.copied_key_bytes);
+            match checkpoint.and_then(|checkpoint| checkpoint.held_key(key)) {
                 Some(key) => self.attached.insert((key, lease)),
                 None => self.attached.bind(key, lease),
             }
@@ -190,7 +193,8 @@ impl Shard {
 
     /// Has some long leased keys use the checkpoint's bytes; see [`lease::AttachedKeys::share`].
     pub fn share_leased_keys(&mut self) {
-        self.attached.share(self.limits.copied_key_bytes, |key| self.store.base()?.held_key(key));
+        self.attached
+            .share(self.limits.copied_key_bytes, |key| self.store.checkpoint()?.held_key(key));
     }
 
     /// Sets the key ranges that this shard owns under the latest range map.
@@ -204,9 +208,9 @@ impl Shard {
     }
 
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
-    pub fn swap(&mut self, base: Arc<Base>) -> ReplacedLayers {
+    pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
         self.attached.restart_sharing();
-        self.store.swap(base)
+        self.store.swap(checkpoint)
     }
 }
 

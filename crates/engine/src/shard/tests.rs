@@ -5,8 +5,8 @@ use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::lease::Table;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, BaseLoader, Source, ValueSettings};
 use cored_store::mvcc::build::{Build, MemorySink};
+use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, Source, ValueSettings};
 use cored_store::redo::{ChangeRef, Reader, RecordRef};
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint, TxnError};
@@ -263,41 +263,44 @@ fn from_letter(start: &str) -> KeyRange {
 }
 
 /// A checkpoint at revision 7 with the keys `a` to `f`, every second one with a lease.
-fn checkpoint() -> Arc<Base> {
+fn new_checkpoint() -> Arc<Checkpoint> {
     let mut shard = Shard::new(Limits::SMALL);
     for (at, key) in (2..).zip(["a", "b", "c", "d", "e", "f"]) {
         put(&mut shard, at, key, 1, at % 2 * 9);
     }
-    let base = take_checkpoint(&mut shard, 7);
+    let checkpoint = take_checkpoint(&mut shard, 7);
     assert_eq!(shard.keys_of(LeaseId(9)), ["b", "d", "f"], "a checkpoint keeps leases attached");
-    base
+    checkpoint
 }
 
-fn take_checkpoint(shard: &mut Shard, at: i64) -> Arc<Base> {
+fn take_checkpoint(shard: &mut Shard, at: i64) -> Arc<Checkpoint> {
     shard.freeze(Revision(at));
     let frozen = shard.store().frozen().expect("just frozen").clone();
     let mut file = MemorySink::new(1);
-    let base = shard.store().base().map(|base| &**base);
+    let checkpoint = shard.store().checkpoint().map(|checkpoint| &**checkpoint);
     let settings = ValueSettings::default();
-    let image = Build::new(base, &[&*frozen], Revision::ZERO, &settings).run(&mut file);
+    let contents = Build::new(checkpoint, &[&*frozen], Revision::ZERO, &settings).run(&mut file);
     let file: Arc<dyn Source> = Arc::new(file.bytes);
-    let loader =
-        BaseLoader::new(Revision(at), image.expect("one block"), (&settings, None), &|_| {
-            Ok(file.clone())
-        });
-    let base = Arc::new(loader.and_then(BaseLoader::finish).expect("what was just built"));
-    shard.swap(base.clone());
-    base
+    let loader = CheckpointLoader::new(
+        Revision(at),
+        contents.expect("one block"),
+        (&settings, None),
+        &|_| Ok(file.clone()),
+    );
+    let checkpoint =
+        Arc::new(loader.and_then(CheckpointLoader::finish).expect("what was just built"));
+    shard.swap(checkpoint.clone());
+    checkpoint
 }
 
 #[test]
 fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
-    let base = checkpoint();
+    let checkpoint = new_checkpoint();
     let mut low = Shard::new(Limits::SMALL);
     let mut high = Shard::new(Limits::SMALL);
-    low.begin(vec![to_letter("c")], Some(&base));
+    low.begin(vec![to_letter("c")], Some(&checkpoint));
     low.load_leases().expect("not corrupt");
-    high.begin(vec![from_letter("c")], Some(&base));
+    high.begin(vec![from_letter("c")], Some(&checkpoint));
     high.load_leases().expect("not corrupt");
     assert_eq!(low.keys_of(LeaseId(9)), ["b"], "each shard has its own");
     assert_eq!(high.keys_of(LeaseId(9)), ["d", "f"]);
@@ -319,13 +322,13 @@ fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
 
 #[test]
 fn long_leased_keys_use_the_bytes_of_the_latest_checkpoint() {
-    let old = checkpoint();
+    let old = new_checkpoint();
     let mut shard = Shard::new(Limits::SMALL);
     shard.begin(vec![KeyRange::all()], Some(&old));
     shard.load_leases().expect("not corrupt");
-    let shared = |shard: &Shard, base: &Base| {
+    let shared = |shard: &Shard, checkpoint: &Checkpoint| {
         let is_held =
-            |key: &&Bytes| base.held_key(key).is_some_and(|it| it.as_ptr() == key.as_ptr());
+            |key: &&Bytes| checkpoint.held_key(key).is_some_and(|it| it.as_ptr() == key.as_ptr());
         shard.keys_of(LeaseId(9)).iter().filter(is_held).count()
     };
     (8..58).for_each(|at| put(&mut shard, at, &format!("k{at}"), 1, 9));
@@ -341,11 +344,11 @@ fn long_leased_keys_use_the_bytes_of_the_latest_checkpoint() {
 
 #[test]
 fn a_range_move_transfers_the_leases_of_checkpointed_keys() {
-    let base = checkpoint();
+    let checkpoint = new_checkpoint();
     let (mut from, mut to) = (Shard::new(Limits::SMALL), Shard::new(Limits::SMALL));
-    from.begin(vec![KeyRange::all()], Some(&base));
+    from.begin(vec![KeyRange::all()], Some(&checkpoint));
     from.load_leases().expect("not corrupt");
-    to.begin(Vec::new(), Some(&base));
+    to.begin(Vec::new(), Some(&checkpoint));
     to.load_leases().expect("not corrupt");
     put(&mut from, 8, "e", 2, 9);
     let (moving, last) = from.export(&from_letter("d"), 1 << 20);

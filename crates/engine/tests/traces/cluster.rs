@@ -197,8 +197,8 @@ impl Cluster {
     fn manage(&mut self, id: u64, fx: Effects, lines: &mut Vec<String>) {
         if let Some(build) = fx.build {
             let member = self.member(id);
-            let base = member.checkpoint.build(&build);
-            member.input(Input::Built(base));
+            let checkpoint = member.checkpoint.build(&build);
+            member.input(Input::Built(checkpoint));
             lines.push(format!("writes {}", notation::checkpoint(&member.checkpoint)));
         }
         if let Some(cuts) = fx.recycle {

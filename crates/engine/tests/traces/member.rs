@@ -9,8 +9,8 @@ use cored_engine::order::{Order, Role};
 use cored_engine::replay::{CheckpointState, Recovery};
 use cored_engine::{CheckpointBuild, CoreMessage, Effects, Engine, Input, Setup};
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::{Base, BaseLoader, FileId, Source, ValueSettings};
 use cored_store::mvcc::build::MemorySink;
+use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, FileId, Source, ValueSettings};
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
 use cored_store::watch::HubConfig;
@@ -35,28 +35,29 @@ pub struct Core {
 }
 
 #[derive(Clone, Default)]
-pub struct Checkpoint {
+pub struct StoredCheckpoint {
     pub manifest: Option<Manifest>,
     files: BTreeMap<u64, Arc<dyn Source>>,
 }
 
-impl Checkpoint {
-    fn base(&self) -> Option<Arc<Base>> {
-        let Manifest { at, image, .. } = self.manifest.clone()?;
+impl StoredCheckpoint {
+    fn load(&self) -> Option<Arc<Checkpoint>> {
+        let Manifest { at, contents, .. } = self.manifest.clone()?;
         let open = |file: FileId| Ok(Arc::clone(&self.files[&file.checkpoint]));
         let settings = ValueSettings::default();
-        let loader = BaseLoader::new(at, image, (&settings, None), &open);
-        Some(Arc::new(loader.and_then(BaseLoader::finish).expect("all files are there")))
+        let loader = CheckpointLoader::new(at, contents, (&settings, None), &open);
+        Some(Arc::new(loader.and_then(CheckpointLoader::finish).expect("all files are there")))
     }
 
-    pub fn build(&mut self, build: &CheckpointBuild) -> Option<Arc<Base>> {
+    pub fn build(&mut self, build: &CheckpointBuild) -> Option<Arc<Checkpoint>> {
         let number = self.manifest.as_ref().map_or(1, |last| last.number + 1);
         let mut sink = MemorySink::new(number);
-        let image =
-            build.image(&mut sink, &ValueSettings::default(), true).expect("no errors in memory");
+        let contents = build
+            .contents(&mut sink, &ValueSettings::default(), true)
+            .expect("no errors in memory");
         self.files.insert(number, Arc::new(sink.bytes));
-        self.manifest = Some(build.manifest(number, 1, 1, image));
-        self.base()
+        self.manifest = Some(build.manifest(number, 1, 1, contents));
+        self.load()
     }
 }
 
@@ -66,7 +67,7 @@ pub struct Member {
     first_membership: Configuration,
     /// Each lane's log records.
     log: Vec<Vec<LogRecord>>,
-    pub checkpoint: Checkpoint,
+    pub checkpoint: StoredCheckpoint,
     pub order: Arc<Order>,
     /// Empty while the member is down.
     pub cores: Vec<Core>,
@@ -80,7 +81,7 @@ impl Member {
             core_count,
             first_membership,
             log: vec![Vec::new(); usize::from(lanes)],
-            checkpoint: Checkpoint::default(),
+            checkpoint: StoredCheckpoint::default(),
             order: Arc::new(Order::new(lanes, core_count, Position::START)),
             cores: Vec::new(),
             starts: 0,
@@ -94,7 +95,8 @@ impl Member {
         // Like the server, rewrite the log, in case the checkpoint is a copy.
         self.log = self.recover(&state).lanes.iter().map(|lane| lane.records().collect()).collect();
         let recovery = self.recover(&state);
-        let (cores, lanes, base) = (self.core_count, self.log.len() as u16, self.checkpoint.base());
+        let (cores, lanes, checkpoint) =
+            (self.core_count, self.log.len() as u16, self.checkpoint.load());
         let mut groups: Vec<_> = (0..).map(LaneId).zip(recovery.lanes).collect();
         self.order = Arc::new(Order::new(lanes, cores, recovery.start.at));
         self.starts += 1;
@@ -109,7 +111,7 @@ impl Member {
                 order: Arc::clone(&self.order),
                 start: recovery.start.clone(),
                 groups: groups.extract_if(.., |(lane, _)| lane.0 % cores == core).collect(),
-                base: base.clone(),
+                checkpoint: checkpoint.clone(),
                 log_bytes: 0,
                 checkpoint_bytes: 1 << 30,
                 scales_wal_limit: false,

@@ -11,11 +11,11 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::types::LaneId;
 use prost::Message as _;
 
-use crate::member::Checkpoint;
+use crate::member::StoredCheckpoint;
 
 /// Fields that are bulky, or the same throughout a script.
-const HIDDEN_FIELDS: &str = "base data directory_ids dropped header incarnation layers limits \
-                             loads op permit replicated session";
+const HIDDEN_FIELDS: &str = "checkpoint data directory_ids dropped header incarnation layers \
+                             limits loads op permit replicated session";
 
 /// Types that are too bulky to show.
 const HIDDEN_TYPES: &str = "MoveChunk TxnReads";
@@ -46,7 +46,7 @@ pub fn cuts(cuts: &[Cut]) -> String {
     format!("entries [{}]", list(&cuts.iter().map(|cut| cut.index).collect::<Vec<_>>()))
 }
 
-pub fn checkpoint(checkpoint: &Checkpoint) -> String {
+pub fn checkpoint(checkpoint: &StoredCheckpoint) -> String {
     let manifest = checkpoint.manifest.as_ref().expect("a checkpoint");
     format!("the checkpoint at {} with cuts at {}", manifest.position(), cuts(&manifest.cuts))
 }

@@ -7,7 +7,7 @@ use cored_engine::CheckpointBuild;
 use cored_engine::lane::Cut;
 use cored_store::format_version::{ClusterVersion, Release};
 use cored_store::mvcc::Store;
-use cored_store::mvcc::base::{Base, ValueSettings};
+use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
 use cored_store::redo::{self, Control};
 use cored_store::types::{LeaseId, Revision};
 
@@ -76,19 +76,20 @@ fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
             cuts: vec![Cut { index: at.0 as u64, term: 1 }].into(),
             control,
             layers: store.frozen().cloned().into_iter().collect(),
-            base: checkpoints.latest().map(|found| Arc::clone(&found.base)),
+            checkpoint: checkpoints.latest().map(|found| Arc::clone(&found.checkpoint)),
         })
         .is_ok();
     checkpoints.tidy_up();
     is_built
 }
 
-fn assert_values(base: &Base) {
+fn assert_values(checkpoint: &Checkpoint) {
     for key in BUILDS[0].1 {
-        let wrote = |build: &usize| revision(*build) <= base.at() && BUILDS[*build].1.contains(key);
+        let wrote =
+            |build: &usize| revision(*build) <= checkpoint.at() && BUILDS[*build].1.contains(key);
         let expected = value(*key, (0..BUILDS.len()).rfind(wrote).expect("the first one"));
-        let version = base.latest(&[*key]).expect("an intact block").expect("a key");
-        let read = base.reader().read_loaded(version, |it| it.value.bytes().to_vec());
+        let version = checkpoint.latest(&[*key]).expect("an intact block").expect("a key");
+        let read = checkpoint.reader().read_loaded(version, |it| it.value.bytes().to_vec());
         assert_eq!(read.expect("an intact value"), expected);
     }
 }
@@ -98,7 +99,7 @@ fn the_builds_convert_and_clean() {
     let mut checkpoints = open(&new_directory(0));
     let segment_bytes = [0, 1, 2, 3, 4].map(|number| {
         assert!(build(&mut checkpoints, number));
-        checkpoints.latest().expect("built").base.segment_bytes().0
+        checkpoints.latest().expect("built").checkpoint.segment_bytes().0
     });
     assert_eq!(segment_bytes, [0, 1800, 2800, 2200, 0]);
 }
@@ -115,7 +116,7 @@ fn a_power_loss_at_any_call_leaves_a_complete_checkpoint() {
             let has_died = fs.end_plan().is_some();
             let found = open(&fs.crash(Crash::Power)).latest().cloned();
             assert!(found.as_ref().map(|it| it.manifest.at) >= durable, "{seed}, {calls}");
-            found.inspect(|it| assert_values(&it.base));
+            found.inspect(|it| assert_values(&it.checkpoint));
             if !has_died {
                 break;
             }

@@ -256,8 +256,8 @@ impl Member {
         match job {
             Job::Build(build) => {
                 let built = self.checkpoints.build(&build).inspect_err(failed);
-                let base = built.as_ref().ok().map(|found| found.base.clone());
-                self.cores[0].inputs.push_back(Input::Built(base));
+                let checkpoint = built.as_ref().ok().map(|found| found.checkpoint.clone());
+                self.cores[0].inputs.push_back(Input::Built(checkpoint));
                 built?;
                 trace.line(who, format_args!("checkpoint at revision {} is finished", build.at));
                 Ok(JobOutcome::Built)
@@ -287,12 +287,13 @@ impl Member {
 
     /// Flips a bit in a block or a segment of the latest checkpoint. Returns false if there is none.
     pub(super) fn corrupt_checkpoint(&self, random: &mut Random) -> bool {
-        let Some(image) = self.checkpoints.latest().map(|found| &found.manifest.image) else {
+        let Some(contents) = self.checkpoints.latest().map(|found| &found.manifest.contents) else {
             return false;
         };
-        let blocks = image.blocks.iter().map(|row| (row.file_id(), row.part()));
-        let parts: Vec<_> =
-            blocks.chain(image.segments().iter().map(|row| (row.file_id(), row.part()))).collect();
+        let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
+        let parts: Vec<_> = blocks
+            .chain(contents.segments().iter().map(|row| (row.file_id(), row.part())))
+            .collect();
         let Some((file, part)) = parts.get(random.index(parts.len().max(1))) else { return false };
         let offset = part.start + random.below(part.end - part.start);
         self.directory.fs.flip_bit(&self.checkpoints.file(*file), offset as usize);
@@ -302,8 +303,10 @@ impl Member {
     /// Verifies the latest checkpoint's files, as the server does periodically. Returns whether
     /// they are intact.
     pub(super) fn scrub(&self) -> bool {
-        let Some(base) = self.checkpoints.latest().map(|found| &found.base) else { return true };
-        Part::all(base.image()).all(|part| part.check(base, &mut || ()).is_ok())
-            && base.fault().is_none()
+        let Some(checkpoint) = self.checkpoints.latest().map(|found| &found.checkpoint) else {
+            return true;
+        };
+        Part::all(checkpoint.contents()).all(|part| part.check(checkpoint, &mut || ()).is_ok())
+            && checkpoint.fault().is_none()
     }
 }

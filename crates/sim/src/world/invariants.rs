@@ -12,7 +12,7 @@ use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_engine::{CheckpointBuild, PeerMessage};
 use cored_store::auth::Permit;
 use cored_store::mvcc::VersionRef;
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::redo::Configuration;
 use cored_store::txn::gathered_state::OwnedRow;
 use cored_store::types::{KeyRange, LaneId, Position, Revision};
@@ -61,7 +61,7 @@ impl Invariants {
 struct Comparison {
     /// The addresses identify the process and its checkpoint.
     order: Weak<Order>,
-    base: Weak<Base>,
+    checkpoint: Weak<Checkpoint>,
     at: Position,
     /// The lanes whose keys have been compared at that position.
     lanes: Vec<LaneId>,
@@ -153,11 +153,12 @@ impl World {
         }
         // Reading a corrupt block would start its repair.
         for (lane, shard) in engine.settled_shards().filter(|_| !self.is_corrupt) {
-            let is_new = |base: &&Arc<Base>| last.base.as_ptr() != Arc::as_ptr(base);
-            if let Some(base) = shard.store().base().filter(is_new) {
-                last.base = Arc::downgrade(base);
+            let is_new =
+                |checkpoint: &&Arc<Checkpoint>| last.checkpoint.as_ptr() != Arc::as_ptr(checkpoint);
+            if let Some(checkpoint) = shard.store().checkpoint().filter(is_new) {
+                last.checkpoint = Arc::downgrade(checkpoint);
                 last.lanes.clear();
-                compare_blocks(base, history.states().at(base.at())?)?;
+                compare_blocks(checkpoint, history.states().at(checkpoint.at())?)?;
             }
             if last.lanes.contains(&lane) {
                 continue;
@@ -459,18 +460,20 @@ fn compare_control(
         .map_err(|why| Violation::new(format!("{what} at {at}: {why}")))
 }
 
-fn compare_blocks(base: &Base, rows: &Rows) -> Result<(), Violation> {
-    let at = base.at();
-    let found: Vec<_> = rows.keys().filter_map(|key| base.latest(key).ok()?).collect();
+fn compare_blocks(checkpoint: &Checkpoint, rows: &Rows) -> Result<(), Violation> {
+    let at = checkpoint.at();
+    let found: Vec<_> = rows.keys().filter_map(|key| checkpoint.latest(key).ok()?).collect();
     compare_keys(format_args!("the checkpoint at {at}"), &found, rows.iter())?;
-    let mut reader = base.reader();
-    for version in base.history(&[KeyRange::all()], Revision::ZERO, at).flatten() {
+    let mut reader = checkpoint.reader();
+    for version in checkpoint.history(&[KeyRange::all()], Revision::ZERO, at).flatten() {
         let read = reader.read_loaded(version, |_| ());
         read.map_err(|error| {
             Violation::new(format!("the checkpoint at {at} lacks a value: {error}"))
         })?;
     }
-    if base.live() != rows.len() as u64 || base.blocks().iter().any(|block| block.latest > at) {
+    if checkpoint.live() != rows.len() as u64
+        || checkpoint.blocks().iter().any(|block| block.latest > at)
+    {
         return Err(Violation::new(format!("the checkpoint at {at} has extra keys or versions")));
     }
     Ok(())

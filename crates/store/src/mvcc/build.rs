@@ -1,8 +1,9 @@
 //! Builds a checkpoint's blocks, either from sorted keys or from the frozen layers and the old
-//! base.
+//! checkpoint.
 //!
 //! The builder chooses block boundaries, drops garbage, and reuses unchanged blocks of the old
-//! base. Its input is immutable, so a build may take arbitrarily long. The caller writes the files.
+//! checkpoint. Its input is immutable, so a build may take arbitrarily long. The caller writes the
+//! files.
 
 mod memory;
 mod merge;
@@ -15,8 +16,8 @@ pub use merge::{Build, SortedVersions};
 
 use bytes::Bytes;
 
-use super::base::{
-    Block, BlockRef, BlockStats, Image, LongKey, ReadError, VERSION_COST, ValueReader,
+use super::checkpoint::{
+    Block, BlockRef, BlockStats, Contents, LongKey, ReadError, VERSION_COST, ValueReader,
     VersionPlace, push_key, push_version, split_key, tops,
 };
 use super::index::{common_prefix_len, hint};
@@ -155,7 +156,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         Ok(())
     }
 
-    /// Flushes the buffered keys, then adds a block of an older image by reference.
+    /// Flushes the buffered keys, then adds a block of an older checkpoint by reference.
     ///
     /// # Panics
     /// If the block's first key is not greater than the last key added.
@@ -175,11 +176,11 @@ impl<'s, S: Sink> Builder<'s, S> {
         self.open.size > 0 && self.open.size < self.sizes.block / 4
     }
 
-    /// Writes the last block. The image has no segments: it is in the format of release 0.3, which
-    /// every cluster version allows.
-    pub fn finish(mut self) -> Result<Image, S::Error> {
+    /// Writes the last block. The checkpoint has no segments: it is in the format of release 0.3,
+    /// which every cluster version allows.
+    pub fn finish(mut self) -> Result<Contents, S::Error> {
         self.flush()?;
-        Ok(Image { blocks: self.rows, segments: None })
+        Ok(Contents { blocks: self.rows, segments: None })
     }
 
     /// Upper bound on a version's encoded size, excluding its key.

@@ -54,7 +54,7 @@ impl Store {
             // Revisit the old bound: all versions at it were kept, and some are garbage now.
             self.collected.next = self.collected.next.min((self.collected.upto, 0));
             self.collected.upto = upto;
-            self.base.measure(upto);
+            self.checkpoint.measure(upto);
         }
         let mut left = budget;
         loop {

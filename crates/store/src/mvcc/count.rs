@@ -87,11 +87,11 @@ impl Store {
             let raised = self.active.live_delta_at(range, at, steps)?;
             return Some(raised + self.live_in_lower_layers(range));
         }
-        if at < self.base.at() {
-            return self.base.live_at(range, at, steps);
+        if at < self.checkpoint.at() {
+            return self.checkpoint.live_at(range, at, steps);
         }
         let parts = self.frozen_parts(range);
-        parts.iter().try_fold(self.base.live(range), |live, part| {
+        parts.iter().try_fold(self.checkpoint.live(range), |live, part| {
             Some(live + part.layer.live_delta_at(&part.clip(range), at, steps)?)
         })
     }
@@ -99,7 +99,7 @@ impl Store {
     fn live_in_lower_layers(&self, range: &KeyRange) -> i64 {
         let parts = self.frozen_parts(range).iter();
         let frozen: i64 = parts.map(|part| part.layer.live_delta(&part.clip(range))).sum();
-        frozen + self.base.live(range)
+        frozen + self.checkpoint.live(range)
     }
 }
 

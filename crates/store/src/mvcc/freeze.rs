@@ -1,15 +1,15 @@
 //! A store's side of checkpointing: freezing the active layer, swapping in the new checkpoint, and
-//! checking the blocks of the base.
+//! checking the blocks of the checkpoint.
 //!
 //! ```text
 //! freeze at R   active          →  frozen up to R, active above
-//! swap          frozen, base    →  base at R
+//! swap          frozen, old     →  checkpoint at R
 //! ```
 
 use std::sync::Arc;
 
 use super::Store;
-use super::base::{Base, Corruption};
+use super::checkpoint::{Checkpoint, Corruption};
 use super::frozen::FrozenView;
 use super::layer::Layer;
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -20,7 +20,7 @@ pub struct ReplacedLayers {
     pub layer: Arc<Layer>,
     /// The remaining references to frozen layers, including those of other stores.
     pub referenced: Vec<Arc<Layer>>,
-    pub base: Option<Arc<Base>>,
+    pub checkpoint: Option<Arc<Checkpoint>>,
 }
 
 impl Store {
@@ -52,69 +52,69 @@ impl Store {
         self.frozen.as_ref().map(|frozen| &frozen.layer)
     }
 
-    /// Replaces the frozen layer and the old base with the checkpoint built from them, and returns
+    /// Replaces the frozen layer and the old checkpoint with the one built from them, and returns
     /// both.
     ///
     /// # Panics
     /// If no layer was frozen at the checkpoint's revision.
-    pub fn swap(&mut self, base: Arc<Base>) -> ReplacedLayers {
+    pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
         let FrozenView { layer, at, parts, .. } = self.frozen.take().expect("a layer was frozen");
-        assert_eq!(at, base.at(), "the checkpoint has the revision of the frozen layer");
+        assert_eq!(at, checkpoint.at(), "the checkpoint has the revision of the frozen layer");
         // Raise `highest` even if this store wrote nothing: it may later take ownership of keys
         // whose versions exist only in the checkpoint.
         self.highest = self.highest.max(at);
-        let before = self.base.set(base, self.collected.upto());
-        self.tally_new_base();
+        let before = self.checkpoint.set(checkpoint, self.collected.upto());
+        self.tally_new_checkpoint();
         let referenced = parts.into_iter().map(|part| part.layer).collect();
-        ReplacedLayers { layer, referenced, base: before }
+        ReplacedLayers { layer, referenced, checkpoint: before }
     }
 
     /// Sets the initial checkpoint. The store must be empty.
-    pub fn set_base(&mut self, base: Arc<Base>) {
+    pub fn set_checkpoint(&mut self, checkpoint: Arc<Checkpoint>) {
         let empty = self.active.versions() == 0 && self.frozen.is_none();
         assert!(empty, "the store has versions already");
-        self.highest = self.highest.max(base.at());
+        self.highest = self.highest.max(checkpoint.at());
         self.restart_tallies();
         self.tallies.awaits_hand_over = false;
-        self.base.set(base, self.collected.upto());
+        self.checkpoint.set(checkpoint, self.collected.upto());
     }
 
-    pub fn base(&self) -> Option<&Arc<Base>> {
-        self.base.get()
+    pub fn checkpoint(&self) -> Option<&Arc<Checkpoint>> {
+        self.checkpoint.get()
     }
 
-    /// Sets the key ranges that the store owns, and may read from the base. Initially it owns all
-    /// keys.
+    /// Sets the key ranges that the store owns, and may read from the checkpoint. Initially it owns
+    /// all keys.
     ///
     /// A key must be owned before its first version is added. The ranges must not overlap.
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.restart_tallies();
         self.counts.keep_within(&ranges);
-        self.tallies.awaits_hand_over = self.base.own(ranges, self.collected.upto());
+        self.tallies.awaits_hand_over = self.checkpoint.own(ranges, self.collected.upto());
     }
 
-    /// Visits every key whose latest version in the base has a lease. Reads only blocks that
+    /// Visits every key whose latest version in the checkpoint has a lease. Reads only blocks that
     /// contain such keys.
     pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
-        self.base.leased(visit)
+        self.checkpoint.leased(visit)
     }
 
-    /// Whether the base has a corrupt block. Its keys are missing from all results.
+    /// Whether the checkpoint has a corrupt block. Its keys are missing from all results.
     pub fn has_bad_block(&self) -> bool {
-        self.base.get().is_some_and(|base| base.bad_block().is_some())
+        self.checkpoint.get().is_some_and(|checkpoint| checkpoint.bad_block().is_some())
     }
 
-    /// Checks every base block that an operation on the latest versions in `range` could read, so
-    /// that the operation itself cannot fail.
+    /// Checks every checkpoint block that an operation on the latest versions in `range` could
+    /// read, so that the operation itself cannot fail.
     pub fn touch(&self, range: &KeyRange) -> Result<(), Corruption> {
         match range.as_single() {
             Some(key) if self.active.find(key).is_some() => Ok(()),
-            _ => self.base.touch(range),
+            _ => self.checkpoint.touch(range),
         }
     }
 
     /// The number of attempts to read a corrupt block, across all of the member's stores.
     pub fn bad_reads(&self) -> u64 {
-        self.base.get().map_or(0, |base| base.bad_reads())
+        self.checkpoint.get().map_or(0, |checkpoint| checkpoint.bad_reads())
     }
 }

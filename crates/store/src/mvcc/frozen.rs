@@ -143,7 +143,7 @@ impl<'a> FrozenCursor<'a> {
         self.cursor.as_ref()?.peek()
     }
 
-    /// Whether the next key, which must exist, is live in the base.
+    /// Whether the next key, which must exist, is live in the checkpoint.
     #[inline]
     pub(super) fn is_below(&self) -> bool {
         self.cursor.as_ref().is_some_and(LayerCursor::is_below)

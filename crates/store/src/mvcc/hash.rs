@@ -11,7 +11,7 @@
 //!
 //! Each store yields the records for its own keys, and the engine merges all shards by version ID.
 
-use super::base::HistoryMerge;
+use super::checkpoint::HistoryMerge;
 use super::{Store, VersionId, VersionRef};
 use crate::types::{KeyRange, Revision};
 
@@ -55,8 +55,8 @@ pub struct HashWalk {
     through: Revision,
     kept_at: Revision,
     compacted: Revision,
-    /// The iterator state in the base, once reading it has started.
-    base: Option<HistoryMerge>,
+    /// The iterator state in the checkpoint, once reading it has started.
+    checkpoint: Option<HistoryMerge>,
     /// The versions before `from` whose values were missing, with their keys.
     unloaded: Vec<(VersionId, Vec<u8>)>,
 }
@@ -73,7 +73,7 @@ impl HashWalk {
     /// `kept_at`.
     pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
         let from = (Revision::FIRST, 0);
-        HashWalk { from, through, kept_at, compacted, base: None, unloaded: Vec::new() }
+        HashWalk { from, through, kept_at, compacted, checkpoint: None, unloaded: Vec::new() }
     }
 
     /// All records before this version ID have been returned.
@@ -85,9 +85,9 @@ impl HashWalk {
         !self.unloaded.is_empty()
     }
 
-    /// Must be called when the store's base or owned ranges change.
-    pub fn base_changed(&mut self) {
-        self.base = None;
+    /// Must be called when the store's checkpoint or owned ranges change.
+    pub fn checkpoint_changed(&mut self) {
+        self.checkpoint = None;
     }
 }
 
@@ -127,8 +127,8 @@ impl Store {
             true
         };
         let mut all = true;
-        if from.0 <= self.base.at()
-            && let Some(mut history) = self.base.walk(walk.base.take(), from, through)
+        if from.0 <= self.checkpoint.at()
+            && let Some(mut history) = self.checkpoint.walk(walk.checkpoint.take(), from, through)
         {
             while let Some(version) = history.peek() {
                 // Skip corrupt blocks. The caller detects them with `Store::bad_reads`.
@@ -139,7 +139,7 @@ impl Store {
                 }
                 history.advance();
             }
-            walk.base = Some(history.pause());
+            walk.checkpoint = Some(history.pause());
         }
         if all {
             // A frozen layer may hold many versions of other stores' keys, so bound those as well.

@@ -52,14 +52,15 @@ impl Store {
             rejected.is_none()
         };
         if from.0 > through
-            || from.0 <= self.base.at() && !self.base.history(range, from, through, &mut accepts)
+            || from.0 <= self.checkpoint.at()
+                && !self.checkpoint.history(range, from, through, &mut accepts)
         {
             return rejected;
         }
         self.history_in_memory(range, from, through, skipped_max, each)
     }
 
-    /// Like [`Store::history_some`], but ignores the base.
+    /// Like [`Store::history_some`], but ignores the checkpoint.
     pub(super) fn history_in_memory(
         &self,
         range: &KeyRange,

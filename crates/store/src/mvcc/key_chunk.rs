@@ -24,7 +24,8 @@ pub struct KeyChunk {
 
 struct ChunkPart {
     entry: KeyEntry,
-    /// The key's version in the base. It does not move, since all shards share the base.
+    /// The key's version in the checkpoint. It does not move, since all shards share the
+    /// checkpoint.
     lower: LowerVersion,
 }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use elsa::FrozenMap;
 use foldhash::fast::FixedState;
 
-use super::base::{Base, ReadError};
+use super::checkpoint::{Checkpoint, ReadError};
 use super::value::{StoredValue, ValueId};
 use super::{Store, VersionRef};
 
@@ -55,7 +55,7 @@ pub struct MissingValues {
 /// One read from the disk, of values that are close together. It keeps their file on the disk.
 #[derive(Debug)]
 pub struct ValueRead {
-    base: Arc<Base>,
+    checkpoint: Arc<Checkpoint>,
     /// In file order.
     values: Vec<StoredValue>,
     /// Whether the values are added to the cache.
@@ -68,15 +68,15 @@ impl ValueRead {
         self.values.iter().map(|value| u64::from(value.place.len)).sum()
     }
 
-    /// Reads and verifies the values. Blocks, so a core must not call it. The base records any
-    /// corruption.
+    /// Reads and verifies the values. Blocks, so a core must not call it. The checkpoint records
+    /// any corruption.
     pub fn run(self) -> Result<HeldValues, ReadError> {
-        let (mut reader, mut held) = (self.base.reader(), HeldValues::default());
+        let (mut reader, mut held) = (self.checkpoint.reader(), HeldValues::default());
         reader.expect(&self.values);
         for value in &self.values {
             let bytes: Arc<[u8]> = reader.read(value)?[..].into();
             if self.fills_cache {
-                self.base.cache().insert(value, Arc::clone(&bytes));
+                self.checkpoint.cache().insert(value, Arc::clone(&bytes));
             }
             held.0.insert(value.id(), bytes);
         }
@@ -135,7 +135,7 @@ impl Store {
         read: impl FnOnce(VersionRef<'_>) -> T,
     ) -> Option<T> {
         let Some(value) = version.stored() else { return Some(read(version)) };
-        let bytes = self.base.get()?.cache().get(value.id())?;
+        let bytes = self.checkpoint.get()?.cache().get(value.id())?;
         Some(read(version.with_value(&bytes)))
     }
 
@@ -143,8 +143,8 @@ impl Store {
     fn look_up(&self, value: StoredValue) -> Option<Arc<[u8]>> {
         let Attempt { missing, missing_bytes, is_used, cache_hits, cache_misses, .. } =
             &self.attempt;
-        let base = self.base.get().expect("stored values belong to the base");
-        let found = base.cache().get(value.id());
+        let checkpoint = self.checkpoint.get().expect("stored values belong to the checkpoint");
+        let found = checkpoint.cache().get(value.id());
         if found.is_some() {
             cache_hits.update(|hits| hits + 1);
         } else if self.can_miss_more() {
@@ -175,7 +175,7 @@ impl Store {
     }
 
     /// Releases the values of an attempt, and returns what it lacked. Must follow every operation
-    /// that loads values, before the base changes.
+    /// that loads values, before the checkpoint changes.
     #[inline]
     pub fn end_attempt(&mut self) -> Option<MissingValues> {
         if self.attempt.is_used.take() { self.take_missing() } else { None }
@@ -188,7 +188,7 @@ impl Store {
         self.attempt.missing_bytes.set(0);
         missing.sort_unstable();
         missing.dedup();
-        let (base, mut reads) = (self.base.get()?, Vec::<ValueRead>::new());
+        let (checkpoint, mut reads) = (self.checkpoint.get()?, Vec::<ValueRead>::new());
         for value in missing {
             let is_close = |read: &&mut ValueRead| {
                 let (first, last) =
@@ -200,7 +200,7 @@ impl Store {
             match reads.last_mut().filter(is_close) {
                 Some(read) => read.values.push(value),
                 None => reads.push(ValueRead {
-                    base: Arc::clone(base),
+                    checkpoint: Arc::clone(checkpoint),
                     values: vec![value],
                     fills_cache: true,
                 }),

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use super::frozen::FrozenCursor;
 use super::layer::LayerCursor;
-use super::owned_base::OwnedKeys;
+use super::owned_checkpoint::OwnedKeys;
 use super::slots::KeyEntry;
 use super::{Store, VersionRef};
 use crate::types::{KeyRange, Revision};
@@ -13,7 +13,7 @@ use crate::types::{KeyRange, Revision};
 pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
     frozen: FrozenCursor<'a>,
-    base: OwnedKeys<'a>,
+    checkpoint: OwnedKeys<'a>,
     /// The length of the last key, if it had to be compared between layers.
     pub(super) compared_bytes: usize,
 }
@@ -29,7 +29,7 @@ impl<'a> LayerMerge<'a> {
         LayerMerge {
             active: store.active.cursor(&range.start, range.end.as_deref(), relevant_only),
             frozen: FrozenCursor::new(store.frozen_parts(range), range, relevant_only),
-            base: store.base.keys(range),
+            checkpoint: store.checkpoint.keys(range),
             compared_bytes: 0,
         }
     }
@@ -38,8 +38,8 @@ impl<'a> LayerMerge<'a> {
     pub(super) fn next_key(&mut self) -> Option<&'a [u8]> {
         let active = self.active.peek().map(KeyEntry::key);
         let frozen = self.frozen.peek().map(KeyEntry::key);
-        let base = self.base.peek().map(|key| key.key());
-        [active, frozen, base].into_iter().flatten().min()
+        let checkpoint = self.checkpoint.peek().map(|key| key.key());
+        [active, frozen, checkpoint].into_iter().flatten().min()
     }
 
     /// Consumes the next key and returns its version visible at `at`. Returns `Some(None)` if the
@@ -49,7 +49,7 @@ impl<'a> LayerMerge<'a> {
         let active = self.active.peek();
         let frozen = self.frozen.peek();
         let (first, active, frozen) = match (active, frozen) {
-            (None, None) => return self.next_of_base(at),
+            (None, None) => return self.next_of_checkpoint(at),
             (Some(active), None) => (active, Some(active), None),
             (None, Some(frozen)) => (frozen, None, Some(frozen)),
             (Some(active), Some(frozen)) => match active.key().cmp(frozen.key()) {
@@ -59,13 +59,13 @@ impl<'a> LayerMerge<'a> {
             },
         };
         self.compared_bytes = first.key().len();
-        // The lowest in-memory layer that has the key records whether it is live in the base. If it
-        // is, the base cursor can usually compare without reading a key.
+        // The lowest in-memory layer that has the key records whether it is live in the checkpoint.
+        // If it is, the checkpoint cursor can usually compare without reading a key.
         let is_ahead =
             if frozen.is_some() { self.frozen.is_below() } else { self.active.is_below() };
-        let order = self.base.compare(first.key(), is_ahead);
+        let order = self.checkpoint.compare(first.key(), is_ahead);
         if order == Some(Ordering::Less) {
-            return self.next_of_base(at);
+            return self.next_of_checkpoint(at);
         }
         if active.is_some() {
             self.active.advance();
@@ -73,23 +73,23 @@ impl<'a> LayerMerge<'a> {
         if frozen.is_some() {
             self.frozen.advance();
         }
-        let in_base = order == Some(Ordering::Equal);
+        let in_checkpoint = order == Some(Ordering::Equal);
         let mut entries = [active, frozen].into_iter().flatten();
         let Some(version) = entries.find_map(|entry| entry.versions.at(at)) else {
-            return if in_base { self.next_of_base(at) } else { Some(None) };
+            return if in_checkpoint { self.next_of_checkpoint(at) } else { Some(None) };
         };
-        if in_base {
-            debug_assert_eq!(self.base.peek().map(|key| key.key()), Some(first.key()));
-            self.base.advance();
+        if in_checkpoint {
+            debug_assert_eq!(self.checkpoint.peek().map(|key| key.key()), Some(first.key()));
+            self.checkpoint.advance();
         }
         Some(version.is_live().then(|| version.view(first.key())))
     }
 
-    /// Like [`LayerMerge::next`] for the base's next key, when no other layer has a version at or
-    /// before `at`.
-    fn next_of_base(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
-        let version = self.base.peek()?.at(at);
-        self.base.advance();
+    /// Like [`LayerMerge::next`] for the checkpoint's next key, when no other layer has a version
+    /// at or before `at`.
+    fn next_of_checkpoint(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
+        let version = self.checkpoint.peek()?.at(at);
+        self.checkpoint.advance();
         Some(version.filter(|version| !version.is_tombstone()))
     }
 }

@@ -4,18 +4,19 @@
 //! since the last compaction. The caller decides which revisions are visible to clients.
 //!
 //! ```text
-//! active   in memory, takes writes              revisions above R          ┐
-//! frozen   in memory, immutable                 above B, up to R           ├─ read top down
-//! base     a checkpoint, immutable              up to B                    ┘
+//! active       in memory, takes writes              revisions above R          ┐
+//! frozen       in memory, immutable                 above B, up to R           ├─ read top down
+//! checkpoint   on disk, immutable                   up to B                    ┘
 //! ```
 //!
 //! B is the revision of the latest checkpoint. The frozen layer exists only while a new checkpoint
 //! at R is being built from it. A read at a revision uses the topmost layer that has a version of
-//! the key at or below that revision. All of a member's stores share one base, and each reads only
-//! the keys it owns. After a range move, the new owner reads the range's frozen versions in the old
-//! owner's frozen layer.
+//! the key at or below that revision. All of a member's stores share one checkpoint, and each reads
+//! only the keys it owns. After a range move, the new owner reads the range's frozen versions in
+//! the old owner's frozen layer.
 //!
-//! All keys are in memory. The base's large values are on disk, and must be [loaded](Store::load).
+//! All keys are in memory. The checkpoint's large values are on disk, and must be
+//! [loaded](Store::load).
 //!
 //! A version's *ID* is its revision and its index within that revision. A deletion adds a
 //! *tombstone* version, and a key is *live* if its visible version is not a tombstone. *Garbage* is
@@ -23,9 +24,9 @@
 
 mod layer;
 
-pub mod base;
 pub mod build;
 mod cache;
+pub mod checkpoint;
 mod compact;
 mod count;
 mod encode;
@@ -39,7 +40,7 @@ mod key_chunk;
 mod known_counts;
 mod loads;
 mod merge;
-mod owned_base;
+mod owned_checkpoint;
 mod revisions;
 mod slots;
 mod tallies;
@@ -72,7 +73,7 @@ use known_counts::KnownCounts;
 use layer::LowerVersion;
 use loads::Attempt;
 use merge::LayerMerge;
-use owned_base::OwnedBase;
+use owned_checkpoint::OwnedCheckpoint;
 use slots::{KeyEntry, SlotId};
 use tallies::Tallies;
 use version::Version;
@@ -99,7 +100,7 @@ pub fn version_bytes(entry: &[u8]) -> usize {
 pub struct Store {
     active: Layer,
     frozen: Option<FrozenView>,
-    base: OwnedBase,
+    checkpoint: OwnedCheckpoint,
     highest: Revision,
     compacted: Revision,
     collected: GcProgress,
@@ -134,7 +135,7 @@ impl Store {
         Store {
             active: Layer::new(),
             frozen: None,
-            base: OwnedBase::default(),
+            checkpoint: OwnedCheckpoint::default(),
             highest: Revision::ZERO,
             compacted: Revision::ZERO,
             collected: GcProgress::default(),
@@ -212,7 +213,8 @@ impl Store {
     ) {
         self.tally(key, Some(value.len()));
         let found = self.active.locate(key);
-        // A version number above 1 implies that the key was live, so the base need not be read.
+        // A version number above 1 implies that the key was live, so the checkpoint need not be
+        // read.
         let lower = match found {
             Err(_) if version > 1 => self.estimate_lower_version(key),
             _ => LowerVersion::NOTHING,
@@ -242,8 +244,8 @@ impl Store {
 
     /// The version of `key` at exactly `id`; it may be a tombstone.
     pub fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
-        if id.0 <= self.base.at() {
-            return self.base.version_at(key, id);
+        if id.0 <= self.checkpoint.at() {
+            return self.checkpoint.version_at(key, id);
         }
         let is_active = id.0 > self.floor();
         let entry = if is_active { self.active.entry(key) } else { self.frozen_entry(key) }?;
@@ -378,12 +380,12 @@ impl Store {
         self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
     }
 
-    /// The store's memory, including glibc's allocation rounding, plus its share of the base's blocks.
-    /// O(1).
+    /// The store's memory, including glibc's allocation rounding, plus its share of the
+    /// checkpoint's blocks. O(1).
     pub fn bytes(&self) -> usize {
         self.active.bytes()
             + self.frozen().map_or(0, |layer| layer.bytes())
-            + self.base.block_bytes()
+            + self.checkpoint.block_bytes()
     }
 
     /// Total key and value bytes put since startup.
@@ -405,21 +407,22 @@ impl Store {
     pub fn logical_bytes(&self) -> usize {
         self.active.logical_bytes()
             + self.frozen().map_or(0, |layer| layer.logical_bytes())
-            + self.base.logical_bytes()
+            + self.checkpoint.logical_bytes()
     }
 
     /// Key and value bytes of all versions, excluding garbage. O(1).
     ///
-    /// Exact for versions in memory. Garbage in the base is estimated from averages until the next
-    /// checkpoint removes it.
+    /// Exact for versions in memory. Garbage in the checkpoint is estimated from averages until the
+    /// next checkpoint removes it.
     ///
     /// After frozen versions have moved, one store may subtract garbage that another store counts.
     /// Until the swap, the result can then be negative, and only the member's sum is meaningful.
     pub fn bytes_in_use(&self) -> i64 {
         let layers = self.frozen().map(|layer| &**layer).into_iter().chain([&self.active]);
-        let (used, hidden) = layers.fold((self.base.bytes_in_use(), 0), |(used, hidden), l| {
-            (used + l.logical_bytes(), hidden + l.hidden_garbage_bytes())
-        });
+        let (used, hidden) = layers
+            .fold((self.checkpoint.bytes_in_use(), 0), |(used, hidden), l| {
+                (used + l.logical_bytes(), hidden + l.hidden_garbage_bytes())
+            });
         let bytes = used as i64 - hidden as i64;
         if self.frozen.as_ref().is_some_and(|it| it.is_shared) { bytes } else { bytes.max(0) }
     }
@@ -442,9 +445,9 @@ impl Store {
         assert!(at.0 > self.floor(), "{at:?} is not above the frozen layer");
         let value_bytes = version.stats().value_bytes as usize;
         self.grown_bytes += (VERSION_BYTES + key.len() + value_bytes) as u64;
-        let is_inline = value_bytes <= base::ValueSettings::INLINE_BYTES;
+        let is_inline = value_bytes <= checkpoint::ValueSettings::INLINE_BYTES;
         let in_block = if is_inline { value_bytes } else { value::PLACE_BYTES };
-        self.grown_index_bytes += (base::VERSION_COST + key.len() + in_block) as u64;
+        self.grown_index_bytes += (checkpoint::VERSION_COST + key.len() + in_block) as u64;
         let (_, changes_key_set) = self.active.push(at, key, found, version, lower);
         if changes_key_set {
             self.key_set.raise(at.0);
@@ -454,12 +457,12 @@ impl Store {
 
     /// Whether the active layer is the only one.
     fn is_single(&self) -> bool {
-        self.frozen.is_none() && !self.base.is_some()
+        self.frozen.is_none() && !self.checkpoint.is_some()
     }
 
     /// The active layer holds the versions above this revision, the lower layers all others.
     fn floor(&self) -> Revision {
-        self.frozen.as_ref().map_or(self.base.at(), |frozen| frozen.at)
+        self.frozen.as_ref().map_or(self.checkpoint.at(), |frozen| frozen.at)
     }
 
     #[inline]
@@ -484,7 +487,7 @@ impl Store {
         {
             return Some(version.view(entry.key()));
         }
-        self.base.get_at(key, at)
+        self.checkpoint.get_at(key, at)
     }
 
     /// The liveness and size of the version of `key` below the active layer, which a redo record is
@@ -497,11 +500,11 @@ impl Store {
     }
 
     /// The size of the version of `key` below the active layer, for a key known to be live there.
-    /// Uses the base's average size instead of reading the base.
+    /// Uses the checkpoint's average size instead of reading it.
     fn estimate_lower_version(&self, key: &[u8]) -> LowerVersion {
         match self.frozen_entry(key) {
             Some(entry) => LowerVersion::of(entry.live()),
-            None => self.base.average(),
+            None => self.checkpoint.average(),
         }
     }
 }

@@ -129,9 +129,9 @@ impl Store {
         }
     }
 
-    /// A new base normally has the same keys. During a range move, it also has those whose
+    /// A new checkpoint normally has the same keys. During a range move, it also has those whose
     /// versions are in another store, or on their way there.
-    pub(super) fn tally_new_base(&mut self) {
+    pub(super) fn tally_new_checkpoint(&mut self) {
         if self.tallies.awaits_hand_over {
             self.restart_tallies();
         }

@@ -7,9 +7,9 @@ mod transcripts;
 mod values;
 mod walks;
 
-pub(super) use memory::Images;
+pub(super) use memory::Checkpoints;
 
-use super::base::Base;
+use super::checkpoint::Checkpoint;
 use super::{Store, VersionId, VersionRef};
 use crate::types::{LeaseId, Revision};
 
@@ -30,10 +30,12 @@ impl Row {
     }
 }
 
-/// Copies `v`, and reads its value from `base` if necessary.
-pub(super) fn row(base: Option<&Base>, v: VersionRef<'_>) -> Row {
+/// Copies `v`, and reads its value from `checkpoint` if necessary.
+pub(super) fn row(checkpoint: Option<&Checkpoint>, v: VersionRef<'_>) -> Row {
     let value = match v.stored() {
-        Some(value) => base.expect("a base").reader().read(&value).expect("intact").to_vec(),
+        Some(value) => {
+            checkpoint.expect("a checkpoint").reader().read(&value).expect("intact").to_vec()
+        }
         None => v.value.bytes().to_vec(),
     };
     Row {

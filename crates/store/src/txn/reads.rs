@@ -293,7 +293,8 @@ impl TxnReads {
             let mut chunk = Chunk::default();
             let next = budget.list(store, &range, &mut |key| chunk.delete(key));
             self.listed_bytes += chunk.bytes().len() + chunk.count() * VERSION_BYTES / 2;
-            self.index_bytes = store.base().map_or(0, |base| base.index_bytes() as usize / 2);
+            self.index_bytes =
+                store.checkpoint().map_or(0, |checkpoint| checkpoint.index_bytes() as usize / 2);
             if chunk.count() > 0 {
                 self.reads[index].listed.get_or_insert_default().push(chunk);
             }

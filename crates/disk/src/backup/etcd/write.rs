@@ -4,7 +4,7 @@ use std::io;
 
 use cored_store::format_version::Release;
 use cored_store::lease::LoggedLease;
-use cored_store::mvcc::base::ValueReader;
+use cored_store::mvcc::checkpoint::ValueReader;
 use cored_store::mvcc::{VersionRef, revision_key};
 use cored_store::redo::{self, Control};
 use cored_store::types::{LeaseId, Revision};

@@ -4,7 +4,7 @@ use super::*;
 use crate::files::steps::{self, Fault};
 
 #[test]
-fn a_dead_segment_is_removed_once_no_base_uses_it() {
+fn a_dead_segment_is_removed_once_no_checkpoint_uses_it() {
     let (disk, mut checkpoints) = TestDirectory::with_segments(128);
     let older = latest(&checkpoints).clone();
     write(&mut checkpoints, 0..64, 2).expect("a checkpoint");

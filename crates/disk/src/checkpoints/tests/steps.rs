@@ -20,8 +20,8 @@ fn second(checkpoints: &Checkpoints) -> CheckpointBuild {
 /// number.
 fn assert_intact(disk: &TestDirectory) -> u64 {
     let found = disk.read();
-    let Checkpoint { manifest, base } = latest(&found);
-    assert_eq!(base.touch(&KeyRange::all()), Ok(()));
+    let StoredCheckpoint { manifest, checkpoint } = latest(&found);
+    assert_eq!(checkpoint.touch(&KeyRange::all()), Ok(()));
     let is_second = manifest.at > Revision(KEYS as i64 + 1);
     let expected = if is_second { [Some(2), Some(1), Some(2)] } else { [Some(1), Some(1), None] };
     assert_eq!([0, 1, KEYS].map(|number| value(latest(&found), number)), expected);
@@ -58,12 +58,12 @@ fn a_full_disk_at_any_step_changes_nothing_and_a_retry_succeeds() {
                 assert_eq!(left.len(), if first { 2 } else { 4 }, "step {step}: {left:?}");
             }
             if first {
-                assert_eq!(latest(&disk.open()).base.keys(), KEYS as u64);
+                assert_eq!(latest(&disk.open()).checkpoint.keys(), KEYS as u64);
             } else {
                 assert!(assert_intact(&disk) > 1, "step {step}");
             }
             drop(checkpoints);
-            assert_eq!(latest(&disk.open()).base.touch(&KeyRange::all()), Ok(()));
+            assert_eq!(latest(&disk.open()).checkpoint.touch(&KeyRange::all()), Ok(()));
             if taken <= step {
                 break;
             }

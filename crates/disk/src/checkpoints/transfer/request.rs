@@ -7,7 +7,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest};
 use cored_store::format_version::Release;
 use cored_store::mvcc::VersionId;
-use cored_store::mvcc::base::SegmentRef;
+use cored_store::mvcc::checkpoint::SegmentRef;
 use cored_store::probe::probe_if;
 use cored_store::types::{LaneId, Position, Revision};
 

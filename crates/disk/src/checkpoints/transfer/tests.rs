@@ -98,7 +98,7 @@ fn a_member_resumes_from_a_peers_checkpoint() {
     assert!(own.is_repaired() && own.request(Purpose::Repair).is_none());
     own.tidy_up();
     drop(own);
-    let keys = |of: &Checkpoints| of.latest().expect("a checkpoint").base.keys();
+    let keys = |of: &Checkpoints| of.latest().expect("a checkpoint").checkpoint.keys();
     assert_eq!(keys(&to.open()), keys(&checkpoints));
 }
 
@@ -183,16 +183,16 @@ fn a_lost_value_is_fetched_from_a_peer() {
     to.change(SEGMENT_1, |bytes| bytes[1_000] ^= 1);
     scrub(&own).expect_err("a bit has flipped");
     write(&mut own, [], 0).expect("the other values move");
-    assert!(latest(&own).base.fault().is_some() && !latest(&own).base.needs_repair());
+    assert!(latest(&own).checkpoint.fault().is_some() && !latest(&own).checkpoint.needs_repair());
 
     let request = own.request(Purpose::Repair).expect("needed");
     assert_eq!(request.values, [((Revision(5), 0), "key-00000003".into())]);
     let bytes = response(&source_of(&checkpoints), &request);
     assert!(matches!(own.receive(&request, &mut &bytes[..]), Ok(None)), "no restart is needed");
     assert_eq!(value(latest(&own), 3), Some(1));
-    assert!(latest(&own).base.needs_repair());
+    assert!(latest(&own).checkpoint.needs_repair());
 
-    assert_eq!(write(&mut own, [], 0).expect("a checkpoint").base.fault(), None);
+    assert_eq!(write(&mut own, [], 0).expect("a checkpoint").checkpoint.fault(), None);
     assert!(!to.file(SEGMENT_1).exists());
     let own = to.open();
     scrub(&own).expect("intact");

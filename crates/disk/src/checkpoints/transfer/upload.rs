@@ -9,13 +9,13 @@ use cored_engine::checkpoint_format::Snapshot;
 use cored_engine::order::Order;
 use cored_os::Clock;
 use cored_store::format_version::Release;
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 
 use super::request::SegmentContent;
 use super::{CHECKPOINT_FOLLOWS, NO_CHECKPOINT, Purpose, Request};
 use crate::checkpoints::latest::LatestCheckpoint;
 use crate::checkpoints::writer::WaiterGuard;
-use crate::checkpoints::{Checkpoint, Checkpoints, PartStream, ThrottleOverride};
+use crate::checkpoints::{Checkpoints, PartStream, StoredCheckpoint, ThrottleOverride};
 
 /// How long a peer's request waits for a new checkpoint before the peer has to retry.
 pub const BUILD_TIMEOUT_MS: u64 = 10_000;
@@ -90,10 +90,10 @@ enum Stage {
         _unthrottled: WaiterGuard,
     },
     Declining,
-    /// Holding the base keeps its files on the disk.
+    /// Holding the checkpoint keeps its files on the disk.
     Sending(PartStream),
     /// The number of requested values that were sent.
-    SendingValues(Arc<Base>, usize),
+    SendingValues(Arc<Checkpoint>, usize),
     Done,
 }
 
@@ -127,15 +127,15 @@ impl Upload {
                 order.keep_for_copy(now_ms + ENTRY_RETENTION_MS);
                 Ok(parts.next_chunk()?.map_or(UploadStep::Done, UploadStep::Send))
             }
-            Stage::SendingValues(base, sent) => {
+            Stage::SendingValues(checkpoint, sent) => {
                 let Some((id, key)) = self.request.values.get(*sent) else {
                     return Ok(UploadStep::Done);
                 };
                 *sent += 1;
                 let encode = |value: &[u8]| [&(value.len() as u32).to_le_bytes(), value].concat();
-                let found = base.version_at(key, *id).ok().flatten();
+                let found = checkpoint.version_at(key, *id).ok().flatten();
                 let read = found.and_then(|it| {
-                    base.reader().read_loaded(it, |it| encode(it.value.bytes())).ok()
+                    checkpoint.reader().read_loaded(it, |it| encode(it.value.bytes())).ok()
                 });
                 Ok(UploadStep::Send(read.unwrap_or_else(|| encode(&[])).into()))
             }
@@ -148,14 +148,14 @@ impl Upload {
         let Source { latest, order, hurry, .. } = &self.source;
         let (stage, bytes) = match latest.get().filter(|found| self.is_enough(found)) {
             Some(found) if !self.request.values.is_empty() => {
-                (Stage::SendingValues(found.base, 0), vec![CHECKPOINT_FOLLOWS])
+                (Stage::SendingValues(found.checkpoint, 0), vec![CHECKPOINT_FOLLOWS])
             }
             Some(found) => {
                 let revision = found.manifest.at.0;
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
                 let is_wanted = |row: &_| !self.request.segments.contains(&SegmentContent::of(row));
-                (Stage::Sending(PartStream::new(found.base, is_wanted)), bytes.concat())
+                (Stage::Sending(PartStream::new(found.checkpoint, is_wanted)), bytes.concat())
             }
             None if now_ms < until_ms => {
                 order.request_checkpoint();
@@ -173,7 +173,7 @@ impl Upload {
 
     /// Whether a checkpoint satisfies the request, the peer can read it, and this member still has
     /// all log entries after it.
-    fn is_enough(&self, Checkpoint { manifest, .. }: &Checkpoint) -> bool {
+    fn is_enough(&self, StoredCheckpoint { manifest, .. }: &StoredCheckpoint) -> bool {
         if let Some((latest, _)) = self.request.values.iter().map(|(id, _)| *id).max() {
             return manifest.at >= latest;
         }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cored_store::format_version::{Downgrade, Release};
-use cored_store::mvcc::base::{Base, Corruption};
+use cored_store::mvcc::checkpoint::{Checkpoint, Corruption};
 use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::probe::probe;
 use cored_store::redo::{self, Record};
@@ -75,8 +75,8 @@ pub struct CheckpointDirector {
     /// one.
     next: Vec<Origin>,
     /// The latest checkpoint.
-    base: Option<Arc<Base>>,
-    /// The number of reads that had hit a corrupt block in `base`, as of the last check.
+    latest: Option<Arc<Checkpoint>>,
+    /// The number of reads that had hit a corrupt block in `latest`, as of the last check.
     bad_reads: u64,
     /// The earliest time for a checkpoint whose only purpose is to shrink the segments or the index.
     shrink_at_ms: u64,
@@ -124,16 +124,20 @@ enum Stage {
     /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
     Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
     /// Waiting to swap in the new checkpoint, which has these cuts.
-    Built { base: Arc<Base>, cuts: Arc<[Cut]> },
+    Built { checkpoint: Arc<Checkpoint>, cuts: Arc<[Cut]> },
     /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
     /// replaced.
     Swapping { missing: u16, dropped: Vec<ReplacedLayers> },
 }
 
 impl CheckpointDirector {
-    /// `base` is the latest checkpoint, if any.
-    pub fn new(base: Option<Arc<Base>>, due: Growth, scales_wal_limit: bool) -> CheckpointDirector {
-        CheckpointDirector { base, due, scales_wal_limit, ..CheckpointDirector::default() }
+    /// `latest` is the checkpoint that the member has started from, if any.
+    pub fn new(
+        latest: Option<Arc<Checkpoint>>,
+        due: Growth,
+        scales_wal_limit: bool,
+    ) -> CheckpointDirector {
+        CheckpointDirector { latest, due, scales_wal_limit, ..CheckpointDirector::default() }
     }
 
     /// Whether some shards may be frozen and others not, so that no keys can move between them.
@@ -163,8 +167,8 @@ impl CheckpointDirector {
         is_idle && self.stopping == cores
     }
 
-    fn base_bytes(&self) -> u64 {
-        self.base.as_ref().map_or(0, |base| base.block_bytes())
+    fn latest_bytes(&self) -> u64 {
+        self.latest.as_ref().map_or(0, |it| it.block_bytes())
     }
 
     /// The progress, in percent, up to which the build runs unthrottled. 100 if clients are waiting
@@ -177,11 +181,11 @@ impl CheckpointDirector {
     }
 
     fn is_quick(&self) -> bool {
-        self.base_bytes() + self.grown.log_bytes <= QUICK_MAX_BYTES
+        self.latest_bytes() + self.grown.log_bytes <= QUICK_MAX_BYTES
     }
 
     fn is_early_due(&self, in_use: u64, now_ms: u64) -> bool {
-        let store_bytes = in_use.max(self.base_bytes());
+        let store_bytes = in_use.max(self.latest_bytes());
         let is_cheap = |since_ms| now_ms >= since_ms + store_bytes / EARLY_BYTES_PER_MS;
         self.scales_wal_limit
             && self.grown.log_bytes >= store_bytes + EARLY_LOG_BYTES
@@ -190,29 +194,31 @@ impl CheckpointDirector {
 
     /// What is corrupt in the latest checkpoint.
     pub fn fault(&self) -> Option<Corruption> {
-        self.base.as_ref()?.fault()
+        self.latest.as_ref()?.fault()
     }
 
     pub fn has_bad_block(&self) -> bool {
-        self.base.as_ref().is_some_and(|base| base.bad_block().is_some())
+        self.latest.as_ref().is_some_and(|it| it.bad_block().is_some())
     }
 
     /// Returns whether a read has hit a corrupt block since the last call.
     pub fn take_bad_reads(&mut self) -> bool {
-        let bad_reads = self.base.as_ref().map_or(0, |base| base.bad_reads());
+        let bad_reads = self.latest.as_ref().map_or(0, |it| it.bad_reads());
         std::mem::replace(&mut self.bad_reads, bad_reads) != bad_reads
     }
 
     fn needs_cleaning(&self) -> bool {
-        self.base.as_ref().is_some_and(|base| base.needs_cleaning())
+        self.latest.as_ref().is_some_and(|it| it.needs_cleaning())
     }
 
     /// Whether the keys have outgrown the memory. The next checkpoint may drop many of the newer
     /// versions, so those count only beyond half of the limit. Keys that the latest revision has
     /// deleted do not count, or deleting and compacting would not be enough for puts to resume.
     fn is_index_full(&self, core: &Core) -> bool {
-        let needed = |base: &Base| base.index_bytes().saturating_sub(base.last_deleted_bytes());
-        let (limit, now) = (core.limits.index_bytes, self.base.as_deref().map_or(0, needed));
+        let needed = |checkpoint: &Checkpoint| {
+            checkpoint.index_bytes().saturating_sub(checkpoint.last_deleted_bytes())
+        };
+        let (limit, now) = (core.limits.index_bytes, self.latest.as_deref().map_or(0, needed));
         now + (self.frozen.index_bytes + self.grown.index_bytes).saturating_sub(limit / 2) > limit
     }
 
@@ -281,7 +287,7 @@ impl CheckpointDirector {
             Stage::Idle => {
                 // At least half of the checkpoint is garbage, and a new compaction lets us remove
                 // some of it.
-                let kept = self.base.as_ref().map_or(0, |base| base.logical_bytes());
+                let kept = self.latest.as_ref().map_or(0, |it| it.logical_bytes());
                 let more = compacted > self.compacted;
                 let garbage = kept >= GARBAGE_MIN_BYTES && more && in_use < kept / 2;
                 // The garbage in a checkpoint is only estimated, so those versions may count
@@ -294,10 +300,7 @@ impl CheckpointDirector {
                     ),
                     (is_memory_due, "new versions use a lot of memory"),
                     (due, "the logs are large"),
-                    (
-                        self.base.as_ref().is_some_and(|base| base.needs_repair()),
-                        "a file is corrupt",
-                    ),
+                    (self.latest.as_ref().is_some_and(|it| it.needs_repair()), "a file is corrupt"),
                     (garbage, "half of the last one is garbage"),
                     (may_shrink && self.needs_cleaning(), "the segments have much garbage"),
                     (
@@ -385,7 +388,7 @@ impl CheckpointDirector {
             cuts: vec![Cut::default(); usize::from(core.lane_count)].into(),
             control,
             layers: Vec::new(),
-            base: self.base.clone(),
+            checkpoint: self.latest.clone(),
         };
         self.is_older = core.control.version.downgrade == Downgrade::Written;
         self.stage = Stage::Freezing { missing: core.core_count, build, release, _pin: pin };
@@ -430,11 +433,16 @@ impl CheckpointDirector {
 
     /// Handles the build result: a durable checkpoint, or `None` on failure, in which case the
     /// layers stay frozen for the retry.
-    pub fn built(&mut self, core: &mut Core, base: Option<Arc<Base>>, fx: &mut Effects) {
+    pub fn built(
+        &mut self,
+        core: &mut Core,
+        checkpoint: Option<Arc<Checkpoint>>,
+        fx: &mut Effects,
+    ) {
         let Stage::Building { build, retry_at_ms } = &mut self.stage else {
             unreachable!("one checkpoint is built at a time")
         };
-        let Some(base) = base else {
+        let Some(checkpoint) = checkpoint else {
             *retry_at_ms = Some(core.now_ms() + RETRY_MS);
             self.stop_ms = None;
             return self.limit_writes(core, fx);
@@ -442,19 +450,23 @@ impl CheckpointDirector {
         // The versions count toward the index until it is swapped in.
         self.frozen = Growth { index_bytes: self.frozen.index_bytes, ..Growth::default() };
         self.compacted = build.compacted;
-        self.stage = Stage::Built { base, cuts: Arc::clone(&build.cuts) };
+        self.stage = Stage::Built { checkpoint, cuts: Arc::clone(&build.cuts) };
         self.limit_writes(core, fx);
     }
 
     /// Switches all shards to the new checkpoint, if one is ready.
     pub fn swap(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Stage::Built { base, cuts } = &self.stage else { return };
-        let (base, cuts) = (Arc::clone(base), Arc::clone(cuts));
-        (self.bad_reads, self.base) = (0, Some(Arc::clone(&base)));
+        let Stage::Built { checkpoint, cuts } = &self.stage else { return };
+        let (checkpoint, cuts) = (Arc::clone(checkpoint), Arc::clone(cuts));
+        (self.bad_reads, self.latest) = (0, Some(Arc::clone(&checkpoint)));
         self.frozen.index_bytes = 0;
         self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
         let is_early = self.is_early;
-        let swap = || Message::Swap { base: Arc::clone(&base), cuts: Arc::clone(&cuts), is_early };
+        let swap = || Message::Swap {
+            checkpoint: Arc::clone(&checkpoint),
+            cuts: Arc::clone(&cuts),
+            is_early,
+        };
         core.send_to_all(swap, fx);
     }
 
@@ -510,9 +522,9 @@ impl CheckpointDirector {
 
     /// The growth at which the next checkpoint is due.
     fn due(&self) -> Growth {
-        let scaled_bytes = if self.scales_wal_limit { self.base_bytes() } else { 0 };
+        let scaled_bytes = if self.scales_wal_limit { self.latest_bytes() } else { 0 };
         // The versions get their eighth of what the index leaves, which exists twice during a build.
-        let index_bytes = self.base.as_ref().map_or(0, |base| base.index_bytes());
+        let index_bytes = self.latest.as_ref().map_or(0, |it| it.index_bytes());
         let memory_bytes = self.due.memory_bytes - (index_bytes / 4).min(self.due.memory_bytes / 2);
         Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), memory_bytes, ..self.due }
     }

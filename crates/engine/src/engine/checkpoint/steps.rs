@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::probe::{probe, probe_if};
 use cored_store::redo::Epoch;
 use cored_store::types::{CoreId, LaneId, Position};
@@ -31,7 +31,7 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
 pub fn swap(
     core: &mut Core,
     from: CoreId,
-    (base, cuts): (&Arc<Base>, Arc<[Cut]>),
+    (checkpoint, cuts): (&Arc<Checkpoint>, Arc<[Cut]>),
     is_early: bool,
     copied_bytes_max: u64,
     fx: &mut Effects,
@@ -40,7 +40,7 @@ pub fn swap(
     let is_copied = core.order.is_copied(core.now_ms());
     let has_too_many = core.order.entry_bytes() > copied_bytes_max;
     for state in &mut core.lanes {
-        dropped.push(state.shard.swap(Arc::clone(base)));
+        dropped.push(state.shard.swap(Arc::clone(checkpoint)));
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
         // Advancing this index lets `evict_entries` drop more. Hold it back while a peer is copying

@@ -230,9 +230,9 @@ fn on_checkpoint(
         Message::Frozen { layers, cuts } => {
             engine.coordinate(|it, core| it.checkpoint.frozen(core, layers, cuts, fx));
         }
-        Message::Swap { base, cuts, is_early } => {
-            steps::swap(core, from, (&base, cuts), is_early, engine.copied_bytes_max, fx);
-            engine.queries.base_changed();
+        Message::Swap { checkpoint, cuts, is_early } => {
+            steps::swap(core, from, (&checkpoint, cuts), is_early, engine.copied_bytes_max, fx);
+            engine.queries.checkpoint_changed();
         }
         Message::Swapped { dropped } => {
             engine.coordinate(|it, core| it.checkpoint.swapped(core, dropped, fx));

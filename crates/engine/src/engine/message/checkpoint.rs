@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::mvcc::{Layer, ReplacedLayers};
 use cored_store::redo::Epoch;
 use cored_store::types::{LaneId, Position};
@@ -18,7 +18,7 @@ pub enum Message {
     Frozen { layers: Vec<Arc<Layer>>, cuts: Vec<(LaneId, Cut)> },
     /// Switches the receiver's shards to a new checkpoint.
     Swap {
-        base: Arc<Base>,
+        checkpoint: Arc<Checkpoint>,
         /// For each lane, the latest entry that the logs no longer need.
         cuts: Arc<[Cut]>,
         /// Whether the checkpoint's only purpose was to keep the logs small.

@@ -39,10 +39,10 @@ impl CoreMessage {
     /// The approximate memory size of a message that came from another member; 0 for all others.
     pub fn peer_bytes(&self) -> usize {
         /// The size of a message without entries.
-        const BASE_BYTES: usize = 256;
+        const FIXED_BYTES: usize = 256;
         match &self.message {
-            Message::Peer { message, .. } => BASE_BYTES + message.entry_bytes(),
-            Message::Epoch(epoch::Message::Commit { .. }) => BASE_BYTES,
+            Message::Peer { message, .. } => FIXED_BYTES + message.entry_bytes(),
+            Message::Epoch(epoch::Message::Commit { .. }) => FIXED_BYTES,
             _ => 0,
         }
     }

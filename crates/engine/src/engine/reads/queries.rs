@@ -55,8 +55,11 @@ impl ShardsQueries {
         }
     }
 
-    pub fn base_changed(&mut self) {
-        self.digests.values_mut().flat_map(|it| &mut it.walks).for_each(HashWalk::base_changed);
+    pub fn checkpoint_changed(&mut self) {
+        self.digests
+            .values_mut()
+            .flat_map(|it| &mut it.walks)
+            .for_each(HashWalk::checkpoint_changed);
     }
 
     pub fn reply(

@@ -10,14 +10,14 @@ use super::*;
 fn switch_to_corrupt_checkpoint(node: &mut Node) {
     let id = node.send(0, Request::Checkpoint);
     node.settle();
-    let base = build_corrupt_checkpoint(node);
-    node.turn(0, vec![Input::Built(Some(base))]);
+    let checkpoint = build_corrupt_checkpoint(node);
+    node.turn(0, vec![Input::Built(Some(checkpoint))]);
     node.settle();
     assert!(node.replies.remove(&id).expect("a reply").is_ok());
 }
 
 /// Builds the requested checkpoint, and flips a bit in its first block.
-pub(super) fn build_corrupt_checkpoint(node: &mut Node) -> Arc<Base> {
+pub(super) fn build_corrupt_checkpoint(node: &mut Node) -> Arc<Checkpoint> {
     let build = node.build.take().expect("a requested build");
     build_checkpoint(&build, |bytes, rows| bytes[rows[0].offset as usize + 40] ^= 1)
 }
@@ -79,9 +79,9 @@ fn no_lease_is_revoked_while_its_keys_are_unknown() {
     before.put_leased(0, "a", "value", 7).expect("a put");
     before.send(0, Request::Checkpoint);
     before.settle();
-    let base = build_corrupt_checkpoint(&mut before);
+    let checkpoint = build_corrupt_checkpoint(&mut before);
 
-    let mut node = Node::start(2, 2, vec![Vec::new(); 2], Some(base));
+    let mut node = Node::start(2, 2, vec![Vec::new(); 2], Some(checkpoint));
     node.tick(100);
     assert_eq!(alarms(&mut node, AlarmAction::Get), 1, "startup has read the block");
     assert_eq!(alarms(&mut node, AlarmAction::Deactivate), 1);

@@ -13,15 +13,15 @@ use crate::request::{MemberChange, MemberError};
 pub(super) const LEADER: u64 = 2;
 
 /// A caught-up follower with the given checkpoint.
-pub(super) fn following(base: Option<Arc<Base>>) -> Node {
-    let mut node = starting(base);
+pub(super) fn following(checkpoint: Option<Arc<Checkpoint>>) -> Node {
+    let mut node = starting(checkpoint);
     node.receive_leader_frontier();
     node
 }
 
 /// The same member before it has heard from the leader.
-pub(super) fn starting(base: Option<Arc<Base>>) -> Node {
-    Node::start_among(three(), 1, 1, vec![Vec::new()], base)
+pub(super) fn starting(checkpoint: Option<Arc<Checkpoint>>) -> Node {
+    Node::start_among(three(), 1, 1, vec![Vec::new()], checkpoint)
 }
 
 pub(super) fn three() -> Configuration {
@@ -387,8 +387,8 @@ fn a_follower_with_a_corrupt_block_requests_a_peers_checkpoint() {
     before.put(0, "a", "value");
     before.send(0, Request::Checkpoint);
     before.settle();
-    let base = build_corrupt_checkpoint(&mut before);
-    let mut node = following(Some(base));
+    let checkpoint = build_corrupt_checkpoint(&mut before);
+    let mut node = following(Some(checkpoint));
     node.tick(100);
     assert_eq!(node.repairs, [LEADER]);
     let read = pb::RangeRequest { serializable: true, ..everything() };

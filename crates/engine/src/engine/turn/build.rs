@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cored_store::format_version::Release;
 use cored_store::mvcc::Layer;
-use cored_store::mvcc::base::{Base, Image, ValueSettings};
 use cored_store::mvcc::build::{Build, Sink};
+use cored_store::mvcc::checkpoint::{Checkpoint, Contents, ValueSettings};
 use cored_store::redo::{self, Control};
 use cored_store::types::{Position, Revision};
 
@@ -27,7 +27,7 @@ pub struct CheckpointBuild {
     /// The frozen layers of all shards.
     pub layers: Vec<Arc<Layer>>,
     /// The previous checkpoint.
-    pub base: Option<Arc<Base>>,
+    pub checkpoint: Option<Arc<Checkpoint>>,
 }
 
 impl CheckpointBuild {
@@ -44,19 +44,19 @@ impl CheckpointBuild {
 
     /// Writes the segments and blocks to `sink`, in a format that the cluster version allows. See
     /// [`Build`].
-    pub fn image<S: Sink>(
+    pub fn contents<S: Sink>(
         &self,
         sink: &mut S,
         settings: &ValueSettings,
         cleans: bool,
-    ) -> Result<Image, S::Error> {
+    ) -> Result<Contents, S::Error> {
         let layers: Vec<&Layer> = self.layers.iter().map(Arc::as_ref).collect();
         let has_segments = release_of(&self.control) >= Release::SEGMENTS;
-        let build = Build::new(self.base.as_deref(), &layers, self.compacted, settings);
+        let build = Build::new(self.checkpoint.as_deref(), &layers, self.compacted, settings);
         Build { has_segments, cleans, ..build }.run(sink)
     }
 
-    pub fn manifest(&self, number: u64, cluster: u64, member: u64, image: Image) -> Manifest {
+    pub fn manifest(&self, number: u64, cluster: u64, member: u64, contents: Contents) -> Manifest {
         Manifest {
             number,
             cluster,
@@ -66,7 +66,7 @@ impl CheckpointBuild {
             compacted: self.compacted,
             cuts: self.cuts.to_vec(),
             control: self.control.clone(),
-            image,
+            contents,
         }
     }
 }

@@ -3,7 +3,7 @@
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::ClusterVersion;
-use cored_store::mvcc::base::Corruption;
+use cored_store::mvcc::checkpoint::Corruption;
 use cored_store::types::{KeyRange, LaneId, Retention, Revision};
 
 use crate::request::Error;

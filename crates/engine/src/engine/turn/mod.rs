@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
-use cored_store::mvcc::base::Base;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::mvcc::{HeldValues, ReplacedLayers, ValueRead};
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, KeyRange, LaneId, Retention};
@@ -43,7 +43,7 @@ pub struct Setup {
     /// This core's recovered lanes, in ascending order.
     pub groups: Vec<(LaneId, RecoveredLane)>,
     /// The checkpoint that belongs to `start`.
-    pub base: Option<Arc<Base>>,
+    pub checkpoint: Option<Arc<Checkpoint>>,
     /// The size of the logs with records after that checkpoint, including padding.
     pub log_bytes: u64,
     /// The next checkpoint is due when the logs have grown by this many bytes.
@@ -110,7 +110,7 @@ pub enum Input {
     },
     /// To the coordinator: the checkpoint from [`Effects::build`] is durable, or `None` if the
     /// build failed.
-    Built(Option<Arc<Base>>),
+    Built(Option<Arc<Checkpoint>>),
     /// To the coordinator: the disk is full, or has space again.
     Full(bool),
     /// Stop accepting requests, and finish the pending ones.

@@ -1,6 +1,6 @@
 //! An in-memory sink, for tests and benchmarks.
 
-use super::super::base::ReadError;
+use super::super::checkpoint::ReadError;
 use super::Sink;
 
 /// A single in-memory file with the blocks and segments of one checkpoint.

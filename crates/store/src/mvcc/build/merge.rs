@@ -1,10 +1,12 @@
-//! Builds a member's checkpoint image by merging all shards' frozen layers into the old base. Only
-//! the base blocks that change are rewritten.
+//! Builds a member's checkpoint by merging all shards' frozen layers into the old one. Only
+//! the blocks that change are rewritten.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
-use super::super::base::{Base, BlockRef, Image, ReadError, SegmentRef, ValueSettings};
+use super::super::checkpoint::{
+    BlockRef, Checkpoint, Contents, ReadError, SegmentRef, ValueSettings,
+};
 use super::super::layer::Layer;
 use super::super::version::VersionRef;
 use super::segments::{NewPlaces, SegmentWriter};
@@ -36,9 +38,9 @@ impl SortedVersions for Layer {
 }
 
 /// The input of a build. The layers must have disjoint keys, and their versions must be newer than
-/// the base's.
+/// the previous checkpoint's.
 pub struct Build<'a, L: ?Sized = Layer> {
-    pub base: Option<&'a Base>,
+    pub previous: Option<&'a Checkpoint>,
     pub layers: &'a [&'a L],
     /// The garbage of a compaction at this revision is dropped.
     pub compacted: Revision,
@@ -50,7 +52,7 @@ pub struct Build<'a, L: ?Sized = Layer> {
     pub sizes: BlockSizes,
 }
 
-/// What a build does to the values of the old base.
+/// What a build does to the values of the old checkpoint.
 struct Moves {
     /// The IDs of the segments whose values move.
     emptied: BTreeSet<u32>,
@@ -62,18 +64,18 @@ struct Moves {
 impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
     /// A build in the latest format, with the default sizes.
     pub fn new(
-        base: Option<&'a Base>,
+        previous: Option<&'a Checkpoint>,
         layers: &'a [&'a L],
         compacted: Revision,
         settings: &'a ValueSettings,
     ) -> Build<'a, L> {
         let sizes = BlockSizes::default();
-        Build { base, layers, compacted, settings, has_segments: true, cleans: true, sizes }
+        Build { previous, layers, compacted, settings, has_segments: true, cleans: true, sizes }
     }
 
-    /// Writes the new segments and blocks, and returns the whole image.
+    /// Writes the new segments and blocks, and returns the new checkpoint's contents.
     ///
-    /// A base block is reused if it has no garbage, no layer has a key in its range, and neither it
+    /// An old block is reused if it has no garbage, no layer has a key in its range, and neither it
     /// nor its values move. The exception is a block that follows an undersized one: the two are
     /// merged. If a key that spans several blocks gets new versions, only its last block is
     /// rewritten.
@@ -81,31 +83,31 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
     /// # Errors
     /// Sink errors, and [`ReadError`] if data that must be rewritten is corrupt. What was stored so
     /// far is then unusable.
-    pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Image, S::Error> {
-        let mut writer = SegmentWriter::new(sink, self.settings, self.base);
+    pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Contents, S::Error> {
+        let mut writer = SegmentWriter::new(sink, self.settings, self.previous);
         let new_bytes = if self.has_segments { self.write_values(&mut writer)? } else { 0 };
         let (mut files, mut emptied) = (BTreeSet::new(), BTreeSet::new());
-        if let Some(base) = self.base {
-            files = match base.image().segments.is_some() == self.has_segments {
+        if let Some(checkpoint) = self.previous {
+            files = match checkpoint.contents().segments.is_some() == self.has_segments {
                 // Blocks could not be moved, and their values not be found.
-                true if base.bad_block().is_some() => BTreeSet::new(),
-                true => base.files_to_empty(new_bytes, self.cleans),
-                false => base.files().keys().copied().collect(),
+                true if checkpoint.bad_block().is_some() => BTreeSet::new(),
+                true => checkpoint.files_to_empty(new_bytes, self.cleans),
+                false => checkpoint.files().keys().copied().collect(),
             };
-            let segments = base.segments().iter().filter(|(_, it)| files.contains(&it.file));
+            let segments = checkpoint.segments().iter().filter(|(_, it)| files.contains(&it.file));
             emptied = segments.map(|(id, _)| *id).collect();
             if self.has_segments {
-                writer.move_values(base, |id| emptied.contains(&id), self.compacted)?;
+                writer.move_values(checkpoint, |id| emptied.contains(&id), self.compacted)?;
             }
         }
         let (written, places) = writer.finish()?;
         let mut builder = Builder::with_sizes(sink, self.compacted, self.sizes);
-        builder.reader = self.base.filter(|_| !self.has_segments).map(Base::reader);
+        builder.reader = self.previous.filter(|_| !self.has_segments).map(Checkpoint::reader);
         let moves = Moves { emptied, places, used: BTreeSet::new() };
         let mut merge =
             BlockMerge { build: self, builder, layers: SortedMerge::new(self.layers), moves };
-        if let Some(base) = self.base {
-            merge.add_base(base, |row| files.contains(&row.file_id()))?;
+        if let Some(checkpoint) = self.previous {
+            merge.add_checkpoint(checkpoint, |row| files.contains(&row.file_id()))?;
         }
         let mut versions = Vec::new();
         while let Some(key) = merge.layers.next(&mut versions) {
@@ -113,11 +115,11 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         }
         let is_used = |row: &SegmentRef| {
             merge.moves.used.contains(&row.id)
-                || self.base.is_some_and(|it| it.bad_block().is_some())
+                || self.previous.is_some_and(|it| it.bad_block().is_some())
         };
-        let old = self.base.map_or(&[][..], |base| base.image().segments());
+        let old = self.previous.map_or(&[][..], |checkpoint| checkpoint.contents().segments());
         let segments = old.iter().copied().chain(written).filter(is_used).collect();
-        Ok(Image { segments: self.has_segments.then_some(segments), ..merge.builder.finish()? })
+        Ok(Contents { segments: self.has_segments.then_some(segments), ..merge.builder.finish()? })
     }
 
     /// Writes the layers' large values in revision order, and returns their size.
@@ -140,7 +142,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
     }
 }
 
-/// Merges the layers with the blocks of the base.
+/// Merges the layers with the blocks of the checkpoint.
 struct BlockMerge<'a, 's, L: ?Sized, S> {
     build: &'s Build<'a, L>,
     builder: Builder<'s, S>,
@@ -149,12 +151,12 @@ struct BlockMerge<'a, 's, L: ?Sized, S> {
 }
 
 impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
-    fn add_base(
+    fn add_checkpoint(
         &mut self,
-        base: &'a Base,
+        checkpoint: &'a Checkpoint,
         must_move: impl Fn(&BlockRef) -> bool,
     ) -> Result<(), S::Error> {
-        let (rows, mut next) = (base.blocks(), 0);
+        let (rows, mut next) = (checkpoint.blocks(), 0);
         while next < rows.len() {
             // Handle the blocks of a multi-block key together.
             let last = next + rows[next..].iter().take_while(|row| row.keys == 0).count();
@@ -164,18 +166,18 @@ impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
             let is_outdated = (next..=last).any(|number| {
                 rows[number].garbage_from <= self.build.compacted
                     || must_move(&rows[number])
-                    || base.segments_of(number).any(|id| self.moves.emptied.contains(&id))
+                    || checkpoint.segments_of(number).any(|id| self.moves.emptied.contains(&id))
             });
             let is_rewritten = changes || is_outdated || self.builder.is_small();
             // A key's full history may be far larger than its last block.
             let reused = if is_outdated { next } else { last + usize::from(!is_rewritten) };
             for number in next..reused {
-                self.moves.used.extend(base.segments_of(number));
+                self.moves.used.extend(checkpoint.segments_of(number));
             }
             if is_rewritten {
                 let start = rows[next].first_key.to_vec();
                 self.rewrite(
-                    base,
+                    checkpoint,
                     &KeyRange { start, end: until.map(<[u8]>::to_vec) },
                     is_outdated,
                 )?;
@@ -187,15 +189,15 @@ impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
         Ok(())
     }
 
-    /// Adds the base's keys in `range`, merged with the layers' keys up to the end of the range. A
-    /// multi-block key is copied in full only if it `is_outdated`.
+    /// Adds the checkpoint's keys in `range`, merged with the layers' keys up to the end of the
+    /// range. A multi-block key is copied in full only if it `is_outdated`.
     fn rewrite(
         &mut self,
-        base: &'a Base,
+        checkpoint: &'a Checkpoint,
         range: &KeyRange,
         is_outdated: bool,
     ) -> Result<(), S::Error> {
-        let mut cursor = base.cursor(range);
+        let mut cursor = checkpoint.cursor(range);
         let mut versions: Vec<VersionRef<'a>> = Vec::new();
         loop {
             let below = cursor.peek().map_err(ReadError::from)?.map(|below| (below.key(), below));
@@ -224,7 +226,7 @@ impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
             }
             self.add(key, &mut versions)?;
             // Old values are rarely read, so they should not wait in the cache to be evicted.
-            replaced.iter().for_each(|value| base.cache().remove(value));
+            replaced.iter().for_each(|value| checkpoint.cache().remove(value));
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::base::{Base, FileId, ReadError, SegmentRef, ValueSettings};
+use super::super::checkpoint::{Checkpoint, FileId, ReadError, SegmentRef, ValueSettings};
 use super::super::value::{PLACE_BYTES, Place, StoredValue, Value};
 use super::super::version::{VersionId, VersionRef};
 use super::{Sink, is_garbage};
@@ -29,7 +29,7 @@ const CLEANED_SEGMENTS_MIN: u64 = 4;
 /// smallest are merged.
 const SMALL_FILES_MAX: usize = 32;
 
-impl Base {
+impl Checkpoint {
     /// The size of the segments, and of the live values in them.
     pub fn segment_bytes(&self) -> (u64, u64) {
         let segments = self.segments().values().filter(|it| it.file.segment.is_some());
@@ -107,8 +107,12 @@ impl NewPlaces {
 }
 
 impl<'a, S: Sink> SegmentWriter<'a, S> {
-    pub(super) fn new(sink: &'a mut S, settings: &'a ValueSettings, base: Option<&Base>) -> Self {
-        let last = base.and_then(|base| base.segments().keys().next_back());
+    pub(super) fn new(
+        sink: &'a mut S,
+        settings: &'a ValueSettings,
+        checkpoint: Option<&Checkpoint>,
+    ) -> Self {
+        let last = checkpoint.and_then(|checkpoint| checkpoint.segments().keys().next_back());
         let id = last.map_or(1, |last| last + 1);
         let open = SegmentRef { id, file: 0, offset: 0, len: 0, crc: 0 };
         SegmentWriter { sink, settings, open, written: Vec::new(), places: Vec::new() }
@@ -128,17 +132,17 @@ impl<'a, S: Sink> SegmentWriter<'a, S> {
         self.append(id, place, bytes)
     }
 
-    /// Copies the values that survive `compacted` out of the segments of `base` that `is_emptied`
-    /// selects. A corrupt value keeps its place, so that it cannot keep a member from creating
-    /// checkpoints.
+    /// Copies the values that survive `compacted` out of the segments of `checkpoint` that
+    /// `is_emptied` selects. A corrupt value keeps its place, so that it cannot keep a member from
+    /// creating checkpoints.
     pub(super) fn move_values(
         &mut self,
-        base: &Base,
+        checkpoint: &Checkpoint,
         is_emptied: impl Fn(u32) -> bool,
         compacted: Revision,
     ) -> Result<(), S::Error> {
         let mut values = Vec::new();
-        base.visit_stored(is_emptied, |version, value, next| {
+        checkpoint.visit_stored(is_emptied, |version, value, next| {
             values.extend((!is_garbage(&version, next.as_ref(), compacted)).then_some(value));
         });
         values.sort_unstable();
@@ -146,13 +150,13 @@ impl<'a, S: Sink> SegmentWriter<'a, S> {
         if !values.is_empty() && self.open.len >= self.settings.segment_bytes / 4 {
             self.end_segment()?;
         }
-        let mut reader = base.reader();
+        let mut reader = checkpoint.reader();
         for value in values {
             let place =
                 Place { segment: self.open.id, offset: self.open.len.into(), ..value.place };
             match reader.read(&value) {
                 Ok(bytes) => self.append(value.version, place, &bytes)?,
-                Err(ReadError::Corrupt(_)) if base.image().segments.is_some() => {}
+                Err(ReadError::Corrupt(_)) if checkpoint.contents().segments.is_some() => {}
                 Err(error) => return Err(error.into()),
             }
         }

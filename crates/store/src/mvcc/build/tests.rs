@@ -5,8 +5,8 @@ use cored_random::Random;
 use super::MemorySink;
 use super::*;
 use crate::mvcc::Store;
-use crate::mvcc::base::{Base, CorruptionKind, ValueSettings};
-use crate::mvcc::tests::Images;
+use crate::mvcc::checkpoint::{Checkpoint, CorruptionKind, ValueSettings};
+use crate::mvcc::tests::Checkpoints;
 use crate::types::{KeyRange, LeaseId};
 
 fn version<'a>(key: &'a [u8], modified: i64, sub: u32, value: Option<&'a [u8]>) -> VersionRef<'a> {
@@ -46,44 +46,47 @@ fn store(numbers: impl IntoIterator<Item = usize>, len: usize, at: i64) -> Store
     store
 }
 
-/// Images whose blocks hold all values, and move only if they change.
-fn inline_images(sizes: BlockSizes) -> Images {
-    let mut images = Images::of(sizes);
-    (images.settings.inline_bytes, images.cleans) = (usize::MAX, false);
-    images
+/// Checkpoints whose blocks hold all values, and move only if they change.
+fn inline_checkpoints(sizes: BlockSizes) -> Checkpoints {
+    let mut checkpoints = Checkpoints::of(sizes);
+    (checkpoints.settings.inline_bytes, checkpoints.cleans) = (usize::MAX, false);
+    checkpoints
 }
 
-fn small(base: &Base) -> usize {
-    base.blocks().iter().filter(|row| (row.len as usize) < BLOCK_BYTES / 4).count()
+fn small(checkpoint: &Checkpoint) -> usize {
+    checkpoint.blocks().iter().filter(|row| (row.len as usize) < BLOCK_BYTES / 4).count()
 }
 
 #[test]
 fn block_sizes_stay_uniform_across_checkpoints() {
-    let mut images = inline_images(BlockSizes::default());
+    let mut checkpoints = inline_checkpoints(BlockSizes::default());
     let mut at = 2;
-    let mut write = |images: &mut Images, numbers: Vec<usize>, len: usize| {
+    let mut write = |checkpoints: &mut Checkpoints, numbers: Vec<usize>, len: usize| {
         let layer = store(numbers.iter().copied(), len, at);
         at += numbers.len() as i64;
-        images.build(Revision(at), &[&layer.active], Revision(at))
+        checkpoints.build(Revision(at), &[&layer.active], Revision(at))
     };
-    let base = write(&mut images, (0..40_000).map(|n| n * 10).collect(), 256);
-    assert!(base.blocks().len() > 30);
-    assert!(base.blocks().iter().all(|row| row.len as usize <= BLOCK_BYTES + BLOCK_BYTES / 4));
-    assert_eq!(small(&base), 0);
+    let checkpoint = write(&mut checkpoints, (0..40_000).map(|n| n * 10).collect(), 256);
+    assert!(checkpoint.blocks().len() > 30);
+    assert!(
+        checkpoint.blocks().iter().all(|row| row.len as usize <= BLOCK_BYTES + BLOCK_BYTES / 4)
+    );
+    assert_eq!(small(&checkpoint), 0);
     // New keys between, after and before the others.
     for round in 1..8 {
-        let base = write(&mut images, (0..1_000).map(|n| n * 13 + round).collect(), 100);
-        assert_eq!(small(&base), 0);
-        let base = write(&mut images, (0..50).map(|n| 400_000 + round * 100 + n).collect(), 256);
-        assert_eq!(small(&base), 0);
+        let checkpoint = write(&mut checkpoints, (0..1_000).map(|n| n * 13 + round).collect(), 100);
+        assert_eq!(small(&checkpoint), 0);
+        let checkpoint =
+            write(&mut checkpoints, (0..50).map(|n| 400_000 + round * 100 + n).collect(), 256);
+        assert_eq!(small(&checkpoint), 0);
     }
     // A block that shrinks is merged with the next one, even though that is unchanged.
     let mut layer = Store::new();
-    let rows = images.base().expect("built").blocks().to_vec();
+    let rows = checkpoints.checkpoint().expect("built").blocks().to_vec();
     let range =
         KeyRange { start: rows[5].first_key.to_vec(), end: Some(rows[6].first_key.to_vec()) };
-    let base = images.base().expect("built").clone();
-    let mut cursor = base.cursor(&range);
+    let checkpoint = checkpoints.checkpoint().expect("built").clone();
+    let mut cursor = checkpoint.cursor(&range);
     let mut left = 3;
     while let Some(key) = cursor.peek().expect("intact") {
         if left == 0 {
@@ -94,22 +97,22 @@ fn block_sizes_stay_uniform_across_checkpoints() {
         }
         cursor.advance();
     }
-    let base = images.build(Revision(at), &[&layer.active], Revision(at));
-    assert_eq!(small(&base), 0);
-    assert_eq!(base.blocks().len(), rows.len() - 1);
-    let reused = base.blocks().iter().filter(|row| rows.contains(row)).count();
+    let checkpoint = checkpoints.build(Revision(at), &[&layer.active], Revision(at));
+    assert_eq!(small(&checkpoint), 0);
+    assert_eq!(checkpoint.blocks().len(), rows.len() - 1);
+    let reused = checkpoint.blocks().iter().filter(|row| rows.contains(row)).count();
     assert_eq!(reused, rows.len() - 2);
 }
 
 #[test]
 fn a_new_version_rewrites_only_the_last_block_of_its_key() {
-    let mut images = Images::of(BlockSizes { block: 2 << 10, part: 1 << 10 });
+    let mut checkpoints = Checkpoints::of(BlockSizes { block: 2 << 10, part: 1 << 10 });
     let mut write = |from: i64, to, compacted| {
         let mut store = Store::new();
         for at in from..to {
             store.put((Revision(at), 0), b"key", &[1; 100], LeaseId::NONE);
         }
-        images.build(Revision(to), &[&store.active], Revision(compacted)).blocks().to_vec()
+        checkpoints.build(Revision(to), &[&store.active], Revision(compacted)).blocks().to_vec()
     };
     let before = write(2, 100, 0);
     assert!(before.len() > 10);
@@ -127,16 +130,19 @@ fn large_values_get_oversized_blocks() {
         let key = format!("key-{n:04}");
         store.put((Revision(n + 2), 0), key.as_bytes(), &vec![1; len], LeaseId::NONE);
     }
-    let base =
-        inline_images(BlockSizes::default()).build(Revision(42), &[&store.active], Revision::ZERO);
+    let checkpoint = inline_checkpoints(BlockSizes::default()).build(
+        Revision(42),
+        &[&store.active],
+        Revision::ZERO,
+    );
     // Each large key is in a block with the small one before it. The last small key has its own
     // block.
-    assert_eq!((base.blocks().len(), base.versions()), (21, 40));
-    assert_eq!(base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!((checkpoint.blocks().len(), checkpoint.versions()), (21, 40));
+    assert_eq!(checkpoint.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
-fn an_image_has_little_space_overhead() {
+fn a_checkpoint_has_little_space_overhead() {
     let mut store = Store::new();
     for n in 0..20_000_u64 {
         let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
@@ -199,21 +205,22 @@ fn a_sink_error_fails_the_build() {
 
 #[test]
 fn a_corrupt_block_fails_only_builds_that_rewrite_it() {
-    let mut images = Images::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, 0);
-    let intact = images.build(Revision(101), &[&store(0..100, 256, 2).active], Revision::ZERO);
+    let mut checkpoints =
+        Checkpoints::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, 0);
+    let intact = checkpoints.build(Revision(101), &[&store(0..100, 256, 2).active], Revision::ZERO);
     let row = &intact.blocks()[1];
-    images.disk.flip_bit(row.file_id(), row.offset + 9);
-    let base = images.reopen();
+    checkpoints.disk.flip_bit(row.file_id(), row.offset + 9);
+    let checkpoint = checkpoints.reopen();
     let build = |key| {
         let store = store([key], 256, 200);
         let layers = [&store.active];
-        let build = Build::new(Some(&base), &layers, Revision::ZERO, &images.settings);
-        Build { sizes: images.sizes, ..build }.run(&mut MemorySink::new(2))
+        let build = Build::new(Some(&checkpoint), &layers, Revision::ZERO, &checkpoints.settings);
+        Build { sizes: checkpoints.sizes, ..build }.run(&mut MemorySink::new(2))
     };
 
     let made = build(0).expect("block 1 is not read");
     assert_eq!(made.blocks[1], *row);
-    assert!(made.segments().starts_with(intact.image().segments()), "its values are kept");
+    assert!(made.segments().starts_with(intact.contents().segments()), "its values are kept");
     let failed = build(intact.blocks()[0].keys as usize);
     let Err(ReadError::Corrupt(corrupt)) = failed else { panic!("{failed:?}") };
     assert_eq!(corrupt, row.corruption(CorruptionKind::Checksum));

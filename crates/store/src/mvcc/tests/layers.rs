@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::super::layer::Layer;
 use super::super::{HashWalk, Store};
-use super::Images;
+use super::Checkpoints;
 use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
 use crate::redo::Change;
 use crate::tenants::{Kind, Limit, MeterTable, Table, Tenants};
@@ -98,19 +98,19 @@ fn freezing_below_the_collection_bound_panics() {
 }
 
 /// `frozen_at_5` after its checkpoint.
-fn based_at_5() -> Store {
+fn checkpointed_at_5() -> Store {
     let mut store = frozen_at_5();
     let frozen = store.frozen().expect("frozen").clone();
-    let base = Images::default().build(Revision(5), &[&*frozen], Revision::ZERO);
-    assert!(Arc::ptr_eq(&store.swap(base).layer, &frozen));
+    let checkpoint = Checkpoints::default().build(Revision(5), &[&*frozen], Revision::ZERO);
+    assert!(Arc::ptr_eq(&store.swap(checkpoint).layer, &frozen));
     assert!(store.frozen().is_none());
     store
 }
 
 #[test]
 fn a_checkpoint_does_not_change_read_results() {
-    let (before, mut after) = (frozen_at_5(), based_at_5());
-    assert_eq!(after.versions(), 3, "the others moved to the base");
+    let (before, mut after) = (frozen_at_5(), checkpointed_at_5());
+    assert_eq!(after.versions(), 3, "the others moved to the checkpoint");
     let all = KeyRange::all();
     for at in 2..9 {
         assert_eq!(scan(&after, &all, Some(at)), scan(&before, &all, Some(at)));
@@ -123,19 +123,19 @@ fn a_checkpoint_does_not_change_read_results() {
     assert_eq!(scan(&after, &all, Some(8)), "a=3 2/7/3");
 }
 
-/// A store with only the base of `based_at_5`, whose block is corrupt.
-fn with_corrupt_base() -> Store {
-    let (mut images, mut store) = (Images::default(), Store::new());
+/// A store with only the checkpoint of `checkpointed_at_5`, whose block is corrupt.
+fn with_corrupt_checkpoint() -> Store {
+    let (mut checkpoints, mut store) = (Checkpoints::default(), Store::new());
     let frozen = frozen_at_5().frozen().expect("frozen").clone();
-    let base = images.build(Revision(5), &[&*frozen], Revision::ZERO);
-    images.disk.flip_bit(base.blocks()[0].file_id(), 0);
-    store.set_base(images.reopen());
+    let checkpoint = checkpoints.build(Revision(5), &[&*frozen], Revision::ZERO);
+    checkpoints.disk.flip_bit(checkpoint.blocks()[0].file_id(), 0);
+    store.set_checkpoint(checkpoints.reopen());
     store
 }
 
 #[test]
-fn replay_does_not_read_the_base() {
-    let mut unread = with_corrupt_base();
+fn replay_does_not_read_the_checkpoint() {
+    let mut unread = with_corrupt_checkpoint();
     for (at, version) in [(6, 2), (7, 3)] {
         let (value, create, lease) = (bytes::Bytes::new(), Revision(2), LeaseId::NONE);
         let change = Change::Put { value, create, version, lease };
@@ -147,8 +147,9 @@ fn replay_does_not_read_the_base() {
 
 #[test]
 fn a_corrupt_block_reads_as_empty_and_records_a_fault() {
-    // The base's own tests cover the kinds of corruption. This one checks what the store returns.
-    let mut corrupt = with_corrupt_base();
+    // The checkpoint's own tests cover the kinds of corruption. This one checks what the store
+    // returns.
+    let mut corrupt = with_corrupt_checkpoint();
     assert!(corrupt.has_bad_block());
     assert_eq!(corrupt.bad_reads(), 0, "nothing was read yet");
     assert!(corrupt.touch(&range("a", "b")).is_err());
@@ -161,8 +162,8 @@ fn a_corrupt_block_reads_as_empty_and_records_a_fault() {
 }
 
 #[test]
-fn a_store_reads_only_owned_keys_from_the_base() {
-    let mut store = based_at_5();
+fn a_store_reads_only_owned_keys_from_the_checkpoint() {
+    let mut store = checkpointed_at_5();
     store.own(vec![range("b", "c"), range("c", "d")]);
     store.drop_above(Revision(5));
     assert_eq!(scan(&store, &KeyRange::all(), Some(4)), "b=1 3/3/1, c=1 4/4/1");
@@ -182,23 +183,24 @@ fn a_prefix_is_recounted_after_each_checkpoint_during_a_range_move() {
     let tenants = Tenants::new(&table, &MeterTable::default(), []);
     to.set_tenants(&tenants);
     to.own(vec![range("b", "c")]);
-    drop(to.swap(Images::default().build::<Layer>(Revision(1), &[], Revision::ZERO)));
+    drop(to.swap(Checkpoints::default().build::<Layer>(Revision(1), &[], Revision::ZERO)));
     assert!(!to.count_prefixes(usize::MAX));
     to.freeze(Revision(5));
-    let base = Images::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
-    drop(to.swap(base));
+    let checkpoint =
+        Checkpoints::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
+    drop(to.swap(checkpoint));
     assert!(!to.count_prefixes(usize::MAX));
     assert_eq!(tenants.report()[0].used, 1);
 }
 
 #[test]
 fn swap_returns_the_replaced_layers() {
-    let mut store = based_at_5();
-    let before = Arc::downgrade(store.base().expect("a base"));
+    let mut store = checkpointed_at_5();
+    let before = Arc::downgrade(store.checkpoint().expect("a checkpoint"));
     store.freeze(Revision(5));
     let frozen = store.frozen().expect("frozen").clone();
-    let base = Images::default().build(Revision(5), &[&*frozen], Revision::ZERO);
-    let replaced = store.swap(base);
+    let checkpoint = Checkpoints::default().build(Revision(5), &[&*frozen], Revision::ZERO);
+    let replaced = store.swap(checkpoint);
     assert!(Arc::ptr_eq(&replaced.layer, &frozen));
     assert_eq!(before.strong_count(), 1, "the caller holds the last reference");
     drop(replaced);
@@ -233,9 +235,10 @@ fn swap_returns_the_layers_of_other_stores() {
     let (mut from, mut to) = (frozen_at_5(), empty_frozen_at(5));
     hand_over(&mut from, &mut to, &range("b", "c"));
     let layer = Arc::downgrade(from.frozen().expect("frozen"));
-    let base = Images::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
-    drop(from.swap(Arc::clone(&base)));
-    let replaced = to.swap(base);
+    let checkpoint =
+        Checkpoints::default().build(Revision(5), &[&**from.frozen().unwrap()], Revision::ZERO);
+    drop(from.swap(Arc::clone(&checkpoint)));
+    let replaced = to.swap(checkpoint);
     assert_eq!(layer.strong_count(), 1, "the caller holds the last reference");
     drop(replaced);
     assert_eq!(layer.strong_count(), 0);
@@ -273,7 +276,7 @@ fn a_move_from_a_frozen_to_an_unfrozen_store_panics() {
 }
 
 #[test]
-fn garbage_in_the_base_does_not_count_as_in_use() {
+fn garbage_in_the_checkpoint_does_not_count_as_in_use() {
     let mut store = Store::new();
     for at in 2..12 {
         store.put((Revision(at), 0), b"a", &[0; 99], NONE);
@@ -281,7 +284,7 @@ fn garbage_in_the_base_does_not_count_as_in_use() {
     }
     store.freeze(Revision(11));
     let frozen = store.frozen().expect("frozen").clone();
-    store.swap(Images::default().build(Revision(11), &[&*frozen], Revision::ZERO));
+    store.swap(Checkpoints::default().build(Revision(11), &[&*frozen], Revision::ZERO));
     assert_eq!(store.bytes_in_use(), 2_000);
     collect_all(&mut store, 11);
     assert_eq!(store.bytes_in_use(), 200);
@@ -302,7 +305,7 @@ fn highest_covers_keys_acquired_through_the_checkpoint() {
     let mut store = Store::new();
     store.own(Vec::new());
     store.freeze(Revision(11));
-    store.swap(Images::default().build(Revision(11), &[&*frozen], Revision::ZERO));
+    store.swap(Checkpoints::default().build(Revision(11), &[&*frozen], Revision::ZERO));
     store.own(vec![KeyRange::all()]);
     assert_eq!(store.highest(), Revision(11), "a watcher gets all events up to here");
 }

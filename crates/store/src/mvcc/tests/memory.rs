@@ -1,4 +1,4 @@
-//! Builds checkpoint images in memory for tests.
+//! Builds checkpoints in memory for tests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,80 +9,88 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use cored_random::Random;
 
-use crate::mvcc::base::{Base, BaseLoader, FileId, Image, ReadError, Source, ValueSettings};
 use crate::mvcc::build::{BlockSizes, Build, Sink, SortedVersions};
+use crate::mvcc::checkpoint::{
+    Checkpoint, CheckpointLoader, Contents, FileId, ReadError, Source, ValueSettings,
+};
 use crate::types::Revision;
 
-/// The latest image with its files, and the options for the next build.
-pub(in crate::mvcc) struct Images {
+/// The latest checkpoint with its files, and the options for the next build.
+pub(in crate::mvcc) struct Checkpoints {
     pub sizes: BlockSizes,
     pub settings: ValueSettings,
     pub has_segments: bool,
     pub cleans: bool,
     pub disk: Disk,
-    base: Option<Arc<Base>>,
+    checkpoint: Option<Arc<Checkpoint>>,
 }
 
-impl Default for Images {
-    fn default() -> Images {
-        Images::of(BlockSizes::default())
+impl Default for Checkpoints {
+    fn default() -> Checkpoints {
+        Checkpoints::of(BlockSizes::default())
     }
 }
 
-impl Images {
-    pub fn of(sizes: BlockSizes) -> Images {
+impl Checkpoints {
+    pub fn of(sizes: BlockSizes) -> Checkpoints {
         let (settings, disk) = (ValueSettings::default(), Disk::default());
-        Images { sizes, settings, has_segments: true, cleans: true, disk, base: None }
+        Checkpoints { sizes, settings, has_segments: true, cleans: true, disk, checkpoint: None }
     }
 
-    /// Images that store values above 20 bytes in segments of 1,000 bytes.
-    pub fn with_small_segments(sizes: BlockSizes, cache_bytes: u64) -> Images {
+    /// Checkpoints that store values above 20 bytes in segments of 1,000 bytes.
+    pub fn with_small_segments(sizes: BlockSizes, cache_bytes: u64) -> Checkpoints {
         let settings = ValueSettings::new(cache_bytes);
         let settings = ValueSettings { inline_bytes: 20, segment_bytes: 1_000, ..settings };
-        Images { settings, ..Images::of(sizes) }
+        Checkpoints { settings, ..Checkpoints::of(sizes) }
     }
 
-    /// Sometimes changes the format, disables cleaning, or reopens the base.
+    /// Sometimes changes the format, disables cleaning, or reopens the checkpoint.
     pub fn vary(&mut self, random: &mut Random) {
         self.has_segments ^= random.percent(if self.has_segments { 10 } else { 30 });
         self.cleans = random.percent(80);
-        if self.base.is_some() && random.percent(20) {
+        if self.checkpoint.is_some() && random.percent(20) {
             self.reopen();
         }
     }
 
-    pub fn base(&self) -> Option<&Arc<Base>> {
-        self.base.as_ref()
+    pub fn checkpoint(&self) -> Option<&Arc<Checkpoint>> {
+        self.checkpoint.as_ref()
     }
 
-    /// Builds the image at revision `at` from `layers` and the previous image, and deletes the
-    /// files that it does not use.
+    /// Builds the checkpoint at revision `at` from `layers` and the previous checkpoint, and
+    /// deletes the files that it does not use.
     pub fn build<L: SortedVersions + ?Sized>(
         &mut self,
         at: Revision,
         layers: &[&L],
         compacted: Revision,
-    ) -> Arc<Base> {
-        let Images { sizes, has_segments, cleans, .. } = *self;
-        let build = Build::new(self.base.as_deref(), layers, compacted, &self.settings);
+    ) -> Arc<Checkpoint> {
+        let Checkpoints { sizes, has_segments, cleans, .. } = *self;
+        let build = Build::new(self.checkpoint.as_deref(), layers, compacted, &self.settings);
         self.disk.checkpoint += 1;
-        let image = Build { sizes, has_segments, cleans, ..build }.run(&mut self.disk);
-        let image = image.expect("the data to rewrite is intact");
-        self.disk.files.retain(|id, _| image.files().any(|used| used == *id));
-        self.open(at, image)
+        let contents = Build { sizes, has_segments, cleans, ..build }.run(&mut self.disk);
+        let contents = contents.expect("the data to rewrite is intact");
+        self.disk.files.retain(|id, _| contents.files().any(|used| used == *id));
+        self.open(at, contents)
     }
 
-    /// Loads the latest image as after a restart.
-    pub fn reopen(&mut self) -> Arc<Base> {
-        let base = self.base.take().expect("built");
-        self.open(base.at(), base.image().clone())
+    /// Loads the latest checkpoint as after a restart.
+    pub fn reopen(&mut self) -> Arc<Checkpoint> {
+        let checkpoint = self.checkpoint.take().expect("built");
+        self.open(checkpoint.at(), checkpoint.contents().clone())
     }
 
-    fn open(&mut self, at: Revision, image: Image) -> Arc<Base> {
+    fn open(&mut self, at: Revision, contents: Contents) -> Arc<Checkpoint> {
         let open = |id| Ok(Arc::clone(&self.disk.files[&id]) as Arc<dyn Source>);
-        let loader = BaseLoader::new(at, image, (&self.settings, self.base.as_deref()), &open);
-        let base = loader.and_then(BaseLoader::finish).expect("the builder's rows are valid");
-        Arc::clone(self.base.insert(Arc::new(base)))
+        let loader = CheckpointLoader::new(
+            at,
+            contents,
+            (&self.settings, self.checkpoint.as_deref()),
+            &open,
+        );
+        let checkpoint =
+            loader.and_then(CheckpointLoader::finish).expect("the builder's rows are valid");
+        Arc::clone(self.checkpoint.insert(Arc::new(checkpoint)))
     }
 }
 

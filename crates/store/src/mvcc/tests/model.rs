@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::super::build::BlockSizes;
 use super::super::{HashWalk, Store, VersionId, VersionRef};
-use super::{Images, Row, read_missing, row};
+use super::{Checkpoints, Row, read_missing, row};
 use crate::redo::Change;
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -87,8 +87,8 @@ impl Model {
 }
 
 /// Every other seed has a cache.
-fn images(seed: u64) -> Images {
-    Images::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, seed % 2 * 8_000)
+fn checkpoints(seed: u64) -> Checkpoints {
+    Checkpoints::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, seed % 2 * 8_000)
 }
 
 struct World {
@@ -100,8 +100,8 @@ struct World {
     value_max: usize,
     /// The revision of the last freeze. Versions up to it are immutable.
     floor: Revision,
-    checkpoints: usize,
-    images: Images,
+    swaps: usize,
+    checkpoints: Checkpoints,
     /// The range and the revision of a list that is being read in pages.
     list: (KeyRange, Revision),
 }
@@ -116,8 +116,8 @@ impl World {
             keys,
             value_max,
             floor: Revision::ZERO,
-            checkpoints: 0,
-            images: images(seed),
+            swaps: 0,
+            checkpoints: checkpoints(seed),
             list: (KeyRange::all(), Revision::FIRST),
         }
     }
@@ -230,7 +230,7 @@ impl World {
         assert!(self.store.highest() <= through);
     }
 
-    /// Freezes the active layer, or, if one is frozen, swaps in a new base.
+    /// Freezes the active layer, or, if one is frozen, swaps in a new checkpoint.
     fn checkpoint(&mut self) {
         let Some(frozen) = self.store.frozen().cloned() else {
             let at = self.readable().max(self.floor).max(self.store.collected());
@@ -239,20 +239,20 @@ impl World {
             return;
         };
         let compacted = self.model.compacted.min(self.floor);
-        self.images.vary(&mut self.random);
-        let base = self.images.build(self.floor, &[&*frozen], compacted);
-        let layer = self.store.swap(base).layer;
+        self.checkpoints.vary(&mut self.random);
+        let checkpoint = self.checkpoints.build(self.floor, &[&*frozen], compacted);
+        let layer = self.store.swap(checkpoint).layer;
         assert!(Arc::ptr_eq(&layer, &frozen));
-        self.checkpoints += 1;
+        self.swaps += 1;
     }
 
-    /// Rebuilds the store from the latest base by replaying all later versions.
+    /// Rebuilds the store from the latest checkpoint by replaying all later versions.
     fn restart(&mut self) {
-        let base = self.store.base().cloned();
-        self.floor = base.as_ref().map_or(Revision::ZERO, |base| base.at());
+        let checkpoint = self.store.checkpoint().cloned();
+        self.floor = checkpoint.as_ref().map_or(Revision::ZERO, |checkpoint| checkpoint.at());
         self.store = Store::new();
-        if let Some(base) = base {
-            self.store.set_base(base);
+        if let Some(checkpoint) = checkpoint {
+            self.store.set_checkpoint(checkpoint);
         }
         for row in self.model.history(&KeyRange::all(), self.floor.next(), Revision::MAX) {
             let Row { key, value, create, at, version, lease } = row;
@@ -269,8 +269,8 @@ impl World {
     fn move_range_and_back(&mut self) {
         let (range, at) = (self.range(), self.readable());
         let mut other = Store::new();
-        if let Some(base) = self.store.base() {
-            other.set_base(base.clone());
+        if let Some(checkpoint) = self.store.checkpoint() {
+            other.set_checkpoint(checkpoint.clone());
         }
         if self.store.frozen().is_some() {
             other.freeze(self.floor);
@@ -288,7 +288,7 @@ impl World {
         assert_eq!(self.store.count(&range, None), 0);
         let mut rows = Vec::new();
         other.scan(&KeyRange::all(), Some(at), &mut |v| {
-            rows.push(row(other.base().map(|base| &**base), v));
+            rows.push(row(other.checkpoint().map(|checkpoint| &**checkpoint), v));
             true
         });
         assert_eq!(rows, self.model.scan(&range, at));
@@ -302,8 +302,8 @@ impl World {
     }
 
     fn check(&mut self) {
-        let base = self.store.base().cloned();
-        let row = |v: VersionRef<'_>| row(base.as_deref(), v);
+        let checkpoint = self.store.checkpoint().cloned();
+        let row = |v: VersionRef<'_>| row(checkpoint.as_deref(), v);
         let (range, at) = (self.range(), self.readable());
         let expected = self.model.scan(&range, at);
         let limit = self.random.index(expected.len() + 2).max(1);
@@ -409,7 +409,7 @@ impl World {
             assert!(walk.next() > before || walk.lacks_values() && !lacked);
             assert!(records[done..].is_sorted() && records[done..].iter().all(|it| it.0 >= before));
             if self.random.percent(25) {
-                walk.base_changed();
+                walk.checkpoint_changed();
             }
         }
         records.sort();
@@ -452,8 +452,8 @@ fn run(seed: u64, keys: usize, steps: usize, value_max: usize, checkpoint: usize
             world.check_hash();
         }
     }
-    assert_eq!(world.store.base().and_then(|base| base.fault()), None);
-    world.checkpoints
+    assert_eq!(world.store.checkpoint().and_then(|checkpoint| checkpoint.fault()), None);
+    world.swaps
 }
 
 #[test]

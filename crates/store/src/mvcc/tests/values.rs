@@ -5,16 +5,16 @@ use std::mem::take;
 use cored_random::Random;
 
 use super::transcripts::NONE;
-use super::{Images, Row, read_missing, row};
-use crate::mvcc::base::{Base, CorruptionKind, ReadError};
+use super::{Checkpoints, Row, read_missing, row};
 use crate::mvcc::build::BlockSizes;
+use crate::mvcc::checkpoint::{Checkpoint, CorruptionKind, ReadError};
 use crate::mvcc::{Digest, HashWalk, Store, StoredValue, VersionRef};
 use crate::types::{KeyRange, Revision};
 
 /// A store with its checkpoints. A segment holds ten values.
 struct Member {
     store: Store,
-    images: Images,
+    checkpoints: Checkpoints,
 }
 
 /// The value that is written at `revision`.
@@ -26,8 +26,8 @@ impl Member {
     /// Puts `keys` from revision 1 on.
     fn new(cache_bytes: u64, keys: impl IntoIterator<Item = u16>) -> Member {
         let sizes = BlockSizes { block: 2 << 10, part: 1 << 10 };
-        let images = Images::with_small_segments(sizes, cache_bytes);
-        let mut member = Member { store: Store::new(), images };
+        let checkpoints = Checkpoints::with_small_segments(sizes, cache_bytes);
+        let mut member = Member { store: Store::new(), checkpoints };
         member.put(keys);
         member
     }
@@ -47,13 +47,14 @@ impl Member {
     fn checkpoint(&mut self) -> Vec<u8> {
         let (at, compacted) = (self.store.highest(), self.store.compacted());
         self.store.freeze(at);
-        let base = self.images.build(at, &[&**self.store.frozen().expect("frozen")], compacted);
-        self.store.swap(base);
-        take(&mut self.images.disk.appended)
+        let checkpoint =
+            self.checkpoints.build(at, &[&**self.store.frozen().expect("frozen")], compacted);
+        self.store.swap(checkpoint);
+        take(&mut self.checkpoints.disk.appended)
     }
 
-    fn base(&self) -> &Base {
-        self.store.base().expect("a checkpoint")
+    fn built(&self) -> &Checkpoint {
+        self.store.checkpoint().expect("a checkpoint")
     }
 
     fn latest(&self, key: u16) -> VersionRef<'_> {
@@ -63,7 +64,7 @@ impl Member {
     fn history(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         self.store.history(&KeyRange::all(), Revision::ZERO, Revision::MAX, &mut |version| {
-            rows.push(row(self.images.base().map(|base| &**base), version));
+            rows.push(row(self.checkpoints.checkpoint().map(|checkpoint| &**checkpoint), version));
             true
         });
         rows
@@ -81,8 +82,8 @@ impl Member {
     /// Flips a bit in the value of `key`, and checks that it is not returned.
     fn corrupt(&mut self, key: u16) -> StoredValue {
         let stored = self.latest(key).stored().expect("in a file");
-        let (file, part) = self.base().locate(stored.place);
-        self.images.disk.flip_bit(file, part.end - 1);
+        let (file, part) = self.built().locate(stored.place);
+        self.checkpoints.disk.flip_bit(file, part.end - 1);
         let Err(ReadError::Corrupt(found)) = self.get(key) else { panic!("{key} is corrupt") };
         let expected = (file, part.start, CorruptionKind::Checksum);
         assert_eq!((found.file, found.offset, found.why), expected);
@@ -94,13 +95,13 @@ impl Member {
 fn a_checkpoint_writes_only_the_new_large_values_in_revision_order() {
     let mut member = Member::new(0, (0..25).rev());
     assert_eq!(member.checkpoint(), (1..=25).flat_map(value).collect::<Vec<_>>());
-    let before = member.base().image().segments().to_vec();
+    let before = member.built().contents().segments().to_vec();
     assert_eq!(before.iter().map(|row| row.len).collect::<Vec<_>>(), [1_000, 1_000, 500]);
 
     member.put([7, 30, 3, 7]);
     member.store.put((Revision(30), 0), b"small", &[1; 20], NONE);
     assert_eq!(member.checkpoint(), (26..=29).flat_map(value).collect::<Vec<_>>());
-    assert!(member.base().image().segments().starts_with(&before));
+    assert!(member.built().contents().segments().starts_with(&before));
     assert_eq!(member.store.latest(b"small").expect("live").value.bytes(), [1; 20]);
     assert_eq!(member.checkpoint(), []);
 
@@ -117,7 +118,7 @@ fn cleaning_bounds_the_size_of_the_segments() {
         member.put((0..20).map(|_| random.index(200) as u16));
         member.compact();
         member.checkpoint();
-        let (all, live) = member.base().segment_bytes();
+        let (all, live) = member.built().segment_bytes();
         assert_eq!(live, 200 * 100);
         // A build does not clean the garbage that it creates itself.
         assert!(all <= live * 3 / 2 + 20 * 100, "{all} bytes for {live}");
@@ -128,18 +129,18 @@ fn cleaning_bounds_the_size_of_the_segments() {
 #[test]
 fn without_cleaning_nothing_is_copied_but_dead_segments_are_dropped() {
     let mut member = Member::new(0, 0..50);
-    member.images.cleans = false;
+    member.checkpoints.cleans = false;
     member.checkpoint();
     // The first segment keeps no value, and each of the others keeps one.
     member.put((0..50).filter(|key| *key == 0 || key % 10 != 0));
     member.compact();
     assert_eq!(member.checkpoint().len(), 4_600);
     assert_eq!(member.checkpoint(), []);
-    assert_eq!(member.base().segment_bytes(), (8_600, 5_000));
+    assert_eq!(member.built().segment_bytes(), (8_600, 5_000));
 
-    member.images.cleans = true;
+    member.checkpoints.cleans = true;
     assert_eq!(member.checkpoint(), [value(11), value(21)].concat(), "no more than necessary");
-    assert_eq!(member.base().segment_bytes(), (6_800, 5_000));
+    assert_eq!(member.built().segment_bytes(), (6_800, 5_000));
 }
 
 #[test]
@@ -149,13 +150,13 @@ fn a_change_of_format_keeps_every_version() {
     for has_segments in [false, false, true, true, false] {
         member.put([5, 80]);
         let before = member.history();
-        member.images.has_segments = has_segments;
+        member.checkpoints.has_segments = has_segments;
         member.checkpoint();
-        assert_eq!(member.base().image().segments.is_some(), has_segments);
+        assert_eq!(member.built().contents().segments.is_some(), has_segments);
         assert!(member.latest(5).stored().is_some(), "large values are not kept in memory");
         assert_eq!(member.history(), before);
         member.store = Store::new();
-        member.store.set_base(member.images.reopen());
+        member.store.set_checkpoint(member.checkpoints.reopen());
         assert_eq!(member.history(), before, "after a restart");
     }
 }
@@ -165,24 +166,24 @@ fn a_corrupt_value_fails_only_its_own_reads_until_it_is_supplied() {
     let mut member = Member::new(0, 1..=30);
     member.checkpoint();
     let (intact, lost) = (member.history(), member.corrupt(15));
-    let fault = member.base().fault().expect("the fault is recorded");
-    assert!(member.base().needs_repair());
+    let fault = member.built().fault().expect("the fault is recorded");
+    assert!(member.built().needs_repair());
     for _ in 0..2 {
         for key in 1..=30 {
             assert_eq!(member.get(key).ok(), (key != 15).then(|| value(key.into())));
         }
         member.checkpoint();
-        assert_eq!(member.base().fault(), Some(fault));
+        assert_eq!(member.built().fault(), Some(fault));
     }
-    assert_eq!(member.base().lost_values(usize::MAX), [(vec![0, 15].into(), lost)]);
+    assert_eq!(member.built().lost_values(usize::MAX), [(vec![0, 15].into(), lost)]);
 
-    assert!(!member.base().supply(&lost, value(16).into()));
-    assert!(member.base().supply(&lost, value(15).into()));
+    assert!(!member.built().supply(&lost, value(16).into()));
+    assert!(member.built().supply(&lost, value(15).into()));
     assert_eq!(member.get(15).ok(), Some(value(15)));
-    assert_eq!(member.base().lost_values(usize::MAX), []);
+    assert_eq!(member.built().lost_values(usize::MAX), []);
     assert_eq!(member.checkpoint(), value(15));
-    assert_eq!((member.base().fault(), member.base().needs_repair()), (None, false));
-    assert!(!member.base().files().contains_key(&fault.file));
+    assert_eq!((member.built().fault(), member.built().needs_repair()), (None, false));
+    assert!(!member.built().files().contains_key(&fault.file));
     assert_eq!(member.history(), intact);
 }
 
@@ -191,22 +192,22 @@ fn the_fault_remains_until_every_lost_value_is_repaired() {
     let mut member = Member::new(0, 1..=30);
     member.checkpoint();
     for (key, lost) in [5, 25].map(|key| (key, member.corrupt(key))) {
-        assert!(member.base().fault().is_some(), "{key} is lost");
-        assert!(member.base().supply(&lost, value(key.into()).into()));
+        assert!(member.built().fault().is_some(), "{key} is lost");
+        assert!(member.built().supply(&lost, value(key.into()).into()));
         member.checkpoint();
     }
-    assert_eq!(member.base().fault(), None);
+    assert_eq!(member.built().fault(), None);
 }
 
 #[test]
 fn a_checkpoint_replaces_a_faulty_file_from_the_cache() {
     let mut member = Member::new(1 << 20, 1..=10);
     member.checkpoint();
-    let file = member.base().image().segments()[0].file_id();
-    member.images.disk.flip_bit(file, 0);
-    member.base().report_faulty(file);
+    let file = member.built().contents().segments()[0].file_id();
+    member.checkpoints.disk.flip_bit(file, 0);
+    member.built().report_faulty(file);
     assert_eq!(member.checkpoint(), (1..=10).flat_map(value).collect::<Vec<_>>());
-    assert!(!member.base().files().contains_key(&file));
+    assert!(!member.built().files().contains_key(&file));
 }
 
 #[test]
@@ -214,7 +215,7 @@ fn attempts_converge_without_a_cache_and_adjacent_values_share_a_read() {
     // One attempt cannot request this many values.
     let mut member = Member::new(0, 1..=3_000);
     member.checkpoint();
-    member.images.disk.take_reads();
+    member.checkpoints.disk.take_reads();
     let attempt = |member: &mut Member| {
         let is_loaded = |key: &u16| {
             let loaded = member.store.load(member.latest(*key));
@@ -223,7 +224,7 @@ fn attempts_converge_without_a_cache_and_adjacent_values_share_a_read() {
         ((1..=3_000).filter(is_loaded).count(), read_missing(&mut member.store))
     };
     assert_eq!([(); 3].map(|()| attempt(&mut member)), [(0, 205), (2_048, 96), (3_000, 0)]);
-    assert_eq!(member.images.disk.take_reads(), 205 + 96);
+    assert_eq!(member.checkpoints.disk.take_reads(), 205 + 96);
     assert_eq!(member.store.load(member.latest(1)), None, "the values were released");
 }
 

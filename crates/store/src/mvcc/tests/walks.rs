@@ -1,26 +1,27 @@
-//! Tests what a corrupt block hides from a store that reads a base of several blocks.
+//! Tests what a corrupt block hides from a store that reads a checkpoint of several blocks.
 
 use super::super::Store;
-use super::Images;
+use super::Checkpoints;
 use super::transcripts::scan;
 use crate::mvcc::build::BlockSizes;
 use crate::types::{KeyRange, LeaseId, Revision};
 
 const AT: i64 = 9;
 
-/// A store whose base has one version of each key at revision [`AT`]. Its first block is corrupt.
+/// A store whose checkpoint has one version of each key at revision [`AT`]. Its first block is
+/// corrupt.
 fn with_corrupt_block(keys: &[(&str, &str)]) -> Store {
     let mut store = Store::new();
     for (sub, (key, value)) in (0..).zip(keys) {
         store.put((Revision(AT), sub), key.as_bytes(), value.as_bytes(), LeaseId::NONE);
     }
-    let mut images = Images::of(BlockSizes { block: 1000, part: 1 << 20 });
-    images.settings.inline_bytes = usize::MAX;
-    let base = images.build(Revision(AT), &[&store.active], Revision::ZERO);
-    assert_eq!(base.blocks().iter().map(|row| row.keys).collect::<Vec<_>>(), [1, 3]);
-    images.disk.flip_bit(base.blocks()[0].file_id(), 0);
+    let mut checkpoints = Checkpoints::of(BlockSizes { block: 1000, part: 1 << 20 });
+    checkpoints.settings.inline_bytes = usize::MAX;
+    let checkpoint = checkpoints.build(Revision(AT), &[&store.active], Revision::ZERO);
+    assert_eq!(checkpoint.blocks().iter().map(|row| row.keys).collect::<Vec<_>>(), [1, 3]);
+    checkpoints.disk.flip_bit(checkpoint.blocks()[0].file_id(), 0);
     let mut store = Store::new();
-    store.set_base(images.reopen());
+    store.set_checkpoint(checkpoints.reopen());
     store
 }
 
@@ -28,7 +29,7 @@ fn with_corrupt_block(keys: &[(&str, &str)]) -> Store {
 fn a_corrupt_block_hides_only_its_own_keys() {
     // The second block's keys share a five-byte prefix, and its first key has the same hint as a
     // key in the first block.
-    let (long, short) = ("v".repeat(2000), "base");
+    let (long, short) = ("v".repeat(2000), "kept");
     let keys = [
         ("k/0001/long-a", &*long),
         ("k/0001/long-b", short),
@@ -42,7 +43,7 @@ fn a_corrupt_block_hides_only_its_own_keys() {
     assert_eq!(store.bad_reads(), 0);
     assert_eq!(
         scan(&store, &KeyRange::all(), None),
-        "k/0001/long-a=new 9/10/2, k/0001/long-b=base 9/9/1, k/0002/long-a=base 9/9/1, k/0009/long-a=base 9/9/1"
+        "k/0001/long-a=new 9/10/2, k/0001/long-b=kept 9/9/1, k/0002/long-a=kept 9/9/1, k/0009/long-a=kept 9/9/1"
     );
     assert!(store.bad_reads() > 0);
 

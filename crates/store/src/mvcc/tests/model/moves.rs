@@ -1,14 +1,14 @@
 //! Randomized test of range moves between several stores, interleaved with checkpoints.
 //!
 //! Each store has its own [`World`], whose model holds the keys that the store owns. The stores
-//! share the revisions and the base.
+//! share the revisions and the checkpoint.
 
 use std::sync::Arc;
 
 use cored_random::Random;
 
-use super::{World, complement, images};
-use crate::mvcc::tests::{Images, read_missing};
+use super::{World, checkpoints, complement};
+use crate::mvcc::tests::{Checkpoints, read_missing};
 use crate::mvcc::{HashWalk, Layer, Store};
 use crate::types::{KeyRange, Revision};
 
@@ -17,7 +17,7 @@ struct Member {
     shards: Vec<World>,
     /// The ranges of each shard.
     owned: Vec<Vec<KeyRange>>,
-    images: Images,
+    checkpoints: Checkpoints,
     /// The layers for the build, as of the freeze.
     frozen: Vec<Arc<Layer>>,
     frozen_moves: usize,
@@ -34,8 +34,8 @@ impl Member {
             world
         };
         let shards = owned.iter().map(world).collect();
-        let images = images(seed);
-        Member { random, shards, owned, images, frozen: Vec::new(), frozen_moves: 0 }
+        let checkpoints = checkpoints(seed);
+        Member { random, shards, owned, checkpoints, frozen: Vec::new(), frozen_moves: 0 }
     }
 
     fn any(&mut self) -> &mut World {
@@ -68,7 +68,7 @@ impl Member {
         self.shards.iter_mut().for_each(|shard| shard.drop_above_revision(through));
     }
 
-    /// Freezes all stores, or, if they are frozen, swaps in a new base.
+    /// Freezes all stores, or, if they are frozen, swaps in a new checkpoint.
     fn checkpoint(&mut self) {
         let (floor, compacted) = (self.shards[0].floor, self.shards[0].model.compacted);
         if self.frozen.is_empty() {
@@ -81,11 +81,11 @@ impl Member {
             return;
         }
         let layers: Vec<&Layer> = self.frozen.iter().map(|layer| &**layer).collect();
-        self.images.vary(&mut self.random);
-        let base = self.images.build(floor, &layers, compacted.min(floor));
+        self.checkpoints.vary(&mut self.random);
+        let checkpoint = self.checkpoints.build(floor, &layers, compacted.min(floor));
         let references = |layers: &[Arc<Layer>]| layers.iter().map(Arc::strong_count).sum();
         let before: usize = references(&self.frozen);
-        let swap = |shard: &mut World| shard.store.swap(Arc::clone(&base));
+        let swap = |shard: &mut World| shard.store.swap(Arc::clone(&checkpoint));
         let replaced: Vec<_> = self.shards.iter_mut().map(swap).collect();
         assert_eq!(references(&self.frozen), before, "a swap drops no reference");
         for (replaced, layer) in replaced.iter().zip(&self.frozen) {
@@ -166,7 +166,7 @@ impl Member {
         let latest = readable.last().map_or(Revision::ZERO, |row| row.at.0);
         assert!((latest..=shard.revision).contains(&store.highest()));
         assert_eq!(store.frozen().map(Arc::as_ptr), self.frozen.get(at).map(Arc::as_ptr));
-        assert_eq!(store.base().and_then(|base| base.fault()), None);
+        assert_eq!(store.checkpoint().and_then(|checkpoint| checkpoint.fault()), None);
     }
 }
 

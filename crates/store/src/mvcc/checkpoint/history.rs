@@ -1,4 +1,4 @@
-//! Iterates over the base's versions in write order.
+//! Iterates over the checkpoint's versions in write order.
 //!
 //! Each block indexes its versions by revision, and this module merges those indexes. A block is
 //! opened only when the merge reaches its oldest revision.
@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::super::version::{VersionId, VersionRef};
 use super::block::BlockView;
-use super::{Base, Corruption};
+use super::{Checkpoint, Corruption};
 use crate::types::{KeyRange, Revision};
 
 /// If the requested ranges cover less than `1 / PICKED_SHARE` of a block's versions, those versions
@@ -21,11 +21,11 @@ const PICKED_SHARE: usize = 8;
 /// O(log blocks) per version. Opening a block also costs a search in its revision index, or a sort
 /// of its versions that are in the ranges.
 pub struct History<'a> {
-    base: &'a Base,
+    checkpoint: &'a Checkpoint,
     merge: HistoryMerge,
 }
 
-/// The state of a paused [`History`], valid only for the same base.
+/// The state of a paused [`History`], valid only for the same checkpoint.
 #[derive(Debug)]
 pub struct HistoryMerge {
     ranges: Vec<KeyRange>,
@@ -54,21 +54,21 @@ enum Walk {
 
 impl HistoryMerge {
     pub(super) fn new(
-        base: &Base,
+        checkpoint: &Checkpoint,
         ranges: &[KeyRange],
         from: VersionId,
         through: Revision,
     ) -> HistoryMerge {
         let ranges: Vec<KeyRange> = ranges.iter().filter(|r| !r.is_empty()).cloned().collect();
-        let mut blocks: Vec<usize> = ranges.iter().flat_map(|r| base.blocks_of(r)).collect();
+        let mut blocks: Vec<usize> = ranges.iter().flat_map(|r| checkpoint.blocks_of(r)).collect();
         blocks.sort_unstable();
         blocks.dedup();
         blocks.retain(|number| {
-            let row = &base.blocks()[*number];
+            let row = &checkpoint.blocks()[*number];
             row.oldest <= through && row.latest >= from.0
         });
         let next = blocks.iter().enumerate();
-        let next = next.map(|(at, n)| Reverse((from.max((base.blocks()[*n].oldest, 0)), at)));
+        let next = next.map(|(at, n)| Reverse((from.max((checkpoint.blocks()[*n].oldest, 0)), at)));
         HistoryMerge {
             from,
             through,
@@ -119,11 +119,11 @@ impl HistoryMerge {
 }
 
 impl<'a> History<'a> {
-    pub(super) fn new(base: &'a Base, merge: HistoryMerge) -> History<'a> {
-        History { base, merge }
+    pub(super) fn new(checkpoint: &'a Checkpoint, merge: HistoryMerge) -> History<'a> {
+        History { checkpoint, merge }
     }
 
-    /// Returns the iterator's state, for [`Base::resume`].
+    /// Returns the iterator's state, for [`Checkpoint::resume`].
     pub fn pause(self) -> HistoryMerge {
         self.merge
     }
@@ -132,7 +132,7 @@ impl<'a> History<'a> {
     pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, Corruption>> {
         loop {
             let Reverse((_, at)) = *self.merge.next.peek()?;
-            let view = match self.base.view(self.merge.sources[at].block) {
+            let view = match self.checkpoint.view(self.merge.sources[at].block) {
                 Ok(view) => view,
                 Err(corrupt) => {
                     self.merge.next.pop();
@@ -158,7 +158,7 @@ impl<'a> History<'a> {
     pub fn advance(&mut self) {
         let Some(Reverse((_, at))) = self.merge.next.peek() else { return };
         let source = &mut self.merge.sources[*at];
-        let (Some(walk), Ok(view)) = (&mut source.walk, self.base.view(source.block)) else {
+        let (Some(walk), Ok(view)) = (&mut source.walk, self.checkpoint.view(source.block)) else {
             return;
         };
         walk.advance();

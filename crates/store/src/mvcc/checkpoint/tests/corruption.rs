@@ -1,7 +1,8 @@
-//! On a corrupt image, every read must return the correct result or an error, and must not panic.
+//! On a corrupt checkpoint, every read must return the correct result or an error, and must not
+//! panic.
 
 use super::*;
-use crate::mvcc::base::CorruptionKind;
+use crate::mvcc::checkpoint::CorruptionKind;
 
 const SIZES: BlockSizes = BlockSizes { block: 3_000, part: 1_000 };
 
@@ -17,7 +18,7 @@ fn sample(seed: u64, revisions: i64, keys: usize) -> (Model, Revision) {
     (model, Revision(revisions + 20))
 }
 
-/// An image in which no key spans multiple blocks, and its revision.
+/// A checkpoint in which no key spans multiple blocks, and its revision.
 fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
     let (model, at) = sample(2, 200, 100);
     let (rows, bytes) = blocks(&model, BlockSizes { part: 1 << 20, ..SIZES });
@@ -26,23 +27,23 @@ fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
 }
 
 /// The results of all read methods for these keys; `None` for an error.
-fn read_results(base: &Base, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<Row>>> {
-    let row = |v: VersionRef<'_>| row(Some(base), v);
+fn read_results(checkpoint: &Checkpoint, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<Row>>> {
+    let row = |v: VersionRef<'_>| row(Some(checkpoint), v);
     let one = |found: Result<Option<VersionRef<'_>>, Corruption>| {
         found.ok().map(|found| found.map(row).into_iter().collect::<Vec<Row>>())
     };
     let number = |n: u64| vec![Row { at: (Revision(n as i64), 0), ..empty_row() }];
     let mut all = Vec::new();
     for key in keys {
-        all.push(one(base.latest(key)));
-        all.push(one(base.get_at(key, at)));
-        all.push(one(base.version_at(key, (at, 0))));
-        all.push(base.rank(key).ok().map(number));
+        all.push(one(checkpoint.latest(key)));
+        all.push(one(checkpoint.get_at(key, at)));
+        all.push(one(checkpoint.version_at(key, (at, 0))));
+        all.push(checkpoint.rank(key).ok().map(number));
     }
     let range = KeyRange { start: keys[keys.len() / 3].clone(), end: None };
     for range in [range, KeyRange::all()] {
         let mut rows = Some(Vec::new());
-        let mut cursor = base.cursor(&range);
+        let mut cursor = checkpoint.cursor(&range);
         loop {
             match cursor.peek() {
                 Ok(None) => break,
@@ -58,18 +59,18 @@ fn read_results(base: &Base, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<R
         all.push(rows);
         for from in [Revision::ZERO, at] {
             let ranges = [range.clone()];
-            let history = base.history(&ranges, from, Revision::MAX);
+            let history = checkpoint.history(&ranges, from, Revision::MAX);
             all.push(history.map(|v| v.map(row)).collect::<Result<_, _>>().ok());
         }
     }
     let mut leased = Vec::new();
     let mut each = |key: &[u8], lease| leased.push(Row { key: key.to_vec(), lease, ..empty_row() });
-    let whole = base.leased(&mut each).is_ok();
+    let whole = checkpoint.leased(&mut each).is_ok();
     all.push(whole.then_some(leased));
     all
 }
 
-/// Loads only block `number`, which is faster than opening the base.
+/// Loads only block `number`, which is faster than opening the checkpoint.
 fn load(
     at: Revision,
     rows: &[BlockRef],
@@ -100,7 +101,7 @@ fn count_errors(expected: &[Option<Vec<Row>>], actual: &[Option<Vec<Row>>]) -> u
 }
 
 #[test]
-fn every_bit_flip_in_a_small_image_is_detected() {
+fn every_bit_flip_in_a_small_checkpoint_is_detected() {
     let (model, at) = sample(1, 90, 60);
     let (rows, bytes) = blocks(&model, SIZES);
     assert!(rows.len() > 3 && rows.iter().any(|row| row.keys == 0), "several kinds of blocks");
@@ -115,16 +116,16 @@ fn every_bit_flip_in_a_small_image_is_detected() {
             assert_eq!(load(at, &rows, &bytes, number), Err(CorruptionKind::Checksum));
             // Calling every method is slow, so do it only for a sample of the bits.
             if bit % 61 == 0 {
-                let base = open(at, rows.clone(), bytes).expect("in order");
-                assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
-                assert!(base.touch(&KeyRange::single(&row.first_key)).is_err());
-                assert_eq!(base.fault(), Some(row.corruption(CorruptionKind::Checksum)));
+                let checkpoint = open(at, rows.clone(), bytes).expect("in order");
+                assert!(count_errors(&expected, &read_results(&checkpoint, &keys, at)) > 0);
+                assert!(checkpoint.touch(&KeyRange::single(&row.first_key)).is_err());
+                assert_eq!(checkpoint.fault(), Some(row.corruption(CorruptionKind::Checksum)));
             }
         }
     }
 }
 
-/// Flips every `step`th bit of an image of 256 KiB, and reads a key of the block.
+/// Flips every `step`th bit of a checkpoint of 256 KiB, and reads a key of the block.
 fn flip_large(step: usize) {
     let (mut model, mut random) = (Model::default(), Random::new(3));
     for n in 0..900 {
@@ -142,22 +143,22 @@ fn flip_large(step: usize) {
     let mut bytes = bytes;
     for bit in (0..bytes.len() * 8).step_by(step) {
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let base = open(at, rows.clone(), bytes.clone()).expect("in order");
+        let checkpoint = open(at, rows.clone(), bytes.clone()).expect("in order");
         let key = format!("/registry/pods/{:05}", random.index(900)).into_bytes();
-        let why = base.latest(&key).map_err(|corrupt| corrupt.why);
+        let why = checkpoint.latest(&key).map_err(|corrupt| corrupt.why);
         assert_eq!(why, Err(CorruptionKind::Checksum));
         bytes[bit / 8] ^= 1 << (bit % 8);
     }
 }
 
 #[test]
-fn sampled_bit_flips_in_a_large_image_are_detected() {
+fn sampled_bit_flips_in_a_large_checkpoint_are_detected() {
     flip_large(1_009);
 }
 
 #[test]
 #[ignore = "takes minutes: flips each of two million bits"]
-fn every_bit_flip_in_a_large_image_is_detected() {
+fn every_bit_flip_in_a_large_checkpoint_is_detected() {
     flip_large(1);
 }
 
@@ -209,8 +210,8 @@ fn random_corruption_does_not_panic() {
             bytes[byte] = [0, 1, 0x7f, 0x80, 0xff, random.index(256) as u8][random.index(6)];
         }
         rows[number].crc = crc32c::crc32c(&bytes[start..start + len]);
-        let base = open(at, rows, bytes).expect("in order");
-        read_results(&base, &some_keys(&model), at);
+        let checkpoint = open(at, rows, bytes).expect("in order");
+        read_results(&checkpoint, &some_keys(&model), at);
     }
 }
 
@@ -228,9 +229,9 @@ fn misplaced_and_missing_blocks_are_rejected() {
             (wrong[a].offset, wrong[a].len) = (rows[b].offset, rows[b].len);
             assert_eq!(load(at, &wrong, &bytes, a), Err(CorruptionKind::Checksum));
             wrong[a].crc = rows[b].crc;
-            let base = open(at, wrong, bytes.clone()).expect("in order");
-            assert!(base.view(a).is_err());
-            assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
+            let checkpoint = open(at, wrong, bytes.clone()).expect("in order");
+            assert!(checkpoint.view(a).is_err());
+            assert!(count_errors(&expected, &read_results(&checkpoint, &keys, at)) > 0);
         }
     }
 
@@ -254,8 +255,8 @@ fn misplaced_and_missing_blocks_are_rejected() {
     for row in &rows {
         let mut zeros = bytes.clone();
         zeros[row.offset as usize..][..row.len as usize].fill(0);
-        let base = open(at, rows.clone(), zeros).expect("in order");
-        assert!(count_errors(&expected, &read_results(&base, &keys, at)) > 0);
+        let checkpoint = open(at, rows.clone(), zeros).expect("in order");
+        assert!(count_errors(&expected, &read_results(&checkpoint, &keys, at)) > 0);
         let short = bytes[..row.offset as usize + row.len as usize - 1].to_vec();
         assert_eq!(
             open(at, rows.clone(), short).map_err(|c| c.why).err(),
@@ -296,12 +297,12 @@ fn a_wrong_descriptor_is_detected() {
         mutate(&mut rows[1]);
         match open(at, rows, bytes.clone()) {
             Err(corrupt) => assert_eq!(corrupt.why, CorruptionKind::OutOfOrder),
-            Ok(base) => assert!(base.view(1).is_err()),
+            Ok(checkpoint) => assert!(checkpoint.view(1).is_err()),
         }
     }
-    // Some versions are newer than the base's revision.
-    let base = open(Revision(30), rows, bytes).expect("in order");
-    assert!(base.bad_block().is_some());
+    // Some versions are newer than the checkpoint's revision.
+    let checkpoint = open(Revision(30), rows, bytes).expect("in order");
+    assert!(checkpoint.bad_block().is_some());
 }
 
 #[test]
@@ -310,15 +311,15 @@ fn the_first_corrupt_block_is_the_fault() {
     for row in [&rows[0], &rows[2]] {
         bytes[row.offset as usize + 5] ^= 1;
     }
-    let base = open(at, rows.clone(), bytes).expect("in order");
-    assert_eq!(base.touch(&KeyRange::single(&rows[1].first_key)), Ok(()));
+    let checkpoint = open(at, rows.clone(), bytes).expect("in order");
+    assert_eq!(checkpoint.touch(&KeyRange::single(&rows[1].first_key)), Ok(()));
     let [first, third] = [0, 2].map(|number| rows[number].corruption(CorruptionKind::Checksum));
-    assert_eq!(base.touch(&KeyRange::single(&rows[2].first_key)), Err(third));
-    assert_eq!(base.touch(&KeyRange::all()), Err(first));
-    assert_eq!((base.fault(), base.bad_reads()), (Some(first), 2));
+    assert_eq!(checkpoint.touch(&KeyRange::single(&rows[2].first_key)), Err(third));
+    assert_eq!(checkpoint.touch(&KeyRange::all()), Err(first));
+    assert_eq!((checkpoint.fault(), checkpoint.bad_reads()), (Some(first), 2));
     // Reading the same block again gives the same error, and a cursor skips it.
-    assert_eq!(base.latest(&rows[0].first_key).err(), Some(first));
-    let mut cursor = base.cursor(&KeyRange::all());
+    assert_eq!(checkpoint.latest(&rows[0].first_key).err(), Some(first));
+    let mut cursor = checkpoint.cursor(&KeyRange::all());
     assert_eq!(cursor.peek().err(), Some(first));
     cursor.advance();
     let next = cursor.peek().expect("intact").expect("a key");

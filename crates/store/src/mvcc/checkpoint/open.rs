@@ -1,5 +1,5 @@
-//! Reads an image's blocks into memory and verifies them, once. A block that the previous base
-//! already has is shared with it.
+//! Reads a checkpoint's blocks into memory and verifies them, once. A block that the previous
+//! checkpoint already has is shared with it.
 //!
 //! In the format of release 0.3, the blocks contain all values. Such a block is converted while it
 //! is loaded: in memory it has only the places of the large values, which stay in its file.
@@ -14,19 +14,19 @@ use super::super::cache::ValueCache;
 use super::block::BlockView;
 use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, SegmentRef, Source};
 use super::values::{Faults, Segment};
-use super::{Base, BlockRef, FirstKeys};
+use super::{BlockRef, Checkpoint, FirstKeys};
 use crate::types::Revision;
 
 /// The contents of a checkpoint's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Image {
+pub struct Contents {
     /// In key order.
     pub blocks: Vec<BlockRef>,
     /// In ascending ID order. `None` in the format of release 0.3.
     pub segments: Option<Vec<SegmentRef>>,
 }
 
-impl Image {
+impl Contents {
     pub fn segments(&self) -> &[SegmentRef] {
         self.segments.as_deref().unwrap_or_default()
     }
@@ -73,34 +73,34 @@ pub(super) struct LoadedBlock {
     pub(super) stored: Arc<[(u32, u64)]>,
 }
 
-/// A base whose blocks are being loaded. Several threads can share that work.
-pub struct BaseLoader<'a> {
+/// A checkpoint whose blocks are being loaded. Several threads can share that work.
+pub struct CheckpointLoader<'a> {
     at: Revision,
-    image: Image,
+    contents: Contents,
     settings: &'a ValueSettings,
-    previous: Option<&'a Base>,
+    previous: Option<&'a Checkpoint>,
     files: BTreeMap<FileId, Arc<dyn Source>>,
     loaded: Vec<OnceLock<Result<LoadedBlock, CorruptionKind>>>,
 }
 
-impl<'a> BaseLoader<'a> {
-    /// Opens the files of `image`, which has revision `at`. If it was built from `previous`, their
-    /// common files and blocks are not opened again.
+impl<'a> CheckpointLoader<'a> {
+    /// Opens the files of `contents`, which has revision `at`. If it was built from `previous`,
+    /// their common files and blocks are not opened again.
     ///
     /// # Errors
     /// If `open` fails, or a file is too short.
     pub fn new(
         at: Revision,
-        image: Image,
-        (settings, previous): (&'a ValueSettings, Option<&'a Base>),
+        contents: Contents,
+        (settings, previous): (&'a ValueSettings, Option<&'a Checkpoint>),
         open: &dyn Fn(FileId) -> io::Result<Arc<dyn Source>>,
-    ) -> Result<BaseLoader<'a>, ReadError> {
+    ) -> Result<CheckpointLoader<'a>, ReadError> {
         let mut files = BTreeMap::new();
-        let blocks = image.blocks.iter().map(|row| (row.file_id(), row.part()));
-        let segments = image.segments().iter().map(|row| (row.file_id(), row.part()));
+        let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
+        let segments = contents.segments().iter().map(|row| (row.file_id(), row.part()));
         for (file, part) in blocks.chain(segments) {
             if let btree_map::Entry::Vacant(entry) = files.entry(file) {
-                let known = previous.and_then(|base| base.files.get(&file)).cloned();
+                let known = previous.and_then(|checkpoint| checkpoint.files.get(&file)).cloned();
                 let source = known.map_or_else(|| open(file), Ok);
                 entry.insert(source.map_err(|source| ReadError::Io { file, source })?);
             }
@@ -109,15 +109,16 @@ impl<'a> BaseLoader<'a> {
                 return Err(Corruption { file, offset: part.start, why }.into());
             }
         }
-        let known =
-            previous.into_iter().flat_map(|base| base.image.blocks.iter().zip(&base.loaded));
+        let known = previous
+            .into_iter()
+            .flat_map(|checkpoint| checkpoint.contents.blocks.iter().zip(&checkpoint.loaded));
         let known: HashMap<_, _> = known.map(|(row, it)| ((row.file, row.offset), it)).collect();
         let share = |row: &BlockRef| match known.get(&(row.file, row.offset)) {
             Some(loaded) => OnceLock::from((*loaded).clone()),
             None => OnceLock::new(),
         };
-        let loaded = image.blocks.iter().map(share).collect();
-        Ok(BaseLoader { at, image, settings, previous, files, loaded })
+        let loaded = contents.blocks.iter().map(share).collect();
+        Ok(CheckpointLoader { at, contents, settings, previous, files, loaded })
     }
 
     /// The numbers of the blocks that are not loaded yet.
@@ -125,10 +126,10 @@ impl<'a> BaseLoader<'a> {
         (0..self.loaded.len()).filter(|number| self.loaded[*number].get().is_none()).collect()
     }
 
-    /// Reads and verifies a block. Blocks. If it is corrupt, this fails, but the base can still be
-    /// finished.
+    /// Reads and verifies a block. Blocks. If it is corrupt, this fails, but the checkpoint can
+    /// still be finished.
     pub fn load(&self, number: usize) -> Result<(), ReadError> {
-        let row = &self.image.blocks[number];
+        let row = &self.contents.blocks[number];
         let loaded = match self.read(row) {
             Ok(bytes) => self.verify(row, bytes),
             Err(ReadError::Corrupt(corruption)) => Err(corruption.why),
@@ -146,7 +147,7 @@ impl<'a> BaseLoader<'a> {
 
     fn verify(&self, row: &BlockRef, bytes: Bytes) -> Result<LoadedBlock, CorruptionKind> {
         let (view, mut stored) = BlockView::check(&bytes, row, self.at)?;
-        if self.image.segments.is_some() {
+        if self.contents.segments.is_some() {
             return Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes });
         }
         if !stored.is_empty() {
@@ -162,11 +163,12 @@ impl<'a> BaseLoader<'a> {
         Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes: separated })
     }
 
-    /// Loads the remaining blocks. Those that are corrupt become the base's [fault](Base::fault).
+    /// Loads the remaining blocks. Those that are corrupt become the checkpoint's
+    /// [fault](Checkpoint::fault).
     ///
     /// # Errors
     /// If the blocks are not in order, or a long first key is corrupt. No key could be located.
-    pub fn finish(mut self) -> Result<Base, ReadError> {
+    pub fn finish(mut self) -> Result<Checkpoint, ReadError> {
         for number in self.unloaded() {
             if let Err(error @ ReadError::Io { .. }) = self.load(number) {
                 return Err(error);
@@ -176,21 +178,21 @@ impl<'a> BaseLoader<'a> {
         let mut loaded: Vec<_> =
             loaded.map(|it| it.into_inner().expect("all are loaded")).collect();
         for (number, block) in loaded.iter().enumerate() {
-            let row = &self.image.blocks[number];
+            let row = &self.contents.blocks[number];
             if let Some(long_key) = row.long_key {
                 let key = match block {
                     Ok(block) => Some(long_key.of_verified(&block.bytes)),
                     Err(_) => long_key.read(&self.read(row)?),
                 };
                 let key = key.ok_or_else(|| row.corruption(CorruptionKind::Checksum))?;
-                self.image.blocks[number].first_key = key;
+                self.contents.blocks[number].first_key = key;
             }
         }
-        check_order(&self.image.blocks)?;
+        check_order(&self.contents.blocks)?;
         let mut segments = self.segments();
         for (number, result) in loaded.iter_mut().enumerate() {
             let Ok(block) = result else { continue };
-            let (row, next) = (&self.image.blocks[number], self.image.blocks.get(number + 1));
+            let (row, next) = (&self.contents.blocks[number], self.contents.blocks.get(number + 1));
             let last_key = BlockView::trusted(block, &row.first_key).last_key();
             if next.is_some_and(|next| row.keys > 0 && last_key >= &next.first_key[..])
                 || block.stored.iter().any(|(id, _)| !segments.contains_key(id))
@@ -207,7 +209,7 @@ impl<'a> BaseLoader<'a> {
 
     fn segments(&self) -> BTreeMap<u32, Segment> {
         let segment = |file, part| Segment { file, part, live_bytes: 0 };
-        let Some(rows) = &self.image.segments else {
+        let Some(rows) = &self.contents.segments else {
             let whole = |(file, source): (&FileId, &Arc<dyn Source>)| {
                 (file.checkpoint as u32, segment(*file, 0..source.len_bytes()))
             };
@@ -220,9 +222,9 @@ impl<'a> BaseLoader<'a> {
         self,
         loaded: Vec<Result<LoadedBlock, CorruptionKind>>,
         segments: BTreeMap<u32, Segment>,
-    ) -> Base {
-        let BaseLoader { at, image, settings, previous, files, .. } = self;
-        let rows = &image.blocks;
+    ) -> Checkpoint {
+        let CheckpointLoader { at, contents, settings, previous, files, .. } = self;
+        let rows = &contents.blocks;
         let sum = |field: fn(&BlockRef) -> u64| rows.iter().map(field).sum();
         let mut live_before = vec![0];
         for row in rows {
@@ -231,7 +233,7 @@ impl<'a> BaseLoader<'a> {
         let mut failures = rows.iter().zip(&loaded);
         let bad_block = failures.find_map(|(row, it)| Some(row.corruption(*it.as_ref().err()?)));
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
-        Base {
+        Checkpoint {
             at,
             first_keys: FirstKeys::of(rows),
             live_before,
@@ -245,7 +247,7 @@ impl<'a> BaseLoader<'a> {
             bad_reads: 0.into(),
             faults: Faults::inherit(previous, &files),
             settings: settings.clone(),
-            image,
+            contents,
             loaded,
             segments,
             files,

@@ -1,9 +1,9 @@
-//! A cursor that iterates over the base's keys in order, each with all its versions.
+//! A cursor that iterates over the checkpoint's keys in order, each with all its versions.
 
 use std::cmp::Ordering;
 
 use super::block::BlockView;
-use super::{Base, BlockRef, Corruption};
+use super::{BlockRef, Checkpoint, Corruption};
 use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
@@ -11,7 +11,7 @@ use super::super::version::VersionRef;
 /// A cursor over a key range. [`Cursor::peek`] does not allocate, and advancing within a block does
 /// not read it.
 pub struct Cursor<'a> {
-    base: &'a Base,
+    checkpoint: &'a Checkpoint,
     /// The block of the next key.
     block: usize,
     open: Option<CurrentBlock<'a>>,
@@ -28,10 +28,10 @@ struct CurrentBlock<'a> {
     end: usize,
 }
 
-/// A key in the base with its versions (at least one). Both are read lazily.
+/// A key in the checkpoint with its versions (at least one). Both are read lazily.
 #[derive(Clone, Copy)]
 pub struct KeyRef<'a> {
-    base: &'a Base,
+    checkpoint: &'a Checkpoint,
     /// The block that holds its latest versions.
     block: usize,
     view: BlockView<'a>,
@@ -39,23 +39,23 @@ pub struct KeyRef<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn new(base: &'a Base, range: &KeyRange) -> Cursor<'a> {
-        let std::ops::Range { start: block, end } = base.blocks_of(range);
-        Cursor { base, block, open: None, started: false, end, range: range.clone() }
+    pub(super) fn new(checkpoint: &'a Checkpoint, range: &KeyRange) -> Cursor<'a> {
+        let std::ops::Range { start: block, end } = checkpoint.blocks_of(range);
+        Cursor { checkpoint, block, open: None, started: false, end, range: range.clone() }
     }
 
     /// Returns the next key, or `None` at the end. If the key's block is corrupt, this fails and
     /// [`Cursor::advance`] skips the block.
     pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, Corruption> {
         let found = self.settle()?.map(|open| (open.view, open.next));
-        let (base, block) = (self.base, self.block);
-        Ok(found.map(|(view, number)| KeyRef { base, block, view, number }))
+        let (checkpoint, block) = (self.checkpoint, self.block);
+        Ok(found.map(|(view, number)| KeyRef { checkpoint, block, view, number }))
     }
 
     /// Compares the next key with `key`. Returns `None` at the end.
     ///
     /// Avoids reading the next key where possible. That is almost always the case if `is_ahead` is
-    /// set, by which the caller promises that `key` is among the base's remaining keys.
+    /// set, by which the caller promises that `key` is among the checkpoint's remaining keys.
     #[inline]
     pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Result<Option<Ordering>, Corruption> {
         Ok(self.settle()?.map(|open| open.view.compare(open.next, key, is_ahead)))
@@ -67,7 +67,7 @@ impl<'a> Cursor<'a> {
         match &mut self.open {
             Some(open) => open.next += 1,
             None => {
-                while self.base.blocks().get(self.block).is_some_and(|row| row.keys == 0) {
+                while self.checkpoint.blocks().get(self.block).is_some_and(|row| row.keys == 0) {
                     self.block += 1;
                 }
                 self.block += 1;
@@ -91,11 +91,11 @@ impl<'a> Cursor<'a> {
     /// Opens the current block. If its key spans several blocks, checks that all are intact, and
     /// moves to the last.
     fn open_block(&mut self) -> Result<(), Corruption> {
-        while self.base.blocks()[self.block].keys == 0 {
-            self.base.view(self.block)?;
+        while self.checkpoint.blocks()[self.block].keys == 0 {
+            self.checkpoint.view(self.block)?;
             self.block += 1;
         }
-        let view = self.base.view(self.block)?;
+        let view = self.checkpoint.view(self.block)?;
         // Only the first and the last block of the range can have keys outside it.
         let next = if self.started { 0 } else { view.lower_bound(&self.range.start) };
         let end = match &self.range.end {
@@ -115,10 +115,13 @@ impl<'a> KeyRef<'a> {
 
     pub fn len(&self) -> usize {
         let own = self.view.versions_of(self.number).len();
-        own + self.earlier().map(|block| self.base.blocks()[block].versions as usize).sum::<usize>()
+        own + self
+            .earlier()
+            .map(|block| self.checkpoint.blocks()[block].versions as usize)
+            .sum::<usize>()
     }
 
-    /// Always false: every key of the base has a version.
+    /// Always false: every key of the checkpoint has a version.
     pub fn is_empty(&self) -> bool {
         false
     }
@@ -127,9 +130,9 @@ impl<'a> KeyRef<'a> {
     pub fn get(&self, index: usize) -> Option<VersionRef<'a>> {
         let mut index = index;
         for block in self.earlier() {
-            let versions = self.base.blocks()[block].versions as usize;
+            let versions = self.checkpoint.blocks()[block].versions as usize;
             if index < versions {
-                return self.base.view(block).ok()?.version(0, index);
+                return self.checkpoint.view(block).ok()?.version(0, index);
             }
             index -= versions;
         }
@@ -149,7 +152,7 @@ impl<'a> KeyRef<'a> {
     ) -> (&'a [BlockRef], impl Iterator<Item = VersionRef<'a>> + use<'a>) {
         let (view, number) = (self.view, self.number);
         let latest = view.versions_of(number).map_while(move |v| view.version(number, v));
-        (&self.base.blocks()[self.earlier()], latest)
+        (&self.checkpoint.blocks()[self.earlier()], latest)
     }
 
     /// The latest version; it may be a tombstone.
@@ -160,7 +163,7 @@ impl<'a> KeyRef<'a> {
     /// The latest version at or before `at`; it may be a tombstone.
     pub fn at(&self, at: Revision) -> Option<VersionRef<'a>> {
         self.view.at(self.number, at).or_else(|| {
-            let views = self.earlier().rev().filter_map(|block| self.base.view(block).ok());
+            let views = self.earlier().rev().filter_map(|block| self.checkpoint.view(block).ok());
             views.into_iter().find_map(|view| view.at(0, at))
         })
     }
@@ -169,7 +172,7 @@ impl<'a> KeyRef<'a> {
     fn earlier(&self) -> std::ops::Range<usize> {
         let mut first = self.block;
         if self.number == 0 {
-            while self.base.continues(first) {
+            while self.checkpoint.continues(first) {
                 first -= 1;
             }
         }

@@ -1,8 +1,8 @@
-//! Reads a base's stored values from its files, and tracks which of those are corrupt.
+//! Reads a checkpoint's stored values from its files, and tracks which of those are corrupt.
 //!
 //! A file never changes, not even to repair it. A file with a corrupt part is marked *faulty*, and
 //! the next checkpoint moves everything out of it. It takes a value that it cannot read from the
-//! cache, or from those that a peer has [supplied](Base::supply).
+//! cache, or from those that a peer has [supplied](Checkpoint::supply).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::super::cache::ValueCache;
 use super::super::value::{Place, StoredValue, ValueId};
 use super::super::version::VersionRef;
-use super::Base;
+use super::Checkpoint;
 use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, Source};
 
 /// A reader recognizes this many interleaved sequential runs.
@@ -61,11 +61,11 @@ struct Repairs {
 impl Faults {
     /// The faults of `previous` that concern `files`.
     pub(super) fn inherit(
-        previous: Option<&Base>,
+        previous: Option<&Checkpoint>,
         files: &BTreeMap<FileId, Arc<dyn Source>>,
     ) -> Faults {
         let faults = Faults::default();
-        let Some(Base { faults: before, .. }) = previous else { return faults };
+        let Some(Checkpoint { faults: before, .. }) = previous else { return faults };
         let remains = |file: &FileId| files.contains_key(file);
         let (old, mut new) = (before.lock(), faults.lock());
         new.faulty.extend(old.faulty.iter().filter(|file| remains(file)));
@@ -87,7 +87,7 @@ impl Faults {
 /// Reads values with blocking calls, so a core must not use it. It reads ahead once it notices that
 /// the values are in file order.
 pub struct ValueReader<'a> {
-    base: &'a Base,
+    checkpoint: &'a Checkpoint,
     /// The latest read of each run, most recent first.
     windows: VecDeque<Window>,
     /// The end of the next read, if the caller knows it.
@@ -101,21 +101,22 @@ struct Window {
 }
 
 impl ValueReader<'_> {
-    /// Returns a verified value. If it is corrupt, that becomes the base's [fault](Base::fault).
+    /// Returns a verified value. If it is corrupt, that becomes the checkpoint's
+    /// [fault](Checkpoint::fault).
     pub fn read(&mut self, value: &StoredValue) -> Result<Bytes, ReadError> {
-        if let Some(cached) = self.base.cache().peek(value) {
+        if let Some(cached) = self.checkpoint.cache().peek(value) {
             return Ok(Bytes::from_owner(cached));
         }
         let corruption = match self.read_from_disk(value.place) {
             Err(ReadError::Corrupt(corruption)) => corruption,
             read => return read,
         };
-        let faults = &self.base.faults;
+        let faults = &self.checkpoint.faults;
         if let Some((_, supplied)) = faults.lock().supplied.get(&value.id()) {
             return Ok(supplied.clone());
         }
         if faults.lock().faulty.insert(corruption.file) {
-            self.base.request_repair();
+            self.checkpoint.request_repair();
         }
         faults.lock().bad_values.entry(corruption.file).or_insert(corruption);
         faults.bad_value.get_or_init(|| corruption);
@@ -138,7 +139,7 @@ impl ValueReader<'_> {
     }
 
     fn read_from_disk(&mut self, place: Place) -> Result<Bytes, ReadError> {
-        let segment = &self.base.segments[&place.segment];
+        let segment = &self.checkpoint.segments[&place.segment];
         let offset = segment.part.start.saturating_add(place.offset);
         let corrupt = |why| Corruption { file: segment.file, offset, why };
         if place.end() > segment.len_bytes() {
@@ -157,7 +158,7 @@ impl ValueReader<'_> {
                     run.map_or(0, |run| READAHEAD_BYTES_MAX.min(2 * run.bytes.len() as u64));
                 let end = place.end().max(place.offset + ahead);
                 let end = end.max(std::mem::take(&mut self.expected_end)).min(segment.len_bytes());
-                let source = &*self.base.files[&segment.file];
+                let source = &*self.checkpoint.files[&segment.file];
                 let read =
                     |end| files::read(source, segment.file, offset..segment.part.start + end);
                 let bytes = match read(end) {
@@ -180,9 +181,9 @@ impl ValueReader<'_> {
     }
 }
 
-impl Base {
+impl Checkpoint {
     pub fn reader(&self) -> ValueReader<'_> {
-        ValueReader { base: self, windows: VecDeque::new(), expected_end: 0 }
+        ValueReader { checkpoint: self, windows: VecDeque::new(), expected_end: 0 }
     }
 
     #[inline]

@@ -4,8 +4,10 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
-use cored_store::mvcc::base::{Base, BaseLoader, Image, Source, ValueSettings};
 use cored_store::mvcc::build::{Build, MemorySink};
+use cored_store::mvcc::checkpoint::{
+    Checkpoint, CheckpointLoader, Contents, Source, ValueSettings,
+};
 use cored_store::mvcc::{Store, VersionRef};
 use cored_store::types::{KeyRange, LeaseId, Revision};
 use criterion::{BatchSize, Criterion};
@@ -32,23 +34,24 @@ fn sink(capacity_bytes: usize) -> MemorySink {
     memory
 }
 
-fn build(store: &Store, settings: &ValueSettings, memory: &mut MemorySink) -> Image {
+fn build(store: &Store, settings: &ValueSettings, memory: &mut MemorySink) -> Contents {
     let layers = [&**store.frozen().expect("frozen")];
     Build::new(None, &layers, Revision::ZERO, settings).run(memory).expect("in memory")
 }
 
 fn loader<'a>(
-    image: &Image,
+    contents: &Contents,
     file: &Arc<dyn Source>,
     settings: &'a ValueSettings,
-) -> BaseLoader<'a> {
+) -> CheckpointLoader<'a> {
     let at = Revision(KEYS as i64 + 2);
-    BaseLoader::new(at, image.clone(), (settings, None), &|_| Ok(file.clone())).expect("complete")
+    CheckpointLoader::new(at, contents.clone(), (settings, None), &|_| Ok(file.clone()))
+        .expect("complete")
 }
 
 /// Reads `limit` keys from `start` and adds up the sizes of their values.
-fn scan(base: &Base, start: &[u8], at: Revision, limit: usize) -> usize {
-    let mut cursor = base.cursor(&KeyRange { start: start.to_vec(), end: None });
+fn scan(checkpoint: &Checkpoint, start: &[u8], at: Revision, limit: usize) -> usize {
+    let mut cursor = checkpoint.cursor(&KeyRange { start: start.to_vec(), end: None });
     let (mut keys, mut bytes) = (0, 0);
     while keys < limit
         && let Some(key) = cursor.peek().expect("intact")
@@ -62,17 +65,17 @@ fn scan(base: &Base, start: &[u8], at: Revision, limit: usize) -> usize {
 
 fn reads(c: &mut Criterion) {
     let (settings, mut memory) = (ValueSettings::default(), sink(320 << 20));
-    let image = build(&frozen(KEYS), &settings, &mut memory);
+    let contents = build(&frozen(KEYS), &settings, &mut memory);
     let file: Arc<dyn Source> = Arc::new(memory.bytes);
-    let base = loader(&image, &file, &settings).finish().expect("intact");
+    let checkpoint = loader(&contents, &file, &settings).finish().expect("intact");
     println!(
         "{} blocks, {} bytes for {}",
-        image.blocks.len(),
+        contents.blocks.len(),
         file.len_bytes(),
-        base.logical_bytes()
+        checkpoint.logical_bytes()
     );
-    let at = base.at();
-    let mut group = c.benchmark_group("base_read");
+    let at = checkpoint.at();
+    let mut group = c.benchmark_group("checkpoint_read");
     let mut next = 0;
     let mut next_key = || {
         next = (next + 7_919) % KEYS;
@@ -80,13 +83,13 @@ fn reads(c: &mut Criterion) {
     };
     group.bench_function("latest", |b| {
         b.iter(|| {
-            let version = base.latest(&next_key()).expect("intact");
+            let version = checkpoint.latest(&next_key()).expect("intact");
             black_box(version.map(|version| version.stored()))
         });
     });
     group.bench_function("get_at", |b| {
         b.iter(|| {
-            let version = base.get_at(&next_key(), at).expect("intact");
+            let version = checkpoint.get_at(&next_key(), at).expect("intact");
             black_box(version.map(|version| version.stored()))
         });
     });
@@ -94,36 +97,36 @@ fn reads(c: &mut Criterion) {
         b.iter(|| {
             let mut key = next_key();
             key[7] ^= 1;
-            black_box(base.latest(&key).expect("intact").is_none())
+            black_box(checkpoint.latest(&key).expect("intact").is_none())
         });
     });
     group.bench_function("scan_10", |b| {
-        b.iter(|| black_box(scan(&base, &next_key(), at, 10)));
+        b.iter(|| black_box(scan(&checkpoint, &next_key(), at, 10)));
     });
     group.bench_function("scan_1000", |b| {
-        b.iter(|| black_box(scan(&base, &next_key(), at, 1_000)));
+        b.iter(|| black_box(scan(&checkpoint, &next_key(), at, 1_000)));
     });
     group.bench_function("rank", |b| {
-        b.iter(|| black_box(base.rank(&next_key()).expect("intact")));
+        b.iter(|| black_box(checkpoint.rank(&next_key()).expect("intact")));
     });
     group.bench_function("history_1000", |b| {
         b.iter(|| {
             let from = Revision(i64::from(next_key()[0]) * 3_000 + 2);
-            let history = base.history(&[KeyRange::all()], from, Revision(from.0 + 999));
+            let history = checkpoint.history(&[KeyRange::all()], from, Revision(from.0 + 999));
             black_box(history.map(|version| version.expect("intact").value.len()).sum::<usize>())
         });
     });
     group.bench_function("load_block", |b| {
-        let (loader, mut number) = (loader(&image, &file, &settings), 0);
+        let (loader, mut number) = (loader(&contents, &file, &settings), 0);
         b.iter(|| {
-            number = (number + 7) % image.blocks.len();
+            number = (number + 7) % contents.blocks.len();
             loader.load(number).expect("intact");
         });
     });
     group.sample_size(10).bench_function("open", |b| {
         b.iter_batched(
-            || loader(&image, &file, &settings),
-            BaseLoader::finish,
+            || loader(&contents, &file, &settings),
+            CheckpointLoader::finish,
             BatchSize::PerIteration,
         );
     });
@@ -132,7 +135,7 @@ fn reads(c: &mut Criterion) {
 
 fn builds(c: &mut Criterion) {
     let (store, settings) = (frozen(KEYS / 10), ValueSettings::default());
-    let mut group = c.benchmark_group("base_build");
+    let mut group = c.benchmark_group("checkpoint_build");
     group.sample_size(10);
     group.bench_function("100000_keys", |b| {
         b.iter_batched_ref(

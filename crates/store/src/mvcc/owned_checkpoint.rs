@@ -1,18 +1,18 @@
-//! A store's view of the base, restricted to the key ranges that it owns.
+//! A store's view of the checkpoint, restricted to the key ranges that it owns.
 //!
-//! A corrupt block reads as empty. The base records the fault, and the engine checks for it before
-//! it responds to a request.
+//! A corrupt block reads as empty. The checkpoint records the fault, and the engine checks for it
+//! before it responds to a request.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::base::{self, Base, BlockRef, Corruption, History, HistoryMerge, KeyRef};
+use super::checkpoint::{self, BlockRef, Checkpoint, Corruption, History, HistoryMerge, KeyRef};
 use super::layer::LowerVersion;
 use super::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 
-pub(super) struct OwnedBase {
-    base: Option<Arc<Base>>,
+pub(super) struct OwnedCheckpoint {
+    checkpoint: Option<Arc<Checkpoint>>,
     /// Sorted and disjoint.
     owned: Vec<KeyRange>,
     sizes: OwnedSizes,
@@ -25,20 +25,28 @@ struct OwnedSizes {
     block_bytes: u64,
     logical_bytes: u64,
     bytes_in_use: u64,
-    /// Average key and value bytes per version, over the whole base.
+    /// Average key and value bytes per version, over the whole checkpoint.
     average_bytes: u64,
 }
 
-impl Default for OwnedBase {
-    fn default() -> OwnedBase {
-        OwnedBase { base: None, owned: vec![KeyRange::all()], sizes: OwnedSizes::default() }
+impl Default for OwnedCheckpoint {
+    fn default() -> OwnedCheckpoint {
+        OwnedCheckpoint {
+            checkpoint: None,
+            owned: vec![KeyRange::all()],
+            sizes: OwnedSizes::default(),
+        }
     }
 }
 
-impl OwnedBase {
-    /// Sets a new base and returns the old one.
-    pub(super) fn set(&mut self, base: Arc<Base>, collected: Revision) -> Option<Arc<Base>> {
-        let before = self.base.replace(base);
+impl OwnedCheckpoint {
+    /// Sets a new checkpoint and returns the old one.
+    pub(super) fn set(
+        &mut self,
+        checkpoint: Arc<Checkpoint>,
+        collected: Revision,
+    ) -> Option<Arc<Checkpoint>> {
+        let before = self.checkpoint.replace(checkpoint);
         self.measure(collected);
         before
     }
@@ -52,17 +60,17 @@ impl OwnedBase {
         self.owned != before
     }
 
-    pub(super) fn get(&self) -> Option<&Arc<Base>> {
-        self.base.as_ref()
+    pub(super) fn get(&self) -> Option<&Arc<Checkpoint>> {
+        self.checkpoint.as_ref()
     }
 
     pub(super) fn is_some(&self) -> bool {
-        self.base.is_some()
+        self.checkpoint.is_some()
     }
 
-    /// The base's revision, or zero if there is no base.
+    /// The checkpoint's revision, or zero if there is none.
     pub(super) fn at(&self) -> Revision {
-        self.base.as_ref().map_or(Revision::ZERO, |base| base.at())
+        self.checkpoint.as_ref().map_or(Revision::ZERO, |checkpoint| checkpoint.at())
     }
 
     /// Size of the owned blocks, including garbage.
@@ -80,21 +88,22 @@ impl OwnedBase {
         self.sizes.bytes_in_use as usize
     }
 
-    /// An average-sized stand-in for a live version in the base.
+    /// An average-sized stand-in for a live version in the checkpoint.
     pub(super) fn average(&self) -> LowerVersion {
         let bytes = self.sizes.average_bytes as usize;
-        LowerVersion { live: self.base.is_some(), bytes }
+        LowerVersion { live: self.checkpoint.is_some(), bytes }
     }
 
     pub(super) fn touch(&self, range: &KeyRange) -> Result<(), Corruption> {
-        let Some(base) = &self.base else { return Ok(()) };
-        self.parts(range).iter().try_for_each(|part| base.touch(part))
+        let Some(checkpoint) = &self.checkpoint else { return Ok(()) };
+        self.parts(range).iter().try_for_each(|part| checkpoint.touch(part))
     }
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub(super) fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
-        let base = self.of(key)?;
-        let found = if at >= base.at() { base.latest(key) } else { base.get_at(key, at) };
+        let checkpoint = self.of(key)?;
+        let found =
+            if at >= checkpoint.at() { checkpoint.latest(key) } else { checkpoint.get_at(key, at) };
         found.unwrap_or_default()
     }
 
@@ -104,10 +113,10 @@ impl OwnedBase {
 
     /// The number of live keys in `range`. O(log n).
     pub(super) fn live(&self, range: &KeyRange) -> i64 {
-        let Some(base) = &self.base else { return 0 };
+        let Some(checkpoint) = &self.checkpoint else { return 0 };
         let live = |part: KeyRange| {
-            let start = base.rank(&part.start).ok()?;
-            let end = part.end.map_or(Some(base.live()), |end| base.rank(&end).ok())?;
+            let start = checkpoint.rank(&part.start).ok()?;
+            let end = part.end.map_or(Some(checkpoint.live()), |end| checkpoint.rank(&end).ok())?;
             Some(end.saturating_sub(start) as i64)
         };
         self.parts(range).into_iter().filter_map(live).sum()
@@ -116,8 +125,8 @@ impl OwnedBase {
     /// The number of keys in `range` that are live at `at`, or `None` if `steps` run out.
     /// O(blocks in the range + their versions above `at`).
     pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
-        let Some(base) = &self.base else { return Some(0) };
-        let undo = |live, part: &KeyRange| Some(live - base.change_since(part, at, steps)?);
+        let Some(checkpoint) = &self.checkpoint else { return Some(0) };
+        let undo = |live, part: &KeyRange| Some(live - checkpoint.change_since(part, at, steps)?);
         self.parts(range).iter().try_fold(self.live(range), undo)
     }
 
@@ -130,8 +139,11 @@ impl OwnedBase {
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> bool {
-        let Some(base) = &self.base else { return true };
-        base.history_from(&self.parts(range), from, through.min(base.at())).flatten().all(each)
+        let Some(checkpoint) = &self.checkpoint else { return true };
+        checkpoint
+            .history_from(&self.parts(range), from, through.min(checkpoint.at()))
+            .flatten()
+            .all(each)
     }
 
     /// Iterates over all owned versions in version ID order, resuming from `left` if given.
@@ -141,29 +153,38 @@ impl OwnedBase {
         from: VersionId,
         through: Revision,
     ) -> Option<History<'_>> {
-        let base = self.base.as_ref()?;
-        let begin =
-            || base.history_from(&self.parts(&KeyRange::all()), from, through.min(base.at()));
-        Some(left.map_or_else(begin, |left| base.resume(left)))
+        let checkpoint = self.checkpoint.as_ref()?;
+        let begin = || {
+            checkpoint.history_from(
+                &self.parts(&KeyRange::all()),
+                from,
+                through.min(checkpoint.at()),
+            )
+        };
+        Some(left.map_or_else(begin, |left| checkpoint.resume(left)))
     }
 
     pub(super) fn keys(&self, range: &KeyRange) -> OwnedKeys<'_> {
         let mut parts = self.parts(range).into_iter();
-        let cursor = self.base.as_ref().zip(parts.next()).map(|(base, part)| base.cursor(&part));
+        let cursor = self
+            .checkpoint
+            .as_ref()
+            .zip(parts.next())
+            .map(|(checkpoint, part)| checkpoint.cursor(&part));
         OwnedKeys { owned: self, whole: true, cursor, parts }
     }
 
-    /// The base, if `key` is owned.
-    fn of(&self, key: &[u8]) -> Option<&Base> {
-        let base = self.base.as_deref()?;
+    /// The checkpoint, if `key` is owned.
+    fn of(&self, key: &[u8]) -> Option<&Checkpoint> {
+        let checkpoint = self.checkpoint.as_deref()?;
         let count = self.owned.partition_point(|range| range.start.as_slice() <= key);
-        self.owned[..count].last().filter(|range| range.contains(key)).map(|_| base)
+        self.owned[..count].last().filter(|range| range.contains(key)).map(|_| checkpoint)
     }
 
     /// Visits every owned key whose latest version has a lease.
     pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
-        let Some(base) = &self.base else { return Ok(()) };
-        base.leased(&mut |key, lease| {
+        let Some(checkpoint) = &self.checkpoint else { return Ok(()) };
+        checkpoint.leased(&mut |key, lease| {
             if self.of(key).is_some() {
                 visit(key, lease);
             }
@@ -172,7 +193,7 @@ impl OwnedBase {
 
     /// The owned parts of `range`, in key order.
     fn parts(&self, range: &KeyRange) -> Vec<KeyRange> {
-        if self.base.is_none() {
+        if self.checkpoint.is_none() {
             return Vec::new();
         }
         self.owned.iter().filter_map(|owned| owned.intersect(range)).collect()
@@ -181,13 +202,13 @@ impl OwnedBase {
     /// Recomputes the sizes. Garbage up to `collected` no longer counts as in use, although it
     /// stays until the next checkpoint. O(blocks).
     pub(super) fn measure(&mut self, collected: Revision) {
-        let Some(base) = &self.base else { return };
+        let Some(checkpoint) = &self.checkpoint else { return };
         let mut sizes = OwnedSizes {
-            average_bytes: base.logical_bytes() / base.versions().max(1),
+            average_bytes: checkpoint.logical_bytes() / checkpoint.versions().max(1),
             ..OwnedSizes::default()
         };
         for range in &self.owned {
-            let blocks = base.blocks();
+            let blocks = checkpoint.blocks();
             let first = blocks.partition_point(|row| row.first_key[..] < range.start[..]);
             let own =
                 |row: &&BlockRef| range.end.as_deref().is_none_or(|end| &row.first_key[..] < end);
@@ -219,10 +240,10 @@ fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
 
 /// A cursor over the owned keys in a range that skips corrupt blocks.
 pub(super) struct OwnedKeys<'a> {
-    owned: &'a OwnedBase,
+    owned: &'a OwnedCheckpoint,
     /// False once a corrupt block has been skipped.
     whole: bool,
-    cursor: Option<base::Cursor<'a>>,
+    cursor: Option<checkpoint::Cursor<'a>>,
     parts: std::vec::IntoIter<KeyRange>,
 }
 
@@ -239,7 +260,7 @@ impl<'a> OwnedKeys<'a> {
 
     #[inline]
     pub(super) fn advance(&mut self) {
-        self.cursor.iter_mut().for_each(base::Cursor::advance);
+        self.cursor.iter_mut().for_each(checkpoint::Cursor::advance);
     }
 
     /// Runs a query on the cursor at the next key, moving on to later ranges and past corrupt
@@ -247,15 +268,15 @@ impl<'a> OwnedKeys<'a> {
     #[inline]
     fn query<T>(
         &mut self,
-        request: impl Fn(&mut base::Cursor<'a>, bool) -> Result<Option<T>, Corruption>,
+        request: impl Fn(&mut checkpoint::Cursor<'a>, bool) -> Result<Option<T>, Corruption>,
     ) -> Option<T> {
         loop {
             let cursor = self.cursor.as_mut()?;
             match request(cursor, self.whole) {
                 Ok(Some(result)) => return Some(result),
                 Ok(None) => {
-                    let next = self.owned.base.as_ref().zip(self.parts.next());
-                    self.cursor = next.map(|(base, part)| base.cursor(&part));
+                    let next = self.owned.checkpoint.as_ref().zip(self.parts.next());
+                    self.cursor = next.map(|(checkpoint, part)| checkpoint.cursor(&part));
                 }
                 Err(_) => {
                     self.whole = false;

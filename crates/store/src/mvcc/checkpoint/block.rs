@@ -1,6 +1,6 @@
-//! The block format of the base, and how a block is searched and verified. A block is a columnar
-//! rkyv archive of sorted keys with all their versions. A search compares *hints*, the four bytes
-//! of each key after the block's common prefix, and reads full keys only to break ties.
+//! The block format of the checkpoint, and how a block is searched and verified. A block is a
+//! columnar rkyv archive of sorted keys with all their versions. A search compares *hints*, the
+//! four bytes of each key after the block's common prefix, and reads full keys only to break ties.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -251,8 +251,9 @@ impl<'a> BlockView<'a> {
 
     /// Compares key `k` with `key`, reading it only if the hints are equal.
     ///
-    /// With `is_ahead`, the caller promises that `key` is in the base at index `k` or later. If key
-    /// `k` has the hint of `key` and key `k + 1` does not, they are equal, so no read is needed.
+    /// With `is_ahead`, the caller promises that `key` is in the checkpoint at index `k` or later.
+    /// If key `k` has the hint of `key` and key `k + 1` does not, they are equal, so no read is
+    /// needed.
     #[inline]
     pub(super) fn compare(&self, k: usize, key: &[u8], is_ahead: bool) -> Ordering {
         let skip = match self.compare_shared(key) {

@@ -1,14 +1,15 @@
-//! Builds a chain of images from random histories, and compares every read method with the model.
+//! Builds a chain of checkpoints from random histories, and compares every read method with the
+//! model.
 
 use super::*;
 use crate::mvcc::Layer;
-use crate::mvcc::base::KeyRef;
-use crate::mvcc::tests::Images;
+use crate::mvcc::checkpoint::KeyRef;
+use crate::mvcc::tests::Checkpoints;
 
 struct World {
     random: Random,
     model: Model,
-    images: Images,
+    checkpoints: Checkpoints,
     revision: Revision,
     compacted: Revision,
     keys: usize,
@@ -17,7 +18,7 @@ struct World {
 }
 
 impl World {
-    /// Writes to layers with disjoint keys, and builds the next image.
+    /// Writes to layers with disjoint keys, and builds the next checkpoint.
     fn checkpoint(&mut self, writes: usize) {
         let mut layers: Vec<Store> = (0..1 + self.random.index(4)).map(|_| Store::new()).collect();
         // Sometimes only a few adjacent keys change.
@@ -37,37 +38,40 @@ impl World {
         self.model.compact(self.compacted);
 
         let layers: Vec<&Layer> = layers.iter().map(|store| &store.active).collect();
-        let base = self.images.build(self.revision, &layers, self.compacted);
-        let file = self.images.disk.checkpoint;
-        self.reused += base.blocks().iter().filter(|row| row.file != file).count();
-        self.parts += base.blocks().iter().filter(|row| row.keys == 0).count();
+        let checkpoint = self.checkpoints.build(self.revision, &layers, self.compacted);
+        let file = self.checkpoints.disk.checkpoint;
+        self.reused += checkpoint.blocks().iter().filter(|row| row.file != file).count();
+        self.parts += checkpoint.blocks().iter().filter(|row| row.keys == 0).count();
         self.check_totals();
     }
 
     fn check_totals(&self) {
-        let base = self.images.base().expect("built");
-        assert_eq!(base.fault(), None);
+        let checkpoint = self.checkpoints.checkpoint().expect("built");
+        assert_eq!(checkpoint.fault(), None);
         let rows: Vec<&Row> = self.model.rows().collect();
         let latest = self.model.keys.values().map(|rows| rows.last().expect("a version"));
         let live = latest.clone().filter(|row| row.is_live());
-        assert_eq!(base.versions(), rows.len() as u64);
-        assert_eq!(base.keys(), self.model.keys.len() as u64);
-        assert_eq!(base.live(), live.clone().count() as u64);
+        assert_eq!(checkpoint.versions(), rows.len() as u64);
+        assert_eq!(checkpoint.keys(), self.model.keys.len() as u64);
+        assert_eq!(checkpoint.live(), live.clone().count() as u64);
         let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
-        assert_eq!(base.logical_bytes(), bytes as u64);
+        assert_eq!(checkpoint.logical_bytes(), bytes as u64);
         for (rank, row) in live.enumerate() {
-            assert_eq!(base.rank(&row.key), Ok(rank as u64));
+            assert_eq!(checkpoint.rank(&row.key), Ok(rank as u64));
         }
         let mut leased = Vec::new();
-        base.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("intact");
+        checkpoint.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("intact");
         let bound = latest.filter(|row| row.lease.is_some());
         assert_eq!(leased, bound.map(|row| (row.key.clone(), row.lease)).collect::<Vec<_>>());
         let lengths = rows.iter().map(|row| row.value.len());
-        let stored: usize = lengths.filter(|len| *len > base.settings.inline_bytes).sum();
-        assert_eq!(base.segments.values().map(|it| it.live_bytes).sum::<u64>(), stored as u64);
-        for segment in base.image().segments() {
-            assert!(base.segments[&segment.id].live_bytes > 0, "a dead segment is dropped");
-            let bytes = base.read_file(segment.file_id(), segment.part()).expect("intact");
+        let stored: usize = lengths.filter(|len| *len > checkpoint.settings.inline_bytes).sum();
+        assert_eq!(
+            checkpoint.segments.values().map(|it| it.live_bytes).sum::<u64>(),
+            stored as u64
+        );
+        for segment in checkpoint.contents().segments() {
+            assert!(checkpoint.segments[&segment.id].live_bytes > 0, "a dead segment is dropped");
+            let bytes = checkpoint.read_file(segment.file_id(), segment.part()).expect("intact");
             assert_eq!(crc32c::crc32c(&bytes), segment.crc);
         }
     }
@@ -81,23 +85,23 @@ impl World {
         let (from, through) = (self.some_revision(), self.some_revision());
         let range = some_range(&mut self.random, self.keys);
         let other = some_range(&mut self.random, self.keys);
-        let base = self.images.base().expect("built");
-        let row = |v: VersionRef<'_>| row(Some(base), v);
+        let checkpoint = self.checkpoints.checkpoint().expect("built");
+        let row = |v: VersionRef<'_>| row(Some(checkpoint), v);
         let none = Vec::new();
         let rows = self.model.keys.get(&key).unwrap_or(&none);
 
-        assert_eq!(base.latest(&key).map(|v| v.map(row)), Ok(rows.last().cloned()));
+        assert_eq!(checkpoint.latest(&key).map(|v| v.map(row)), Ok(rows.last().cloned()));
         let at = rows.iter().rfind(|row| row.at.0 <= through).cloned();
-        assert_eq!(base.get_at(&key, through).map(|v| v.map(row)), Ok(at));
+        assert_eq!(checkpoint.get_at(&key, through).map(|v| v.map(row)), Ok(at));
         for id in rows.iter().map(|row| row.at).chain([(from, 0), (through, 1)]) {
             let there = rows.iter().find(|row| row.at == id).cloned();
-            assert_eq!(base.version_at(&key, id).map(|v| v.map(row)), Ok(there));
+            assert_eq!(checkpoint.version_at(&key, id).map(|v| v.map(row)), Ok(there));
         }
         let live = |(_, rows): &(&Vec<u8>, &Vec<Row>)| rows.last().is_some_and(Row::is_live);
         let before = self.model.keys.range(..key.clone()).filter(live).count();
-        assert_eq!(base.rank(&key), Ok(before as u64));
+        assert_eq!(checkpoint.rank(&key), Ok(before as u64));
 
-        let mut cursor = base.cursor(&range);
+        let mut cursor = checkpoint.cursor(&range);
         for (key, rows) in self.model.keys.iter().filter(|(key, _)| range.contains(key)) {
             let found = cursor.peek().expect("intact").expect("as many as the model has");
             assert_eq!(found.key(), key);
@@ -111,7 +115,7 @@ impl World {
         assert!(cursor.peek().expect("intact").is_none());
 
         let known = self.model.keys.contains_key(&key);
-        let mut cursor = base.cursor(&range);
+        let mut cursor = checkpoint.cursor(&range);
         for next in self.model.keys.keys().filter(|key| range.contains(key)) {
             let order = Ok(Some(next.cmp(&key)));
             assert_eq!(cursor.compare(&key, false), order, "{next:?} {key:?}");
@@ -127,7 +131,7 @@ impl World {
             false => vec![range, other],
         };
         let history: Result<Vec<Row>, Corruption> =
-            base.history(&ranges, from, through).map(|v| v.map(row)).collect();
+            checkpoint.history(&ranges, from, through).map(|v| v.map(row)).collect();
         let inside = |row: &&Row| ranges.iter().any(|range| range.contains(&row.key));
         let happened = |row: &&Row| from <= row.at.0 && row.at.0 <= through;
         let mut rows: Vec<Row> =
@@ -141,7 +145,7 @@ fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: us
     let mut world = World {
         random: Random::new(seed),
         model: Model::default(),
-        images: Images::with_small_segments(sizes, seed % 2 * 8_000),
+        checkpoints: Checkpoints::with_small_segments(sizes, seed % 2 * 8_000),
         revision: Revision::FIRST,
         compacted: Revision::ZERO,
         keys,
@@ -151,8 +155,8 @@ fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: us
     for _ in 0..checkpoints {
         // Cleaning and changes of format rewrite most blocks, so half of the seeds have neither.
         match seed % 4 {
-            0 | 1 => world.images.cleans = false,
-            _ => world.images.vary(&mut world.random),
+            0 | 1 => world.checkpoints.cleans = false,
+            _ => world.checkpoints.vary(&mut world.random),
         }
         let writes = world.random.index(writes);
         world.checkpoint(writes);
@@ -162,7 +166,7 @@ fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: us
 }
 
 #[test]
-fn incremental_images_of_few_keys_with_long_histories() {
+fn incremental_checkpoints_of_few_keys_with_long_histories() {
     let mut parts = 0;
     for seed in 0..30 {
         parts += run(seed, 12, BlockSizes { block: 700, part: 500 }, 12, 80).parts;
@@ -171,7 +175,7 @@ fn incremental_images_of_few_keys_with_long_histories() {
 }
 
 #[test]
-fn incremental_images_of_many_keys() {
+fn incremental_checkpoints_of_many_keys() {
     let mut reused = 0;
     for seed in 100..124 {
         reused += run(seed, 700, BlockSizes { block: 2_000, part: 100_000 }, 15, 200).reused;
@@ -180,22 +184,24 @@ fn incremental_images_of_many_keys() {
 }
 
 #[test]
-fn images_with_production_block_sizes() {
+fn checkpoints_with_production_block_sizes() {
     run(7, 20_000, PRODUCTION_SIZES, 3, 12_000);
 }
 
 #[test]
-fn an_empty_image_is_readable() {
-    let base = open(Revision(7), Vec::new(), Vec::new()).expect("an empty image is valid");
-    assert_eq!((base.keys(), base.live(), base.versions()), (0, 0, 0));
-    assert_eq!(base.latest(b"a"), Ok(None));
-    assert_eq!(base.rank(b"a"), Ok(0));
+fn an_empty_checkpoint_is_readable() {
+    let checkpoint =
+        open(Revision(7), Vec::new(), Vec::new()).expect("an empty checkpoint is valid");
+    assert_eq!((checkpoint.keys(), checkpoint.live(), checkpoint.versions()), (0, 0, 0));
+    assert_eq!(checkpoint.latest(b"a"), Ok(None));
+    assert_eq!(checkpoint.rank(b"a"), Ok(0));
     assert!(
-        base.cursor(&KeyRange::all())
+        checkpoint
+            .cursor(&KeyRange::all())
             .peek()
             .map(|k: Option<KeyRef<'_>>| k.is_none())
             .expect("intact")
     );
-    assert_eq!(base.history(&[KeyRange::all()], Revision::ZERO, Revision::MAX).count(), 0);
-    assert_eq!(base.touch(&KeyRange::all()), Ok(()));
+    assert_eq!(checkpoint.history(&[KeyRange::all()], Revision::ZERO, Revision::MAX).count(), 0);
+    assert_eq!(checkpoint.touch(&KeyRange::all()), Ok(()));
 }

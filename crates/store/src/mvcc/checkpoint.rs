@@ -1,11 +1,11 @@
-//! The base: the member's latest checkpoint. Its keys are in memory, and its large values on disk.
+//! A checkpoint, as the store reads it. Its keys are in memory, and its large values on disk.
 //!
 //! The keys are in sorted, immutable *blocks* that all shards share; each shard reads only the keys
 //! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and summarizes
 //! each one. A block holds the small values, and the places of the others in *segments*.
 //!
-//! The blocks are verified when they are [loaded](BaseLoader). If one is corrupt, every read of it
-//! fails. No method here reads from the disk, except those in `values`.
+//! The blocks are verified when they are [loaded](CheckpointLoader). If one is corrupt, every read
+//! of it fails. No method here reads from the disk, except those in `values`.
 
 mod block;
 mod cursor;
@@ -20,7 +20,7 @@ mod values;
 pub use cursor::{Cursor, KeyRef};
 pub use files::{Corruption, CorruptionKind, FileId, ReadError, SegmentRef, Source};
 pub use history::{History, HistoryMerge};
-pub use open::{BaseLoader, Image, ValueSettings};
+pub use open::{CheckpointLoader, Contents, ValueSettings};
 pub use row::{BlockRef, LongKey};
 pub use values::ValueReader;
 
@@ -47,15 +47,15 @@ use values::{Faults, Segment};
 /// What opening a block costs in the steps of a count.
 const BLOCK_STEPS: usize = 4;
 
-/// An immutable image of all keys with their versions up to one revision.
+/// An immutable copy of all keys with their versions up to one revision.
 ///
 /// Methods are O(log blocks + log keys per block) unless stated otherwise. Any method that reads a
 /// corrupt block returns [`Corruption`].
-pub struct Base {
+pub struct Checkpoint {
     at: Revision,
-    image: Image,
+    contents: Contents,
     first_keys: FirstKeys,
-    /// One for each of the image's blocks.
+    /// One for each of the checkpoint's blocks.
     loaded: Vec<Result<LoadedBlock, CorruptionKind>>,
     segments: BTreeMap<u32, Segment>,
     files: BTreeMap<FileId, Arc<dyn Source>>,
@@ -83,23 +83,23 @@ struct FirstKeys {
 
 const _: () = {
     const fn shared_by_cores<T: Send + Sync>() {}
-    shared_by_cores::<Base>();
+    shared_by_cores::<Checkpoint>();
 };
 
-impl fmt::Debug for Base {
+impl fmt::Debug for Checkpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Base")
+        f.debug_struct("Checkpoint")
             .field("at", &self.at)
-            .field("blocks", &self.image.blocks.len())
+            .field("blocks", &self.contents.blocks.len())
             .field("keys", &self.keys)
             .field("versions", &self.versions)
             .finish_non_exhaustive()
     }
 }
 
-impl Base {
-    pub fn image(&self) -> &Image {
-        &self.image
+impl Checkpoint {
+    pub fn contents(&self) -> &Contents {
+        &self.contents
     }
 
     pub fn settings(&self) -> &ValueSettings {
@@ -119,14 +119,15 @@ impl Base {
         &self.files
     }
 
-    /// The image's revision. It contains everything visible at that revision and nothing newer.
+    /// The checkpoint's revision. It contains everything visible at that revision and nothing
+    /// newer.
     pub fn at(&self) -> Revision {
         self.at
     }
 
     /// The descriptors of all blocks, in key order.
     pub fn blocks(&self) -> &[BlockRef] {
-        &self.image.blocks
+        &self.contents.blocks
     }
 
     /// The number of keys, including those whose latest version is a tombstone.
@@ -158,8 +159,8 @@ impl Base {
         self.index_bytes
     }
 
-    /// Roughly the part of the index with tombstones at the base's own revision, once all older
-    /// history is gone. No compaction can remove these before another write.
+    /// Roughly the part of the index with tombstones at the checkpoint's own revision, once all
+    /// older history is gone. No compaction can remove these before another write.
     pub fn last_deleted_bytes(&self) -> u64 {
         self.last_deleted_bytes
     }
@@ -192,8 +193,8 @@ impl Base {
         Ok(view.find(key).ok().and_then(|k| view.latest(k)))
     }
 
-    /// The block's own bytes of `key`, which keep the block in memory. `None` if the base lacks the
-    /// key, or the block is corrupt.
+    /// The block's own bytes of `key`, which keep the block in memory. `None` if the checkpoint
+    /// lacks the key, or the block is corrupt.
     pub fn held_key(&self, key: &[u8]) -> Option<Bytes> {
         let number = self.block_of(key)?;
         let view = self.view(number).ok()?;
@@ -219,7 +220,7 @@ impl Base {
     pub fn rank(&self, key: &[u8]) -> Result<u64, Corruption> {
         let Some(number) = self.block_of(key) else { return Ok(0) };
         let before = self.live_before[number];
-        if self.image.blocks[number].first_key == key {
+        if self.contents.blocks[number].first_key == key {
             return Ok(before);
         }
         let view = self.view(number)?;
@@ -238,7 +239,7 @@ impl Base {
         let (mut change, blocks) = (0, self.blocks_of(range));
         for number in blocks.clone() {
             // A key is counted once, at its latest version.
-            if self.image.blocks[number].latest <= at || self.image.blocks[number].keys == 0 {
+            if self.contents.blocks[number].latest <= at || self.contents.blocks[number].keys == 0 {
                 continue;
             }
             spend(steps, BLOCK_STEPS)?;
@@ -276,7 +277,7 @@ impl Base {
         self.history_from(ranges, (from, 0), through)
     }
 
-    /// Like [`Base::history`], but can start in the middle of a revision.
+    /// Like [`Checkpoint::history`], but can start in the middle of a revision.
     pub(super) fn history_from<'a>(
         &'a self,
         ranges: &[KeyRange],
@@ -286,7 +287,7 @@ impl Base {
         History::new(self, HistoryMerge::new(self, ranges, from, through))
     }
 
-    /// Resumes a [paused](History::pause) iterator. It must have been created on this base.
+    /// Resumes a [paused](History::pause) iterator. It must have been created on this checkpoint.
     pub fn resume(&self, merge: HistoryMerge) -> History<'_> {
         History::new(self, merge)
     }
@@ -294,8 +295,8 @@ impl Base {
     /// Visits every key whose latest version has a lease, in key order. Reads only blocks that
     /// contain such keys.
     pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
-        for number in 0..self.image.blocks.len() {
-            if self.image.blocks[number].leased == 0 {
+        for number in 0..self.contents.blocks.len() {
+            if self.contents.blocks[number].leased == 0 {
                 continue;
             }
             let view = self.view(number)?;
@@ -310,7 +311,7 @@ impl Base {
 
     #[inline]
     fn view(&self, number: usize) -> Result<BlockView<'_>, Corruption> {
-        let row = &self.image.blocks[number];
+        let row = &self.contents.blocks[number];
         match &self.loaded[number] {
             Ok(block) => Ok(BlockView::trusted(block, &row.first_key)),
             Err(why) => {
@@ -323,7 +324,7 @@ impl Base {
     /// The only block that can hold the latest version of `key`.
     #[inline]
     fn block_of(&self, key: &[u8]) -> Option<usize> {
-        self.first_keys.upper_bound(key, &self.image.blocks).checked_sub(1)
+        self.first_keys.upper_bound(key, &self.contents.blocks).checked_sub(1)
     }
 
     /// The blocks that may hold a key in `range`.
@@ -336,14 +337,14 @@ impl Base {
             first -= 1;
         }
         let end = range.end.as_deref();
-        first..end.map_or(self.image.blocks.len(), |end| {
-            self.image.blocks.partition_point(|row| &row.first_key[..] < end)
+        first..end.map_or(self.contents.blocks.len(), |end| {
+            self.contents.blocks.partition_point(|row| &row.first_key[..] < end)
         })
     }
 
     /// Whether the block holds newer versions of the key in the previous block.
     fn continues(&self, number: usize) -> bool {
-        number.checked_sub(1).is_some_and(|before| self.image.blocks[before].keys == 0)
+        number.checked_sub(1).is_some_and(|before| self.contents.blocks[before].keys == 0)
     }
 
     /// Calls `find` on the blocks that hold versions of `key`, latest first, until it returns

@@ -1,4 +1,4 @@
-//! Tests the base against a model, and with every kind of corruption.
+//! Tests the checkpoint against a model, and with every kind of corruption.
 
 mod corruption;
 mod layout;
@@ -11,7 +11,8 @@ use std::sync::{Arc, LazyLock};
 use cored_random::Random;
 
 use super::{
-    Base, BaseLoader, BlockRef, Corruption, FileId, Image, ReadError, Source, ValueSettings,
+    BlockRef, Checkpoint, CheckpointLoader, Contents, Corruption, FileId, ReadError, Source,
+    ValueSettings,
 };
 use crate::mvcc::build::MemorySink;
 use crate::mvcc::build::{BlockSizes, Builder};
@@ -150,7 +151,7 @@ fn loader(
     at: Revision,
     blocks: Vec<BlockRef>,
     bytes: Vec<u8>,
-) -> Result<BaseLoader<'static>, ReadError> {
+) -> Result<CheckpointLoader<'static>, ReadError> {
     static SETTINGS: LazyLock<ValueSettings> =
         LazyLock::new(|| ValueSettings { inline_bytes: 30, ..ValueSettings::default() });
     let file: Arc<dyn Source> = Arc::new(bytes);
@@ -158,11 +159,11 @@ fn loader(
         1 => Ok(Arc::clone(&file)),
         _ => Err(io::ErrorKind::NotFound.into()),
     };
-    BaseLoader::new(at, Image { blocks, segments: None }, (&SETTINGS, None), &open)
+    CheckpointLoader::new(at, Contents { blocks, segments: None }, (&SETTINGS, None), &open)
 }
 
-fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Base, Corruption> {
-    loader(at, rows, bytes).and_then(BaseLoader::finish).map_err(corruption)
+fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Checkpoint, Corruption> {
+    loader(at, rows, bytes).and_then(CheckpointLoader::finish).map_err(corruption)
 }
 
 fn corruption(error: ReadError) -> Corruption {
@@ -179,10 +180,10 @@ fn long_first_keys_stay_in_their_blocks() {
     }
     let (rows, mut bytes) = blocks(&model, BlockSizes { block: 4096, part: 1 << 20 });
     assert!(rows.len() > 5 && rows.iter().all(|row| row.first_key.is_empty()));
-    let base = open(Revision(30), rows.clone(), bytes.clone()).expect("intact");
-    assert!(keys.iter().all(|key| base.latest(key).is_ok_and(|found| found.is_some())));
-    let block = &base.loaded[3].as_ref().expect("intact").bytes;
-    assert!(block.as_ptr_range().contains(&base.blocks()[3].first_key.as_ptr()));
+    let checkpoint = open(Revision(30), rows.clone(), bytes.clone()).expect("intact");
+    assert!(keys.iter().all(|key| checkpoint.latest(key).is_ok_and(|found| found.is_some())));
+    let block = &checkpoint.loaded[3].as_ref().expect("intact").bytes;
+    assert!(block.as_ptr_range().contains(&checkpoint.blocks()[3].first_key.as_ptr()));
 
     bytes[rows[3].offset as usize + 100] ^= 1;
     let corrupt = open(Revision(30), rows.clone(), bytes).expect_err("a search would go astray");
