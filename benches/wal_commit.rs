@@ -44,7 +44,7 @@ fn write(log: &mut Log<DirectDisk>, writers: u64, records: u64) -> Duration {
         assert_eq!(rustix::io::read(wake, &mut [0; 8]), Ok(8), "an eventfd gives eight bytes");
         log.complete().expect("the disk works");
         // As after a checkpoint: old segments are not needed, so their files are reused.
-        log.recycle_below(log.position().segment).expect("the disk works");
+        log.recycle_below(log.offset().segment).expect("the disk works");
     }
     began.elapsed()
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_http2::client::{self, Call, Client, Error};
+use cored_http2::client::{self, Call, Channel, Error};
 use cored_http2::{Head, Reason};
 use cored_net::client::{Call as _, Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{
@@ -79,7 +79,7 @@ impl From<Error> for CallError {
 
 #[derive(Debug)]
 struct Session {
-    client: Client,
+    client: Channel,
     /// The request headers for each [`Rpc`], including the auth token. They are reused, so that
     /// their encoding is cached.
     heads: [Rc<Head>; PATHS.len()],
@@ -97,7 +97,7 @@ impl Session {
             };
             CallError::Connect { address: endpoint.address.clone(), source }
         })?;
-        let (client, driver) = Client::new(socket, STREAM_WINDOW_BYTES, usize::MAX);
+        let (client, driver) = Channel::new(socket, STREAM_WINDOW_BYTES, usize::MAX);
         tokio::task::spawn_local(driver);
         let head = |path| client::head(&endpoint.address, path, "cored-loadgen");
         let mut heads = PATHS.map(head);

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Instant;
 
 use cored_engine::{Input, LoadId};
-use cored_metrics::Core;
+use cored_metrics::CoreMetrics;
 use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
 
@@ -54,7 +54,7 @@ impl Readers {
     }
 
     /// Returns the next completed read.
-    pub(crate) fn take(&mut self, metrics: &Core) -> Option<Input> {
+    pub(crate) fn take(&mut self, metrics: &CoreMetrics) -> Option<Input> {
         let (id, began, values) =
             (self.in_flight > 0).then(|| self.completions.1.try_recv().ok())??;
         self.in_flight -= 1;

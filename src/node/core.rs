@@ -28,7 +28,7 @@ use super::barrier::{Barrier, Closed};
 use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::executor::Event;
-use super::load::Load;
+use super::load::LoadTracker;
 use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
 use super::shutdown::Shutdown;
@@ -66,7 +66,7 @@ pub(super) struct Parts<D> {
     /// Where all cores wait for each other to change their role.
     pub barrier: Arc<Barrier>,
     pub core: usize,
-    pub metrics: Arc<cored_metrics::Core>,
+    pub metrics: Arc<cored_metrics::CoreMetrics>,
     /// Whether this core accepts client connections before the engine serves.
     pub accepts_early: bool,
     /// Called once, when the engine starts serving.
@@ -95,7 +95,7 @@ struct DriveLoop<D> {
     backlog: Backlog,
     readers: Readers,
     writes: WriteTimes,
-    load: Load,
+    load: LoadTracker,
     counting: MetricsSampler,
     finished: Option<EventFd>,
     timer: Timer,
@@ -124,7 +124,7 @@ impl<D: Disk> DriveLoop<D> {
             effects: Effects::default(),
             backlog: Backlog::default(),
             writes,
-            load: Load::default(),
+            load: LoadTracker::default(),
             counting: MetricsSampler::default(),
             finished,
             timer: Timer::new(),
@@ -508,7 +508,7 @@ struct WriteTimes {
 
 impl WriteTimes {
     /// Detects started and completed writes from the log's counters, and records their latency.
-    fn note(&mut self, stats: &Stats, metrics: &cored_metrics::Core) {
+    fn note(&mut self, stats: &Stats, metrics: &cored_metrics::CoreMetrics) {
         let (started, finished) = (stats.groups_started, stats.groups_finished);
         if (started, finished) == (self.groups_started, self.groups_finished) {
             return;

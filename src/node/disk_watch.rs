@@ -6,7 +6,7 @@ use std::time::Duration;
 use cored_metrics::unfinished_write_ms;
 
 pub(super) struct DiskWatch {
-    cores: Arc<[Arc<cored_metrics::Core>]>,
+    cores: Arc<[Arc<cored_metrics::CoreMetrics>]>,
     /// A write counts as stalled after this long: the election timeout, after which another member
     /// takes over.
     within: Duration,
@@ -22,7 +22,10 @@ enum Change {
 }
 
 impl DiskWatch {
-    pub(super) fn new(cores: Arc<[Arc<cored_metrics::Core>]>, within: Duration) -> DiskWatch {
+    pub(super) fn new(
+        cores: Arc<[Arc<cored_metrics::CoreMetrics>]>,
+        within: Duration,
+    ) -> DiskWatch {
         DiskWatch { cores, within, since_ms: None }
     }
 
@@ -62,7 +65,8 @@ mod tests {
 
     #[test]
     fn each_change_is_reported_once() {
-        let cores: Arc<[Arc<cored_metrics::Core>]> = (0..2).map(|_| Arc::default()).collect();
+        let cores: Arc<[Arc<cored_metrics::CoreMetrics>]> =
+            (0..2).map(|_| Arc::default()).collect();
         let mut watch = DiskWatch::new(Arc::clone(&cores), Duration::from_secs(1));
         let mut at = |now_ms, since_ms: [u64; 2]| {
             cores.iter().zip(since_ms).for_each(|(core, ms)| core.wal_unfinished_since_ms.set(ms));

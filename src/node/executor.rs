@@ -21,7 +21,7 @@ use cored_disk::logs::{self, CoreLog, EngineSettings};
 use cored_engine::order::Order;
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, Setup};
-use cored_frontend::{FrontEvent, Incoming, Limits};
+use cored_frontend::{FrontEvent, FrontLimits, Incoming};
 use cored_metrics::{Facts, LimitUse, Process, StorageUse};
 use cored_net::runtime;
 use cored_os::Clock;
@@ -100,10 +100,10 @@ pub(super) struct Shared {
     pub latest: LatestCheckpoint,
     pub shutdown: Arc<Shutdown>,
     pub barrier: Arc<Barrier>,
-    pub metrics: Arc<[Arc<cored_metrics::Core>]>,
+    pub metrics: Arc<[Arc<cored_metrics::CoreMetrics>]>,
     pub identity: Identity,
     pub members: Arc<Members>,
-    pub limits: Limits,
+    pub limits: FrontLimits,
     pub io: IoMethods,
     pub issuer: Arc<Issuer>,
     pub passwords: Arc<Passwords>,
@@ -262,7 +262,7 @@ fn engine_limits(memory_bytes: u64) -> cored_store::limits::Limits {
 fn front_config(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
-    metrics: &Arc<cored_metrics::Core>,
+    metrics: &Arc<cored_metrics::CoreMetrics>,
 ) -> cored_frontend::Config {
     cored_frontend::Config {
         limits: shared.limits.clone(),
@@ -417,7 +417,7 @@ fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
 }
 
 /// Returns a closure that records front-end events in the metrics.
-fn count_events(core: Arc<cored_metrics::Core>) -> Rc<dyn Fn(FrontEvent)> {
+fn count_events(core: Arc<cored_metrics::CoreMetrics>) -> Rc<dyn Fn(FrontEvent)> {
     Rc::new(move |event| match event {
         FrontEvent::Started { method } => core.durations.calls[method as usize].started.add(1),
         FrontEvent::Handled { method, code } => {

@@ -28,7 +28,7 @@ const TXN_SAMPLES_MAX: u64 = 256;
 const ADAPT_MS: u64 = 1000;
 
 #[derive(Debug)]
-pub(super) struct Load {
+pub(super) struct LoadTracker {
     /// The sampling interval: on average, one in this many requests is counted by key.
     every: u32,
     /// Requests to skip before the next sample.
@@ -45,9 +45,9 @@ pub(super) struct Load {
     logged: u64,
 }
 
-impl Default for Load {
-    fn default() -> Load {
-        Load {
+impl Default for LoadTracker {
+    fn default() -> LoadTracker {
+        LoadTracker {
             every: 1,
             left: 0,
             counted: 0,
@@ -60,9 +60,9 @@ impl Default for Load {
     }
 }
 
-impl Load {
+impl LoadTracker {
     /// Counts a request or an input of a watch stream.
-    pub(super) fn count(&mut self, metrics: &cored_metrics::Core, input: &Input) {
+    pub(super) fn count(&mut self, metrics: &cored_metrics::CoreMetrics, input: &Input) {
         let request = match input {
             Input::Request(id, request) => {
                 self.taken = id.number;
@@ -88,7 +88,7 @@ impl Load {
 
     /// Counts a request by key and picks the next one to sample. The gap is random, because clients
     /// may send requests in a fixed pattern.
-    fn sample(&mut self, metrics: &cored_metrics::Core, request: &Request) {
+    fn sample(&mut self, metrics: &cored_metrics::CoreMetrics, request: &Request) {
         self.left = self.random.below(u64::from(2 * self.every - 1)) as u32;
         let mut hot = metrics.hot.lock().unwrap_or_else(PoisonError::into_inner);
         let counted = count_keys(&mut hot, request, f64::from(self.every));
@@ -101,7 +101,7 @@ impl Load {
     }
 
     /// Recomputes the sampling interval, which bounds the cost of sampling. Call on every tick.
-    pub(super) fn adapt(&mut self, metrics: &cored_metrics::Core, now_ms: u64) {
+    pub(super) fn adapt(&mut self, metrics: &cored_metrics::CoreMetrics, now_ms: u64) {
         if now_ms < self.adapted_ms + ADAPT_MS {
             return;
         }
@@ -120,7 +120,7 @@ impl Load {
     /// durable yet.
     pub(super) fn note_turn(
         &self,
-        metrics: &cored_metrics::Core,
+        metrics: &cored_metrics::CoreMetrics,
         order: &Order,
         unpersisted: usize,
         at: Instant,
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_sample_is_bounded_and_shows_the_true_rates() {
-        let (metrics, mut load) = (cored_metrics::Core::default(), Load::default());
+        let (metrics, mut load) = (cored_metrics::CoreMetrics::default(), LoadTracker::default());
         for second in 0..20_u64 {
             load.adapt(&metrics, second * 1000);
             for number in 0..20_000 {

@@ -31,7 +31,7 @@ impl MetricsSampler {
         &mut self,
         engine: &Engine,
         (began, took): (Instant, Duration),
-        metrics: &cored_metrics::Core,
+        metrics: &cored_metrics::CoreMetrics,
     ) {
         if took > SLOW_APPLY {
             metrics.slow_applies.add(1);
@@ -49,7 +49,12 @@ impl MetricsSampler {
     }
 
     /// Copies the counters and sizes of the engine. Called at every tick.
-    pub(super) fn tick(&mut self, engine: &Engine, metrics: &cored_metrics::Core, now_ms: u64) {
+    pub(super) fn tick(
+        &mut self,
+        engine: &Engine,
+        metrics: &cored_metrics::CoreMetrics,
+        now_ms: u64,
+    ) {
         let stats = engine.stats();
         note_stats(metrics, &stats);
         *metrics.alarms.lock().unwrap_or_else(PoisonError::into_inner) = engine.alarms();
@@ -67,7 +72,7 @@ impl MetricsSampler {
     }
 }
 
-fn note_stats(metrics: &cored_metrics::Core, stats: &CoreStats) {
+fn note_stats(metrics: &cored_metrics::CoreMetrics, stats: &CoreStats) {
     metrics.allocated_bytes.set(stats.allocated_bytes as u64);
     metrics.db_bytes.set(stats.bytes as u64);
     metrics.db_in_use_bytes.set(stats.bytes_in_use as u64);
@@ -90,7 +95,7 @@ fn note_stats(metrics: &cored_metrics::Core, stats: &CoreStats) {
 
 /// Updates the metrics that can only be derived from replies: transaction operations, and
 /// successful lease grants and renewals.
-pub(super) fn count_done(metrics: &cored_metrics::Core, body: &ReplyBody) {
+pub(super) fn count_done(metrics: &cored_metrics::CoreMetrics, body: &ReplyBody) {
     match body {
         ReplyBody::Txn(txn) => {
             let operations = count_operations(metrics, txn);
@@ -104,7 +109,7 @@ pub(super) fn count_done(metrics: &cored_metrics::Core, body: &ReplyBody) {
     }
 }
 
-fn count_operations(metrics: &cored_metrics::Core, txn: &pb::TxnResponse) -> usize {
+fn count_operations(metrics: &cored_metrics::CoreMetrics, txn: &pb::TxnResponse) -> usize {
     let count = |op: &pb::ResponseOp| {
         match &op.response {
             Some(Response::ResponseRange(_)) => metrics.ranges.add(1),

@@ -68,7 +68,7 @@ use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::logs::{self, Logs};
 use cored_engine::order::Order;
 use cored_engine::{CoreMessage, STOP_MS};
-use cored_frontend::{Acceptor, Incoming, Limits};
+use cored_frontend::{Acceptor, FrontLimits, Incoming};
 use cored_net::runtime;
 use cored_net::tls::Server;
 use cored_os::Clock;
@@ -164,7 +164,9 @@ pub fn run(config: Config) -> Result<(), Failure> {
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
-        metrics: (0..config.cores).map(|_| Arc::new(cored_metrics::Core::default())).collect(),
+        metrics: (0..config.cores)
+            .map(|_| Arc::new(cored_metrics::CoreMetrics::default()))
+            .collect(),
         identity: data_dir.identity().clone(),
         limits: front_limits(&config, &machine, &peer_listeners, &members),
         members,
@@ -322,7 +324,7 @@ fn front_limits(
     machine: &limits::Machine,
     peer_listeners: &[cored_peer::Listener],
     members: &Members,
-) -> Limits {
+) -> FrontLimits {
     let others = members.others().count().max(OTHERS_MIN);
     let peer_files = cored_peer::files_max(peer_listeners, config.cores, others)
         + SEGMENT_FILES
@@ -331,7 +333,7 @@ fn front_limits(
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
     let memory_bytes = cored_os::memory_bytes();
     let pools = limits::ClientPools::new(config, memory_bytes);
-    Limits {
+    FrontLimits {
         connections_max: connections_max.min((memory_bytes / CONNECTION_BYTES) as usize),
         streams_max: config.max_concurrent_streams,
         all_streams_max: (memory_bytes / 4 / STREAM_BYTES) as usize,
@@ -342,7 +344,7 @@ fn front_limits(
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,
         grace: GRACE,
-        ..Limits::default()
+        ..FrontLimits::default()
     }
 }
 

@@ -34,7 +34,7 @@ pub use area::{Area, ReceivedPart};
 pub use buffer::{BLOCK_BYTES, Buffer};
 pub use disk::Disk;
 pub use error::Error;
-pub use log::{Log, Position, Stats};
+pub use log::{Log, Offset, Stats};
 pub use options::{Options, Owner};
 pub use record::{PAYLOAD_BYTES_MAX, Sequence};
 pub use recover::{Record, RecoverySummary, TornTail};

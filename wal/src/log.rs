@@ -23,7 +23,7 @@ mod sizing;
 mod stats;
 
 use open::{first_segment, retire_small_segments, sync_and_zero_tail};
-pub use stats::{Position, Stats};
+pub use stats::{Offset, Stats};
 
 /// A durable sequence of byte records on a disk `D`.
 ///
@@ -70,7 +70,7 @@ struct CurrentSegment {
 struct GroupWrite {
     /// The number of the group, from 1.
     token: u64,
-    position: Position,
+    offset: Offset,
     bytes: usize,
     ends: Option<u64>,
     records: u64,
@@ -300,9 +300,9 @@ impl<D: Disk> Log<D> {
         self.disk.wake_fd()
     }
 
-    /// The position at which the next group will be written, unless it needs a new segment.
-    pub fn position(&self) -> Position {
-        Position { segment: self.current.header.segment, offset_bytes: self.current.offset_bytes }
+    /// The offset at which the next group will be written, unless it needs a new segment.
+    pub fn offset(&self) -> Offset {
+        Offset { segment: self.current.header.segment, offset_bytes: self.current.offset_bytes }
     }
 
     /// The segment in which this record begins; for a record that is not written yet, a lower
@@ -450,16 +450,16 @@ impl<D: Disk> Log<D> {
         let flight = self.in_flight.iter_mut().find(|f| f.token == token);
         let flight = flight.expect("a disk reports each write once");
         flight.done = true;
-        let (position, bytes) = (flight.position, flight.bytes);
+        let (offset, bytes) = (flight.offset, flight.bytes);
         let result = result.and_then(|written| check_write_len(written, bytes));
-        self.io("write", position.segment, position.offset_bytes, result)?;
+        self.io("write", offset.segment, offset.offset_bytes, result)?;
         self.queue.reuse(buffer);
         while self.in_flight.front().is_some_and(|flight| flight.done) {
             let flight = self.in_flight.pop_front().expect("just seen");
             self.durable = flight.ends.unwrap_or(self.durable);
             self.sealed_through = self.sealed_through.max(flight.acked_through);
             if flight.head {
-                self.segments.headed = flight.position.segment;
+                self.segments.headed = flight.offset.segment;
             }
             self.stats.groups_finished += 1;
             self.stats.records += flight.records;
@@ -531,10 +531,10 @@ impl<D: Disk> Log<D> {
             self.carry(who, state);
         }
         self.stats.groups_started += 1;
-        let (token, bytes, position) = (self.stats.groups_started, buffer.len(), self.position());
+        let (token, bytes, offset) = (self.stats.groups_started, buffer.len(), self.offset());
         self.in_flight.push_back(GroupWrite {
             token,
-            position,
+            offset,
             bytes,
             ends: group.last_record,
             records: group.records,
@@ -543,8 +543,8 @@ impl<D: Disk> Log<D> {
             done: false,
         });
         self.current.offset_bytes += bytes as u64;
-        let result = self.disk.write(token, position.segment, position.offset_bytes, buffer);
-        self.io("write", position.segment, position.offset_bytes, result)
+        let result = self.disk.write(token, offset.segment, offset.offset_bytes, buffer);
+        self.io("write", offset.segment, offset.offset_bytes, result)
     }
 
     /// Starts to prepare the segment after the last one, unless one is being prepared.

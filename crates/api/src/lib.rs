@@ -132,7 +132,7 @@ pub struct Settings {
     pub signatures: Arc<auth::signatures::Signatures>,
     /// `--audit-log`.
     pub audit: Option<Arc<admission::audit::AuditLog>>,
-    pub cores: Arc<[Arc<cored_metrics::Core>]>,
+    pub cores: Arc<[Arc<cored_metrics::CoreMetrics>]>,
     /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,
     pub log_slow: fn(&SlowRequest),
@@ -157,7 +157,7 @@ pub struct Api {
     tokens: TokenCache,
     /// Provides backups. If `None`, `Snapshot` returns `Unimplemented`.
     source: Option<Rc<dyn Source>>,
-    metrics: Arc<cored_metrics::Core>,
+    metrics: Arc<cored_metrics::CoreMetrics>,
     slow_filter: Cell<SlowFilter>,
 }
 
@@ -166,7 +166,7 @@ impl Api {
         settings: Settings,
         queue: Rc<RequestQueue>,
         source: Option<Rc<dyn Source>>,
-        metrics: Arc<cored_metrics::Core>,
+        metrics: Arc<cored_metrics::CoreMetrics>,
     ) -> Rc<Api> {
         let tokens = TokenCache::new(Arc::clone(&settings.issuer));
         Rc::new(Api { settings, queue, tokens, source, metrics, slow_filter: Cell::default() })

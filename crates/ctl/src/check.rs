@@ -29,7 +29,7 @@ pub enum Check {
     /// Runs a one-minute performance check.
     Perf {
         #[command(flatten)]
-        load: Load,
+        load: Workload,
         /// Prefix for the test keys. It must be unused; the keys are deleted afterwards.
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
@@ -37,7 +37,7 @@ pub enum Check {
     /// Measures how much memory a member needs for a given number of keys.
     Datascale {
         #[command(flatten)]
-        load: Load,
+        load: Workload,
         /// Prefix for the test keys. It must be unused; the keys are deleted afterwards.
         #[arg(long, default_value = "/etcdctl-check-datascale/")]
         prefix: String,
@@ -46,7 +46,7 @@ pub enum Check {
 
 /// Workload size and cleanup options.
 #[derive(Args, Debug)]
-pub struct Load {
+pub struct Workload {
     /// Workload size: s (small), m (medium), l (large) or xl (xLarge).
     #[arg(long, default_value = "s")]
     load: String,
@@ -58,7 +58,7 @@ pub struct Load {
     auto_defrag: bool,
 }
 
-impl Load {
+impl Workload {
     /// The workload's index, from 0 (small) to 3 (xLarge).
     fn size(&self) -> Result<usize, Failure> {
         const NAMES: [[&str; 2]; 4] =
@@ -114,7 +114,13 @@ impl Check {
     }
 }
 
-async fn perf(out: &Printer, client: &Client, size: usize, load: &Load, prefix: &str) -> Outcome {
+async fn perf(
+    out: &Printer,
+    client: &Client,
+    size: usize,
+    load: &Workload,
+    prefix: &str,
+) -> Outcome {
     let (per_second, clients) = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)][size];
     let work = Work {
         clients,
@@ -158,7 +164,7 @@ async fn datascale(
     out: &Printer,
     client: &Client,
     size: usize,
-    load: &Load,
+    load: &Workload,
     prefix: &str,
 ) -> Outcome {
     let (puts, clients) = [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][size];

@@ -132,7 +132,7 @@ enum Command {
     #[command(subcommand)]
     Role(users::Role),
     #[command(subcommand)]
-    Limit(limit::Limits),
+    Limit(limit::LimitCommand),
     MakeMirror(Box<mirror::MakeMirror>),
     Archive(archive::Archive),
     #[command(subcommand)]

@@ -14,7 +14,7 @@ const USER_KINDS: [Kind; 4] = [Kind::Requests, Kind::WriteBytes, Kind::Watchers,
 
 /// Manages limits per user and per key prefix.
 #[derive(Subcommand, Debug)]
-pub enum Limits {
+pub enum LimitCommand {
     /// Sets limits of a user or prefix, and leaves its others alone. `none` removes a limit.
     Set(Set),
     /// Lists all limits, with their use and rejections on the member that responds.
@@ -61,11 +61,11 @@ pub struct Set {
     keys: Option<i64>,
 }
 
-impl Limits {
+impl LimitCommand {
     pub async fn run(self, context: Context) -> Outcome {
         let (client, out) = (context.client()?, &context.out);
         let (subject, changes, done): (_, Vec<_>, _) = match self {
-            Limits::List => {
+            LimitCommand::List => {
                 let response = client.call(&LimitListRequest {}).await?;
                 if !matches!(out.format(), Format::Simple | Format::Table) {
                     return out.message(&response);
@@ -73,12 +73,20 @@ impl Limits {
                 let rows: Vec<_> = response.limits.iter().map(row).collect();
                 return out.table(&["OF", "NAME", "LIMIT", "MAX", "USED", "REJECTED"], &rows);
             }
-            Limits::Set(Set { subject, requests, write_bytes, watchers, leases, bytes, keys }) => {
+            LimitCommand::Set(Set {
+                subject,
+                requests,
+                write_bytes,
+                watchers,
+                leases,
+                bytes,
+                keys,
+            }) => {
                 let kinds = USER_KINDS.into_iter().chain(PREFIX_KINDS);
                 let given = kinds.zip([requests, write_bytes, watchers, leases, bytes, keys]);
                 (subject, given.filter_map(|(kind, max)| Some((kind, max?))).collect(), "set")
             }
-            Limits::Remove(subject) => {
+            LimitCommand::Remove(subject) => {
                 let kinds = if subject.prefix.is_some() { &PREFIX_KINDS[..] } else { &USER_KINDS };
                 (subject, kinds.iter().map(|kind| (*kind, -1)).collect(), "removed")
             }

@@ -76,7 +76,7 @@ pub use listener::{Listener, Protocols, Security};
 
 /// Limits on connections, requests and responses.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct FrontLimits {
     /// Open connections per process. Beyond this, an idle one from the busiest address is closed.
     pub connections_max: usize,
     /// Open streams per connection (`--max-concurrent-streams`), or `u32::MAX` for no limit. It is
@@ -115,9 +115,9 @@ pub struct Limits {
     pub grace: Duration,
 }
 
-impl Default for Limits {
+impl Default for FrontLimits {
     fn default() -> Self {
-        Limits {
+        FrontLimits {
             connections_max: 20_000,
             streams_max: u32::MAX,
             all_streams_max: 100_000,
@@ -169,7 +169,7 @@ pub enum FrontEvent {
 
 /// The frontend's settings and callbacks.
 pub struct Config {
-    pub limits: Limits,
+    pub limits: FrontLimits,
     /// Which websites may use the gateway and the HTTP endpoints.
     pub access: Access,
     /// Renders `/metrics`.
@@ -276,14 +276,14 @@ impl<C> Front<C> {
 }
 
 /// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all
-/// clients, waits up to [`Limits::grace`] for in-flight calls, and closes the remaining
+/// clients, waits up to [`FrontLimits::grace`] for in-flight calls, and closes the remaining
 /// connections.
 pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
-    let Limits { response_bytes_max, request_bytes_max, buffer_bytes_max, .. } = config.limits;
+    let FrontLimits { response_bytes_max, request_bytes_max, buffer_bytes_max, .. } = config.limits;
     let sizes = [response_bytes_max, request_bytes_max, buffer_bytes_max];
     let shares = Shares::new(Arc::clone(&incoming.shares), sizes);
-    let Limits { response_timeout, partial_pause_max, .. } = config.limits;
+    let FrontLimits { response_timeout, partial_pause_max, .. } = config.limits;
     let responses = Memory::new(Rc::clone(&shares), response_timeout, partial_pause_max);
     let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
     let front = Rc::new(Front {

@@ -22,7 +22,7 @@ use atomic_waker::AtomicWaker;
 use cored_net::fair_queue::{ConnectionRate, Source};
 use cored_net::tls::{self, Handshakes, Priority, Session};
 
-use super::Limits;
+use super::FrontLimits;
 use super::connection_limit::{Admission, ConnectionTracker};
 use super::listener::{Listener, Protocols, Security};
 
@@ -87,7 +87,7 @@ impl Acceptor {
         tls: Option<tls::Server>,
         cores: usize,
         is_busy: Arc<AtomicBool>,
-        limits: &Limits,
+        limits: &FrontLimits,
         is_deferred: bool,
     ) -> io::Result<(Acceptor, Vec<Incoming>)> {
         let shared = Arc::new(Shared {

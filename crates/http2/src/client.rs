@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{Connection, End, Head, Inbox, Limits, Reason, StreamReset};
+use crate::{Connection, End, Head, Inbox, PeerLimits, Reason, StreamReset};
 
 const READ_BYTES: usize = 64 << 10;
 
@@ -43,15 +43,15 @@ pub enum Error {
 
 /// A handle to an open connection. The connection closes once all clones and calls are dropped.
 #[derive(Clone)]
-pub struct Client(Rc<Handle>);
+pub struct Channel(Rc<Handle>);
 
-/// A [`Client`] that does not keep its connection open.
+/// A [`Channel`] that does not keep its connection open.
 #[derive(Clone)]
-pub struct WeakClient(Weak<Handle>);
+pub struct WeakChannel(Weak<Handle>);
 
-impl WeakClient {
-    pub fn upgrade(&self) -> Option<Client> {
-        self.0.upgrade().map(Client)
+impl WeakChannel {
+    pub fn upgrade(&self) -> Option<Channel> {
+        self.0.upgrade().map(Channel)
     }
 }
 
@@ -73,13 +73,13 @@ struct Shared {
     bytes_max: usize,
 }
 
-impl fmt::Debug for Client {
+impl fmt::Debug for Channel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Client")
+        f.write_str("Channel")
     }
 }
 
-impl Client {
+impl Channel {
     /// Starts a connection on `socket`. The returned future drives all calls and completes when the
     /// connection is lost. `window_bytes` is the per-call flow-control window, and `bytes_max` the
     /// largest message accepted.
@@ -87,11 +87,11 @@ impl Client {
         socket: S,
         window_bytes: u32,
         bytes_max: usize,
-    ) -> (Client, impl Future<Output = ()>)
+    ) -> (Channel, impl Future<Output = ()>)
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let connection = Connection::client(Limits {
+        let connection = Connection::client(PeerLimits {
             streams_max: 0,
             head_bytes_max: 64 << 10,
             stream_bytes_max: window_bytes,
@@ -114,7 +114,7 @@ impl Client {
             driver.shared.lost.replace(Some(why));
             driver.shared.connection.borrow_mut().lose();
         };
-        (Client(Rc::new(Handle(shared))), task)
+        (Channel(Rc::new(Handle(shared))), task)
     }
 
     /// Starts a call and sends its first messages, waiting while the server's stream limit is
@@ -137,7 +137,7 @@ impl Client {
         Ok(Call { client: self.clone(), stream, unsent, incoming, received })
     }
 
-    /// Sends a ping. Any incoming data counts as the reply; see [`Client::last_received`].
+    /// Sends a ping. Any incoming data counts as the reply; see [`Channel::last_received`].
     pub fn ping(&self) {
         self.with(Connection::ping);
     }
@@ -156,8 +156,8 @@ impl Client {
     }
 
     /// Returns a weak handle, for tasks that should not outlive the connection.
-    pub fn downgrade(&self) -> WeakClient {
-        WeakClient(Rc::downgrade(&self.0))
+    pub fn downgrade(&self) -> WeakChannel {
+        WeakChannel(Rc::downgrade(&self.0))
     }
 
     fn shared(&self) -> &Shared {
@@ -265,7 +265,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
 /// A bidirectional gRPC call. Dropping it cancels the call.
 pub struct Call {
-    client: Client,
+    client: Channel,
     stream: u32,
     /// Queued messages, each with its end-of-stream flag.
     unsent: VecDeque<(Bytes, bool)>,
@@ -305,7 +305,7 @@ impl Call {
         }
     }
 
-    pub fn belongs_to(&self, client: &Client) -> bool {
+    pub fn belongs_to(&self, client: &Channel) -> bool {
         Rc::ptr_eq(&self.client.0, &client.0)
     }
 

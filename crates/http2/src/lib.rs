@@ -1,8 +1,8 @@
 //! A sans-I/O implementation of HTTP/2 (RFC 9113) for servers and clients. A [`Connection`]
 //! consumes bytes from the peer and produces bytes to send; the caller owns the socket.
 //!
-//! **Invariant.** [`Limits`] and the flood limits bound the memory and work that a peer can cause.
-//! **It must not know** about gRPC, sockets or executors; only `client` does.
+//! **Invariant.** [`PeerLimits`] and the flood limits bound the memory and work that a peer can
+//! cause. **It must not know** about gRPC, sockets or executors; only `client` does.
 //!
 //! - `connection`: the state machine, split into receiving, sending and control frames
 //! - `stream`: per-stream state and flow control
@@ -22,7 +22,7 @@ mod head;
 mod hpack;
 mod stream;
 
-pub use connection::{Connection, ConnectionError, Inbox, Limits, NewRequest};
+pub use connection::{Connection, ConnectionError, Inbox, NewRequest, PeerLimits};
 pub use frame::Reason;
 pub use head::Head;
 pub use stream::{End, StreamReset};

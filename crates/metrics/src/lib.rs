@@ -1,6 +1,6 @@
-//! Counters and histograms. Each core writes only its own [`Core`], and [`page()`] sums them.
-//! Metrics shared with etcd use etcd's names, labels and buckets; all others are prefixed with
-//! `cored_`.
+//! Counters and histograms. Each core writes only its own [`CoreMetrics`], and [`page()`] sums
+//! them. Metrics shared with etcd use etcd's names, labels and buckets; all others are prefixed
+//! with `cored_`.
 //!
 //! **Invariant.** Metrics never influence what a member stores or returns. **It must not know**
 //! about the engine or the network: they report to it.
@@ -154,7 +154,7 @@ impl Default for Durations {
 /// One core's metrics, aligned to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-pub struct Core {
+pub struct CoreMetrics {
     pub durations: Durations,
     pub client_received_bytes: Number,
     pub client_sent_bytes: Number,
@@ -246,7 +246,7 @@ pub struct Core {
     pub progress: Mutex<Progress>,
 }
 
-impl Core {
+impl CoreMetrics {
     /// Records whether this member, `own_id`, is a learner.
     pub fn note_members(&self, own_id: u64, members: &[Member]) {
         let is_learner = members.iter().any(|member| member.id == own_id && member.is_learner);
@@ -256,7 +256,7 @@ impl Core {
 
 /// Age of the oldest unfinished WAL write in milliseconds, or 0 if none. `now_ms` is relative to
 /// startup.
-pub fn unfinished_write_ms(cores: &[Arc<Core>], now_ms: u64) -> u64 {
+pub fn unfinished_write_ms(cores: &[Arc<CoreMetrics>], now_ms: u64) -> u64 {
     let since = cores.iter().map(|core| core.wal_unfinished_since_ms.get());
     let oldest_ms = since.filter(|since_ms| *since_ms > 0).min();
     oldest_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))

@@ -13,7 +13,7 @@ use super::process::Process;
 use super::text::{Text, Type};
 use cored_store::standby::{State, is_fence};
 
-use super::{CHECKS, CODES, Calls, CheckResults, Core, Number, unfinished_write_ms};
+use super::{CHECKS, CODES, Calls, CheckResults, CoreMetrics, Number, unfinished_write_ms};
 
 /// A limit of a user or prefix, and its use on this member.
 #[derive(Clone, Debug)]
@@ -66,7 +66,7 @@ pub struct StorageUse {
     pub cache_bytes: u64,
 }
 
-pub fn page(cores: &[Arc<Core>], facts: &Facts) -> String {
+pub fn page(cores: &[Arc<CoreMetrics>], facts: &Facts) -> String {
     let mut page = Page { text: Text::default(), cores };
     page.own(facts);
     page.etcd(facts);
@@ -77,7 +77,7 @@ pub fn page(cores: &[Arc<Core>], facts: &Facts) -> String {
 
 pub(super) struct Page<'a> {
     pub(super) text: Text,
-    pub(super) cores: &'a [Arc<Core>],
+    pub(super) cores: &'a [Arc<CoreMetrics>],
 }
 
 impl Page<'_> {
@@ -256,7 +256,7 @@ impl Page<'_> {
             &c.leases_renewed
         });
         // As in etcd, expired leases also count as revoked.
-        let per_core = |core: &Core| core.leases_revoked.get() + core.leases_expired.get();
+        let per_core = |core: &CoreMetrics| core.leases_revoked.get() + core.leases_expired.get();
         let revoked: u64 = self.cores.iter().map(|core| per_core(core)).sum();
         self.counter("etcd_debugging_lease_revoked_total", "Leases revoked.", revoked as f64);
         let compacted = self.cores.iter().map(|core| core.compacted.get()).max().unwrap_or(0);
@@ -479,17 +479,22 @@ impl Page<'_> {
         self.cores.iter().map(|core| number(&core.durations.calls[at]).get()).sum::<u64>() as f64
     }
 
-    pub(super) fn total(&mut self, name: &str, help: &str, number: impl Fn(&Core) -> &Number) {
+    pub(super) fn total(
+        &mut self,
+        name: &str,
+        help: &str,
+        number: impl Fn(&CoreMetrics) -> &Number,
+    ) {
         let sum: u64 = self.cores.iter().map(|core| number(core).get()).sum();
         self.counter(name, help, sum as f64);
     }
 
-    fn summed_gauge(&mut self, name: &str, help: &str, number: impl Fn(&Core) -> &Number) {
+    fn summed_gauge(&mut self, name: &str, help: &str, number: impl Fn(&CoreMetrics) -> &Number) {
         let sum: u64 = self.cores.iter().map(|core| number(core).get()).sum();
         self.gauge(name, help, sum as f64);
     }
 
-    fn histogram(&mut self, name: &str, help: &str, part: impl Fn(&Core) -> &Histogram) {
+    fn histogram(&mut self, name: &str, help: &str, part: impl Fn(&CoreMetrics) -> &Histogram) {
         self.text.family(name, Type::Histogram, help);
         if let Some(summed) = Histogram::sum(self.cores.iter().map(|core| part(core))) {
             self.text.histogram(name, &[], &summed);

@@ -9,7 +9,7 @@ use cored_proto::etcdserverpb::AlarmType;
 use super::text::number;
 use super::*;
 
-fn lines(facts: &Facts, cores: &[Arc<Core>]) -> Vec<String> {
+fn lines(facts: &Facts, cores: &[Arc<CoreMetrics>]) -> Vec<String> {
     page(cores, facts).lines().map(str::to_owned).collect()
 }
 
@@ -40,7 +40,7 @@ fn numbers_are_formatted_like_gos_client() {
 
 #[test]
 fn cores_are_summed_and_labels_match_etcd() {
-    let cores = [Arc::new(Core::default()), Arc::new(Core::default())];
+    let cores = [Arc::new(CoreMetrics::default()), Arc::new(CoreMetrics::default())];
     let put = Method::Put as usize;
     for core in &cores {
         core.puts.add(2);
@@ -94,7 +94,7 @@ fn cores_are_summed_and_labels_match_etcd() {
 
 #[test]
 fn every_method_is_exported_before_its_first_call() {
-    let lines = lines(&Facts::default(), &[Arc::new(Core::default())]);
+    let lines = lines(&Facts::default(), &[Arc::new(CoreMetrics::default())]);
     let started = lines.iter().filter(|line| line.starts_with("grpc_server_started_total{"));
     assert_eq!(started.count(), Method::ALL.len());
     let handled = lines.iter().filter(|line| line.starts_with("grpc_server_handled_total{"));
@@ -104,7 +104,7 @@ fn every_method_is_exported_before_its_first_call() {
 
 #[test]
 fn extensive_metrics_time_the_calls() {
-    let cores = [Arc::new(Core::default())];
+    let cores = [Arc::new(CoreMetrics::default())];
     cores[0].durations.calls[0].took.observe(Duration::from_millis(7));
     let lines = lines(&Facts { extensive: true, ..Facts::default() }, &cores);
     let name = Method::ALL[0].name();
@@ -120,7 +120,7 @@ fn extensive_metrics_time_the_calls() {
 
 #[test]
 fn buckets_are_cumulative_and_a_bound_belongs_to_its_bucket() {
-    let cores = [Arc::new(Core::default())];
+    let cores = [Arc::new(CoreMetrics::default())];
     for us in [900, 1000, 1001, 9_000_000] {
         cores[0].durations.wal_fsync.observe(Duration::from_micros(us));
     }
@@ -158,7 +158,7 @@ fn the_page_is_well_formed() {
 
 #[test]
 fn compactions_clients_and_checks_are_counted_under_etcds_names() {
-    let cores = [Arc::new(Core::default()), Arc::new(Core::default())];
+    let cores = [Arc::new(CoreMetrics::default()), Arc::new(CoreMetrics::default())];
     let none = lines(&Facts::default(), &cores);
     assert!(has(&none, "etcd_debugging_mvcc_compact_revision -1"));
     assert!(!none.iter().any(|line| line.starts_with("etcd_server_healthchecks_total{")));

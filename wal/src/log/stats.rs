@@ -1,8 +1,8 @@
-//! A log's write position and counters.
+//! A log's write offset and counters.
 
-/// The position at which the next group will be written.
+/// The offset at which the next group will be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
+pub struct Offset {
     pub segment: u64,
     pub offset_bytes: u64,
 }

@@ -106,7 +106,7 @@ fn truncation_at_any_byte_is_detected() {
 fn overwritten_sectors_are_detected_or_harmless() {
     let (disk, model, options) = sixty_four_kib();
     // Corruption of the seal itself is undetectable.
-    let end = open(&copy(&disk), &options).unwrap().log.position();
+    let end = open(&copy(&disk), &options).unwrap().log.offset();
     let seal = end.offset_bytes as usize - 4096;
     for segment in disk.segments() {
         for sector in 0..32 {
@@ -136,7 +136,7 @@ fn an_overwritten_segment_tail_is_detected() {
     let options = Options { segment_bytes: 64 << 10, group_bytes_max: 4 << 10, ..options() };
     let (disk, model) = written(12, &options, 120);
     // Skip the last segment, because corruption of the seal is undetectable.
-    let last = open(&copy(&disk), &options).unwrap().log.position().segment;
+    let last = open(&copy(&disk), &options).unwrap().log.offset().segment;
     assert!(last >= 4);
     for segment in 1..last {
         for block in 1..16 {
@@ -164,10 +164,10 @@ fn a_hole_of_any_size_in_a_large_segment_is_detected() {
     let mut records = 1500;
     let (disk, model, large, end) = loop {
         let (disk, model) = written(13, &options, records);
-        let position = open(&copy(&disk), &options).unwrap().log.position();
-        let end = position.offset_bytes as usize / 4096;
-        if disk.content(position.segment).len() == 1 << 20 && end >= 120 {
-            break (disk, model, position.segment, end);
+        let offset = open(&copy(&disk), &options).unwrap().log.offset();
+        let end = offset.offset_bytes as usize / 4096;
+        if disk.content(offset.segment).len() == 1 << 20 && end >= 120 {
+            break (disk, model, offset.segment, end);
         }
         records += 30;
     };

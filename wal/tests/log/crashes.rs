@@ -104,7 +104,7 @@ fn recycle_some(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Rando
     // Recycle only segments whose records are all acknowledged, as a real caller would.
     let needed = model.items.iter().find(|item| item.sequence > model.acknowledged);
     let needed = needed.and_then(|item| log.segment_of(Sequence(item.sequence)));
-    let (oldest, current) = (log.oldest_segment(), log.position().segment);
+    let (oldest, current) = (log.oldest_segment(), log.offset().segment);
     let limit = oldest + random.below(needed.unwrap_or(current) - oldest + 1);
     model.recycle_below(log, limit);
     log.recycle_below(limit).ok().map(drop)

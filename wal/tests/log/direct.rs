@@ -209,12 +209,12 @@ fn retired_segments_are_reused_and_few_are_kept(way: IoBackend) {
     let (mut log, ..) = open(&directory, way, &small());
     let mut inodes = BTreeSet::new();
     for _ in 0..30 {
-        let until = log.position().segment + 2;
-        while log.position().segment < until {
+        let until = log.offset().segment + 2;
+        while log.offset().segment < until {
             log.append(0, 1, &[&[5; 7000]]);
             log.flush().unwrap();
         }
-        log.recycle_below(log.position().segment).unwrap();
+        log.recycle_below(log.offset().segment).unwrap();
         log.flush().unwrap();
         for name in names(&directory) {
             // A file may be renamed between the two calls.
@@ -222,7 +222,7 @@ fn retired_segments_are_reused_and_few_are_kept(way: IoBackend) {
             inodes.extend(found.map(|found| found.ino()));
         }
     }
-    assert!(log.position().segment > 60);
+    assert!(log.offset().segment > 60);
     log.close().unwrap();
     let files = names(&directory);
     assert!(files.len() <= 8, "{files:?}");
@@ -238,10 +238,10 @@ fn spares_that_are_too_small_are_removed(way: IoBackend) {
     let growing = Options { segment_bytes: 512 << 10, ..small() };
     let (mut log, ..) = open(&directory, way, &growing);
     let mut sizes = BTreeSet::new();
-    while log.position().segment < 14 {
+    while log.offset().segment < 14 {
         log.append(0, 1, &[&[5; 7000]]);
         log.flush().unwrap();
-        log.recycle_below(log.position().segment).unwrap();
+        log.recycle_below(log.offset().segment).unwrap();
         wait_until_idle(&mut log, || ());
         let lens = |name| fs::metadata(directory.path().join(name)).unwrap().len() >> 10;
         sizes = names(&directory).into_iter().map(lens).collect();
@@ -254,7 +254,7 @@ fn a_log_that_has_become_idle_keeps_no_spares(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
-    while log.position().segment < 5 {
+    while log.offset().segment < 5 {
         log.append(0, 1, &[&[5; 7000]]);
         log.flush().unwrap();
     }
@@ -272,7 +272,7 @@ fn retired_segments_beyond_the_spare_limit_are_removed(way: IoBackend) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
-    while log.position().segment < 9 {
+    while log.offset().segment < 9 {
         log.append(0, 1, &[&[5; 7000]]);
         log.flush().unwrap();
     }
@@ -292,7 +292,7 @@ fn retired_segments_beyond_the_spare_limit_are_removed(way: IoBackend) {
 fn with_large_segments(directory: &Arc<Directory>, way: IoBackend) -> Log<DirectDisk> {
     let large = Options { segment_bytes: 8 << 20, group_bytes_max: 4 << 20, ..small() };
     let (mut log, ..) = open(directory, way, &large);
-    while log.position().segment < 17 || log.position().offset_bytes < 6 << 20 {
+    while log.offset().segment < 17 || log.offset().offset_bytes < 6 << 20 {
         log.append(0, 1, &[&[5; 3 << 20]]);
         log.flush().unwrap();
     }
@@ -331,7 +331,7 @@ fn a_new_segment_does_not_wait_for_removed_files(way: IoBackend) {
     // The first retired files are kept as spares, and one of them becomes segment 19.
     log.append(0, 1, &[&[5; 3 << 20]]);
     log.flush().unwrap();
-    assert_eq!(log.position().segment, 18);
+    assert_eq!(log.offset().segment, 18);
     while !names(&directory).iter().any(|name| name.ends_with("000019.wal")) {
         wait(&log);
         log.complete().unwrap();
@@ -531,8 +531,8 @@ fn write_and_reopen(path: &Path, way: IoBackend) -> Medium {
     for round in 0..3 {
         let (mut log, _, records) = open(&directory, way, &small());
         assert_eq!(records.last(), (round > 0).then(|| vec![round - 1; 7000]).as_ref());
-        let until = log.position().segment + 5;
-        while log.position().segment < until {
+        let until = log.offset().segment + 5;
+        while log.offset().segment < until {
             log.append(0, 1, &[&[round; 7000]]);
             log.flush().unwrap();
         }

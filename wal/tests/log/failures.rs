@@ -35,7 +35,7 @@ fn work(disk: &MemoryDisk, model: &mut Model) -> Result<(), Error> {
 }
 
 fn recycle(log: &mut Log<MemoryDisk>, model: &mut Model) -> Result<(), Error> {
-    let keep = log.position().segment.saturating_sub(1);
+    let keep = log.offset().segment.saturating_sub(1);
     model.recycle_below(log, keep);
     log.recycle_below(keep).map(drop)
 }

@@ -68,7 +68,7 @@ fn a_retry_during_a_failing_attempt_is_not_lost() {
 #[test]
 fn recycling_makes_room() {
     let (disk, mut model, mut log) = full(3);
-    let current = log.position().segment;
+    let current = log.offset().segment;
     model.recycle_below(&log, current);
     assert!(log.recycle_below(current).unwrap() > 0);
     log.flush().unwrap();
@@ -82,11 +82,11 @@ fn removed_spares_leave_space_for_segments() {
     let disk = MemoryDisk::new(4);
     let mut model = Model::default();
     let mut log = open(&disk, &options()).unwrap().log;
-    while log.position().segment < 5 {
+    while log.offset().segment < 5 {
         model.append(&mut log, 1, DATA, vec![7; 1000]);
         log.flush().unwrap();
     }
-    log.recycle_below(log.position().segment).unwrap();
+    log.recycle_below(log.offset().segment).unwrap();
     log.complete().unwrap();
     // Limit the disk to its present size, spares included.
     disk.set_capacity(Some(4 * options().segment_bytes));

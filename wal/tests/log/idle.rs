@@ -88,7 +88,7 @@ fn the_seal_makes_corruption_of_the_last_record_detectable() {
         log.append(0, DATA, &[b"first"]);
         log.flush().unwrap();
         log.append(0, DATA, &[b"last"]);
-        let place = log.position();
+        let place = log.offset();
         log.flush().unwrap();
         if sealed {
             log.tick(0).unwrap();
@@ -113,7 +113,7 @@ fn opening_seals_the_recovered_records() {
     let mut model = Model::default();
     let mut log = open(&disk, &options()).unwrap().log;
     model.append(&mut log, 5, DATA, vec![1; 300]);
-    let place = log.position();
+    let place = log.offset();
     log.flush().unwrap();
     let found = disk.crash(Crash::Power);
     let opened = open(&found, &options()).unwrap();
@@ -157,11 +157,11 @@ fn the_next_segment_is_prepared_before_it_is_needed() {
     let mut log = open(&disk, &options()).unwrap().log;
     disk.set_pace(Pace::Stepwise);
     let mut prepared_at = None;
-    while log.position().segment == 1 {
+    while log.offset().segment == 1 {
         log.append(0, DATA, &[&[1; 3000]]);
         log.submit().unwrap();
         if disk.in_flight().iter().any(|it| matches!(it, InFlight::Prepare { segment: 2 })) {
-            prepared_at.get_or_insert(log.position().offset_bytes);
+            prepared_at.get_or_insert(log.offset().offset_bytes);
         }
         disk.finish_all();
         log.complete().unwrap();

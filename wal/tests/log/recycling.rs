@@ -9,8 +9,8 @@ use crate::model::{DATA, Model, STATE, open, options};
 
 /// Appends until `segments` new segments were opened.
 fn fill(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Random, segments: u64) {
-    let until = log.position().segment + segments;
-    while log.position().segment < until {
+    let until = log.offset().segment + segments;
+    while log.offset().segment < until {
         let len_bytes = 100 + random.below(3000);
         model.append(log, 0, DATA, random.bytes(len_bytes as usize));
         log.flush().unwrap();
@@ -19,7 +19,7 @@ fn fill(log: &mut Log<MemoryDisk>, model: &mut Model, random: &mut Random, segme
 }
 
 fn recycle_all(log: &mut Log<MemoryDisk>, model: &mut Model) -> usize {
-    let current = log.position().segment;
+    let current = log.offset().segment;
     model.recycle_below(log, current);
     let gone = log.recycle_below(current).unwrap();
     log.flush().unwrap();
@@ -43,8 +43,8 @@ fn recycled_segments_never_expose_stale_records() {
         }
         let remains = disk.segments().len();
         assert!(remains <= 3, "{remains} segments are left");
-        let content = disk.content(log.position().segment);
-        let end = log.position().offset_bytes as usize;
+        let content = disk.content(log.offset().segment);
+        let end = log.offset().offset_bytes as usize;
         stale += u32::from(content[end..].iter().any(|&byte| byte != 0));
     }
     assert!(stale > 0, "no segment had old content");
@@ -85,7 +85,7 @@ fn a_crash_between_retirements_leaves_no_gap() {
         let mut log = open(&disk, &options()).unwrap().log;
         fill(&mut log, &mut model, &mut random, 6);
         disk.plan(disk.operations() + failing, Fault::Failed);
-        let current = log.position().segment;
+        let current = log.offset().segment;
         let result = log.recycle_below(current).and_then(|_| log.complete());
         assert!(matches!(result, Err(Error::Io { op: "retire", .. })));
         model.floor = model.acknowledged;
@@ -107,11 +107,11 @@ fn a_torn_head_does_not_allow_recycling_carried_state() {
         }
         fill(&mut log, &mut model, &mut random, 1);
         disk.set_pace(Pace::Stepwise);
-        let head = log.position().segment + 1;
-        while log.position().segment < head {
+        let head = log.offset().segment + 1;
+        while log.offset().segment < head {
             model.append(&mut log, 0, DATA, random.bytes(2000));
             log.submit().unwrap();
-            if log.position().segment < head {
+            if log.offset().segment < head {
                 disk.finish_all();
                 log.complete().unwrap();
             }
@@ -162,7 +162,7 @@ fn preallocated_segments_that_are_too_small_are_recreated() {
         log.flush().unwrap();
     }
     model.acknowledge(log.durable());
-    assert_eq!(log.position().segment, 1, "the second segment is still unused");
+    assert_eq!(log.offset().segment, 1, "the second segment is still unused");
     log.close().unwrap();
     let larger = Options { segment_bytes: 256 << 10, group_bytes_max: 128 << 10, ..options() };
     let mut opened = open(&disk, &larger).unwrap();

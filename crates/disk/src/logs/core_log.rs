@@ -45,7 +45,7 @@ impl<D: Disk> CoreLog<D> {
     }
 
     pub(super) fn append_record(&mut self, lane: LaneId, record: &LogRecord) -> Sequence {
-        let segment = self.log.position().segment;
+        let segment = self.log.offset().segment;
         let sequence = self.log.append(lane.0, record.kind as u8, &[&record.head, &record.body]);
         match record.entry_index() {
             Some(index) => self.retained.append(segment, lane, index, sequence.0),

@@ -22,7 +22,7 @@ use super::connection::{CloseReason, HEAD_BYTES_MAX};
 use super::grpc::{self, CallHeaders};
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Socket};
-use super::{ConnectionInfo, Front, Limits, Service, route, share};
+use super::{ConnectionInfo, Front, FrontLimits, Service, route, share};
 
 pub(super) use exchange::{Exchange, fields};
 pub(super) use streams::Streams;
@@ -51,8 +51,8 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    fn new(limits: &Limits, buffers: &Rc<Buffers>) -> Rc<Wire> {
-        let connection = Connection::server(cored_http2::Limits {
+    fn new(limits: &FrontLimits, buffers: &Rc<Buffers>) -> Rc<Wire> {
+        let connection = Connection::server(cored_http2::PeerLimits {
             streams_max: limits.streams_max,
             head_bytes_max: HEAD_BYTES_MAX,
             stream_bytes_max: STREAM_BYTES_MAX,
@@ -295,7 +295,7 @@ struct Keepalive {
 
 impl Keepalive {
     /// Returns `None` if keepalive pings are disabled.
-    fn new(limits: &Limits) -> Option<Keepalive> {
+    fn new(limits: &FrontLimits) -> Option<Keepalive> {
         let due = Instant::now() + limits.keepalive_interval;
         let quiet = Keepalive { due, is_ping_outstanding: false, timer: None, ends: due };
         (!limits.keepalive_interval.is_zero()).then_some(quiet)
@@ -308,7 +308,7 @@ impl Keepalive {
         has_received: bool,
         cx: &mut Context<'_>,
     ) -> Result<(), CloseReason> {
-        let Limits { keepalive_interval, keepalive_timeout, .. } = front.config.limits;
+        let FrontLimits { keepalive_interval, keepalive_timeout, .. } = front.config.limits;
         let now = if has_received { front.received.get() } else { Instant::now() };
         if has_received {
             self.is_ping_outstanding = false;

@@ -11,7 +11,7 @@ use http::Request;
 
 use super::test_server::{TestServer, call, client, request, respond};
 use super::{ECHOED, PUT};
-use crate::Limits;
+use crate::FrontLimits;
 
 /// Checks that the server still serves a well-behaved client.
 fn still_serves(server: &TestServer) {
@@ -138,7 +138,7 @@ fn an_http2_violation_gets_a_goaway_with_the_reason() {
 
 #[test]
 fn incomplete_headers_time_out() {
-    let limits = Limits { head_timeout: Duration::from_millis(100), ..Limits::default() };
+    let limits = FrontLimits { head_timeout: Duration::from_millis(100), ..FrontLimits::default() };
     let server = TestServer::with(limits);
     for half in [&b""[..], b"PRI * HTTP", b"GET /health HTTP/1.1\r\nHost:"] {
         let mut stream = server.connect();
@@ -152,10 +152,10 @@ fn incomplete_headers_time_out() {
 
 #[test]
 fn unfinished_requests_do_not_block_others() {
-    let limits = Limits {
+    let limits = FrontLimits {
         request_bytes_max: 300_000,
         partial_pause_max: Duration::from_millis(20),
-        ..Limits::default()
+        ..FrontLimits::default()
     };
     let server = TestServer::with(limits);
     let message = [&b"\0\0\x03\x0d\x40"[..], &[7; 200_000]].concat();
@@ -181,7 +181,8 @@ fn unfinished_requests_do_not_block_others() {
 
 #[test]
 fn http1_connections_are_charged_for_large_headers() {
-    let server = TestServer::with(Limits { buffer_bytes_max: 1 << 20, ..Limits::default() });
+    let server =
+        TestServer::with(FrontLimits { buffer_bytes_max: 1 << 20, ..FrontLimits::default() });
     let head = format!("POST /v3/watch HTTP/1.1\r\nauthorization: {}", "x".repeat(60_000));
     let start = |_| {
         let mut stream = server.connect();
@@ -198,10 +199,10 @@ fn http1_connections_are_charged_for_large_headers() {
 
 #[test]
 fn a_peer_that_ignores_pings_is_disconnected() {
-    let limits = Limits {
+    let limits = FrontLimits {
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(50),
-        ..Limits::default()
+        ..FrontLimits::default()
     };
     let server = TestServer::with(limits);
     let mut stream = server.connect();
@@ -215,7 +216,7 @@ fn a_peer_that_ignores_pings_is_disconnected() {
 
 #[test]
 fn excess_connections_are_evicted_from_the_busiest_address() {
-    let server = TestServer::with(Limits { connections_max: 4, ..Limits::default() });
+    let server = TestServer::with(FrontLimits { connections_max: 4, ..FrontLimits::default() });
     let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
     let connect = |from: &str| {
         let mut socket = connect_from(from, server.address);
@@ -238,7 +239,7 @@ fn excess_connections_are_evicted_from_the_busiest_address() {
 
 #[test]
 fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
-    let server = TestServer::with(Limits { all_streams_max: 40, ..Limits::default() });
+    let server = TestServer::with(FrontLimits { all_streams_max: 40, ..FrontLimits::default() });
     let address = server.address;
     let counts = client(&server, async |_| {
         let (mut open, mut counts) = (Vec::new(), Vec::new());
@@ -268,7 +269,7 @@ fn a_client_with_many_idle_streams_leaves_as_many_for_others() {
 
 #[test]
 fn the_stream_limit_is_advertised() {
-    let server = TestServer::with(Limits { streams_max: 4, ..Limits::default() });
+    let server = TestServer::with(FrontLimits { streams_max: 4, ..FrontLimits::default() });
     client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let mut open = Vec::new();

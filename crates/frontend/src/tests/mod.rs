@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_api::status::Code;
-use cored_http2::client::{self, Client};
+use cored_http2::client::{self, Channel};
 use cored_net::testing::wait::{TIMEOUT, wait_until};
 use futures_lite::future::or;
 
-use super::{FrontEvent, Limits};
+use super::{FrontEvent, FrontLimits};
 use test_server::{TestServer, call, request};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -93,7 +93,7 @@ fn the_authority_of_a_request_can_be_anything() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let response = async |authority| {
         let socket = tokio::net::TcpStream::connect(server.address).await.expect("it listens");
-        let (client, served) = Client::new(socket, 1 << 20, 1 << 20);
+        let (client, served) = Channel::new(socket, 1 << 20, 1 << 20);
         let call = async {
             let head = Rc::new(client::head(authority, PUT, "a test"));
             let mut call = client.start(&head, ECHOED.into(), true).await.expect("open");
@@ -263,7 +263,7 @@ fn a_chunked_response_is_one_message() {
 #[test]
 fn a_client_that_stalls_on_a_response_is_disconnected() {
     let response_timeout = Duration::from_millis(1);
-    let server = TestServer::with(Limits { response_timeout, ..Limits::default() });
+    let server = TestServer::with(FrontLimits { response_timeout, ..FrontLimits::default() });
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let other = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
@@ -283,7 +283,7 @@ fn a_client_that_stalls_on_a_response_is_disconnected() {
 #[test]
 fn a_client_that_stalls_on_a_page_is_disconnected() {
     let response_timeout = Duration::from_millis(1);
-    let server = TestServer::with(Limits { response_timeout, ..Limits::default() });
+    let server = TestServer::with(FrontLimits { response_timeout, ..FrontLimits::default() });
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let page = http::Request::get("http://x/").body(()).expect("a request");
@@ -298,7 +298,7 @@ fn a_client_that_stalls_on_a_page_is_disconnected() {
 #[test]
 fn a_client_that_stalls_over_http1_is_disconnected() {
     let response_timeout = Duration::from_millis(1);
-    let server = TestServer::with(Limits { response_timeout, ..Limits::default() });
+    let server = TestServer::with(FrontLimits { response_timeout, ..FrontLimits::default() });
     let mut stream = server.connect();
     // More than the socket buffers can hold.
     stream.write_all(&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2000)).expect("sent");
@@ -363,7 +363,7 @@ fn http_endpoints_have_etcds_statuses_and_headers() {
 
 #[test]
 fn shutdown_closes_streams_and_drains_calls() {
-    let server = TestServer::with(Limits { grace: TIMEOUT, ..Limits::default() });
+    let server = TestServer::with(FrontLimits { grace: TIMEOUT, ..FrontLimits::default() });
     test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
         let open = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");
@@ -386,7 +386,10 @@ fn shutdown_closes_streams_and_drains_calls() {
 
 #[test]
 fn shutdown_aborts_stuck_calls_and_idle_connections() {
-    let server = TestServer::with(Limits { grace: Duration::from_millis(50), ..Limits::default() });
+    let server = TestServer::with(FrontLimits {
+        grace: Duration::from_millis(50),
+        ..FrontLimits::default()
+    });
     let idle = server.connect();
     let cut = test_server::client(&server, async |client| {
         let mut client = client.ready().await.expect("open");
@@ -428,7 +431,7 @@ fn the_first_connections_share_a_core_unless_the_server_is_busy() {
 }
 
 fn connections_per_core(connections_max: usize, is_busy: bool) -> Vec<usize> {
-    let limits = Limits { connections_max, ..Limits::default() };
+    let limits = FrontLimits { connections_max, ..FrontLimits::default() };
     let (address, mut acceptor, incoming) = test_server::accept(None, 3, is_busy, &limits);
     let connect = |_| std::net::TcpStream::connect(address).expect("listening");
     let clients: Vec<_> = (0..connections_max + 2).map(connect).collect();
@@ -449,7 +452,7 @@ fn connections_per_core(connections_max: usize, is_busy: bool) -> Vec<usize> {
 
 #[test]
 fn sequential_clients_get_the_same_core() {
-    let (address, acceptor, incoming) = test_server::accept(None, 2, true, &Limits::default());
+    let (address, acceptor, incoming) = test_server::accept(None, 2, true, &FrontLimits::default());
     let [first, second] = [0, 1].map(|core: usize| &incoming[core]);
     let connect = || std::net::TcpStream::connect(address).expect("listening");
     let next =

@@ -24,8 +24,8 @@ use http::{HeaderMap, Request};
 
 use super::raw;
 use crate::{
-    Acceptor, Access, Config, FrontEvent, Incoming, Limits, Listener, Protocols, Security, Service,
-    serve,
+    Acceptor, Access, Config, FrontEvent, FrontLimits, Incoming, Listener, Protocols, Security,
+    Service, serve,
 };
 
 /// A log of the calls that the service received, and of other test events.
@@ -139,7 +139,7 @@ pub(super) fn accept(
     tls: Option<tls::Server>,
     cores: usize,
     is_busy: bool,
-    limits: &Limits,
+    limits: &FrontLimits,
 ) -> (SocketAddr, Acceptor, Vec<Incoming>) {
     let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = socket.local_addr().expect("bound");
@@ -161,18 +161,18 @@ pub(super) struct TestServer {
 
 impl TestServer {
     pub(super) fn open() -> TestServer {
-        TestServer::with(Limits::default())
+        TestServer::with(FrontLimits::default())
     }
 
-    pub(super) fn with(limits: Limits) -> TestServer {
+    pub(super) fn with(limits: FrontLimits) -> TestServer {
         TestServer::build(limits, None)
     }
 
-    pub(super) fn secure(limits: Limits, tls: tls::Server) -> TestServer {
+    pub(super) fn secure(limits: FrontLimits, tls: tls::Server) -> TestServer {
         TestServer::build(limits, Some(tls))
     }
 
-    fn build(limits: Limits, tls: Option<tls::Server>) -> TestServer {
+    fn build(limits: FrontLimits, tls: Option<tls::Server>) -> TestServer {
         let (address, acceptor, mut incoming) = accept(tls, 1, false, &limits);
         let (heard, events) = (EventLog::default(), Arc::new(Mutex::new(Vec::new())));
         let (finished, done) = mpsc::channel();

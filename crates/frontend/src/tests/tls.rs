@@ -28,7 +28,7 @@ fn server(pair: Pair, authority: Option<PathBuf>) -> tls::Server {
 }
 
 /// A test server with a self-signed certificate, and the directory that holds the certificate.
-fn secure_server(limits: Limits) -> (TestServer, tempfile::TempDir) {
+fn secure_server(limits: FrontLimits) -> (TestServer, tempfile::TempDir) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let hosts = ["localhost".to_owned()];
     let pair = tls::make_self_signed(directory.path(), &hosts, 1).expect("a certificate");
@@ -74,7 +74,8 @@ fn a_client_is_identified_by_its_certificates_common_name() {
     std::fs::write(&pair.cert_file, certificate.pem()).expect("written");
     std::fs::write(&pair.key_file, key.serialize_pem()).expect("written");
     let trust = pair.cert_file.clone();
-    let server = TestServer::secure(Limits::default(), server(pair.clone(), Some(trust.clone())));
+    let server =
+        TestServer::secure(FrontLimits::default(), server(pair.clone(), Some(trust.clone())));
     request(&server, &trust, Some(&pair), "POST /v3/kv/put");
     assert_eq!(server.count_events("Put"), 1);
     let heard = server.heard.lock().expect("not poisoned").clone();
@@ -94,7 +95,8 @@ fn is_closed(mut stream: &TcpStream) -> bool {
 #[test]
 fn a_handshake_has_a_deadline() {
     let handshake_timeout = Duration::from_millis(300);
-    let (server, _directory) = secure_server(Limits { handshake_timeout, ..Limits::default() });
+    let (server, _directory) =
+        secure_server(FrontLimits { handshake_timeout, ..FrontLimits::default() });
     let silent = server.connect();
     let mut slow = server.connect();
     // A TLS record header whose content never arrives.
@@ -106,7 +108,7 @@ fn a_handshake_has_a_deadline() {
 #[test]
 fn a_handshake_flood_does_not_evict_other_addresses() {
     let handshake_timeout = Duration::from_secs(3600);
-    let limits = Limits { handshake_timeout, handshakes_max: 10, ..Limits::default() };
+    let limits = FrontLimits { handshake_timeout, handshakes_max: 10, ..FrontLimits::default() };
     let (server, directory) = secure_server(limits);
     let trust = directory.path().join("cert.pem");
     let config = Arc::new(tls::client(Trust::File(&trust), None).expect("a certificate"));
@@ -127,7 +129,7 @@ fn a_handshake_flood_does_not_evict_other_addresses() {
 #[test]
 fn stalled_handshakes_do_not_block_others() {
     let handshake_timeout = Duration::from_secs(3600);
-    let limits = Limits { handshake_timeout, handshakes_max: 10, ..Limits::default() };
+    let limits = FrontLimits { handshake_timeout, handshakes_max: 10, ..FrontLimits::default() };
     let (server, directory) = secure_server(limits);
     let silent: Vec<TcpStream> = (0..30).map(|_| server.connect()).collect();
     assert!(responds(&server, &directory));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cored_net::testing::wait::wait_until;
 
 use super::test_server::TestServer;
-use crate::Limits;
+use crate::FrontLimits;
 
 const TEXT: u8 = 0x81;
 const CLOSE: u8 = 0x88;
@@ -148,10 +148,10 @@ fn invalid_upgrade_requests_are_rejected() {
 
 #[test]
 fn a_client_that_ignores_pings_is_disconnected() {
-    let limits = Limits {
+    let limits = FrontLimits {
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(50),
-        ..Limits::default()
+        ..FrontLimits::default()
     };
     let server = TestServer::with(limits);
     let (mut stream, _) = open(&server, "/v3/watch", "");

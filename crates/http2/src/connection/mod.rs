@@ -21,7 +21,7 @@ use crate::stream::{Credit, Streams};
 
 /// Limits imposed on the peer.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct PeerLimits {
     /// Maximum concurrent streams. `u32::MAX` means unlimited and is not advertised.
     pub streams_max: u32,
     /// Maximum size of a header list, measured as in RFC 9113, 10.5.1.
@@ -84,7 +84,7 @@ struct Block {
 /// output is pending. Otherwise a peer that never reads can grow it without bound.
 pub struct Connection<D> {
     side: Side,
-    limits: Limits,
+    limits: PeerLimits,
     expecting: Expecting,
     partial: Vec<u8>,
     block: Option<Block>,
@@ -130,15 +130,15 @@ const OUT_BYTES_MAX: usize = 128 << 10;
 const ENDED_MAX: usize = 128;
 
 impl<D: Buf> Connection<D> {
-    pub fn server(limits: Limits) -> Connection<D> {
+    pub fn server(limits: PeerLimits) -> Connection<D> {
         Connection::new(Side::Server, limits)
     }
 
-    pub fn client(limits: Limits) -> Connection<D> {
+    pub fn client(limits: PeerLimits) -> Connection<D> {
         Connection::new(Side::Client, limits)
     }
 
-    fn new(side: Side, limits: Limits) -> Connection<D> {
+    fn new(side: Side, limits: PeerLimits) -> Connection<D> {
         let expecting = if side == Side::Server { Expecting::Preface } else { Expecting::Settings };
         let mut connection = Connection {
             side,

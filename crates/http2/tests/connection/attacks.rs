@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_http2::{Connection, End, Head, Inbox, Limits, PREFACE, Reason};
+use cored_http2::{Connection, End, Head, Inbox, PREFACE, PeerLimits, Reason};
 
-const LIMITS: Limits = Limits {
+const LIMITS: PeerLimits = PeerLimits {
     streams_max: 1_000,
     head_bytes_max: 64 << 10,
     stream_bytes_max: 256 << 10,
@@ -191,7 +191,7 @@ fn unread_responses() {
 
 #[test]
 fn excessive_pings_get_a_too_many_pings_goaway() {
-    let limits = Limits { ping_interval_min: Duration::from_secs(5), ..LIMITS };
+    let limits = PeerLimits { ping_interval_min: Duration::from_secs(5), ..LIMITS };
     let mut server = Server { connection: Connection::server(limits), ..Server::new() };
     server.receive(&[PREFACE, OPEN, &frame(1, 4, 1, HEAD)].concat()).expect("a request");
     let ping = frame(6, 0, 0, &[0; 8]);
@@ -242,7 +242,7 @@ fn failed_connection_leaves_no_requests_in_the_inbox() {
 /// grpc-go and grpc-java grow their initial window as they measure the connection.
 #[test]
 fn a_client_with_very_many_streams_may_change_its_window_and_cancel_all() {
-    let limits = Limits { streams_max: u32::MAX, ..LIMITS };
+    let limits = PeerLimits { streams_max: u32::MAX, ..LIMITS };
     let mut server = Server { connection: Connection::server(limits), ..Server::new() };
     server.receive(&[PREFACE, OPEN].concat()).expect("a valid preface");
     let (head, streams) = (Head::repeated().with(":status", "200").into(), (1..100_000).step_by(2));

@@ -6,11 +6,11 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_http2::{Connection, End, Head, Inbox, Limits, PREFACE};
+use cored_http2::{Connection, End, Head, Inbox, PREFACE, PeerLimits};
 
 use crate::choices::Choices;
 
-const LIMITS: Limits = Limits {
+const LIMITS: PeerLimits = PeerLimits {
     streams_max: 20,
     head_bytes_max: 4096,
     stream_bytes_max: 70_000,

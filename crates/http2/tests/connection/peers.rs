@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use cored_http2::client::{self, Client, Error};
-use cored_http2::{Connection, End, Head, Inbox, Limits, NewRequest};
+use cored_http2::client::{self, Channel, Error};
+use cored_http2::{Connection, End, Head, Inbox, NewRequest, PeerLimits};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::task::spawn_local;
@@ -38,7 +38,7 @@ fn serve_request(request: &[u8]) -> Bytes {
 
 /// Our server: reads chunks of random size and responds in random order.
 async fn serve(mut socket: DuplexStream, choices: Rc<RefCell<Choices<'static>>>) {
-    let mut connection = Connection::<Bytes>::server(Limits {
+    let mut connection = Connection::<Bytes>::server(PeerLimits {
         streams_max: 1_000,
         head_bytes_max: 64 << 10,
         stream_bytes_max: 30_000,
@@ -194,7 +194,7 @@ fn our_client_calls_an_h2_server() {
             let (ours, theirs) = duplex(1 + below(100_000));
             let (streams_max, window) = ([1, 3, 100][below(3)], [1_000, 65_535][below(2)]);
             spawn_local(h2_serves(theirs, streams_max, window));
-            let (client, served) = Client::new(ours, [70_000, 1 << 20][below(2)], 1 << 20);
+            let (client, served) = Channel::new(ours, [70_000, 1 << 20][below(2)], 1 << 20);
             let served = spawn_local(served);
             let head = Rc::new(client::head("x", "/a.B/C", "a test"));
             let run_request = |_| {

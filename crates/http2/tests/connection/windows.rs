@@ -5,10 +5,10 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_http2::{Connection, Inbox, Limits, PREFACE};
+use cored_http2::{Connection, Inbox, PREFACE, PeerLimits};
 
 const STREAM_BYTES: u32 = 1 << 20;
-const LIMITS: Limits = Limits {
+const LIMITS: PeerLimits = PeerLimits {
     streams_max: 100,
     head_bytes_max: 4096,
     stream_bytes_max: STREAM_BYTES,

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cored_http2::client::{self, Call, PREFIX_BYTES, WeakClient, put_prefix};
+use cored_http2::client::{self, Call, PREFIX_BYTES, WeakChannel, put_prefix};
 use futures_lite::future::or;
 use prost::Message;
 use tokio::time::{sleep, timeout};
@@ -32,7 +32,7 @@ fn call_error(error: client::Error) -> Error {
 /// An open connection. When it closes, all its calls fail.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    client: client::Client,
+    client: client::Channel,
     address: String,
 }
 
@@ -46,7 +46,7 @@ impl Connection {
     ) -> Result<Connection, Error> {
         let socket = timeout(settings.dial_timeout, endpoint.dial()).await.map_err(timed_out)??;
         let (client, served) =
-            client::Client::new(socket, window_bytes, settings.receive_bytes_max);
+            client::Channel::new(socket, window_bytes, settings.receive_bytes_max);
         let (ping_interval, ping_timeout) = settings.keepalive;
         let weak = client.downgrade();
         let silence = async move {
@@ -141,7 +141,7 @@ pub fn timed_out<E>(_: E) -> Error {
 }
 
 /// Sends keepalive pings, and completes when one times out.
-async fn keepalive(client: &WeakClient, every: Duration, ping_timeout: Duration) {
+async fn keepalive(client: &WeakChannel, every: Duration, ping_timeout: Duration) {
     let mut pinged_at = None;
     loop {
         sleep(if pinged_at.is_some() { ping_timeout } else { every.max(PING_INTERVAL_MIN) }).await;

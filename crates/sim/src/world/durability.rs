@@ -18,7 +18,7 @@ impl World {
         let Member { cores, wal, .. } = &mut self.members[member];
         let core = &mut cores[at];
         if let Some(turn) = core.persisted.take() {
-            for kind in wal.persist(at, turn, core.log.position().segment) {
+            for kind in wal.persist(at, turn, core.log.offset().segment) {
                 self.triggers.observe(self.statistics.count(Category::Synced, &kind));
             }
         }

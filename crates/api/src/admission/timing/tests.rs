@@ -58,13 +58,13 @@ thread_local! {
 /// A single-core member with a simulated timeline for puts.
 struct Fixture {
     world: World,
-    core: Arc<cored_metrics::Core>,
+    core: Arc<cored_metrics::CoreMetrics>,
     began: Instant,
 }
 
 impl Fixture {
     fn new(others: &[u64]) -> Fixture {
-        let cores: Arc<[Arc<cored_metrics::Core>]> = Arc::new([Arc::default()]);
+        let cores: Arc<[Arc<cored_metrics::CoreMetrics>]> = Arc::new([Arc::default()]);
         let core = Arc::clone(&cores[0]);
         let peers = others.iter().map(|member| Arc::new(cored_metrics::Peer::new(*member)));
         core.peers.lock().expect("not poisoned").extend(peers);

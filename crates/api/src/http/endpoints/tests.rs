@@ -120,7 +120,7 @@ fn alarms_fail_health_and_corruption_fails_readiness() {
 
 #[test]
 fn a_member_with_a_stalled_disk_is_alive_but_not_ready() {
-    let core = Arc::new(cored_metrics::Core::default());
+    let core = Arc::new(cored_metrics::CoreMetrics::default());
     let cores = Arc::new([Arc::clone(&core)]);
     let mut world = World::with(Settings { cores, ..settings() });
     let world = &mut world;
