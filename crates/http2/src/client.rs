@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{Connection, End, Head, Inbox, PeerLimits, Reason, StreamReset};
+use crate::{Connection, End, Head, Inbox, PeerLimits, Reason, RequestHead, StreamReset};
 
 const READ_BYTES: usize = 64 << 10;
 
@@ -121,12 +121,13 @@ impl Channel {
     /// reached. Reuse the same `head` for identical calls so that its encoding is cached.
     ///
     /// Fails if the connection is lost or the server is shutting it down.
-    pub async fn start(
+    pub async fn start<'a>(
         &self,
-        head: &Rc<Head>,
+        head: impl Into<RequestHead<'a>>,
         messages: Bytes,
         is_last: bool,
     ) -> Result<Call, Error> {
+        let head = head.into();
         let mut chunk = (!messages.is_empty()).then_some(messages);
         let mut end = if is_last { End::Last } else { End::Open };
         let opened =

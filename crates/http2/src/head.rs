@@ -1,6 +1,7 @@
 //! Header lists and their validation.
 
 use std::fmt;
+use std::rc::Rc;
 
 /// An ordered list of headers or trailers. Names are lowercase; pseudo-header names start with a
 /// colon.
@@ -13,6 +14,21 @@ pub struct Head {
     pub(crate) is_repeated: bool,
     /// The parsed `content-length` of a received header list.
     pub(crate) content_length: Option<u64>,
+}
+
+/// The headers with which a client opens a stream. All requests of a connection must use the same
+/// variant, because only one encoder can track the peer's HPACK table.
+#[derive(Clone, Copy)]
+pub enum RequestHead<'a> {
+    Fields(&'a Rc<Head>),
+    /// Appends an HPACK block. It is called once, when the stream opens.
+    Encoded(&'a dyn Fn(&mut Vec<u8>)),
+}
+
+impl<'a> From<&'a Rc<Head>> for RequestHead<'a> {
+    fn from(head: &'a Rc<Head>) -> Self {
+        RequestHead::Fields(head)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

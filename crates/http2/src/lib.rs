@@ -24,7 +24,7 @@ mod stream;
 
 pub use connection::{Connection, ConnectionError, Inbox, NewRequest, PeerLimits};
 pub use frame::Reason;
-pub use head::Head;
+pub use head::{Head, RequestHead};
 pub use stream::{End, StreamReset};
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

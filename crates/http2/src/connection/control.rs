@@ -8,7 +8,7 @@ use bytes::Buf;
 use super::{Connection, ConnectionError, Expecting, Side, WINDOW};
 use crate::PREFACE;
 use crate::frame::{self, Fault, FrameHead, ID_MASK, Reason, number};
-use crate::head::Head;
+use crate::head::{Head, RequestHead};
 use crate::stream::{End, Stream, StreamReset};
 
 /// Setting IDs (RFC 9113, 6.5.2).
@@ -263,7 +263,7 @@ impl<D: Buf> Connection<D> {
     pub fn poll_open(
         &mut self,
         cx: &mut Context<'_>,
-        head: &Rc<Head>,
+        head: RequestHead<'_>,
         chunk: &mut Option<D>,
         end: &mut End,
     ) -> Poll<Result<u32, StreamReset>> {
@@ -280,7 +280,10 @@ impl<D: Buf> Connection<D> {
         self.streams.insert(id, stream);
         let (chunk, end) = (chunk.take(), std::mem::take(end));
         let is_last = chunk.is_none() && matches!(end, End::Last);
-        self.put_head(id, head, is_last);
+        match head {
+            RequestHead::Fields(head) => self.put_head(id, head, is_last),
+            RequestHead::Encoded(encode) => self.put_block(id, is_last, |it| encode(&mut it.out)),
+        }
         if is_last {
             self.finish(id);
         } else {

@@ -137,10 +137,15 @@ impl<D: Buf> Connection<D> {
     }
 
     pub(super) fn put_head(&mut self, id: u32, head: &Rc<Head>, is_last: bool) {
+        self.put_block(id, is_last, |it| it.encoder.encode(head, &mut it.out));
+    }
+
+    /// Frames the header block that `encode` appends to the output.
+    pub(super) fn put_block(&mut self, id: u32, is_last: bool, encode: impl FnOnce(&mut Self)) {
         let start = self.out.len();
         let end = if is_last { frame::END_STREAM } else { 0 };
         frame::begin(&mut self.out, 0, frame::HEADERS, frame::END_HEADERS | end, id);
-        self.encoder.encode(head, &mut self.out);
+        encode(self);
         self.flood_limit.has_sent = true;
         let len = self.out.len() - start - HEAD_BYTES;
         if len <= PAYLOAD_MAX {
