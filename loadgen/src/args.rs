@@ -1,5 +1,6 @@
 //! Command-line parsing and validation. Other modules assume that the arguments are valid.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use clap::Parser;
 use cored_net::client::Credentials;
 
+use crate::client::Target;
 use crate::endpoint::Certificates;
 use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
 use crate::kubernetes::{ClusterPlan, RATE_PER_OBJECT};
@@ -36,6 +38,15 @@ pub struct Args {
     /// Servers, as host:port; connections are assigned round-robin
     #[arg(long, value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
     pub endpoints: Vec<String>,
+
+    /// Local addresses to connect from, such as 127.0.0.1,127.0.0.2; a server may treat each as a
+    /// separate client
+    #[arg(long, value_delimiter = ',')]
+    pub sources: Vec<IpAddr>,
+
+    /// Deadline that each unary call sends to the server, as Go's client does; 0s for none
+    #[arg(long, value_parser = parse_duration, default_value = "30s")]
+    pub call_timeout: Duration,
 
     /// Certificates for endpoints with https://
     #[command(flatten)]
@@ -253,9 +264,14 @@ impl Args {
             Some(cluster) => 3 * cluster.api_servers,
             None => self.conns.unwrap_or(10).min(clients),
         };
-        let plan = Plan {
+        let target = Target {
             endpoints: self.certificates.endpoints(&self.endpoints)?,
+            sources: self.sources.clone(),
             credentials: self.credentials()?,
+            call_timeout: Some(self.call_timeout).filter(|timeout| !timeout.is_zero()),
+        };
+        let plan = Plan {
+            target: Arc::new(target),
             conns,
             clients,
             threads: self.threads.min(conns),
@@ -381,8 +397,7 @@ impl Args {
         let conns = self.conns.unwrap_or(10).min(streams);
         let keys = self.keys();
         WatchPlan {
-            endpoints: plan.endpoints.clone(),
-            credentials: plan.credentials.clone(),
+            target: Arc::clone(&plan.target),
             conns,
             streams,
             watchers: self.watchers,
@@ -488,6 +503,14 @@ mod tests {
         assert_eq!(open.plan.pacing, expected);
         assert_eq!((open.plan.clients, open.plan.conns), (100, 10));
         assert_eq!(job("put --rate 1000 --clients 7").unwrap().plan.clients, 7);
+    }
+
+    #[test]
+    fn every_endpoint_is_reached_from_every_source() {
+        let job = job("put --endpoints a:1,b:1 --sources 10.0.0.1,10.0.0.2").unwrap();
+        let routes = [0, 1, 2, 3].map(|index| job.plan.target.route(index));
+        let routes = routes.map(|(endpoint, source)| format!("{} {endpoint}", source.unwrap()));
+        assert_eq!(routes, ["10.0.0.1 a:1", "10.0.0.1 b:1", "10.0.0.2 a:1", "10.0.0.2 b:1"]);
     }
 
     #[test]

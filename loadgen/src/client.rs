@@ -2,16 +2,18 @@
 //!
 //! Sockets and TLS come from [`cored_net::client`]. Its `Client` is not used, because it retries
 //! calls and fails over to other endpoints, which would hide errors from the measurement. It also
-//! re-encodes the headers for every call.
+//! sends no deadlines.
 
 use std::cell::RefCell;
 use std::io;
+use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_http2::client::{self, Call, Channel, Error};
-use cored_http2::{Head, Reason};
+use cored_http2::client::{Call, Channel, Error};
+use cored_http2::{Reason, RequestHead};
 use cored_net::client::{Call as _, Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, CompactionRequest, DeleteRangeRequest,
@@ -19,11 +21,36 @@ use cored_proto::etcdserverpb::{
 };
 use prost::Message as _;
 
+use crate::headers::HeaderEncoder;
+
 /// Large enough that flow control does not affect the measurement.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// The gRPC status code for an invalid or expired token.
 const UNAUTHENTICATED: u32 = 16;
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+
+/// The servers, and how all connections reach them.
+#[derive(Debug)]
+pub struct Target {
+    /// Connections are assigned to these round-robin.
+    pub endpoints: Vec<Endpoint>,
+    /// The connections to each endpoint are assigned to these local addresses round-robin. Without
+    /// any, the kernel chooses.
+    pub sources: Vec<IpAddr>,
+    /// With credentials, a connection authenticates each time it connects.
+    pub credentials: Option<Credentials>,
+    /// The deadline of unary calls. Only the server enforces it.
+    pub call_timeout: Option<Duration>,
+}
+
+impl Target {
+    /// The endpoint and the source address of the connection with this index.
+    pub fn route(&self, index: u32) -> (&Endpoint, Option<IpAddr>) {
+        let (index, endpoints) = (index as usize, self.endpoints.len());
+        let source = (index / endpoints).checked_rem(self.sources.len());
+        (&self.endpoints[index % endpoints], source.map(|at| self.sources[at]))
+    }
+}
 
 /// The gRPC methods that the loads use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,10 +63,11 @@ pub enum Rpc {
     LeaseGrant,
     LeaseKeepAlive,
     Compact,
+    Authenticate,
 }
 
 /// The path of each [`Rpc`], in the order of the variants.
-const PATHS: [&str; 8] = [
+const PATHS: [&str; 9] = [
     RangeRequest::PATH,
     PutRequest::PATH,
     DeleteRangeRequest::PATH,
@@ -48,6 +76,7 @@ const PATHS: [&str; 8] = [
     LeaseGrantRequest::PATH,
     LeaseKeepAliveRequest::PATH,
     CompactionRequest::PATH,
+    AuthenticateRequest::PATH,
 ];
 
 /// Why a call failed. After any error except [`CallError::Status`], a write may or may not have
@@ -80,17 +109,17 @@ impl From<Error> for CallError {
 #[derive(Debug)]
 struct Session {
     client: Channel,
-    /// The request headers for each [`Rpc`], including the auth token. They are reused, so that
-    /// their encoding is cached.
-    heads: [Rc<Head>; PATHS.len()],
+    headers: RefCell<HeaderEncoder>,
 }
 
 impl Session {
-    async fn open(
-        endpoint: &Endpoint,
-        credentials: Option<Credentials>,
-    ) -> Result<Session, CallError> {
-        let socket = endpoint.dial().await.map_err(|error| {
+    async fn open(target: &Target, index: u32) -> Result<Session, CallError> {
+        let (endpoint, source) = target.route(index);
+        let dialed = match source {
+            Some(source) => endpoint.dial_from(source).await,
+            None => endpoint.dial().await,
+        };
+        let socket = dialed.map_err(|error| {
             let source = match error {
                 cored_net::client::Error::Connect(source) => source,
                 other => io::Error::other(other),
@@ -99,46 +128,49 @@ impl Session {
         })?;
         let (client, driver) = Channel::new(socket, STREAM_WINDOW_BYTES, usize::MAX);
         tokio::task::spawn_local(driver);
-        let head = |path| client::head(&endpoint.address, path, "cored-loadgen");
-        let mut heads = PATHS.map(head);
-        if let Some(Credentials { name, password }) = credentials {
+        let headers = HeaderEncoder::new(&endpoint.address, &PATHS, target.call_timeout).into();
+        let mut session = Session { client, headers };
+        if let Some(Credentials { name, password }) = target.credentials.clone() {
             let request = frame(&AuthenticateRequest { name, password });
-            let head = Rc::new(head(AuthenticateRequest::PATH));
-            let mut call = client.start(&head, request, true).await?;
+            let mut call = session.start(Rpc::Authenticate, request, true).await?;
             let token = AuthenticateResponse::decode(call.only().await?)?.token;
-            heads = heads.map(|head| head.with("token", &token));
+            session.headers.get_mut().add("token", &token);
         }
-        Ok(Session { client, heads: heads.map(Rc::new) })
+        Ok(session)
+    }
+
+    async fn start(&self, rpc: Rpc, first: Bytes, is_unary: bool) -> Result<Call, Error> {
+        let encode =
+            |out: &mut Vec<u8>| self.headers.borrow_mut().encode(rpc as usize, is_unary, out);
+        self.client.start(RequestHead::Encoded(&encode), first, is_unary).await
     }
 }
 
 /// A connection to one endpoint. It connects on the first call, and reconnects after a failure.
 #[derive(Debug)]
 pub struct Connection {
-    endpoint: Endpoint,
-    credentials: Option<Credentials>,
+    target: Arc<Target>,
+    /// See [`Target::route`].
+    index: u32,
     session: RefCell<Option<Rc<Session>>>,
     /// Held while connecting, so that concurrent calls share one attempt.
     connecting: tokio::sync::Mutex<()>,
 }
 
 impl Connection {
-    /// With `credentials`, the connection authenticates each time it connects.
-    pub fn new(endpoint: &Endpoint, credentials: Option<Credentials>) -> Rc<Connection> {
+    pub fn new(target: &Arc<Target>, index: u32) -> Rc<Connection> {
         let (session, connecting) = Default::default();
-        Rc::new(Connection { endpoint: endpoint.clone(), credentials, session, connecting })
+        Rc::new(Connection { target: Arc::clone(target), index, session, connecting })
     }
 
-    /// Establishes the connections with the given indexes, which map to `endpoints` round-robin.
+    /// Establishes the connections with the given indexes.
     pub async fn establish(
+        target: &Arc<Target>,
         indexes: impl Iterator<Item = u32>,
-        endpoints: &[Endpoint],
-        credentials: Option<&Credentials>,
     ) -> Result<Vec<Rc<Connection>>, CallError> {
         let mut connections = Vec::new();
         for index in indexes {
-            let endpoint = &endpoints[index as usize % endpoints.len()];
-            let connection = Connection::new(endpoint, credentials.cloned());
+            let connection = Connection::new(target, index);
             connection.session().await?;
             connections.push(connection);
         }
@@ -150,7 +182,7 @@ impl Connection {
         if let Some(session) = self.session.borrow().clone() {
             return Ok(session);
         }
-        match Session::open(&self.endpoint, self.credentials.clone()).await {
+        match Session::open(&self.target, self.index).await {
             Ok(session) => Ok(Rc::clone(self.session.borrow_mut().insert(Rc::new(session)))),
             Err(error) => {
                 // Keep the lock, so that all clients together make one attempt per delay.
@@ -192,12 +224,12 @@ impl Caller {
         self.start(rpc, Bytes::new(), false).await
     }
 
-    async fn start(&mut self, rpc: Rpc, first: Bytes, is_last: bool) -> Result<Call, CallError> {
+    async fn start(&mut self, rpc: Rpc, first: Bytes, is_unary: bool) -> Result<Call, CallError> {
         let session = match &self.session {
             Some(session) => session,
             None => self.session.insert(self.connection.session().await?),
         };
-        let started = session.client.start(&session.heads[rpc as usize], first, is_last).await;
+        let started = session.start(rpc, first, is_unary).await;
         self.check_connection(started)
     }
 

@@ -97,9 +97,7 @@ impl ClusterThread {
             ("/registry/minions/", nodes, 2 * pod_bytes),
             ("/registry/pods/default/", objects - 2 * nodes, pod_bytes),
         ] {
-            let connections =
-                Connection::establish(0..servers, &plan.endpoints, plan.credentials.as_ref())
-                    .await?;
+            let connections = Connection::establish(&plan.target, 0..servers).await?;
             let resource = Rc::new(Resource::new(connections, prefix, objects, value_bytes));
             let fill = |share| spawn_local(Rc::clone(&resource).fill(share, FILL_CLIENTS));
             for task in Vec::from_iter((0..FILL_CLIENTS).map(fill)) {
@@ -110,8 +108,7 @@ impl ClusterThread {
         for resource in &resources {
             let range = resource.range();
             let watch = WatchPlan {
-                endpoints: plan.endpoints.clone(),
-                credentials: plan.credentials.clone(),
+                target: Arc::clone(&plan.target),
                 conns: servers,
                 streams: servers,
                 watchers: servers,

@@ -37,6 +37,7 @@ pub mod verify;
 
 pub mod client;
 pub mod endpoint;
+pub mod headers;
 pub mod wire;
 
 pub mod history;

@@ -158,8 +158,7 @@ fn find_highest_rate(
 fn verify(args: &Args, job: &Job, measured: &Measurements) -> Result<Verdict, Error> {
     let settings = &job.plan.settings;
     let plan = ReadBackPlan {
-        endpoint: &job.plan.endpoints[0],
-        credentials: job.plan.credentials.as_ref(),
+        target: &job.plan.target,
         names: &settings.names,
         value_len_bytes: settings.value_len_bytes,
         tagged: settings.tag == Tag::Number

@@ -1,14 +1,15 @@
 //! Reads back all written keys after a run, in bounded requests. The `verify` module checks them.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_net::client::{Credentials, Endpoint, frame};
+use cored_net::client::frame;
 use cored_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use prost::Message;
 
-use crate::client::{CallError, Caller, Connection, Rpc};
+use crate::client::{CallError, Caller, Connection, Rpc, Target};
 use crate::keyspace::KeyNames;
 use crate::verify::{Verdict, WriteLedger, read_tag};
 
@@ -19,8 +20,8 @@ const CHUNK_KEYS_MAX: u64 = 1000;
 
 #[derive(Clone, Copy, Debug)]
 pub struct ReadBackPlan<'a> {
-    pub endpoint: &'a Endpoint,
-    pub credentials: Option<&'a Credentials>,
+    /// Only its first endpoint is used.
+    pub target: &'a Arc<Target>,
     pub names: &'a KeyNames,
     pub value_len_bytes: usize,
     /// Whether each value starts with a tag that identifies its write.
@@ -35,7 +36,7 @@ pub async fn read_back(
     plan: ReadBackPlan<'_>,
     acknowledged: &WriteLedger,
 ) -> Result<Verdict, CallError> {
-    let mut caller = Caller::new(Connection::new(plan.endpoint, plan.credentials.cloned()));
+    let mut caller = Caller::new(Connection::new(plan.target, 0));
     let mut verdict = acknowledged.verdict();
     let numbers = acknowledged.key_numbers();
     let keys_max = (CHUNK_BYTES_MAX / plan.value_len_bytes.max(1)).max(1) as u64;

@@ -230,7 +230,8 @@ impl Report<'_> {
             Pacing::Closed => Value::Null,
             Pacing::Open { rate_per_s, .. } => json!(rate_per_s),
         };
-        let endpoints: Vec<String> = plan.endpoints.iter().map(ToString::to_string).collect();
+        let endpoints: Vec<String> =
+            plan.target.endpoints.iter().map(ToString::to_string).collect();
         let begun = measured.begun.duration_since(UNIX_EPOCH).unwrap_or_default();
         json!({
             "version": env!("CARGO_PKG_VERSION"), "command": self.command, "machine": machine(),
@@ -240,6 +241,8 @@ impl Report<'_> {
                 "clients": plan.clients, "conns": plan.conns, "threads": plan.threads,
                 "keys": plan.settings.picker.count(), "value_bytes": plan.settings.value_len_bytes,
                 "endpoints": endpoints, "seed": plan.seed,
+                "sources": plan.target.sources.len().max(1),
+                "call_timeout_s": plan.target.call_timeout.map(|it| it.as_secs_f64()),
                 "watchers": self.job.watch.as_ref().map(|watch| watch.watchers),
             },
             "window_s": measured.window.as_secs_f64(),

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_http2::client::Call;
-use cored_net::client::{Credentials, Endpoint, frame};
+use cored_net::client::frame;
 use cored_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use prost::Message;
 use tokio::sync::watch::Receiver;
 
-use crate::client::{CallError, Caller, Connection, Rpc};
+use crate::client::{CallError, Caller, Connection, Rpc, Target};
 use crate::pace::Timeline;
 use crate::verify::read_tag;
 use crate::worker::ThreadStats;
@@ -22,9 +22,7 @@ use crate::worker::ThreadStats;
 /// The watcher configuration, shared by all threads.
 #[derive(Clone, Debug)]
 pub struct WatchPlan {
-    /// Connections are assigned to these round-robin.
-    pub endpoints: Vec<Endpoint>,
-    pub credentials: Option<Credentials>,
+    pub target: Arc<Target>,
     /// The counts are totals over all threads.
     pub conns: u32,
     pub streams: u32,
@@ -91,8 +89,7 @@ impl WatcherThread {
         stats: Arc<ThreadStats>,
     ) -> Result<WatcherThread, CallError> {
         let share = (index..plan.conns).step_by(plan.threads as usize);
-        let connections =
-            Connection::establish(share, &plan.endpoints, plan.credentials.as_ref()).await?;
+        let connections = Connection::establish(&plan.target, share).await?;
         let callers = connections.into_iter().cycle().map(Caller::new);
         WatcherThread::open(&plan, index, callers, &stats).await
     }

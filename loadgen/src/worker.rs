@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_http2::client::Call;
-use cored_net::client::{Credentials, Endpoint, frame};
+use cored_net::client::frame;
 use cored_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use cored_random::Random;
 use prost::Message;
 use tokio::task::JoinHandle;
 
-use crate::client::{CallError, Caller, Connection, Rpc};
+use crate::client::{CallError, Caller, Connection, Rpc, Target};
 use crate::pace::{Pace, Pacer, Timeline};
 use crate::record::Record;
 use crate::schedule::{Arrivals, Schedule};
@@ -33,9 +33,7 @@ pub enum Pacing {
 /// The load configuration, shared by all threads.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Connections are assigned to these round-robin.
-    pub endpoints: Vec<Endpoint>,
-    pub credentials: Option<Credentials>,
+    pub target: Arc<Target>,
     /// The total over all threads.
     pub conns: u32,
     /// The maximum number of requests in flight over all threads.
@@ -155,8 +153,7 @@ impl ClientThread {
         stats: Arc<ThreadStats>,
     ) -> Result<ClientThread, CallError> {
         let share = (index..plan.conns).step_by(plan.threads as usize);
-        let connections =
-            Connection::establish(share, &plan.endpoints, plan.credentials.as_ref()).await?;
+        let connections = Connection::establish(&plan.target, share).await?;
         let needs_lease = plan.settings.mix.kinds().any(|kind| kind == Kind::LeaseKeepalive);
         let mut clients = Vec::new();
         for id in (index..plan.clients).step_by(plan.threads as usize) {

@@ -304,7 +304,7 @@ impl Workload {
                 let renewed = LeaseKeepAliveResponse::decode(reply)?.ttl > 0;
                 result.compare_failed = !renewed;
             }
-            Rpc::Watch | Rpc::LeaseGrant | Rpc::Compact => {}
+            Rpc::Watch | Rpc::LeaseGrant | Rpc::Compact | Rpc::Authenticate => {}
         }
         Ok(result)
     }

@@ -59,8 +59,7 @@ fn drive_until(faults: Faults, line: &str, is_complete: impl Fn(&Run) -> bool) -
 fn check(job: &Job, measured: &Measurements) -> Verdict {
     let settings = &job.plan.settings;
     let plan = ReadBackPlan {
-        endpoint: &job.plan.endpoints[0],
-        credentials: None,
+        target: &job.plan.target,
         names: &settings.names,
         value_len_bytes: settings.value_len_bytes,
         tagged: settings.tag == Tag::Number,
@@ -80,6 +79,7 @@ fn a_correct_server_passes_every_load() {
             "mix --mix put=40,range=20,txn-cas=20,delete=20 --requests 500 --clients 9 --keys 20 --verify",
             500,
         ),
+        ("put --requests 300 --clients 2 --sources 127.0.0.1,127.0.0.2 --call-timeout 0s", 300),
         ("range --requests 50 --range-keys 10 --keys 100", 50),
         ("lease-keepalive --requests 200 --clients 7 --conns 2", 200),
         ("put --requests 100 --rate 2000 --clients 3 --arrivals poisson --verify", 100),

@@ -1,12 +1,14 @@
 //! A server's address, and plain or TLS sockets to it.
 
 use std::fmt;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
 use super::Error;
@@ -46,7 +48,20 @@ impl Endpoint {
     /// Opens a socket, without a timeout.
     pub async fn dial(&self) -> Result<Box<dyn Socket>, Error> {
         let (host, port) = self.host_and_port();
-        let socket = TcpStream::connect(format!("{host}:{port}")).await?;
+        self.set_up(TcpStream::connect(format!("{host}:{port}")).await?).await
+    }
+
+    /// Like [`Endpoint::dial`], from this local address.
+    pub async fn dial_from(&self, source: IpAddr) -> Result<Box<dyn Socket>, Error> {
+        let mut addresses = lookup_host(&self.address).await?;
+        let address = addresses.find(|address| address.is_ipv4() == source.is_ipv4());
+        let address = address.ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?;
+        let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.bind(SocketAddr::new(source, 0))?;
+        self.set_up(socket.connect(address).await?).await
+    }
+
+    async fn set_up(&self, socket: TcpStream) -> Result<Box<dyn Socket>, Error> {
         socket.set_nodelay(true)?;
         let Some(config) = &self.tls else { return Ok(Box::new(socket)) };
         let connector = TlsConnector::from(Arc::new(config.clone()));
