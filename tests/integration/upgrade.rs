@@ -1,5 +1,6 @@
-//! A rolling upgrade of three members under load from release 0.3.0, followed by a downgrade. The
-//! suite `upgrade` builds that release from its commit, and passes it as `CORED_PREVIOUS`.
+//! Clusters with members of release 0.3.0: a rolling upgrade under load, a downgrade, and
+//! checkpoints that are copied between the releases. The suite `upgrade` builds that release from
+//! its commit, and passes it as `CORED_PREVIOUS`.
 
 use std::path::{Path, PathBuf};
 
@@ -76,6 +77,20 @@ fn grant(cluster: &Cluster, at: usize) {
     assert_eq!(status, 200, "{response}");
 }
 
+/// Lets each member lead under load, so that each release both leads and follows the other.
+fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
+    for at in 0..3 {
+        let body = json!({ "targetID": cluster.id(at).to_string() });
+        // A leader rejects the transfer while the target is catching up.
+        wait_until("the member leads", || {
+            let leader = cluster.leader(&[0, 1, 2]);
+            leader == at
+                || cluster.call(leader, "/v3/maintenance/transfer-leadership", &body).0 == 200
+        });
+        writers.wait_for(100);
+    }
+}
+
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
     cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.3" }))
 }
@@ -95,7 +110,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     for at in 0..3 {
         assert_eq!(versions(&cluster, at), ["0.3", "0.3"]);
         replace(&mut cluster, at, next.clone());
-        writers.wait_for(100);
+        rotate_leadership(&cluster, &writers);
     }
     let all_have = |cluster: &Cluster, wanted: [&str; 2]| {
         wait_until("all members have the version", || {
@@ -126,7 +141,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     all_have(&cluster, ["0.3", "0.3"]);
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());
-        writers.wait_for(100);
+        rotate_leadership(&cluster, &writers);
     }
     wait_until("the downgrade has finished", || {
         (0..3).all(|at| cluster.status(at)["downgradeInfo"]["enabled"] != true)
@@ -169,6 +184,13 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
             output.text().find("the checkpoint was replaced").expect("just seen")
         ));
         check_large_values(&cluster, 2, 1);
+        cluster.wait_equal();
+        // The receiver can lead with the copy, and build its next checkpoint on it.
+        let writers = Writers::start(cluster.ports());
+        rotate_leadership(&cluster, &writers);
+        write_large_values(&cluster, 2);
+        writers.end(&cluster, &[0, 1, 2]);
+        assert!((0..3).all(|at| versions(&cluster, at) == ["0.3", "0.3"]));
         cluster.wait_equal();
     }
 }
