@@ -16,8 +16,8 @@ use suites::{SUITES, Suite};
 const USAGE: &str = "\
 Usage: cargo xtask [--list] [--all | --since COMMIT | SUITE...]
 
-Without arguments, runs the gate: the lints, the README's commands, the suites that the changed
-paths select, and one more suite, chosen by the commit hash.
+Without arguments, runs the gate: the lints, the README's commands, the instruction budgets, the
+suites that the changed paths select, and one more suite, chosen by the commit hash.
 
   --all           run every suite
   --since COMMIT  run the gate for the changes since this commit

@@ -5,7 +5,7 @@ use std::io;
 use crate::suites::{SUITES, Suite};
 use crate::{is_ci, output};
 
-const ALWAYS: &str = "lints tests readme";
+const ALWAYS: &str = "lints tests readme instructions";
 
 /// Path prefixes, and the suites that they add to [`ALWAYS`]. The first match applies. **A path
 /// without a match selects every suite**, as `Cargo.lock`, this crate and `tests/harness.py` do.
@@ -67,6 +67,7 @@ const RULES: &[(&str, &str)] = &[
     ("docs/recipes.md docs/security.md docs/tenants.md docs/archive.md", "tutorials"),
     ("docs/standby.md perf/README.md loadgen/ tests/readme", "tutorials"),
     ("tests/integration/ tests/releases/ tests/first-command tests/tidy.rs benches/ perf/", ""),
+    ("tests/instructions/", ""),
     ("docs/ ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md README.md ROADMAP.md SECURITY.md", ""),
     (".github/ clippy.toml deny.toml rustfmt.toml LICENSE", ""),
 ];
@@ -141,10 +142,22 @@ mod tests {
 
     #[test]
     fn paths_select_their_suites_and_the_hash_one_more() {
-        assert_eq!(names(&["docs/design.md"], 0), ["lints", "tests", "simulation", "readme"]);
+        assert_eq!(
+            names(&["docs/design.md"], 0),
+            ["lints", "tests", "simulation", "readme", "instructions"]
+        );
         assert_eq!(
             names(&["crates/sim/src/lib.rs", "tests/clients/languages/run"], 0),
-            ["lints", "tests", "simulation", "spec", "mutants", "languages", "readme"]
+            [
+                "lints",
+                "tests",
+                "simulation",
+                "spec",
+                "mutants",
+                "languages",
+                "readme",
+                "instructions"
+            ]
         );
         let chosen: BTreeSet<_> = (0..SUITES.len()).flat_map(|hash| names(&[], hash)).collect();
         assert_eq!(chosen.len(), SUITES.len());

@@ -70,6 +70,7 @@ const CXX: Need = Need { name: "c++", steps: &["debian c++ g++"] };
 const IP: Need = Need { name: "ip", steps: &["debian ip iproute2"] };
 const MAN: Need = Need { name: "man", steps: &["debian man man-db"] };
 const SYSTEMD: Need = Need { name: "systemd-analyze", steps: &["debian systemd-analyze systemd"] };
+const VALGRIND: Need = Need { name: "valgrind", steps: &["debian valgrind valgrind"] };
 const EXT4: Need = Need { name: "ext4", steps: &["debian mkfs.ext4 e2fsprogs", "losetup -f"] };
 pub const ROOT: Need = Need { name: "root", steps: &["[ $EUID = 0 ]"] };
 
@@ -143,7 +144,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        about: "a rolling upgrade from 0.3.0 and a downgrade under load",
+        about: "a rolling upgrade from 0.3.0, a downgrade, and checkpoints copied between both",
         mode: Mode::Foreground,
         needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
@@ -255,6 +256,13 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Foreground,
         needs: &[RELEASE, IP],
         steps: &["tests/first-command", "tests/readme target/release README.md"],
+    },
+    Suite {
+        name: "instructions",
+        about: "the instructions per operation stay within their budgets",
+        mode: Mode::Foreground,
+        needs: &[RELEASE, VALGRIND],
+        steps: &["tests/instructions/run target/release/cored"],
     },
     Suite {
         name: "tutorials",
